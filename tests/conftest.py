@@ -41,7 +41,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.fixture(autouse=True)
-def own_surroundings(monkeypatch: pytest.MonkeyPatch, surroundings: Path) -> None:
+def isolated_environment(monkeypatch: pytest.MonkeyPatch, surroundings: Path) -> None:
     """Give every test the same environment: no user settings, an 80-column terminal, and default signal handlers.
 
     Background jobs of a shell without job control ignore SIGINT, nohup ignores SIGHUP, and child processes inherit

@@ -14,7 +14,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.lab.conftest import DB, Lab, Ran
+from tests.lab.conftest import DB, CommandResult, Lab
 from tests.lab.faults import psql
 
 MARKS = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(900)]
@@ -65,15 +65,15 @@ class Cluster:
 
     # --- kbpg ---
 
-    def run(self, *args: str) -> Ran:
+    def run(self, *args: str) -> CommandResult:
         ran = self.lab.kbpg(*args, inventory=self.inventory, timeout=600)
         print(f"kbpg {' '.join(args)}: exit {ran.code} after {ran.seconds:.0f} s")
-        assert "Traceback" not in ran.everything, ran.everything
+        assert "Traceback" not in ran.output, ran.output
         return ran
 
-    def ok(self, *args: str) -> Ran:
+    def ok(self, *args: str) -> CommandResult:
         ran = self.run(*args)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         return ran
 
     def json(self, *args: str) -> dict[str, Any]:
@@ -302,7 +302,7 @@ def new_cluster(lab: Lab, *changes: Change) -> Cluster:
     lab.wipe()
     cluster = Cluster(lab, write_inventory(lab, *changes))
     cluster.ok("apply-all")
-    lab.await_whole(60)
+    lab.await_streaming(60)
     until(cluster.backups, 120, "the first backup")
     return cluster
 
@@ -312,7 +312,7 @@ def shared_cluster(lab: Lab) -> Cluster:
     cluster = Cluster(lab, write_inventory(lab))
     if lab.sh(REPOSITORY_HOST, f"test -e {REUSABLE} && docker ps -q -f volume={REPOSITORY}", check=False):
         try:
-            lab.await_whole(30)
+            lab.await_streaming(30)
             if any(lab.everywhere(f"ls {DATA} | grep -vx pgdata || true", DB).values()):
                 cluster.ok("restore", "--discard", "--yes")
             cluster.ok("apply-all")

@@ -146,7 +146,7 @@ def build(lab: Lab) -> None:
     for host in DB[1:]:
         start_node(lab, host)
     lab.until(leads, 60, "a leader")
-    lab.await_whole(deadline=90, synchronous=False)
+    lab.await_streaming(deadline=90, synchronous=False)
     sql(lab, f"create role kb_app login password '{APP}'")
     sql(lab, "create database keybuzz owner kb_app")
     for host in PROXIES:
@@ -244,7 +244,7 @@ class Writer:
             rows = {int(row[0]) for row in connection.execute("select n from written").fetchall()}  # type: ignore[index]
         return {number for _, number in self.acknowledged} - rows
 
-    def together_away(self) -> list[list[str]]:
+    def polls_with_two_down(self) -> list[list[str]]:
         """Return the polls in which more than one Patroni was down."""
         return [hosts for _, hosts in self.away if len(hosts) > 1]
 

@@ -39,7 +39,7 @@ ENVIRONMENT = {name: value for name, value in os.environ.items() if name != "PYT
 
 
 @dataclass(frozen=True)
-class Ran:
+class CommandResult:
     """The exit code and output of a finished kbpg command."""
 
     code: int
@@ -48,7 +48,7 @@ class Ran:
     seconds: float
 
     @property
-    def everything(self) -> str:
+    def output(self) -> str:
         return self.out + self.err
 
 
@@ -75,18 +75,18 @@ class Lab:
             argv, env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
 
-    def kbpg(self, *args: str, inventory: Path | None = None, timeout: float = 300) -> Ran:
+    def kbpg(self, *args: str, inventory: Path | None = None, timeout: float = 300) -> CommandResult:
         started = time.monotonic()
         process = self.start(*args, inventory=inventory)
         out, err = process.communicate(timeout=timeout)
-        return Ran(process.returncode, out, err, time.monotonic() - started)
+        return CommandResult(process.returncode, out, err, time.monotonic() - started)
 
-    def apply(self, inventory: Path | None = None, timeout: float = 300) -> Ran:
+    def apply(self, inventory: Path | None = None, timeout: float = 300) -> CommandResult:
         ran = self.kbpg("apply-all", inventory=inventory, timeout=timeout)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         return ran
 
-    def changed(self, ran: Ran) -> set[tuple[str, str]]:
+    def changed(self, ran: CommandResult) -> set[tuple[str, str]]:
         """Return the (place, resource) pairs in the `--json` output of plan or apply-all."""
         document = json.loads(ran.out)
         found = document["changes"] if "changes" in document else document["outcomes"]
@@ -172,7 +172,7 @@ class Lab:
         assert len(leaders) == 1, roles
         return leaders[0]
 
-    def await_whole(self, deadline: float, *, synchronous: bool = True) -> None:
+    def await_streaming(self, deadline: float, *, synchronous: bool = True) -> None:
         """Wait up to `deadline` seconds for a primary with two streaming replicas, one of them `synchronous`."""
 
         def whole() -> bool:
@@ -263,10 +263,10 @@ def cluster(lab: Lab) -> Lab:
 def converged(lab: Lab) -> Iterator[Lab]:
     """A healthy cluster that matches the lab's inventory, before and after the module's tests."""
     lab.apply()
-    lab.await_whole(60)
+    lab.await_streaming(60)
     yield lab
     lab.apply()
-    lab.await_whole(60)
+    lab.await_streaming(60)
 
 
 def backing_up(settings: dict[str, Any]) -> None:
@@ -276,7 +276,7 @@ def backing_up(settings: dict[str, Any]) -> None:
 def listed(lab: Lab, path: Path) -> dict[str, Any]:
     """Return the JSON output of `kbpg backup list`."""
     ran = lab.kbpg("backup", "list", "--json", inventory=path)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     return dict(json.loads(ran.out))
 
 
@@ -285,7 +285,7 @@ def backed(lab: Lab) -> Iterator[Path]:
     """A cluster with a repository on its last proxy, and a first backup in it."""
     path = lab.edited(lab.directory / "backup.yaml", backing_up)
     lab.apply(path, timeout=600)
-    lab.await_whole(60)
+    lab.await_streaming(60)
     lab.until(lambda: bool(listed(lab, path)["backups"]), 120, "the first backup")
     yield path
     lab.apply()
@@ -310,12 +310,12 @@ def load(converged: Lab) -> Iterator[Load]:
     from tests.lab.load import writing
 
     with writing(converged) as found:
-        found.go_on_for(1)
+        found.keep_writing_for(1)
         yield found
 
 
 @contextmanager
-def killed_at_end(process: subprocess.Popen[str]) -> Iterator[subprocess.Popen[str]]:
+def killed_on_exit(process: subprocess.Popen[str]) -> Iterator[subprocess.Popen[str]]:
     """Kill the process when the block exits, if it is still running."""
     try:
         yield process

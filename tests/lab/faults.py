@@ -83,7 +83,7 @@ def psql(lab: Lab, host: str, query: str, database: str = "postgres") -> str:
     return lab.sh(host, f"{command} -d {database} -Atq <<'SQL'\n{query}\nSQL").strip()
 
 
-def on_leader(query: str, database: str = "postgres") -> Make:
+def on_primary(query: str, database: str = "postgres") -> Make:
     """Return a cluster-wide fault that runs a query on the primary."""
 
     def make(lab: Lab) -> str:
@@ -94,7 +94,7 @@ def on_leader(query: str, database: str = "postgres") -> Make:
     return make
 
 
-def back_on_leader(query: str, database: str = "postgres") -> Undo:
+def undo_on_primary(query: str, database: str = "postgres") -> Undo:
     return lambda lab, _: psql(lab, lab.leader(), query, database)
 
 
@@ -219,7 +219,7 @@ def ghost(lab: Lab) -> str:
     return CLUSTER
 
 
-def two_cut_apart(lab: Lab) -> str:
+def partition_followers(lab: Lab) -> str:
     """Partition the two Raft followers from each other; both still reach the Raft leader.
 
     The one with the higher address opens the connection and so notices the fault. The finding names the other.
@@ -240,7 +240,7 @@ def older_on_disk(lab: Lab) -> str:
     host = replica(lab)
     lab.sh(
         host,
-        past_read_only(
+        bypass_read_only_root(
             "cd /usr/lib/postgresql/16/share/*/extension 2>/dev/null ||"
             " cd $(dirname $(find / -xdev -name vector.control 2>/dev/null | head -1)); pwd > /var/tmp/where;"
             f" mkdir -p /var/tmp/away && mv vector--{lab.pgvector}.sql vector--*--{lab.pgvector}.sql /var/tmp/away/"
@@ -249,7 +249,7 @@ def older_on_disk(lab: Lab) -> str:
     return host
 
 
-def past_read_only(script: str) -> str:
+def bypass_read_only_root(script: str) -> str:
     """Return a command that lets the host's root change files in Patroni's read-only container.
 
     It runs in the host's namespaces, because no process in the container may mount anything.
@@ -259,7 +259,7 @@ def past_read_only(script: str) -> str:
     return f"nsenter --target {pid} --mount --pid sh -c {shlex.quote(change)}"
 
 
-PUT_BACK = past_read_only("mv /var/tmp/away/* $(cat /var/tmp/where)/")
+PUT_BACK = bypass_read_only_root("mv /var/tmp/away/* $(cat /var/tmp/where)/")
 
 
 # --- proxies -----------------------------------------------------------------------------------------------
@@ -280,7 +280,7 @@ def paused(lab: Lab) -> str:
     return "haproxy-01"
 
 
-def past_haproxy(lab: Lab) -> str:
+def bypass_haproxy(lab: Lab) -> str:
     """Point PgBouncer directly at a node, which may or may not be the primary."""
     change = f"s/host=.127.0.0.1,[0-9.]*./host={lab.addresses['db-slave-01']}/"
     return on("haproxy-01", edited(PGBOUNCER_INI, change, RELOAD_PGBOUNCER))(lab)
@@ -317,7 +317,7 @@ def credentials_open(lab: Lab) -> str:
     return CONTROLLER
 
 
-def soon_expired(lab: Lab) -> str:
+def expiring_certificate(lab: Lab) -> str:
     """Replace a proxy's certificate with one that expires in ten days."""
     host, now = "haproxy-02", datetime.now(UTC)
     key = certificates.new_key()

@@ -12,8 +12,8 @@ from tests.lab.faults import (
     PGDATA,
     RAFT,
     Make,
+    bypass_read_only_root,
     cut,
-    past_read_only,
     pooler,
     psql,
     replica,
@@ -114,7 +114,7 @@ def postgres_down(lab: Lab) -> str:
     return host
 
 
-def deaf_raft(lab: Lab) -> str:
+def unresponsive_raft(lab: Lab) -> str:
     host = replica(lab)
     lab.sh(host, cut("INPUT -i lo -p tcp --dport 7000"))
     return host
@@ -165,7 +165,7 @@ def replication_password(lab: Lab) -> str:
     return host
 
 
-def no_way_to_the_leader(lab: Lab) -> str:
+def block_replica_to_primary(lab: Lab) -> str:
     """Drop packets between a replica and the primary's PostgreSQL, and close their connection on both sides."""
     host, leader = replica(lab), lab.leader()
     address = lab.addresses[leader]
@@ -256,7 +256,7 @@ def _answers(lab: Lab, host: str) -> bool:
         return False
 
 
-def slot_of_nobody(lab: Lab) -> str:
+def orphaned_slot(lab: Lab) -> str:
     leader = lab.leader()
     configured({"ignore_slots": [{"name": "nobodys", "type": "physical"}]})(lab)
     lab.until(lambda: _kept(lab, leader), 30, "a slot that Patroni leaves alone")
@@ -272,7 +272,7 @@ def _kept(lab: Lab, leader: str) -> bool:
     return psql(lab, leader, known) == "1"
 
 
-def no_slot_of_nobody(lab: Lab, leader: str) -> None:
+def drop_orphaned_slot(lab: Lab, leader: str) -> None:
     psql(lab, leader, "select pg_drop_replication_slot('nobodys')")
     configured({"ignore_slots": None})(lab)
 
@@ -337,7 +337,7 @@ def let_in(lab: Lab, host: str) -> None:
     psql(lab, host, "select pg_reload_conf()")
 
 
-def database_away(lab: Lab) -> str:
+def database_missing(lab: Lab) -> str:
     psql(
         lab,
         lab.leader(),
@@ -348,7 +348,7 @@ def database_away(lab: Lab) -> str:
     return CLUSTER
 
 
-def database_back(lab: Lab, _: str) -> None:
+def restore_original_database(lab: Lab, _: str) -> None:
     """Replace the empty database that the repair created with the original one."""
     psql(
         lab,
@@ -363,7 +363,7 @@ def newer_on_disk(lab: Lab) -> str:
     host = replica(lab)
     lab.sh(
         host,
-        past_read_only(
+        bypass_read_only_root(
             "cd $(dirname $(find / -xdev -name vector.control 2>/dev/null | head -1))"
             f" && cp vector--{lab.pgvector}.sql vector--0.9.0.sql"
         ),
@@ -440,7 +440,7 @@ def without_systemctl(lab: Lab, host: str) -> None:
     lab.sh(host, WITHOUT_SYSTEMCTL)
 
 
-def docker_ended(lab: Lab) -> str:
+def docker_stopped(lab: Lab) -> str:
     """Stop the Docker daemon and keep it from restarting. It stays a zombie until its supervisor resumes."""
     host = "haproxy-02"
     with_systemctl(lab, host)
@@ -478,13 +478,13 @@ def stale_connections(lab: Lab) -> str:
     return "haproxy-01"
 
 
-def no_way_from_the_proxy(lab: Lab) -> str:
+def block_proxy_to_primary(lab: Lab) -> str:
     address = lab.addresses[lab.leader()]
     lab.sh("haproxy-01", cut(f"OUTPUT -p tcp -d {address} --dport 5432"))
     return "haproxy-01"
 
 
-def no_way_to_a_replica(lab: Lab) -> str:
+def block_proxy_to_replica(lab: Lab) -> str:
     host = replica(lab)
     lab.sh("haproxy-01", cut(f"OUTPUT -p tcp -d {lab.addresses[host]} --dport 8008"))
     return host

@@ -75,9 +75,9 @@ class Load:
         self._threads = [threading.Thread(target=self._write, args=(c,), daemon=True) for c in self.clients]
         for thread in self._threads:
             thread.start()
-        self.go_on_for(0)
+        self.keep_writing_for(0)
 
-    def go_on_for(self, seconds: float, *, deadline: float = 60.0) -> None:
+    def keep_writing_for(self, seconds: float, *, deadline: float = 60.0) -> None:
         """Wait for this many seconds, and then until every client has had another row acknowledged."""
         since = time.monotonic() + seconds
         while not all(client.last > since for client in self.clients):

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 from tests.lab import by_hand
-from tests.lab.conftest import DB, HOSTS, Lab, killed_at_end
+from tests.lab.conftest import DB, HOSTS, Lab, killed_on_exit
 from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
@@ -31,7 +31,7 @@ def finding_ids(lab: Lab) -> dict[str, dict[str, str]]:
 def assert_managed(lab: Lab) -> None:
     assert lab.kbpg("plan").code == 0
     diagnosed = lab.kbpg("diagnose")
-    assert diagnosed.code == 0, diagnosed.everything
+    assert diagnosed.code == 0, diagnosed.output
     label = "docker ps -q | xargs docker inspect --format '{{index .Config.Labels \"kbpg.spec\"}}'"
     assert all("no value" not in text for text in lab.everywhere(label).values())
 
@@ -52,7 +52,7 @@ def test_missing_credentials_are_recovered_from_the_hosts(cluster: Lab) -> None:
         assert cluster.kbpg("status").code == 0
         ran = cluster.apply()
         assert values(cluster) == before
-        assert not any(secret in ran.everything for name, secret in before.items() if name.endswith("PASS"))
+        assert not any(secret in ran.output for name, secret in before.items() if name.endswith("PASS"))
         assert cluster.started() == started
         assert_managed(cluster)
     finally:
@@ -80,7 +80,7 @@ def switchover_by_hand(lab: Lab) -> None:
     command = f"patronictl -c /etc/patroni.yml switchover --leader {leader} --candidate {to} --force keybuzz"
     lab.sh(leader, f"docker exec patroni {command}")
     lab.until(lambda: lab.rest(to)["role"] in ("primary", "master"), 60, f"{to} leads")
-    lab.await_whole(deadline=90, synchronous=False)
+    lab.await_streaming(deadline=90, synchronous=False)
 
 
 def test_manually_built_cluster_is_adopted(
@@ -109,11 +109,11 @@ def test_manually_built_cluster_is_adopted(
     client = by_hand.Writer(lab)
     with client.writing():
         ran = lab.kbpg("apply-all", "--adopt", timeout=500)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
     with capsys.disabled():
         print(f"adopted in {ran.seconds:.0f} s: {client.summary()}")
     assert client.lost() == set()
-    assert client.together_away() == []
+    assert client.polls_with_two_down() == []
     # no longer than the usual switchover of this cluster, with a margin for two shared cores
     speed_limit(client.longest_gap, usual + 3)
     found_values = values(lab)
@@ -121,7 +121,7 @@ def test_manually_built_cluster_is_adopted(
     assert found_values["POSTGRES_REPLICATION_PASS"] == by_hand.REPLICATION
     assert found_values["POSTGRES_REWIND_PASS"] == by_hand.REWIND
     for secret in (by_hand.SUPER, by_hand.APP, by_hand.RAFT, by_hand.REST, by_hand.REPLICATION):
-        assert secret not in ran.everything
+        assert secret not in ran.output
     journal = "".join(path.read_text() for path in (lab.directory / ".kbpg" / "journal").glob("*.jsonl"))
     assert by_hand.RAFT not in journal
     assert by_hand.REST not in journal
@@ -147,18 +147,18 @@ def test_killed_adoption_is_finished_by_the_next_run(hand_made: Lab) -> None:
                 text.strip() not in ("", "<no value>") for text in lab.everywhere(replaced, DB).values()
             )
 
-        with killed_at_end(lab.start("apply-all", "--adopt")) as process:
+        with killed_on_exit(lab.start("apply-all", "--adopt")) as process:
             lab.until(one, 120, "the first node is replaced")
             os.kill(process.pid, signal.SIGKILL)
-        lab.await_whole(deadline=90, synchronous=False)
+        lab.await_streaming(deadline=90, synchronous=False)
         assert "the cluster is only partly adopted" in finding_ids(lab)["cluster-unmanaged"]["seen"]
         refused = lab.kbpg("apply-all")
         assert refused.code == 1
         assert "apply-all --adopt to finish the adoption" in refused.err
         ran = lab.kbpg("apply-all", "--adopt", timeout=400)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
     assert client.lost() == set()
-    assert client.together_away() == []
+    assert client.polls_with_two_down() == []
     assert_managed(lab)
 
 

@@ -100,7 +100,7 @@ def watched(lab: Lab, receiver: Receiver) -> Iterator[Watched]:
     path = lab.edited(lab.directory / "alarms.yaml", monitored)
     try:
         lab.apply(path, timeout=600)
-        lab.await_whole(60)
+        lab.await_streaming(60)
         found = Watched(lab, path, receiver)
         lab.until(lambda: found.up() == TARGETS, 60, "every target up")
         yield found
@@ -125,7 +125,7 @@ def test_diagnose_reports_and_repairs_a_stopped_alertmanager(watched: Watched) -
         ("prometheus-container", SERVER)
     ]
     ran = watched.lab.kbpg("--yes", "diagnose", "--repair", inventory=watched.inventory)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
 
 
 def test_stopped_replica_sends_firing_and_resolved_notifications(watched: Watched) -> None:
@@ -213,7 +213,7 @@ def firing(watched: Watched) -> set[str]:
 def test_each_fault_fires_its_own_alert_until_it_is_fixed(watched: Watched) -> None:
     """All faults are injected at once, because alerts take minutes to fire. No other alert may fire."""
     lab = watched.lab
-    lab.await_whole(120)
+    lab.await_streaming(120)
     leader, other = lab.leader(), next(host for host in PROXIES if host != SERVER)
     blind = cut("OUTPUT -p tcp --dport 8008")
     pool = load(watched.inventory).pgbouncer
@@ -242,7 +242,7 @@ def test_each_fault_fires_its_own_alert_until_it_is_fixed(watched: Watched) -> N
 
 def test_powered_off_hosts_fire_host_down_and_no_writes(watched: Watched) -> None:
     lab = watched.lab
-    lab.await_whole(120)
+    lab.await_streaming(120)
     gone = [host for host in DB if host != lab.leader()]
     expected = {"NoWrites", *(f"HostDown {host}" for host in gone)}
     with off(*gone):
@@ -252,10 +252,10 @@ def test_powered_off_hosts_fire_host_down_and_no_writes(watched: Watched) -> Non
 
 def test_switchover_fires_no_alert(watched: Watched) -> None:
     lab = watched.lab
-    lab.await_whole(60)
+    lab.await_streaming(60)
     before, told = time.monotonic(), len(watched.receiver.messages)
     ran = lab.kbpg("--yes", "switchover", inventory=watched.inventory)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     # The delay of the alert for a stopped replica, plus one scrape
     lab.until(lambda: time.monotonic() - before > 150, 200, "the time that alarms take")
     assert watched.fired(before) == set()

@@ -55,7 +55,7 @@ def archived(converged: Lab) -> Iterator[Path]:
     try:
         missing = lab.kbpg("apply-all", inventory=path)
         assert missing.code != 0
-        assert f"mounts: missing directory for postgresql.mounts or backup: {DIRECTORY}" in missing.everything
+        assert f"mounts: missing directory for postgresql.mounts or backup: {DIRECTORY}" in missing.output
         assert lab.kbpg("plan").code == 0, "nothing was changed"
 
         lab.everywhere(f"install -d -o 999 -g 999 -m 0700 {DIRECTORY}", DB)
@@ -73,7 +73,7 @@ def archived(converged: Lab) -> Iterator[Path]:
     assert lab.kbpg("diagnose").code == 0
 
 
-def last_moment(lab: Lab, leader: str, table: str) -> str:
+def last_time_with_table(lab: Lab, leader: str, table: str) -> str:
     """Return the last point in time at which `table` existed. All WAL up to its removal is archived."""
     (stanza,) = json.loads(lab.sh(leader, f"{IN_PATRONI} {PGBACKREST} info --output=json"))
     assert stanza["status"]["message"] == "ok"
@@ -116,7 +116,7 @@ def restored(lab: Lab, host: str, moment: str) -> Iterator[Callable[[str], str]]
 
 def test_point_in_time_recovery(converged: Lab, archived: Path) -> None:
     leader = converged.leader()
-    moment = last_moment(converged, leader, "pitr")
+    moment = last_time_with_table(converged, leader, "pitr")
     with restored(converged, leader, moment) as ask:
         assert ask("select seven from public.pitr") == "7"
     assert psql(converged, leader, "select to_regclass('public.pitr') is null") == "t"
@@ -139,7 +139,7 @@ def test_diagnose_reports_a_failing_archive_command(converged: Lab, archived: Pa
 
 def test_old_repository_is_restorable_after_migrating_to_kbpg_backups(converged: Lab, archived: Path) -> None:
     lab, led = converged, converged.leader()
-    moment = last_moment(lab, led, "former")
+    moment = last_time_with_table(lab, led, "former")
 
     def both(settings: dict[str, Any]) -> None:
         archiving(settings)
@@ -160,7 +160,7 @@ def test_old_repository_is_restorable_after_migrating_to_kbpg_backups(converged:
     lab.apply(path, timeout=600)
     try:
         made = lab.kbpg("backup", "--json", inventory=path)
-        assert made.code == 0, made.everything
+        assert made.code == 0, made.output
         assert "archived" in lab.kbpg("backup", "check", inventory=path).out
         assert lab.kbpg("plan", inventory=path).code == 0
         assert lab.kbpg("diagnose", inventory=path).code == 0

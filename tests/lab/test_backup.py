@@ -17,7 +17,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.lab.conftest import DB, Lab, Ran, backing_up, killed_at_end, listed
+from tests.lab.conftest import DB, CommandResult, Lab, backing_up, killed_on_exit, listed
 from tests.lab.load import writing
 
 pytestmark = [pytest.mark.lab, pytest.mark.timeout(900)]
@@ -28,9 +28,9 @@ LOST = 5.0
 """Seconds of changes that may be lost with all db hosts, while WAL is streamed to a proxy."""
 
 
-def done(lab: Lab, path: Path, *args: str, timeout: float = 300) -> Ran:
+def done(lab: Lab, path: Path, *args: str, timeout: float = 300) -> CommandResult:
     ran = lab.kbpg(*args, inventory=path, timeout=timeout)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     return ran
 
 
@@ -86,9 +86,9 @@ def test_backups_encrypted_with_another_key_are_reported_before_any_change(lab: 
     lab.sh("haproxy-02", f"mkdir {former} && echo {begins} | base64 -d > {former}/backup.info")
     try:
         ran = lab.kbpg("plan", inventory=backed)
-        print(ran.everything)
-        assert f"{former}: the backups of an earlier cluster" in ran.everything
-        assert "kbpg does not delete these backups" in ran.everything
+        print(ran.output)
+        assert f"{former}: the backups of an earlier cluster" in ran.output
+        assert "kbpg does not delete these backups" in ran.output
         assert lab.kbpg("apply-all", inventory=backed).code == 1
     finally:
         lab.sh("haproxy-02", f"rm -r {former}")
@@ -140,18 +140,18 @@ def test_restore_and_undo_while_clients_write(lab: Lab, backed: Path, speed_limi
         load.reset()
         there = done(lab, backed, "restore", "--to", second, "--yes", "--json")
         assert names(lab) == {"first", "second"}
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         seen = load.seen()
         assert not seen.errors, seen
         speed_limit(seen.worst, LONGEST)
     assert json.loads(there.out)["leader"] == lab.leader()
-    lab.await_whole(60)
+    lab.await_streaming(60)
     tell(lab, "insert into steps values ('fourth')")
     done(lab, backed, "restore", "--to", first, "--yes")
     assert names(lab) == {"first"}
     done(lab, backed, "restore", "--undo", "--yes")
     assert names(lab) == {"first", "second", "fourth"}
-    lab.await_whole(60)
+    lab.await_streaming(60)
     done(lab, backed, "restore", "--discard", "--yes")
     left = lab.everywhere("ls /opt/keybuzz/postgres/data", DB)
     assert {text.strip() for text in left.values()} == {"pgdata"}
@@ -170,7 +170,7 @@ def test_a_replica_without_the_wal_to_rewind_is_cloned(lab: Lab, backed: Path) -
         done(lab, backed, "reinit", replica, "--yes")
     done(lab, backed, "restore", "--to", before, "--yes")
     assert names(lab) == {"old"}
-    lab.await_whole(10)
+    lab.await_streaming(10)
     done(lab, backed, "restore", "--discard", "--yes")
 
 
@@ -180,7 +180,7 @@ def names(lab: Lab) -> set[str]:
 
 
 @contextmanager
-def changing_over(
+def restoring_until_cutover(
     lab: Lab, backed: Path, *words: str, said: str = "replacing its data directory"
 ) -> Iterator[subprocess.Popen[str]]:
     """Start a restore to when the table `steps` had the row `old` but not `new`, and wait for the cutover.
@@ -191,7 +191,7 @@ def changing_over(
     before = moment(lab)
     tell(lab, "insert into steps values ('new')")
     process = lab.start("restore", "--to", before, "--yes", *words, inventory=backed)
-    with killed_at_end(process):
+    with killed_on_exit(process):
         assert process.stderr
         assert any(said in line for line in process.stderr), "it never got there"
         yield process
@@ -219,20 +219,20 @@ def take_over(lab: Lab) -> None:
 def test_failover_while_the_copy_is_queried_aborts_the_restore(lab: Lab, backed: Path) -> None:
     """The copy and the new primary have started timelines with the same number."""
     asking = ("--show", "select pg_sleep(60)")
-    with changing_over(lab, backed, *asking, said="is ready on") as process:
+    with restoring_until_cutover(lab, backed, *asking, said="is ready on") as process:
         take_over(lab)
         _, error = process.communicate(timeout=180)
     assert process.returncode == 1
     assert "the primary has changed since the copy was made" in error
     assert names(lab) == {"old", "new"}
-    lab.await_whole(60)
+    lab.await_streaming(60)
     left = lab.everywhere("ls /opt/keybuzz/postgres/data", DB)
     assert {text.strip() for text in left.values()} == {"pgdata"}
 
 
 @pytest.mark.faults
 def test_failover_after_a_killed_cutover_keeps_the_restored_data(lab: Lab, backed: Path) -> None:
-    with changing_over(lab, backed) as process:
+    with restoring_until_cutover(lab, backed) as process:
         assert process.stderr
         assert any("is the primary; clients of" in line for line in process.stderr), "it never got there"
         lab.until(lambda: not lab.rest(lab.leader()).get("pause"), 60, "Patroni is resumed")
@@ -240,10 +240,10 @@ def test_failover_after_a_killed_cutover_keeps_the_restored_data(lab: Lab, backe
         os.kill(process.pid, signal.SIGKILL)
     take_over(lab)
     said = lab.kbpg("apply-all", inventory=backed, timeout=300)
-    assert said.code == 0, said.everything
+    assert said.code == 0, said.output
     assert "the original data is live" not in said.err
     assert names(lab) == {"old"}
-    lab.await_whole(90)
+    lab.await_streaming(90)
     left = lab.everywhere("ls /opt/keybuzz/postgres/data", DB)
     assert sum("pgdata.before-" in text for text in left.values()) == 1, "--undo needs it"
     done(lab, backed, "restore", "--discard", "--yes")
@@ -253,7 +253,7 @@ def test_failover_after_a_killed_cutover_keeps_the_restored_data(lab: Lab, backe
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
 def test_copy_of_an_interrupted_restore_stays_until_discarded(lab: Lab, backed: Path, how: int) -> None:
     asking = ("--show", "select pg_sleep(5)")
-    with changing_over(lab, backed, *asking, said="is ready on") as process:
+    with restoring_until_cutover(lab, backed, *asking, said="is ready on") as process:
         os.kill(process.pid, how)
         process.wait(30)
     assert "restore-copy" in findings(lab, backed)
@@ -269,7 +269,7 @@ def test_killed_cutover_serves_either_the_original_or_the_restored_data(
     lab: Lab, backed: Path, tenths: int
 ) -> None:
     """Whenever kbpg is killed, writes resume by themselves, and the next command reports which data is served."""
-    with changing_over(lab, backed) as process:
+    with restoring_until_cutover(lab, backed) as process:
         time.sleep(tenths / 10)
         os.kill(process.pid, signal.SIGKILL)
     lab.until(lambda: writes(lab), 40, "a write, without another kbpg")
@@ -278,10 +278,10 @@ def test_killed_cutover_serves_either_the_original_or_the_restored_data(
     assert served in ({"old"}, {"old", "new"})
     assert "restore-unfinished" in findings(lab, backed)
     said = lab.kbpg("apply-all", inventory=backed, timeout=300)
-    assert said.code == 0, said.everything
+    assert said.code == 0, said.output
     assert names(lab) == served
     assert ("the restored data is live" in said.err) == (served == {"old"}), said.err
-    lab.await_whole(60)
+    lab.await_streaming(60)
     if served == {"old"}:
         done(lab, backed, "restore", "--undo", "--yes")
         assert names(lab) == {"old", "new"}
@@ -293,7 +293,7 @@ def test_killed_cutover_serves_either_the_original_or_the_restored_data(
 def test_primary_loses_power_during_the_cutover(lab: Lab, backed: Path, tenths: int) -> None:
     """Whichever data is served afterwards, the other still exists once the host is back."""
     leader = lab.leader()
-    with changing_over(lab, backed) as process:
+    with restoring_until_cutover(lab, backed) as process:
         time.sleep(tenths / 10)
         subprocess.run(["docker", "kill", f"kbpg-{leader}"], check=True, capture_output=True)
         try:
@@ -304,9 +304,9 @@ def test_primary_loses_power_during_the_cutover(lab: Lab, backed: Path, tenths: 
             subprocess.run(["docker", "start", f"kbpg-{leader}"], check=True, capture_output=True)
     lab.until(lambda: lab.sh(leader, "docker ps -q", check=False) != "", 60, "the host is back")
     said = lab.kbpg("apply-all", inventory=backed, timeout=300)
-    assert said.code == 0, said.everything
+    assert said.code == 0, said.output
     assert names(lab) == served
-    lab.await_whole(90)
+    lab.await_streaming(90)
     if served == {"old"}:
         done(lab, backed, "restore", "--undo", "--yes")
         assert names(lab) == {"old", "new"}
@@ -368,7 +368,7 @@ def by_node(lab: Lab, script: str) -> None:
     """Run it on one db host at a time, the primary last."""
     for host in sorted(DB, key=[lab.leader()].count):
         lab.sh(host, script, timeout=120)
-        lab.await_whole(60)
+        lab.await_streaming(60)
 
 
 def streaming(lab: Lab) -> list[str]:
@@ -392,22 +392,22 @@ def test_there_and_back_where_no_disk_has_room_for_the_data_twice(
         refused = lab.kbpg("restore", "--to", before, "--yes", inventory=small_disks)
         assert refused.code == 1
         assert "--make-room" in refused.err
-        lab.await_whole(1)
+        lab.await_streaming(1)
         load.reset()
         done(lab, small_disks, "restore", "--to", before, "--yes", "--make-room")
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         seen = load.seen()
         assert not seen.errors, seen
         speed_limit(seen.worst, LONGEST)
     assert names(lab) == {"old"}
     assert streaming(lab) == ["streaming"]
-    assert "restore --discard" in lab.kbpg("plan", inventory=small_disks).everything
+    assert "restore --discard" in lab.kbpg("plan", inventory=small_disks).output
     undone = done(lab, small_disks, "restore", "--undo", "--yes")
     assert names(lab) == {"old", "new"}
     # The restored data has little WAL, so a clone fits next to it if the disk was sized for much more
-    assert streaming(lab) == ["streaming"] * (1 if "no disk space for a clone" in undone.everything else 2)
+    assert streaming(lab) == ["streaming"] * (1 if "no disk space for a clone" in undone.output else 2)
     done(lab, small_disks, "restore", "--discard", "--yes")
-    lab.await_whole(60)
+    lab.await_streaming(60)
     assert {text.strip() for text in lab.everywhere(f"ls {DATA}", DB).values()} == {"pgdata"}
     assert names(lab) == {"old", "new"}
 
@@ -422,7 +422,7 @@ def test_killed_restore_with_make_room_gets_its_replica_back(lab: Lab, small_dis
     before = moment(lab)
     tell(lab, "insert into steps values ('new')")
     process = lab.start("restore", "--to", before, "--yes", "--make-room", inventory=small_disks)
-    with killed_at_end(process):
+    with killed_on_exit(process):
         assert process.stderr
         assert any(said in line for line in process.stderr), "it never got there"
         time.sleep(1)
@@ -435,7 +435,7 @@ def test_killed_restore_with_make_room_gets_its_replica_back(lab: Lab, small_dis
         done(lab, small_disks, "restore", "--undo", "--yes")
     assert names(lab) == {"old", "new"}
     done(lab, small_disks, "restore", "--discard", "--yes")
-    lab.await_whole(60)
+    lab.await_streaming(60)
 
 
 def writes(lab: Lab) -> bool:
@@ -461,7 +461,7 @@ def test_disaster_recovery_from_the_repository_alone(lab: Lab, backed: Path) -> 
     assert refused.code == 2
     done(lab, backed, "restore", "--from-nothing", timeout=600)
     assert ask(lab, "select sum(id) from kept") == 5050
-    lab.await_whole(60)
+    lab.await_streaming(60)
     assert lab.kbpg("plan", inventory=backed).code == 0
     again = lab.kbpg("restore", "--from-nothing", inventory=backed)
     assert again.code == 1
@@ -490,7 +490,7 @@ def test_streamed_wal_survives_the_simultaneous_loss_of_all_db_hosts(lab: Lab, s
     tell(lab, "drop table if exists moments; create table moments (n int)")
     acknowledged: list[float] = []
     with lab.connect("haproxy-01", 5432, admin=True) as connection:
-        writer = threading.Thread(target=write_moments, args=(connection, acknowledged), daemon=True)
+        writer = threading.Thread(target=write_timestamped_rows, args=(connection, acknowledged), daemon=True)
         writer.start()
         lab.until(lambda: len(acknowledged) > 500, 60, "500 rows")
         with ThreadPoolExecutor(len(DB)) as pool:
@@ -503,11 +503,11 @@ def test_streamed_wal_survives_the_simultaneous_loss_of_all_db_hosts(lab: Lab, s
     restored = ask(lab, "select count(*) from moments")
     assert acknowledged[-1] - acknowledged[min(restored, len(acknowledged)) - 1] < LOST
     lab.until(lambda: "backup-stream" not in findings(lab, streamed), 60, "WAL is streamed again")
-    lab.await_whole(60)
+    lab.await_streaming(60)
     assert lab.kbpg("plan", inventory=streamed).code == 0
 
 
-def write_moments(connection: psycopg.Connection[Any], acknowledged: list[float]) -> None:
+def write_timestamped_rows(connection: psycopg.Connection[Any], acknowledged: list[float]) -> None:
     """Write one row per transaction until the connection is lost, and record when each was acknowledged."""
     with suppress(psycopg.Error):
         while True:
@@ -578,13 +578,13 @@ def test_two_minute_repository_outage_is_reported_and_loses_no_wal(
 ) -> None:
     """Clients are unaffected, kbpg reports the outage, and all WAL is archived afterwards."""
     with writing(lab) as load:
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         load.reset()
         began = time.monotonic()
         lab.sh("haproxy-02", "docker pause pgbackrest")
         try:
             lab.until(lambda: "backup-repository" in findings(lab, backed), 110, "backup-repository")
-            load.go_on_for(120 - (time.monotonic() - began))
+            load.keep_writing_for(120 - (time.monotonic() - began))
         finally:
             lab.sh("haproxy-02", "docker unpause pgbackrest")
         seen = load.seen()

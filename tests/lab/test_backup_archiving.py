@@ -34,7 +34,7 @@ def test_failover_during_a_repository_outage_loses_no_wal(lab):
         during_outage = cluster.now()
         with cluster.powered_off(primary):
             cluster.await_primary(other_than=primary)
-    lab.await_whole(180)
+    lab.await_streaming(180)
     cluster.insert(table, 5, 6, 7)
 
     assert cluster.restored_rows(table, "latest") == [1, 2, 3, 4, 5, 6, 7]
@@ -67,7 +67,7 @@ def test_leftover_segment_past_the_end_of_a_timeline_is_set_aside(lab):
     cluster = shared_cluster(lab)
     table, old_timeline = cluster.create_table(1), cluster.archive()[:8]
     cluster.ok("switchover", "--yes")
-    lab.await_whole(60)
+    lab.await_streaming(60)
     primary, first, second = lab.leader(), cluster.archive(), cluster.archive()
     leftover = old_timeline + second[8:]
     archive_under_another_name(cluster, first, leftover)
@@ -127,7 +127,7 @@ def test_replica_catches_up_from_the_archive(lab):
             cluster.insert(table, 3)
 
         cluster.await_rows_on(replica, table, [1, 2, 3])
-        lab.await_whole(60)
+        lab.await_streaming(60)
     assert lab.sh(replica, identity) == before, "the replica was cloned again"
 
 
@@ -161,7 +161,7 @@ def test_unresponsive_repository_does_not_hold_up_the_other(lab):
             )
             assert cluster.restored_rows(table, "latest") == list(range(8))
             ran = cluster.run("backup")
-            assert backups_in_second() - before, ran.everything
+            assert backups_in_second() - before, ran.output
 
         until(lambda: segments <= cluster.archived(), SCHEDULER_TIMEOUT, "the first repository to catch up")
         cluster.apply()

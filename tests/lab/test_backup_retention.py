@@ -87,7 +87,7 @@ def test_wal_is_discarded_before_the_data_disks_fill_and_the_gap_is_recorded(lab
         return all(cluster.free_mb(host, DATA) > 80 for host in DB)
 
     with cluster.broken_on_failure(), cluster.small_disk(DATA, *DB):
-        lab.await_whole(90)
+        lab.await_streaming(90)
         cluster.await_primary()
         cluster.archive()
         before, started = set(cluster.backups()), cluster.sql("select pg_postmaster_start_time()")
@@ -102,7 +102,7 @@ def test_wal_is_discarded_before_the_data_disks_fill_and_the_gap_is_recorded(lab
             assert cluster.sql("select pg_postmaster_start_time()") == started
             for host in DB:
                 cluster.resize(host, DATA, free_mb=2000)
-        lab.await_whole(60)
+        lab.await_streaming(60)
         cluster.await_finding("archive-discarded")
 
         until(lambda: set(cluster.backups()) - before, 2 * SCHEDULER_TIMEOUT, "a backup after the gap")
@@ -110,6 +110,6 @@ def test_wal_is_discarded_before_the_data_disks_fill_and_the_gap_is_recorded(lab
         assert lost
         assert all(any(gap["first"] <= segment <= gap["last"] for gap in gaps) for segment in lost), gaps
         ran = cluster.run("restore", "--to", written[lost[-1]], "--table", f"public.{table}")
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         assert cluster.restored_rows(table, "latest") == list(range(30))
     lab.wipe()  # archive-discarded is reported for a day

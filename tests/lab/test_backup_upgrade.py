@@ -42,7 +42,7 @@ def test_backups_of_an_earlier_version_restore_and_their_gap_is_reported(lab, tm
     lab.wipe()
     cluster = Cluster(lab, write_inventory(lab))
     install_earlier_version(cluster.inventory, tmp_path)
-    lab.await_whole(60)
+    lab.await_streaming(60)
     installed = lab.sh(DB[0], "cat /opt/keybuzz/backup/backup.py")
     assert installed == (tmp_path / "templates/backup/backup.py").read_text()
     manifest = f"{REPOSITORY}/backup/*/2*/backup.manifest"
@@ -63,7 +63,7 @@ def test_backups_of_an_earlier_version_restore_and_their_gap_is_reported(lab, tm
 
     with cluster.broken_on_failure():
         cluster.apply()
-        lab.await_whole(60)
+        lab.await_streaming(60)
 
         assert [(gap["first"], gap["last"]) for gap in cluster.gaps()] == [(lost, lost)]
         listing = cluster.json("backup", "list")
@@ -72,7 +72,7 @@ def test_backups_of_an_earlier_version_restore_and_their_gap_is_reported(lab, tm
         assert restored["values"] == [1]
         assert restored["recovered"]["backup"] == listing["backups"][0]["backup"]
         ran = cluster.run("restore", "--to", after_gap, "--table", f"public.{table}")
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
 
         until(lambda: len(cluster.backups()) > 1, SCHEDULER_TIMEOUT, "a backup after the gap")
         assert cluster.restored_rows(table, "latest") == [1, 2, 3, 4, 5]

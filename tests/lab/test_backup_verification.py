@@ -19,8 +19,8 @@ def test_backup_with_page_errors_is_reported_restorable_and_not_repeated(lab):
     lab.sh(lab.leader(), f"printf XXXX | dd of={DATA}/pgdata/{file} bs=1 seek=4000 conv=notrunc")
     try:
         ran = cluster.run("backup", "--full")
-        assert ran.code == 1, ran.everything
-        assert damaged in ran.everything
+        assert ran.code == 1, ran.output
+        assert damaged in ran.output
         before = list(cluster.backups())
         due = datetime.now(UTC) + timedelta(minutes=1)
         cluster.apply(lambda settings: settings["backup"].update(at=f"{due:%H:%M}"))
@@ -52,7 +52,7 @@ def test_restore_test_without_disk_space_spares_the_replica_and_the_backup(lab):
     cluster = shared_cluster(lab)
     replica, label = cluster.replicas()[0], list(cluster.backups())[-1]
     with cluster.small_disk(DATA, replica):
-        lab.await_whole(60)
+        lab.await_streaming(60)
         cluster.resize(replica, DATA, free_mb=20)  # more than a WAL segment, less than an empty cluster
         with sampling(lambda: cluster.free_mb(replica, DATA), interval=0) as free:
             output = lab.sh(replica, f"docker exec {RESTORE_TEST} 2>&1", check=False, timeout=180)

@@ -35,7 +35,7 @@ def test_change_that_breaks_writes_is_rolled_back(converged: Lab, misspelt: Path
     lab, started = converged, converged.started()
     assert lab.kbpg("plan", inventory=misspelt).code == 3
     ran = lab.kbpg("apply-all", "--json", inventory=misspelt)
-    print(f"{ran.seconds:.1f} s\n{ran.everything}")
+    print(f"{ran.seconds:.1f} s\n{ran.output}")
     assert ran.code == 1
     (failed,) = (each for each in json.loads(ran.out)["outcomes"] if each["status"] == "failed")
     assert failed["resource"] == "writes"

@@ -55,7 +55,7 @@ def test_clone_takes_writes_and_fails_over_without_changing_the_source_repositor
     for user, key in (("kb_app", "POSTGRES_APP_PASS"), ("kb_admin", "POSTGRES_SUPERPASS")):
         accepted = [clone.accepts(user, owner.credentials[key]) for owner in (clone.lab, lab)]
         assert accepted == [True, False], user
-    clone.lab.await_whole(60)
+    clone.lab.await_streaming(60)
     clone.ok("plan")
     until(clone.backups, SCHEDULER_TIMEOUT, "the clone's first backup")
 
@@ -64,7 +64,7 @@ def test_clone_takes_writes_and_fails_over_without_changing_the_source_repositor
     with clone.powered_off(primary):
         clone.await_primary(other_than=primary)
         clone.insert(table, 4)
-    clone.lab.await_whole(120)
+    clone.lab.await_streaming(120)
     assert clone.rows(table) == [1, 3, 4]
     assert clone.restored_rows(table, "latest") == [1, 3, 4]
     assert repository_contents(lab) == before

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.lab.conftest import DB, PROXIES, Lab, killed_at_end
+from tests.lab.conftest import DB, PROXIES, Lab, killed_on_exit
 from tests.lab.faults import psql
 
 pytestmark = pytest.mark.lab
@@ -41,12 +41,12 @@ def configuration(lab: Lab) -> dict[str, Any]:
 
 def settled(lab: Lab, inventory: Path) -> None:
     """Assert that no restart is pending and that apply-all has nothing to change."""
-    lab.await_whole(30)
+    lab.await_streaming(30)
     assert {host: lab.rest(host).get("pending_restart", False) for host in DB} == dict.fromkeys(DB, False)
     shown = lab.kbpg("config", "show", inventory=inventory)
-    assert shown.code == 0, shown.everything
+    assert shown.code == 0, shown.output
     planned = lab.kbpg("plan", inventory=inventory)
-    assert planned.code == 0, planned.everything
+    assert planned.code == 0, planned.output
 
 
 @pytest.mark.parametrize(
@@ -76,7 +76,7 @@ def test_invalid_setting_changes_nothing(
 ) -> None:
     before = configuration(converged)
     ran = converged.kbpg("config", "set", *arguments, inventory=inventory)
-    assert ran.code == 2, ran.everything
+    assert ran.code == 2, ran.output
     assert why in ran.err
     assert ran.out == ""
     assert inventory.read_bytes() == converged.inventory.read_bytes()
@@ -87,7 +87,7 @@ def test_reloadable_settings_are_set_and_unset_without_a_restart(converged: Lab,
     lab = converged
     started, before = lab.started(), configuration(lab)["ttl"]
     ran = lab.kbpg("config", "set", "work_mem=16MB", "ttl=25", inventory=inventory)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert "the cluster matches the inventory: apply-all would change nothing" in ran.out
     assert everywhere(lab, "work_mem") == {"16MB"}
     assert configuration(lab)["ttl"] == 25
@@ -99,7 +99,7 @@ def test_reloadable_settings_are_set_and_unset_without_a_restart(converged: Lab,
     }
     settled(lab, inventory)
     back = lab.kbpg("config", "set", "--unset", "work_mem", "--unset", "ttl", "--json", inventory=inventory)
-    assert back.code == 0, back.everything
+    assert back.code == 0, back.output
     document = json.loads(back.out)
     assert document["settings"] == {"work_mem": None, "ttl": None}
     assert document["left"] == document["problems"] == []
@@ -116,18 +116,18 @@ def test_a_preset_reaches_patroni_and_the_proxies(converged: Lab, inventory: Pat
     checks = "grep -c 'inter 1000ms fastinter 200ms downinter 500ms fall 6 rise 2' /opt/keybuzz/haproxy/haproxy.cfg"
     waits = "grep query_wait_timeout /opt/keybuzz/pgbouncer/pgbouncer.ini"
     ran = lab.kbpg("config", "set", "failover=balanced", inventory=inventory)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert [configuration(lab)[key] for key in ("ttl", "loop_wait", "retry_timeout")] == [30, 5, 10]
     assert set(lab.everywhere(checks, PROXIES).values()) == {"2\n"}
     assert set(lab.everywhere(waits, PROXIES).values()) == {"query_wait_timeout = 90\n"}
     assert lines_changed(lab, inventory) == ["- failover: instant", "+ failover: balanced"]
     settled(lab, inventory)
     back = lab.kbpg("config", "set", "--unset", "failover", inventory=inventory)
-    assert back.code == 0, back.everything
+    assert back.code == 0, back.output
     assert configuration(lab)["ttl"] == 20  # an inventory without the key has fast
     settled(lab, inventory)
     as_before = lab.kbpg("config", "set", "failover=instant", inventory=inventory)
-    assert as_before.code == 0, as_before.everything
+    assert as_before.code == 0, as_before.output
     assert configuration(lab)["ttl"] == 10
     assert lab.started() == started
 
@@ -138,12 +138,12 @@ def test_manual_change_is_shown_and_reverted(converged: Lab, inventory: Path) ->
     lab.sh(lab.leader(), edit)
     lab.until(lambda: everywhere(lab, "work_mem") == {"9MB"}, 15, "the change by hand is in force")
     shown = lab.kbpg("config", "show", "--json", inventory=inventory)
-    assert shown.code == 3, shown.everything
+    assert shown.code == 3, shown.output
     document = json.loads(shown.out)
     differing = {s["key"]: (s["cluster"], s["inventory"]) for s in document["settings"] if s["differs"]}
     assert differing == {"postgresql.parameters.work_mem": ("9MB", "4MB")}
     ran = lab.kbpg("config", "set", "jit=on", inventory=inventory)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert everywhere(lab, "work_mem") == {"4MB"}
     assert everywhere(lab, "jit") == {"on"}
     settled(lab, inventory)
@@ -155,7 +155,7 @@ def test_alter_system_override_is_reported(converged: Lab, inventory: Path) -> N
     psql(lab, host, "alter system set jit = 'off'; select pg_reload_conf()")
     try:
         ran = lab.kbpg("config", "set", "jit=on", inventory=inventory)
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         assert f"not in effect on {host}: jit is off: it was set with ALTER SYSTEM" in ran.out
     finally:
         psql(lab, host, "alter system reset jit; select pg_reload_conf()")
@@ -170,9 +170,9 @@ def test_setting_that_prevents_startup_is_rolled_back(converged: Lab, inventory:
     took effect is removed from the file (guc-file.l clears the flag only for parameters that are in the file).
     """
     lab = converged
-    lab.await_whole(30)
+    lab.await_streaming(30)
     ran = lab.kbpg("config", "set", "huge_pages=on", inventory=inventory, timeout=500)
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     assert f"{inventory.name} and the cluster were rolled back" in ran.err
     assert inventory.read_bytes() == lab.inventory.read_bytes()
     assert "huge_pages" not in configuration(lab)["postgresql"]["parameters"]
@@ -185,7 +185,7 @@ def test_config_set_refuses_a_paused_cluster(converged: Lab, inventory: Path) ->
     lab.sh(lab.leader(), "docker exec patroni patronictl -c /etc/patroni pause --wait")
     try:
         ran = lab.kbpg("config", "set", "jit=on", inventory=inventory)
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         assert "Patroni is paused" in ran.err
         assert "nothing was changed" in ran.err
         assert inventory.read_bytes() == lab.inventory.read_bytes()
@@ -196,8 +196,8 @@ def test_config_set_refuses_a_paused_cluster(converged: Lab, inventory: Path) ->
 @pytest.mark.faults
 def test_a_command_that_is_killed_is_finished_by_apply_all(converged: Lab, inventory: Path) -> None:
     lab = converged
-    lab.await_whole(60)
-    with killed_at_end(lab.start("config", "set", "max_connections=400", inventory=inventory)) as running:
+    lab.await_streaming(60)
+    with killed_on_exit(lab.start("config", "set", "max_connections=400", inventory=inventory)) as running:
         lab.until(lambda: "max_connections: 400" in inventory.read_text(), 30, "the inventory is written")
         running.kill()
         assert running.wait(10) == -signal.SIGKILL
@@ -218,7 +218,7 @@ def test_lowering_max_connections_on_a_replica_alone_fails_with_a_hint(
         inventory.read_text().replace("postgresql:\n", "postgresql:\n  max_connections: 360\n", 1)
     )
     ran = lab.kbpg("apply-all", "--limit", replica, inventory=inventory)
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     assert "hint: a replica cannot lower max_connections until the primary has been restarted" in ran.err
     lab.apply(inventory)
     assert everywhere(lab, "max_connections") == {"360"}

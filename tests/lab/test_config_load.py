@@ -33,13 +33,13 @@ def inventory(converged: Lab) -> Iterator[Path]:
 )
 def test_clients_wait_and_see_no_error(converged: Lab, inventory: Path, load: Load, setting: str) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     load.reset()
     ran = lab.kbpg("config", "set", setting, inventory=inventory)
-    load.go_on_for(1)
+    load.keep_writing_for(1)
     seen = load.stop()
     print(f"{setting}: {ran.seconds:.1f} s, {seen}")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert "the cluster matches the inventory: apply-all would change nothing" in ran.out
     name, _, value = setting.partition("=")
     assert {psql(lab, host, f"show {name}") for host in DB} == {value}

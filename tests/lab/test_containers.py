@@ -178,7 +178,7 @@ def test_a_changed_limit_reaches_the_running_containers(cluster: Lab) -> None:
     with cluster.connect("haproxy-01", 5432) as direct, cluster.connect("haproxy-01", 6432) as pooled:
         backend = direct.execute("select pg_backend_pid()").fetchone()
         plan = cluster.kbpg("plan", "--json", inventory=more)
-        assert plan.code == 3, plan.everything
+        assert plan.code == 3, plan.output
         changes = {
             (c["place"], c["resource"]): (c["impact"], c["lines"]) for c in json.loads(plan.out)["changes"]
         }
@@ -187,7 +187,7 @@ def test_a_changed_limit_reaches_the_running_containers(cluster: Lab) -> None:
         assert not [key for key in changes if key[1].startswith("container:")]
 
         done = cluster.kbpg("apply-all", "--json", inventory=more)
-        assert done.code == 0, done.everything
+        assert done.code == 0, done.output
         reloads = {(host, "loaded:haproxy") for host in PROXIES}
         files = {(host, "file:/opt/keybuzz/haproxy/haproxy.cfg") for host in PROXIES}
         assert cluster.changed(done) == all_limits | reloads | files
@@ -196,7 +196,7 @@ def test_a_changed_limit_reaches_the_running_containers(cluster: Lab) -> None:
 
         none = limits(cluster, 0, "no-limit.yaml", max_connections=8000)
         done = cluster.kbpg("apply-all", "--json", inventory=none)
-        assert cluster.changed(done) == all_limits, done.everything
+        assert cluster.changed(done) == all_limits, done.output
         assert min(kept(cluster, host, name) for host, name in PROGRAMS) >= 1 << 60
         assert cluster.kbpg("plan", inventory=none).code == 0
 

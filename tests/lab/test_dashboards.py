@@ -32,7 +32,7 @@ def inventory(lab: Lab) -> Iterator[Path]:
     """A cluster with exporters, a verified backup, a drill result, and kbpg's findings."""
     path = lab.edited(lab.directory / "dashboards.yaml", watched)
     lab.apply(path, timeout=600)
-    lab.await_whole(60)
+    lab.await_streaming(60)
     assert lab.kbpg("drill", "pgbouncer-crash", inventory=path).code == 0
 
     def proven() -> bool:
@@ -40,7 +40,7 @@ def inventory(lab: Lab) -> Iterator[Path]:
 
     lab.until(proven, 180, "a backup that was proven")
     ran = lab.kbpg("monitoring", "watch", "--once", inventory=path)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     yield path
     lab.apply()
     lab.everywhere("rm -rf /opt/keybuzz/backup")

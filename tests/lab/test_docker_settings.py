@@ -67,7 +67,7 @@ def settled(converged: Lab) -> Iterator[Lab]:
             write(converged, host, text)
             converged.sh(host, RESTART)
     converged.apply()
-    converged.await_whole(60)
+    converged.await_streaming(60)
 
 
 def test_installation_keeps_custom_docker_settings(settled: Lab) -> None:
@@ -81,10 +81,10 @@ def test_installation_keeps_custom_docker_settings(settled: Lab) -> None:
         lab.sh(host, RESTART)
         assert lab.sh(host, LIVE).strip() == "true"
     lab.apply()
-    lab.await_whole(60)
+    lab.await_streaming(60)
     started = lab.started()
     ran = lab.apply()
-    assert "no changes were needed" in ran.everything
+    assert "no changes were needed" in ran.output
     assert lab.kbpg("plan").code == 0
     assert lab.started() == started
     assert {host: read(lab, host) for host in texts} == texts
@@ -100,10 +100,10 @@ def test_simultaneous_docker_restarts_do_not_affect_clients(converged: Lab, spee
     assert set(lab.everywhere(LIVE).values()) == {"true\n"}
     started = lab.started()
     with writing(lab) as load:
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         load.reset()
         lab.everywhere(RESTART)
-        load.go_on_for(2)
+        load.keep_writing_for(2)
         seen = load.stop()
     print(seen)
     assert (seen.errors, seen.lost) == ((), 0), str(seen)
@@ -136,7 +136,7 @@ def test_existing_cluster_gets_live_restore_without_a_restart(settled: Lab) -> N
     assert (broken["id"], broken["host"]) == ("docker-settings", host)
     assert "line 1: JSON does not allow comments" in broken["seen"]
     planned = lab.kbpg("plan")
-    assert planned.code == 0, planned.everything
+    assert planned.code == 0, planned.output
     assert "Docker will fail at its next start" in planned.out
     lab.apply()
     write(lab, host, mine.replace("false", "true"))
@@ -145,7 +145,7 @@ def test_existing_cluster_gets_live_restore_without_a_restart(settled: Lab) -> N
 def test_a_healthy_cluster_is_healthy_every_time(converged: Lab) -> None:
     """HAProxy checks every node continuously, so nearly every diagnosis overlaps with a health check."""
     seen = [converged.kbpg("diagnose") for _ in range(20)]
-    assert [ran.everything for ran in seen if ran.code != 0] == []
+    assert [ran.output for ran in seen if ran.code != 0] == []
 
 
 def test_wiped_proxy_is_one_finding_and_is_repaired(converged: Lab) -> None:
@@ -158,7 +158,7 @@ def test_wiped_proxy_is_one_finding_and_is_repaired(converged: Lab) -> None:
     found = json.loads(lab.kbpg("diagnose", "--json").out)["findings"]
     assert [(f["id"], f["host"]) for f in found if f["severity"] != "notice"] == [("host-empty", host)]
     repaired = lab.kbpg("diagnose", "--repair", "--yes")
-    assert repaired.code == 0, repaired.everything
+    assert repaired.code == 0, repaired.output
     assert lab.kbpg("plan").code == 0
 
 
@@ -173,4 +173,4 @@ def test_destroy_restores_the_original_docker_settings(lab: Lab) -> None:
     assert {host: read(lab, host) for host in HOSTS} == dict.fromkeys(HOSTS, "") | {PROXIES[0]: mine}
     assert set(lab.everywhere(LIVE).values()) == {"false\n"}
     lab.apply()
-    lab.await_whole(60)
+    lab.await_streaming(60)

@@ -79,11 +79,11 @@ def test_drift_is_reported_and_fixed(
     before = cluster.started()
     drift(cluster)
     plan = cluster.kbpg("plan", "--json")
-    assert plan.code == 3, plan.everything
+    assert plan.code == 3, plan.output
     named = {r for _, r in cluster.changed(plan) if not r.startswith("probe:")}
     assert named == set(resources.split(", "))
     done = cluster.kbpg("apply-all", "--json")
-    assert done.code == 0, done.everything
+    assert done.code == 0, done.output
     # a rewritten file also needs a reload
     assert {r for _, r in cluster.changed(done)} - {"loaded:haproxy"} == set(resources.split(", "))
     after = cluster.started()
@@ -102,13 +102,13 @@ def test_changed_option_of_haproxy_is_one_diff_and_a_reload(cluster: Lab) -> Non
     with cluster.connect("haproxy-01", 5432) as connection:
         backend = connection.execute("select pg_backend_pid()").fetchone()
         plan = cluster.kbpg("plan", "--json", inventory=inventory)
-        assert plan.code == 3, plan.everything
+        assert plan.code == 3, plan.output
         assert cluster.changed(plan) == {(proxy, config) for proxy in PROXIES}
         changes = json.loads(plan.out)["changes"]
         assert all(change["lines"] == ["-    maxconn 5000", "+    maxconn 4000"] for change in changes)
         assert {change["impact"] for change in changes} == {"reload"}
         done = cluster.kbpg("apply-all", "--json", inventory=inventory)
-        assert done.code == 0, done.everything
+        assert done.code == 0, done.output
         assert cluster.changed(done) == {(p, r) for p in PROXIES for r in (config, "loaded:haproxy")}
         assert connection.execute("select pg_backend_pid()").fetchone() == backend
     assert cluster.started() == before
@@ -122,7 +122,7 @@ def test_a_stopped_pgbouncer_is_started_though_haproxy_is_reloaded_before_it(clu
     edit_haproxy(cluster)
     cluster.sh("haproxy-01", "docker stop pgbouncer")
     done = cluster.kbpg("apply-all", "--json")
-    assert done.code == 0, done.everything
+    assert done.code == 0, done.output
     mended = {resource for host, resource in cluster.changed(done) if host == "haproxy-01"}
     assert {"loaded:haproxy", "container:pgbouncer"} <= mended
     assert cluster.one("haproxy-01", 6432, "select 1") == 1
@@ -134,7 +134,7 @@ def test_expired_superuser_password_is_made_valid_again(cluster: Lab) -> None:
     with cluster.connect("haproxy-01", 5432, admin=True, dbname="postgres") as connection:
         connection.execute("alter role kb_admin valid until '2020-01-01'")
     done = cluster.kbpg("apply-all", "--json")
-    assert done.code == 0, done.everything
+    assert done.code == 0, done.output
     assert "access:kb_admin" in {resource for _, resource in cluster.changed(done)}
     assert cluster.kbpg("plan").code == 0
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.lab.conftest import DB, HOSTS, KBPG, Lab, killed_at_end
+from tests.lab.conftest import DB, HOSTS, KBPG, Lab, killed_on_exit
 from tests.lab.load import writing
 from tests.plugins.benchmarks import SpeedLimit
 
@@ -31,7 +31,7 @@ APART = 2.0
 
 def drilled(lab: Lab, *args: str, timeout: float = 400, inventory: Path | None = None) -> dict[str, Any]:
     ran = lab.kbpg("drill", *args, "--json", timeout=timeout, inventory=inventory)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     return dict(json.loads(ran.out))
 
 
@@ -43,19 +43,19 @@ def in_order(lab: Lab, inventory: Path | None = None) -> None:
     leftovers = "ls -d /opt/keybuzz/postgres/*drill* 2>/dev/null || true"
     rules = lab.everywhere(f"iptables -S; ip6tables -S; {leftovers}", HOSTS)
     assert "drill" not in json.dumps(rules).lower()
-    lab.await_whole(30)
+    lab.await_streaming(30)
     assert lab.kbpg("plan", inventory=inventory).code == 0
 
 
 @pytest.mark.parametrize("name", [*SHORT, *(pytest.param(name, marks=pytest.mark.drills) for name in LONG)])
 def test_no_acknowledged_row_is_lost(converged: Lab, name: str, speed_limit: SpeedLimit) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     with writing(lab, clients=4) as load:
-        load.go_on_for(0.5)
+        load.keep_writing_for(0.5)
         load.reset()
         document = drilled(lab, name)
-        load.go_on_for(0.5, deadline=90)
+        load.keep_writing_for(0.5, deadline=90)
         seen = load.stop()
     (drill,) = document["drills"]
     figures = drill["figures"]
@@ -82,9 +82,9 @@ def test_no_acknowledged_row_is_lost(converged: Lab, name: str, speed_limit: Spe
 @pytest.mark.faults
 def test_killed_drill_is_undone_by_the_next_locking_command(converged: Lab) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
-    with killed_at_end(lab.start("drill", "leader-partition")) as process:
+    with killed_on_exit(lab.start("drill", "leader-partition")) as process:
         lab.until(lambda: "KBPG-DRILL" in lab.sh(leader, "iptables -S"), 60, "the leader is cut off")
         os.kill(process.pid, signal.SIGKILL)
         process.wait(10)
@@ -98,29 +98,29 @@ def test_killed_drill_is_undone_by_the_next_locking_command(converged: Lab) -> N
         "the drill is undone",
     )
     assert "KBPG-DRILL" not in lab.sh(leader, "iptables -S")
-    whole_again(lab)
+    await_healthy_after_drill(lab)
     in_order(lab)
 
 
 @pytest.mark.faults
 def test_host_powered_off_by_a_killed_drill_is_powered_on(converged: Lab) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
-    with killed_at_end(lab.start("drill", "leader-poweroff")) as process:
+    with killed_on_exit(lab.start("drill", "leader-poweroff")) as process:
         lab.until(lambda: not running(leader), 60, "the leader's host is off")
         os.kill(process.pid, signal.SIGKILL)
         process.wait(10)
     ran = lab.kbpg("apply-all")
     assert f"power on {leader}" in ran.err
     assert running(leader)
-    whole_again(lab)
+    await_healthy_after_drill(lab)
     in_order(lab)
 
 
-def whole_again(lab: Lab) -> None:
+def await_healthy_after_drill(lab: Lab) -> None:
     """Wait until the cluster is healthy, then drop the drill's database if that was impossible without a primary."""
-    lab.await_whole(90)
+    lab.await_streaming(90)
     if (lab.directory / ".kbpg" / "drill.json").exists():
         lab.apply()
 
@@ -150,7 +150,7 @@ def test_drill_refuses_a_cluster_that_is_not_a_lab(lab: Lab, tmp_path: Path) -> 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_drills_in_random_order_lose_no_rows(converged: Lab, seed: int) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     minutes = os.environ.get("KBPG_DRILL_MINUTES", "10")
     report = lab.directory / f"drills-{seed}"
     document = drilled(
@@ -204,7 +204,7 @@ def test_restore_drill_killed_after_the_cutover_is_undone(lab: Lab, backed: Path
     """The next command switches back to the original data, which has the rows written after the recovery target."""
     with lab.connect("haproxy-01", 5432, admin=True) as connection:
         connection.execute("drop table if exists kept; create table kept (n int)")
-    with killed_at_end(lab.start("drill", "restore", inventory=backed)) as process:
+    with killed_on_exit(lab.start("drill", "restore", inventory=backed)) as process:
         assert process.stderr
         assert any("recovery target: " in line for line in process.stderr), "it never got there"
         with lab.connect("haproxy-01", 5432, admin=True) as connection:
@@ -215,6 +215,6 @@ def test_restore_drill_killed_after_the_cutover_is_undone(lab: Lab, backed: Path
     ran = lab.apply(backed)
     assert "drill restore was interrupted" in ran.err
     assert lab.one("haproxy-01", 5432, "select count(*) from kept", admin=True) == 1
-    lab.await_whole(60)
+    lab.await_streaming(60)
     assert data(lab) == {"pgdata"}
     in_order(lab, backed)

@@ -191,7 +191,7 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Ready]
 def application(lab: Lab) -> Iterator[Path]:
     """An inventory to which `kbpg app` has added an application, whose password has special characters."""
     lab.apply()
-    lab.await_whole(60)
+    lab.await_streaming(60)
     credentials, inventory = lab.directory / "credentials" / "postgres.env", lab.directory / "drivers.yaml"
     kept = credentials.read_text()
     try:
@@ -200,11 +200,11 @@ def application(lab: Lab) -> Iterator[Path]:
         lab.edited(inventory, lambda settings: settings.setdefault("haproxy", {}).update(balance="source"))
         lab.apply(inventory)
         ran = lab.kbpg("app", NAME, "--yes", "--format", "docker", inventory=inventory)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         assert f"PGPASSWORD={PASSWORD}" in ran.out.splitlines()
         text = inventory.read_text()
         again = lab.kbpg("app", NAME, "--format", "docker", inventory=inventory)
-        assert (again.code, again.out, inventory.read_text()) == (0, ran.out, text), again.everything
+        assert (again.code, again.out, inventory.read_text()) == (0, ran.out, text), again.output
         yield inventory
     finally:
         inventory.unlink(missing_ok=True)
@@ -240,9 +240,9 @@ def seen(
 
     def switch() -> None:
         ran = lab.kbpg("switchover", inventory=application)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
 
-    lab.await_whole(60)
+    lab.await_streaming(60)
     options = ("--seconds", str(SECONDS), *(("--read",) if way.startswith("read") else ()))
     found = run_together(ready, texts, options, tmp_path_factory.mktemp(way), switch)
     for name, each in found.items():

@@ -45,9 +45,9 @@ def test_primary_lost_during_a_bulk_load_is_replaced_in_the_predicted_time(
 
 def drilled(lab: Lab, inventory: Path, name: str) -> list[dict[str, Any]]:
     """Run a drill `RUNS` times, and assert that no acknowledged row is lost."""
-    lab.await_whole(60)
+    lab.await_streaming(60)
     ran = lab.kbpg("drill", name, "--times", str(RUNS), "--json", inventory=inventory, timeout=1100)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     found = json.loads(ran.out)["drills"]
     assert [(each["figures"]["lost"], each["figures"]["duplicated"]) for each in found] == [(0, 0)] * RUNS
     return list(found)

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from tests.lab import faults as f
 from tests.lab import faults_patroni as p
-from tests.lab.conftest import DB, Lab, Ran
-from tests.lab.faults import Fault, back, on, on_leader
+from tests.lab.conftest import DB, CommandResult, Lab
+from tests.lab.faults import Fault, back, on, on_primary
 from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
@@ -51,7 +51,7 @@ FAULTS = (
         "docker-down",
         "critical",
         "dockerd ended on a host whose systemd is a stand-in",
-        p.docker_ended,
+        p.docker_stopped,
         after=p.without_systemctl,
     ),
     Fault(
@@ -171,7 +171,7 @@ FAULTS = (
         "raft-unreachable",
         "warning",
         "Raft's packets between the two followers dropped",
-        f.two_cut_apart,
+        f.partition_followers,
         f.everywhere(f.MENDED_CABLE),
     ),
     Fault(
@@ -191,7 +191,7 @@ FAULTS = (
         "raft-silent",
         "critical",
         "packets from a replica to its own port 7000 dropped",
-        p.deaf_raft,
+        p.unresponsive_raft,
         back(f.MENDED_CABLE),
     ),
     # --- Patroni and replication
@@ -250,7 +250,7 @@ FAULTS = (
         "replica-not-streaming",
         "critical",
         "packets from a replica to the leader's port 5432 dropped",
-        p.no_way_to_the_leader,
+        p.block_replica_to_primary,
         back(f.MENDED_CABLE),
     ),
     Fault(
@@ -284,8 +284,8 @@ FAULTS = (
         "slot-unused",
         "warning",
         "a slot of nobody's, which Patroni was told to ignore",
-        p.slot_of_nobody,
-        p.no_slot_of_nobody,
+        p.orphaned_slot,
+        p.drop_orphaned_slot,
     ),
     Fault(
         "synchronous-missing",
@@ -298,31 +298,31 @@ FAULTS = (
         "database-missing",
         "critical",
         "the database renamed",
-        p.database_away,
-        after=p.database_back,
+        p.database_missing,
+        after=p.restore_original_database,
     ),
     Fault(
         "role-missing",
         "critical",
         "the role renamed",
-        on_leader("alter role kb_app rename to kb_app_away"),
-        f.back_on_leader("alter role kb_app_away rename to kb_app"),
+        on_primary("alter role kb_app rename to kb_app_away"),
+        f.undo_on_primary("alter role kb_app_away rename to kb_app"),
     ),
     Fault(
         "role-password",
         "critical",
         "ALTER ROLE kb_app PASSWORD",
-        on_leader("alter role kb_app password 'something else'"),
+        on_primary("alter role kb_app password 'something else'"),
     ),
     Fault(
         "scram-missing",
         "critical",
         "a role made with password_encryption = md5",
-        on_leader(
+        on_primary(
             "set password_encryption = 'md5'; set pg_stat_statements.track_utility = off;"
             " create role old_app login password 'of old'"
         ),
-        f.back_on_leader("drop role old_app"),
+        f.undo_on_primary("drop role old_app"),
     ),
     Fault(
         "unsafe-setting",
@@ -340,7 +340,7 @@ FAULTS = (
         "extension-missing",
         "critical",
         "DROP EXTENSION vector",
-        on_leader("drop extension vector", "keybuzz"),
+        on_primary("drop extension vector", "keybuzz"),
     ),
     Fault(
         "extension-version",
@@ -381,14 +381,14 @@ FAULTS = (
         "haproxy-unusable",
         "critical",
         "packets from a proxy to the leader's port 5432 dropped",
-        p.no_way_from_the_proxy,
+        p.block_proxy_to_primary,
         back(f.MENDED_CABLE),
     ),
     Fault(
         "port-blocked",
         "warning",
         "packets from a proxy to a replica's port 8008 dropped",
-        p.no_way_to_a_replica,
+        p.block_proxy_to_replica,
         back(f.MENDED_CABLE, "haproxy-01"),
     ),
     # --- PgBouncer
@@ -409,13 +409,13 @@ FAULTS = (
         "pgbouncer-target",
         "critical",
         "pgbouncer.ini names a node, and a reload",
-        f.past_haproxy,
+        f.bypass_haproxy,
     ),
     Fault(
         "pgbouncer-auth-query",
         "critical",
         "DROP FUNCTION pgbouncer.user_lookup",
-        on_leader("drop function pgbouncer.user_lookup"),
+        on_primary("drop function pgbouncer.user_lookup"),
     ),
     Fault(
         "pgbouncer-unusable",
@@ -435,7 +435,7 @@ FAULTS = (
         "certificate-expires",
         "warning",
         "a proxy's server.crt replaced by one that expires in ten days",
-        f.soon_expired,
+        f.expiring_certificate,
         back(f.CERTIFICATE_BACK),
     ),
     Fault(
@@ -459,20 +459,20 @@ FAULTS = (
 )
 
 
-def diagnose(lab: Lab, *args: str) -> tuple[Ran, dict[str, Any]]:
+def diagnose(lab: Lab, *args: str) -> tuple[CommandResult, dict[str, Any]]:
     ran = lab.kbpg("diagnose", "--json", *args)
     assert ran.out, ran.err
     assert_no_secret(lab, ran)
     return ran, dict(json.loads(ran.out))
 
 
-def assert_no_secret(lab: Lab, ran: Ran) -> None:
+def assert_no_secret(lab: Lab, ran: CommandResult) -> None:
     """Search kbpg's output for every password in the credentials file, and for SCRAM verifiers."""
     text = (lab.directory / "credentials" / "postgres.env").read_text()
     values = re.findall(r"^\w*PASS\w*='?([^'\n]+)'?$", text, re.MULTILINE)
     assert len(values) >= 2, "no password in the credentials file"
-    assert not [value for value in values if value in ran.everything]
-    assert "SCRAM-SHA-256$" not in ran.everything.replace("SCRAM-SHA-256$4096:***", "")
+    assert not [value for value in values if value in ran.output]
+    assert "SCRAM-SHA-256$" not in ran.output.replace("SCRAM-SHA-256$4096:***", "")
 
 
 def serious(document: dict[str, Any]) -> list[tuple[str, str, str]]:
@@ -558,9 +558,9 @@ def repaired(lab: Lab, fault: Fault) -> None:
     print(f"repair: exit {ran.code}, {ran.seconds:.1f} s")
     for each in document["repairs"]:
         print(f"  {each['host']}: {each['finding']}: {each['verdict']}: {each['said'] or each['error']}")
-    assert ran.code == 0, ran.everything
-    assert document["repairs"], ran.everything
-    assert {each["verdict"] for each in document["repairs"]} == {"mended"}, ran.everything
+    assert ran.code == 0, ran.output
+    assert document["repairs"], ran.output
+    assert {each["verdict"] for each in document["repairs"]} == {"mended"}, ran.output
 
 
 def assert_named(lab: Lab, fault: Fault, host: str) -> dict[str, Any]:
@@ -637,7 +637,7 @@ def test_two_damaged_raft_logs_require_raft_rebuild(healthy: Lab, row: str) -> N
         assert not [each for each in json.loads(ran.out)["repairs"] if each["finding"] == "raft-log-damaged"]
     finally:
         rebuilt = lab.kbpg("raft", "rebuild", "--yes", timeout=400)
-    assert rebuilt.code == 0, rebuilt.everything
+    assert rebuilt.code == 0, rebuilt.output
     await_healthy(lab)
     assert_kept(lab, row)
     lab.everywhere(f"rm -rf {f.RAFT_LOG.rpartition('/')[0]}.before-*", DB)
@@ -656,7 +656,7 @@ def test_inventory_that_exceeds_host_resources_is_reported(healthy: Lab) -> None
     finally:
         wanted.unlink()
     found = serious(json.loads(ran.out))
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     assert found[0] == ("nofile-low", "haproxy-01", "critical")
     assert ("memory-promised", "db-master-01", "warning") in found
 
@@ -687,7 +687,7 @@ def test_repair_does_not_act_on_two_primaries(healthy: Lab, row: str) -> None:
     p.second_primary(healthy)
     try:
         ran = healthy.kbpg("diagnose", "--repair", "--yes", "--json")
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         assert json.loads(ran.out)["repairs"] == []
         assert all(healthy.rest(host).get("pause") for host in DB)
         assert f.psql(healthy, second, "select count(*) from of_the_second") == "0"
@@ -712,7 +712,7 @@ def test_two_faults_at_once(healthy: Lab, row: str) -> None:
 
     healthy.until(both, NOTICED, "both causes, and nothing that follows from them")
     ran = healthy.kbpg("diagnose", "--repair", "--yes")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     await_healthy(healthy)
     assert_kept(healthy, row)
 
@@ -747,7 +747,7 @@ def test_a_healthy_cluster_is_healthy_twenty_times(healthy: Lab, speed_limit: Sp
     for _ in range(20):
         ran, document = diagnose(healthy)
         seconds.append(ran.seconds)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         assert {each["id"] for each in document["findings"]} == NOTICES
         assert not document["unreachable"]
     shown = f"min {min(seconds):.2f}, median {statistics.median(seconds):.2f}, max {max(seconds):.2f} s"

@@ -45,7 +45,7 @@ wait
 """
 
 
-class Stranger:
+class OutsideHost:
     """A container on the lab's network that is not in the inventory."""
 
     def __init__(self, lab: Lab, name: str, address: str) -> None:
@@ -68,7 +68,7 @@ def attempt(lab: Lab, container: str, *more: tuple[str, int]) -> Reached:
 
 
 @pytest.fixture
-def stranger(lab: Lab) -> Iterator[Stranger]:
+def stranger(lab: Lab) -> Iterator[OutsideHost]:
     name = f"kbpg-stranger-{uuid.uuid4().hex[:8]}"
     argv = ["docker", "run", "--detach", "--rm", "--name", name, "--network", NETWORK]
     subprocess.run(
@@ -79,7 +79,7 @@ def stranger(lab: Lab) -> Iterator[Stranger]:
         asked = ["docker", "inspect", "--format", form, name]
         address = subprocess.run(asked, capture_output=True, text=True, timeout=60, check=True).stdout.strip()
         assert address not in lab.addresses.values()
-        yield Stranger(lab, name, address)
+        yield OutsideHost(lab, name, address)
     finally:
         subprocess.run(["docker", "rm", "--force", name], capture_output=True, timeout=60, check=False)
 
@@ -109,7 +109,7 @@ def expected(*, proxies: str) -> Reached:
     return found | {(host, port): proxies for host in PROXIES for port in PROXY_PORTS}
 
 
-def test_reachable_ports_match_the_documentation(cluster: Lab, stranger: Stranger) -> None:
+def test_reachable_ports_match_the_documentation(cluster: Lab, stranger: OutsideHost) -> None:
     everything = {(host, port): "open" for host in HOSTS for port in (SSH, *PORTS[host])}
     assert stranger.reaches() == everything
     nobody = managed(cluster, [])
@@ -120,7 +120,7 @@ def test_reachable_ports_match_the_documentation(cluster: Lab, stranger: Strange
     # Nothing was restarted, the cluster is healthy, and the hosts reach each other
     assert cluster.started() == before
     validated = cluster.kbpg("validate", inventory=nobody, timeout=400)
-    assert validated.code == 0, validated.everything
+    assert validated.code == 0, validated.output
     for proxy in PROXIES:
         mine = attempt(cluster, f"kbpg-{proxy}")
         assert {key for key, answer in mine.items() if answer == "dropped"} == {(host, 7000) for host in DB}
@@ -137,7 +137,7 @@ def test_reachable_ports_match_the_documentation(cluster: Lab, stranger: Strange
     assert cluster.kbpg("plan").code == 0
 
 
-def test_external_prometheus_reaches_only_the_metrics_ports(cluster: Lab, stranger: Stranger) -> None:
+def test_external_prometheus_reaches_only_the_metrics_ports(cluster: Lab, stranger: OutsideHost) -> None:
     def change(settings: dict[str, Any]) -> None:
         settings.setdefault("prepare", {}).update(firewall="managed", allowed_clients=[])
         settings["monitoring"] = {"scrape_from": [stranger.address]}
@@ -150,7 +150,7 @@ def test_external_prometheus_reaches_only_the_metrics_ports(cluster: Lab, strang
     }
 
 
-def test_manually_changed_rules_are_reported_and_fixed(cluster: Lab, stranger: Stranger) -> None:
+def test_manually_changed_rules_are_reported_and_fixed(cluster: Lab, stranger: OutsideHost) -> None:
     inventory = managed(cluster, [])
     cluster.apply(inventory)
     one_rule = (
@@ -168,17 +168,17 @@ def test_manually_changed_rules_are_reported_and_fixed(cluster: Lab, stranger: S
     for host, script, named in by_hand:
         cluster.sh(host, script)
         plan = cluster.kbpg("plan", "--json", inventory=inventory)
-        assert plan.code == 3, (script, plan.everything)
+        assert plan.code == 3, (script, plan.output)
         assert cluster.changed(plan) == {(host, each) for each in named}, script
         diagnosed = cluster.kbpg("diagnose", inventory=inventory)
-        assert diagnosed.code == 3, (script, diagnosed.everything)
+        assert diagnosed.code == 3, (script, diagnosed.output)
         assert "drift" in diagnosed.out
         cluster.apply(inventory)
         assert cluster.kbpg("plan", inventory=inventory).code == 0, script
     assert stranger.reaches() == expected(proxies="dropped")
 
 
-def test_rules_survive_a_reboot(cluster: Lab, stranger: Stranger) -> None:
+def test_rules_survive_a_reboot(cluster: Lab, stranger: OutsideHost) -> None:
     inventory, leader = managed(cluster, []), cluster.leader()
     cluster.apply(inventory)  # from here on, Patroni is unreachable from this machine
     host = next(host for host in DB if host != leader)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from tests.lab.conftest import DB, HOSTS, Lab, Ran
+from tests.lab.conftest import DB, HOSTS, CommandResult, Lab
 from tests.lab.faults import HAPROXY_CFG, replica
 from tests.lab.test_findings import power
 
@@ -28,7 +28,7 @@ class Away:
     def others(self) -> tuple[str, ...]:
         return tuple(name for name in HOSTS if name != self.host)
 
-    def kbpg(self, *args: str, **settings: dict[str, Any]) -> Ran:
+    def kbpg(self, *args: str, **settings: dict[str, Any]) -> CommandResult:
         """Run a command on all other hosts, with these inventory settings."""
         return self.lab.kbpg(*args, "--limit", ",".join(self.others), inventory=self.edited(**settings))
 
@@ -51,7 +51,7 @@ class Away:
 def away(converged: Lab) -> Iterator[Away]:
     """A powered-off replica. Afterwards it is running again, and the cluster matches the inventory."""
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     host, leader = replica(lab), lab.leader()
     power(host, "kill")
     try:
@@ -60,7 +60,7 @@ def away(converged: Lab) -> Iterator[Away]:
         yield Away(lab, host)
     finally:
         power(host, "start")
-        lab.await_whole(120)
+        lab.await_streaming(120)
         lab.apply()
 
 
@@ -69,23 +69,23 @@ def test_limit_changes_the_other_hosts_while_a_db_host_is_down(away: Away) -> No
     without = lab.kbpg("apply-all")
     assert without.code == 1
     assert f"to continue with only the reachable hosts: --limit {','.join(away.others)}" in without.err, (
-        without.everything
+        without.output
     )
     ran = away.kbpg("apply-all", haproxy={"drain_timeout": 1800})
-    assert ran.code == 0, ran.everything
-    assert f"note: 1 of 2 replicas streaming; {away.host} is excluded by --limit" in ran.out, ran.everything
+    assert ran.code == 0, ran.output
+    assert f"note: 1 of 2 replicas streaming; {away.host} is excluded by --limit" in ran.out, ran.output
     for proxy in ("haproxy-01", "haproxy-02"):
         assert "hard-stop-after 1800s" in lab.sh(proxy, f"cat {HAPROXY_CFG}")
         assert lab.one(proxy, 6432, "select 1") == 1
     assert away.kbpg("plan", haproxy={"drain_timeout": 1800}).code == 0
     again = away.kbpg("apply-all")
-    assert again.code == 0, again.everything
+    assert again.code == 0, again.output
 
 
 def test_certificates_are_renewed_while_a_db_host_is_down(away: Away) -> None:
     before, started = away.certificates(), away.started()
     ran = away.kbpg("credentials", "renew-tls")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     after = away.certificates()
     assert all(before[name] != after[name] for name in before)
     assert away.started() == started
@@ -96,24 +96,24 @@ def test_node_is_not_restarted_while_another_is_down(away: Away) -> None:
     """With two of three nodes down, writes would stop."""
     started = away.started()
     ran = away.kbpg("apply-all", postgresql={"parameters": {"max_files_per_process": 1500}})
-    assert ran.code == 1, ran.everything
-    assert f"cannot restart this node safely: {away.host} is not streaming" in ran.everything, ran.everything
+    assert ran.code == 1, ran.output
+    assert f"cannot restart this node safely: {away.host} is not streaming" in ran.output, ran.output
     (other,) = (name for name in away.others if name in DB and not leads(away.lab, name))
     restart = away.lab.kbpg("restart", "--host", other)
-    assert restart.code == 1, restart.everything
+    assert restart.code == 1, restart.output
     assert away.started() == started
     in_force = {"parameters": {"max_files_per_process": 1000}}
     back = away.kbpg("apply-all", postgresql=in_force)
-    assert back.code == 0, back.everything
+    assert back.code == 0, back.output
     assert away.kbpg("plan", postgresql=in_force).code == 0
 
 
 @pytest.mark.parametrize("command", [("config", "set", "work_mem=16MB"), ("credentials", "rotate", "app")])
 def test_commands_that_need_every_host_explain_why_they_fail(away: Away, command: tuple[str, ...]) -> None:
     ran = away.lab.kbpg(*command)
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     words = {"config": "if a host will be down for long", "credentials": "all hosts must be reachable"}
-    assert words[command[0]] in ran.err, ran.everything
+    assert words[command[0]] in ran.err, ran.output
 
 
 def leads(lab: Lab, host: str) -> bool:

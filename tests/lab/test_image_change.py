@@ -66,7 +66,7 @@ def others(lab: Lab) -> dict[tuple[str, str], str]:
 def assert_planned(lab: Lab, inventory: Path, leader: str) -> None:
     """`plan` announces the impact on clients: a switchover for the primary, and a restart for each replica."""
     ran = lab.kbpg("plan", "--json", inventory=inventory)
-    assert ran.code == 3, ran.everything
+    assert ran.code == 3, ran.output
     changes = {(each["place"], each["resource"]): each["impact"] for each in json.loads(ran.out)["changes"]}
     assert {place: changes.get((place, "container:patroni")) for place in DB} == {
         host: "switchover" if host == leader else "restart" for host in DB
@@ -78,7 +78,7 @@ def roll(lab: Lab, load: Load, inventory: Path) -> tuple[Watch, Seen, float]:
     load.reset()
     with watching({host: [lab.addresses[host]] for host in DB}) as watch:
         ran = lab.apply(inventory, timeout=500)
-        load.go_on_for(1)
+        load.keep_writing_for(1)
     return watch, load.seen(), ran.seconds
 
 
@@ -88,7 +88,7 @@ def test_image_is_rolled_out_and_back_one_node_at_a_time(
 ) -> None:
     lab, original, beside = converged, images(converged), others(converged)
     for wanted in (inventory, lab.inventory):
-        lab.await_whole(60)
+        lab.await_streaming(60)
         leader, before = lab.leader(), patronis(lab)
         assert_planned(lab, wanted, leader)
         watch, seen, seconds = roll(lab, load, wanted)

@@ -82,7 +82,7 @@ def test_update_and_rollback_under_load(lab, registry):
     publish(registry, "debian", f"FROM {DEBIAN}\nRUN {newer}\n")
 
     declined = cluster.run("images", "update")
-    assert declined.code == 1, declined.everything
+    assert declined.code == 1, declined.output
     assert "→ 99" in declined.err
     assert path.read_text() == inventory
     cluster.ok("plan")
@@ -91,9 +91,9 @@ def test_update_and_rollback_under_load(lab, registry):
         for command in (("update", "--no-pull"), ("rollback",)):
             load.reset()
             ran = cluster.ok("images", *command, "--yes")
-            load.go_on_for(1)
+            load.keep_writing_for(1)
             print(f"images {command[0]}: {ran.seconds:.0f} s, {load.seen()}")
-            assert ("building" in ran.everything) == (command[0] == "update")
+            assert ("building" in ran.output) == (command[0] == "update")
             assert all(
                 (before[h] == now) == (command[0] == "rollback") for h, now in running_images(lab).items()
             )
@@ -126,8 +126,8 @@ def test_offline_installation_from_a_saved_file(bare, tmp_path):
     assert cluster.json("images", "load", str(file))["loaded"] == list(HOSTS)
     assert cluster.json("images", "load", str(file))["loaded"] == []
     ran = cluster.ok("apply-all")
-    assert "building" not in ran.everything
-    assert "sending" not in ran.everything
+    assert "building" not in ran.output
+    assert "sending" not in ran.output
 
     other = lab.edited(lab.directory / "other.yaml", lambda s: s["build"].update(revision="other"))
     assert "does not have this inventory's" in Cluster(lab, other).run("images", "load", str(file)).err
@@ -178,7 +178,7 @@ def test_oldest_and_unpatched_patroni_fail_over(bare, version, patches):
     lab = bare
     cluster = Cluster(lab, lab.edited(lab.directory / "patroni.yaml", change))
     cluster.ok("apply-all")
-    lab.await_whole(60)
+    lab.await_streaming(60)
     applied = lab.sh(DB[0], "docker exec patroni ls /usr/local/share/kbpg", check=False).split()
     assert len(applied) == 6 * patches
     table, primary = cluster.create_table(1), lab.leader()

@@ -18,7 +18,7 @@ LISTING = (
 def test_plan_on_bare_hosts_lists_everything_and_touches_nothing(bare: Lab) -> None:
     before = bare.everywhere(LISTING)
     ran = bare.kbpg("plan", "--json")
-    assert ran.code == 3, ran.everything
+    assert ran.code == 3, ran.output
     changes = bare.changed(ran)
     assert {(host, "container:patroni") for host in DB} <= changes
     assert {(host, f"container:{name}") for host in PROXIES for name in ("haproxy", "pgbouncer")} <= changes
@@ -31,7 +31,7 @@ def test_plan_on_bare_hosts_lists_everything_and_touches_nothing(bare: Lab) -> N
 def test_apply_builds_a_working_cluster(bare: Lab) -> None:
     bare.apply(timeout=900)
     assert bare.leader() == "db-master-01"  # the only one with a bootstrap section
-    bare.await_whole(deadline=5)
+    bare.await_streaming(deadline=5)
     for proxy in PROXIES:
         assert bare.one(proxy, 6432, "select '[1,2,3]'::vector <-> '[1,2,4]'::vector") == 1
         assert bare.one(proxy, 5432, "select not pg_is_in_recovery()") is True
@@ -48,7 +48,7 @@ def test_apply_builds_a_working_cluster(bare: Lab) -> None:
 def test_second_apply_changes_and_restarts_nothing(cluster: Lab) -> None:
     before = cluster.started()
     ran = cluster.kbpg("apply-all", "--json")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert set(json.loads(ran.out)["counts"]) == {"ok"}
     assert cluster.changed(ran) == set()
     assert cluster.started() == before
@@ -84,7 +84,7 @@ def test_step_03_alone_recreates_a_removed_haproxy(cluster: Lab) -> None:
     before = cluster.started()
     cluster.sh("haproxy-02", "docker rm -f haproxy")
     ran = cluster.kbpg("step", "03", "--json")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert cluster.changed(ran) == {("haproxy-02", "container:haproxy")}
     after = cluster.started()
     assert before.pop(("haproxy-02", "haproxy")) != after.pop(("haproxy-02", "haproxy"))
@@ -94,7 +94,7 @@ def test_step_03_alone_recreates_a_removed_haproxy(cluster: Lab) -> None:
 
 def test_status_lists_all_members(cluster: Lab) -> None:
     ran = cluster.kbpg("status", "--json")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     document = json.loads(ran.out)
     assert document["leader"] == cluster.leader()
     assert {member["name"] for member in document["members"]} == set(DB)

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
-from tests.lab.conftest import DB, HOSTS, Lab, killed_at_end
+from tests.lab.conftest import DB, HOSTS, Lab, killed_on_exit
 from tests.lab.faults import psql, replica
 from tests.lab.faults_patroni import ask, paused
 from tests.lab.load import writing
@@ -33,7 +33,7 @@ MORE = [
 
 @pytest.mark.parametrize("moment", [6.5, *MORE])
 def test_next_run_converges_after_a_kill_at_any_point(bare: Lab, moment: float) -> None:
-    with killed_at_end(bare.start("apply-all")) as process:
+    with killed_on_exit(bare.start("apply-all")) as process:
         time.sleep(moment)  # the timing is the test's parameter
         assert process.poll() is None, "it had ended"
         os.kill(process.pid, signal.SIGKILL)
@@ -53,7 +53,7 @@ def test_next_run_converges_after_a_kill_at_any_point(bare: Lab, moment: float) 
     ],
 )
 def test_ssh_cut_in_the_middle_of_a_step(bare: Lab, step: str, host: str, container: str) -> None:
-    with killed_at_end(bare.start("apply-all")) as process:
+    with killed_on_exit(bare.start("apply-all")) as process:
         there = f"docker inspect {container} >/dev/null 2>&1 && echo yes || true"
         bare.until(lambda: bare.sh(host, there).strip() == "yes", 60, f"{container} on {host}")
         bare.sh(host, CUT_SSH)
@@ -79,8 +79,8 @@ def test_ssh_cut_while_a_cluster_with_data_is_changed(cluster: Lab, moment: str)
     cut = replica(cluster)
     before = cluster.rest(cut)["postmaster_start_time"]
     with writing(cluster, 4) as load:
-        load.go_on_for(1)
-        with killed_at_end(cluster.start("apply-all", inventory=inventory)) as process:
+        load.keep_writing_for(1)
+        with killed_on_exit(cluster.start("apply-all", inventory=inventory)) as process:
             reached = {
                 "connected": lambda: bool(cluster.sh(cut, f"{SESSIONS} || true").strip()),
                 "restarting": lambda: _restarted(cluster, cut, before),
@@ -92,7 +92,7 @@ def test_ssh_cut_while_a_cluster_with_data_is_changed(cluster: Lab, moment: str)
         assert cut in err
         assert "the SSH connection was lost" in err
         cluster.apply(inventory)
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         seen = load.stop()
     assert (seen.errors, seen.lost) == ((), 0)
     assert {psql(cluster, host, "show max_connections") for host in DB} == {str(wanted)}
@@ -126,7 +126,7 @@ def test_reboots_one_by_one_and_all_at_once(cluster: Lab) -> None:
     write_row(cluster)
     for hosts in (*((host,) for host in HOSTS), HOSTS):
         restart(cluster, *hosts)
-        cluster.await_whole(deadline=120)
+        cluster.await_streaming(deadline=120)
         _await_row(cluster, f"the row after a reboot of {', '.join(hosts)}")
     # the replicas' views converge within a few HA cycles
     cluster.until(lambda: cluster.kbpg("diagnose").code == 0, 30, "diagnose healthy")
@@ -160,8 +160,8 @@ def test_replica_on_a_diverged_timeline_with_the_same_number_is_reported_and_rec
 
     cluster.until(named, 60, f"diagnose names the timeline of {host}")
     mended = cluster.kbpg("diagnose", "--repair", "--yes")
-    assert mended.code == 0, mended.everything
-    cluster.await_whole(deadline=30)
+    assert mended.code == 0, mended.output
+    cluster.await_streaming(deadline=30)
     assert psql(cluster, host, "select n from public.kept", "keybuzz") == "42"
 
 

@@ -52,7 +52,7 @@ def cluster(lab: Lab) -> Iterator[Lab]:
 def kbpg(lab: Lab, *args: str, code: int = 0) -> Any:
     """Run a command, check its exit code, and return its JSON."""
     ran = lab.kbpg(*args, "--json", timeout=1100)
-    assert ran.code == code, ran.everything
+    assert ran.code == code, ran.output
     return json.loads(ran.out)
 
 
@@ -67,7 +67,7 @@ def orders(lab: Lab) -> list[int]:
 
 def await_orders_on_every_node(lab: Lab, expected: list[int]) -> None:
     query = "select json_agg(id order by id) from public.orders"
-    lab.await_whole(TIMEOUT)
+    lab.await_streaming(TIMEOUT)
     lab.until(
         lambda: all(json.loads(psql(lab, host, query, "keybuzz")) == expected for host in DB),
         TIMEOUT,
@@ -85,10 +85,10 @@ def recovery_target(lab: Lab) -> str:
 @contextmanager
 def undisturbed_clients(lab: Lab) -> Iterator[None]:
     """Write through both PgBouncers during the block, and check that no write failed or was lost."""
-    lab.await_whole(TIMEOUT)
+    lab.await_streaming(TIMEOUT)
     with writing(lab, clients=2) as clients:
         yield
-        clients.go_on_for(0, deadline=TIMEOUT)
+        clients.keep_writing_for(0, deadline=TIMEOUT)
         seen = clients.stop()
     assert (seen.errors, seen.lost) == ((), 0)
 
@@ -111,7 +111,7 @@ def test_plan_on_bare_hosts(cluster: Lab) -> None:
 
 def test_install(cluster: Lab) -> None:
     assert not kbpg(cluster, "apply-all")["failed"]
-    cluster.await_whole(TIMEOUT)
+    cluster.await_streaming(TIMEOUT)
     execute(cluster, "create table public.orders as select generate_series(1, 3) as id")
     for proxy in PROXIES:
         assert cluster.one(proxy, DIRECT, "select pg_is_in_recovery()") is False
@@ -168,9 +168,9 @@ def test_inspection_commands(cluster: Lab) -> None:
     assert "pgbouncer_auth" in everything - shown
     assert "validate" in {run["command"] for run in kbpg(cluster, "journal")["runs"]}
     ran = cluster.kbpg("psql", "--", "-At", "-c", "select 6 * 7")
-    assert (ran.code, ran.out.strip()) == (0, "42"), ran.everything
+    assert (ran.code, ran.out.strip()) == (0, "42"), ran.output
     ran = cluster.kbpg("logs", DB[0], "patroni")
-    assert (ran.code, bool(ran.out)) == (0, True), ran.everything
+    assert (ran.code, bool(ran.out)) == (0, True), ran.output
 
 
 def test_prometheus_scrapes_every_target(cluster: Lab) -> None:
@@ -202,11 +202,11 @@ def test_switchover(cluster: Lab) -> None:
 
 
 def test_failover_after_power_loss(cluster: Lab) -> None:
-    cluster.await_whole(TIMEOUT)
+    cluster.await_streaming(TIMEOUT)
     primary = cluster.leader()
     with writing(cluster, clients=2) as clients:
         (drill,) = kbpg(cluster, "drill", "leader-poweroff")["drills"]
-        clients.go_on_for(0, deadline=TIMEOUT)
+        clients.keep_writing_for(0, deadline=TIMEOUT)
         assert clients.stop().lost == 0
     assert (drill["target"], drill["figures"]["lost"]) == (primary, 0)
     await_orders_on_every_node(cluster, ORDERS)

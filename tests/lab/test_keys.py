@@ -18,7 +18,7 @@ def test_unknown_key_needs_consent(lab: Lab) -> None:
     assert "--accept-new-host-keys" in ran.err
     assert not known.exists()
     ran = lab.kbpg("plan", "--accept-new-host-keys", inventory=inventory)
-    assert ran.code in (0, 3), ran.everything
+    assert ran.code in (0, 3), ran.output
     assert len([line for line in known.read_text().splitlines() if line.strip()]) == 5
     assert lab.kbpg("plan", inventory=inventory).code == ran.code
 

@@ -111,7 +111,7 @@ def test_metrics_role_cannot_pause_pgbouncer(lab: Lab, watched: Path) -> None:
 def test_exporters_use_the_rotated_password(lab: Lab, watched: Path) -> None:
     before = passwords(lab)
     ran = lab.kbpg("credentials", "rotate", "role", METRICS_ROLE, inventory=watched)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     after = passwords(lab)
     assert [name for name in after if after[name] != before[name]] == [
         f"POSTGRES_ROLE_{METRICS_ROLE.upper()}_PASS"

@@ -44,7 +44,7 @@ class Move:
 def move(converged: Lab) -> Iterator[Move]:
     """A replica that can be moved. The lab is restored afterwards, even if the test fails."""
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     host = replica(lab)
     old = lab.addresses[host]
     new = f"{old.rpartition('.')[0]}.{NUMBER}"
@@ -104,18 +104,18 @@ def follow_the_procedure(move: Move, source: Lab, target: Lab) -> None:
     gone, come = source.addresses[move.host], target.addresses[move.host]
     source.sh(move.host, "docker stop patroni", timeout=150)
     removed = source.kbpg("raft", "remove-member", f"{gone}:7000", "--yes")
-    assert removed.code == 0, removed.everything
+    assert removed.code == 0, removed.output
     (away if come == move.new else home)(move)
     planned = target.kbpg("plan")
-    assert planned.code == 3, planned.everything
+    assert planned.code == 3, planned.output
     applied = target.kbpg("apply-all", timeout=400)
-    assert applied.code == 0, applied.everything
+    assert applied.code == 0, applied.output
     print(f"\n{move.host} from {gone} to {come}: {applied.seconds:.1f} s")
 
 
-def assert_well(move: Move, lab: Lab) -> None:
+def assert_healthy_member(move: Move, lab: Lab) -> None:
     """Assert that the host is a healthy member at its address, the other address is unused, and the row exists."""
-    lab.await_whole(60)
+    lab.await_streaming(60)
     assert lab.leader() != move.host
     lab.until(lambda: kept(lab, move.host), 10, f"the row on {move.host}")
     status = members(lab)
@@ -139,7 +139,7 @@ def test_a_db_host_moves_to_a_new_address_and_back(move: Move) -> None:
         print("away:", ", ".join(map(str, watch.absences)))
         watch.assert_one_at_a_time()
         assert watch.absences[0].host == move.host
-        assert_well(move, target)
+        assert_healthy_member(move, target)
         assert target.rest(move.host)["database_system_identifier"] == system
     # it was not cloned again
     assert move.before.sh(move.host, "stat -c %i /opt/keybuzz/postgres/data/pgdata") == data

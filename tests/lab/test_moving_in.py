@@ -136,7 +136,7 @@ def test_upgrade_of_an_older_cluster_makes_the_application_own_its_database(olde
         admin.execute("create role lab_old login; grant connect on database keybuzz to lab_old")
         admin.execute("grant usage on schema kb_app to lab_old; grant select on kb_app.orders to lab_old")
     plan = older.kbpg("plan")
-    assert plan.code == 3, plan.everything
+    assert plan.code == 3, plan.output
     assert "owner: kb_admin → kb_app" in plan.out
     older.apply(timeout=900)
     assert older.kbpg("plan").code == 0

@@ -80,21 +80,21 @@ def test_everything_works_with_sudo_through_a_jump_host(bare: Lab, inventory: Pa
     first = lab.apply(inventory)
     again = lab.apply(inventory)
     assert "no changes were needed" in again.out
-    lab.await_whole(60)
+    lab.await_streaming(60)
     print(f"\nfirst {first.seconds:.1f} s, again {again.seconds:.1f} s")
     for command in ("plan", "diagnose", "validate", "status"):
         ran = lab.kbpg(command, inventory=inventory)
         print(f"{command}: exit {ran.code}, {ran.seconds:.1f} s, {ran.out.rstrip().splitlines()[-1]}")
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
     ran = lab.kbpg(
         "drill", "postmaster-crash", "leader-partition", "switchover", "--json", inventory=inventory
     )
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     for drill in json.loads(ran.out)["drills"]:
         figures = drill["figures"]
         print(f"{drill['name']}: RTO {figures['pooled']['rto']}, lost {figures['lost']}")
         assert (drill["problems"], figures["lost"]) == ([], 0)
-    lab.await_whole(60)
+    lab.await_streaming(60)
     # No login bypassed the jump host
     for host in HOSTS:
         logins = [line for line in lab.sh(host, f"cat {LOG}").splitlines() if line.startswith("Accepted")]

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.lab.conftest import DB, HOSTS, KBPG, PROXIES, Lab, killed_at_end
+from tests.lab.conftest import DB, HOSTS, KBPG, PROXIES, Lab, killed_on_exit
 from tests.lab.faults import MENDED_CABLE, cut, psql, replica
 from tests.lab.test_repair import assert_kept, role, write_row
 
@@ -136,7 +136,7 @@ def test_logs_mask_passwords(cluster: Lab, other_credentials: tuple[Path, str]) 
     ran = cluster.kbpg("logs", leader, "patroni", "--since", "1m", inventory=inventory)
     assert ran.code == 0, ran.err
     assert "table nowhere_***;" in ran.out
-    assert password not in ran.everything
+    assert password not in ran.output
 
 
 @pytest.fixture
@@ -158,7 +158,7 @@ def other_credentials(cluster: Lab) -> Iterator[tuple[Path, str]]:
 
 def test_logs_are_followed_until_ctrl_c(cluster: Lab) -> None:
     leader = cluster.leader()
-    with killed_at_end(cluster.start("logs", leader, "patroni", "-f", "-n", "0")) as following:
+    with killed_on_exit(cluster.start("logs", leader, "patroni", "-f", "-n", "0")) as following:
         follows = "ps ax | grep '[d]ocker logs --follow' | grep -vc 'sh -c' || true"
         cluster.until(lambda: int(cluster.sh(leader, follows)) > 0, 20, "it follows")
         psql(cluster, leader, "do $$ begin raise warning 'said just now'; end $$")
@@ -179,7 +179,7 @@ def test_logs_include_replaced_containers(cluster: Lab) -> None:
 
     def shown(*more: str) -> list[str]:
         ran = cluster.kbpg("logs", host, "pgbouncer", *more)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         return ran.out.splitlines()
 
     before = shown("--since", since)
@@ -209,13 +209,13 @@ def paused(cluster: Lab) -> Iterator[Lab]:
     """A paused cluster. Afterwards it is resumed and healthy."""
     try:
         ran = cluster.kbpg("pause")
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         assert [cluster.rest(host).get("pause") for host in DB] == [True] * 3
         yield cluster
     finally:
         cluster.everywhere(f"{MENDED_CABLE}; docker start patroni >/dev/null", DB)
         cluster.until(lambda: cluster.kbpg("resume").code == 0, 60, "resumed")
-        cluster.await_whole(deadline=60)
+        cluster.await_streaming(deadline=60)
 
 
 def test_pause_applies_to_all_nodes_and_blocks_apply_all(paused: Lab) -> None:
@@ -225,7 +225,7 @@ def test_pause_applies_to_all_nodes_and_blocks_apply_all(paused: Lab) -> None:
     assert "kbpg resume" in ran.err
     assert paused.kbpg("diagnose").code == 3
     ran = paused.kbpg("resume")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert not any(paused.rest(host).get("pause") for host in DB)
     assert paused.kbpg("plan").code == 0
 
@@ -251,13 +251,13 @@ def test_manual_failover_promotes_a_replica_while_paused(paused: Lab) -> None:
     assert "use --yes to proceed" in ran.err
     assert role(paused, target) == "replica"
     ran = paused.kbpg("failover", "--to", target, "--yes")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert role(paused, target) == "primary"
     assert "kbpg resume" in ran.out
     paused.until(lambda: _written(paused), 10, "writes through PgBouncer")
     paused.sh(old, "docker start patroni")
     assert paused.kbpg("resume").code == 0
-    paused.await_whole(deadline=60)
+    paused.await_streaming(deadline=60)
     assert_kept(paused)
 
 
@@ -284,12 +284,12 @@ def test_failover_to_a_lagging_node_is_refused_without_accept_loss(paused: Lab) 
     paused.sh(old, "docker kill patroni")
     paused.until(lambda: _leaderless(paused), 40, "nobody streams any more")
     ran = paused.kbpg("failover", "--to", behind, "--yes")
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     assert f"{behind} is not the most advanced node" in ran.err
     assert f"bytes of WAL that {behind} does not have" in ran.err
     assert f"kbpg failover --to {ahead}" in ran.err
     ran = paused.kbpg("failover", "--to", ahead, "--yes")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert psql(paused, ahead, "select count(*) from lost_row") != "0"
 
 
@@ -300,7 +300,7 @@ def test_failover_without_a_quorum_suggests_raft_rebuild(paused: Lab) -> None:
     paused.everywhere("docker kill patroni", tuple(gone))
     paused.until(lambda: _leaderless(paused), 40, "nobody streams any more")
     ran = paused.kbpg("failover", "--to", target, "--yes")
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     assert "Raft has no quorum" in ran.err
     assert "kbpg raft rebuild" in ran.err
     assert old in gone
@@ -394,7 +394,7 @@ def test_apply_after_destroy_recreates_the_cluster_from_its_data(cluster: Lab) -
     identifier = cluster.rest(DB[0])["database_system_identifier"]
     credentials = values(cluster.directory / "credentials" / "postgres.env")
     ran = cluster.kbpg("destroy", "--yes")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     left = left_on(cluster)
     assert all(left[host].split() == ["kbpg", "postgres"] for host in DB), left
     assert all(left[host] == "" for host in PROXIES), left
@@ -414,7 +414,7 @@ def test_killed_destroy_is_finished_by_the_next_run(cluster: Lab) -> None:
         return sum(1 for text in there.values() if not text) >= len(PROXIES)
 
     argv = ("destroy", "--with-data", "--confirm", "keybuzz", "--keep-images")
-    with killed_at_end(cluster.start(*argv)) as process:
+    with killed_on_exit(cluster.start(*argv)) as process:
         cluster.until(half_way, 60, "the proxies are gone")
         os.kill(process.pid, signal.SIGKILL)
     # The command that was running exits by itself, and holds the lock until then

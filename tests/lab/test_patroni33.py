@@ -18,6 +18,6 @@ def test_patroni_3_3_11_installs_and_switches_over(bare: Lab) -> None:
     assert bare.rest(bare.leader())["role"] == "master"
     assert bare.one("haproxy-01", 6432, "select '[1,2,3]'::vector <-> '[1,2,4]'::vector") == 1
     assert bare.kbpg("switchover", inventory=inventory).code == 0
-    bare.await_whole(60)
+    bare.await_streaming(60)
     assert bare.kbpg("plan", inventory=inventory).code == 0
     assert bare.kbpg("diagnose", inventory=inventory).code == 0

@@ -94,7 +94,7 @@ def test_clients_can_log_in_while_there_is_no_primary(converged: Lab) -> None:
         assert logins > 0
     finally:
         power(leader, "start")
-        converged.await_whole(180)
+        converged.await_streaming(180)
 
 
 def test_leftover_advisory_lock_is_reported_and_released_by_reconnect(converged: Lab) -> None:
@@ -119,7 +119,7 @@ def test_reconnect_causes_no_errors_during_logins_and_waits_for_no_transaction(c
             backend = ask(client, "select pg_backend_pid()")
             for _ in range(3):
                 assert converged.kbpg("reconnect").code == 0
-                load.go_on_for(0.5)
+                load.keep_writing_for(0.5)
             seen = load.stop()
             assert ask(client, "select pg_backend_pid()") == backend
     finally:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.lab.conftest import DB, HOSTS, PROXIES, Lab, killed_at_end
+from tests.lab.conftest import DB, HOSTS, PROXIES, Lab, killed_on_exit
 from tests.lab.faults import MENDED_CABLE, cut, replica
 from tests.lab.faults import RAFT as RAFT_PACKETS
 from tests.lab.test_repair import assert_kept, role, verdicts, write_row
@@ -53,7 +53,7 @@ def sweep(lab: Lab) -> None:
 
 def test_status_shows_all_members_side_by_side(cluster: Lab) -> None:
     ran = cluster.kbpg("raft", "status")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert all(f"{cluster.addresses[host]}:7000" in ran.out for host in DB)
     found = status(cluster)
     assert found["healthy"]
@@ -68,7 +68,7 @@ def test_ghost_member_is_reported_and_removed(cluster: Lab) -> None:
     cluster.until(lambda: gone in status(cluster)["ghosts"], 10, "a ghost")
     assert cluster.kbpg("raft", "status").code == 1
     ran = cluster.kbpg("raft", "remove-member", gone, "--yes")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert gone not in "".join(tell(cluster, host, "members") for host in DB)
     assert cluster.kbpg("raft", "status").code == 0
     assert_kept(cluster)
@@ -77,7 +77,7 @@ def test_ghost_member_is_reported_and_removed(cluster: Lab) -> None:
 def test_diagnose_removes_a_ghost(cluster: Lab) -> None:
     assert "SUCCESS" in tell(cluster, DB[1], "add", ghost(cluster, 198))
     ran = cluster.kbpg("diagnose", "--repair", "--yes", "--json")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert verdicts(json.loads(ran.out)) == {"cluster: raft-ghost": "mended"}
 
 
@@ -124,16 +124,16 @@ def test_rebuild_restores_a_permanently_lost_quorum(cluster: Lab) -> None:
     write_row(cluster)
     lose_quorum(cluster)
     ran = cluster.kbpg("raft", "rebuild", "--yes", timeout=400)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert "the most advanced" in ran.err
     assert_kept(cluster)
     assert status(cluster)["healthy"]
     diagnosed = cluster.kbpg("diagnose")
-    assert diagnosed.code == 0, diagnosed.everything
+    assert diagnosed.code == 0, diagnosed.output
     assert cluster.kbpg("plan").code == 0
     # Restart all at once, so that the members load each other from disk
     cluster.everywhere("docker restart -t 30 patroni", DB)
-    cluster.await_whole(deadline=90)
+    cluster.await_streaming(deadline=90)
     cluster.until(lambda: cluster.kbpg("raft", "status").code == 0, 30, "a whole consensus")
     assert_kept(cluster)
     sweep(cluster)
@@ -153,7 +153,7 @@ def test_killed_rebuild_is_finished_by_the_next_run(cluster: Lab, there: str) ->
     sweep(cluster)
     lose_quorum(cluster)
     anywhere = f"{there} && echo yes || true"
-    with killed_at_end(cluster.start("raft", "rebuild", "--yes")) as process:
+    with killed_on_exit(cluster.start("raft", "rebuild", "--yes")) as process:
         cluster.until(lambda: "yes" in "".join(cluster.everywhere(anywhere, DB).values()), 90, there)
         os.kill(process.pid, signal.SIGKILL)
     diagnosed = cluster.kbpg("diagnose", "--json")
@@ -176,7 +176,7 @@ def test_killed_rebuild_is_finished_by_the_next_run(cluster: Lab, there: str) ->
 def _rebuilt(lab: Lab) -> bool:
     ran = lab.kbpg("raft", "rebuild", "--yes", timeout=300)
     still_running = "is still running, although that kbpg process has exited"
-    assert ran.code == 0 or still_running in ran.err, ran.everything
+    assert ran.code == 0 or still_running in ran.err, ran.output
     return ran.code == 0
 
 
@@ -191,7 +191,7 @@ def test_a_host_that_cannot_be_reached_stops_a_rebuild(cluster: Lab, tmp_path: P
     assert ran.code == 1
     assert f"{DB[2]} is unreachable, and its data may be the most advanced" in ran.err
     done = cluster.kbpg("raft", "rebuild", "--yes", timeout=400)
-    assert done.code == 0, done.everything
+    assert done.code == 0, done.output
     assert_kept(cluster)
     sweep(cluster)
 
@@ -214,13 +214,13 @@ def test_rebuild_is_refused_while_excluded_hosts_appear_to_be_running(cluster: L
         alike = cluster.kbpg("raft", "rebuild", "--yes", *given_up, timeout=200)
     finally:
         cluster.everywhere(MENDED_CABLE, HOSTS)
-    assert seen.code == 1, seen.everything
+    assert seen.code == 1, seen.output
     assert f"HAProxy on {' and '.join(PROXIES)} reports {others[0]} as up, so it is running" in seen.err
-    assert alike.code == 1, alike.everything
+    assert alike.code == 1, alike.output
     assert f"could not ask any proxy whether {', '.join(others)} is up" in alike.err
     assert f"{alone} is streaming from a primary that kbpg cannot reach" in alike.err
     assert cluster.started() == before
-    cluster.await_whole(deadline=60)
+    cluster.await_streaming(deadline=60)
     cluster.until(lambda: bool(status(cluster)["healthy"]), 30, "all members agree")
     assert_kept(cluster)
 
@@ -243,7 +243,7 @@ def test_rebuild_proceeds_without_a_lost_host(cluster: Lab) -> None:
             said.append(ran.err)
             # The former primary is a replica now, and for a minute the others still report it as present
             assert ran.code == 0 or "is streaming from a primary that kbpg cannot reach" in ran.err, (
-                ran.everything
+                ran.output
             )
             return ran.code == 0
 
@@ -258,7 +258,7 @@ def test_rebuild_proceeds_without_a_lost_host(cluster: Lab) -> None:
         lambda: bool(cluster.sh(lost, "docker version >/dev/null && echo up", check=False)), 60, "Docker"
     )
     cluster.sh(lost, f"rm -rf {RAFT}/*; docker update --restart unless-stopped patroni; docker start patroni")
-    cluster.await_whole(deadline=90)
+    cluster.await_streaming(deadline=90)
     cluster.until(lambda: bool(status(cluster)["healthy"]), 30, "all members agree")
     assert_kept(cluster)
     cluster.until(lambda: cluster.kbpg("diagnose").code == 0, 30, "healthy")

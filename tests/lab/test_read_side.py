@@ -30,7 +30,7 @@ def reading(lab: Lab) -> Iterator[Lab]:
     path = lab.directory / "read-side.yaml"
     lab.edited(path, lambda s: s.setdefault("haproxy", {}).update(replica_max_lag=LAG))
     lab.apply(path)
-    lab.await_whole(deadline=30)
+    lab.await_streaming(deadline=30)
     try:
         yield lab
     finally:

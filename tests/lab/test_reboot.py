@@ -13,7 +13,7 @@ def test_a_rolling_reboot_loses_no_row_and_disconnects_only_a_rebooting_proxys_c
     lab.everywhere("touch /run/since-boot")
 
     ran = lab.kbpg("reboot", "--yes", "--json", *(f"--host={name}" for name in DB), timeout=600)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert json.loads(ran.out)["rebooted"][-1] == primary
     print(f"\ndb hosts: {ran.seconds:.0f} s, {load.seen()}")
     assert not load.seen().errors
@@ -21,8 +21,8 @@ def test_a_rolling_reboot_loses_no_row_and_disconnects_only_a_rebooting_proxys_c
     for proxy in PROXIES:
         load.reset()
         ran = lab.kbpg("reboot", "--yes", "--host", proxy, timeout=600)
-        assert ran.code == 0, ran.everything
-        load.go_on_for(1)
+        assert ran.code == 0, ran.output
+        load.keep_writing_for(1)
         print(f"{proxy}: {ran.seconds:.0f} s, {load.seen()}")
         assert {error.split()[0] for error in load.seen().errors} == {proxy}
 
@@ -39,6 +39,6 @@ def test_nothing_is_rebooted_while_another_node_is_down(converged):
         ran = lab.kbpg("reboot", "--yes", "--host", other)
     finally:
         lab.sh(down, "docker start patroni")
-    assert ran.code == 1, ran.everything
-    assert f"{down} is not streaming" in ran.everything
+    assert ran.code == 1, ran.output
+    assert f"{down} is not streaming" in ran.output
     lab.sh(other, "test -e /run/since-boot -a ! -e /run/kbpg-rebooting")

@@ -39,17 +39,17 @@ def test_renaming_all_db_hosts_causes_no_client_errors(converged: Lab, renamed: 
     lab = converged
     for inventory, names in ((renamed, set(NAMES.values())), (lab.inventory, set(DB))):
         planned = lab.kbpg("plan", "--json", inventory=inventory)
-        assert planned.code == 3, planned.everything
+        assert planned.code == 3, planned.output
         assert "switchover" in {each["impact"] for each in json.loads(planned.out)["changes"]}
         assert lab.kbpg("step", "00", inventory=inventory).code == 0
         part = lab.kbpg("step", "03", inventory=inventory)
-        assert "a single step would apply only part of the rename" in part.err, part.everything
+        assert "a single step would apply only part of the rename" in part.err, part.output
         load.reset()
         applied = lab.kbpg("apply-all", inventory=inventory)
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         seen = load.seen()
         print(f"{applied.seconds:.1f} s, {seen}")
-        assert applied.code == 0, applied.everything
+        assert applied.code == 0, applied.output
         assert not seen.errors, seen
         assert members(lab) == names
         assert lab.kbpg("plan", inventory=inventory).code == 0

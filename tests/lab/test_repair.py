@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.lab.conftest import DB, Lab, Ran
+from tests.lab.conftest import DB, CommandResult, Lab
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -45,9 +45,9 @@ def write_row(lab: Lab) -> None:
 def repaired(lab: Lab, *args: str) -> dict[str, Any]:
     """Run one repair and return its JSON. Assert that the cluster is healthy and that every node has the row."""
     ran = lab.kbpg("diagnose", "--repair", "--yes", "--json", *args, timeout=400)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     document: dict[str, Any] = json.loads(ran.out)
-    assert document["healthy"], ran.everything
+    assert document["healthy"], ran.output
     assert_kept(lab)
     assert lab.kbpg("plan").code == 0
     return document
@@ -60,7 +60,7 @@ def psql(lab: Lab, host: str, query: str, database: str = "keybuzz") -> str:
 
 
 def assert_kept(lab: Lab) -> None:
-    lab.await_whole(deadline=10)
+    lab.await_streaming(deadline=10)
     for host in DB:
         lab.until(
             lambda host=host: psql(lab, host, "select distinct n from public.kept") == "42",
@@ -105,7 +105,7 @@ def _fails(lab: Lab, host: str) -> bool:
         return True
 
 
-def _has_found_out(lab: Lab, host: str) -> bool:
+def _finished_starting(lab: Lab, host: str) -> bool:
     """Whether the newly started Patroni responds or has exited. Until then, diagnose reports it as starting."""
     try:
         return lab.rest(host) is not None
@@ -155,9 +155,9 @@ def test_damaged_pg_control(cluster: Lab) -> None:
     control = f"{PGDATA}/global/pg_control"
     zero = f"dd if=/dev/zero of={control} bs=8192 count=1 conv=notrunc"
     cluster.sh(host, f"docker stop -t 30 patroni && {zero} && docker start patroni")
-    cluster.until(lambda: _has_found_out(cluster, host), 30, "PostgreSQL does not start")
+    cluster.until(lambda: _finished_starting(cluster, host), 30, "PostgreSQL does not start")
     ran = cluster.kbpg("diagnose", "--json")
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     (finding,) = [each for each in json.loads(ran.out)["findings"] if each["host"] == host]
     assert (finding["id"], finding["severity"]) == ("data-unreadable", "critical"), ran.out
     assert finding["remedy"].endswith(f"reinit {host}"), ran.out
@@ -176,7 +176,7 @@ def test_dropped_database_is_recreated(cluster: Lab) -> None:
     psql(cluster, leader, "insert into elsewhere values (7) on conflict do nothing", "postgres")
     psql(cluster, leader, "drop database keybuzz with (force)", "postgres")
     ran = cluster.kbpg("diagnose", "--repair", "--yes", "--json")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert verdicts(json.loads(ran.out)) == {"cluster: database-missing": "mended"}
     assert cluster.one("haproxy-01", 6432, "select '[1,2,3]'::vector <-> '[1,2,4]'::vector") == 1
     assert psql(cluster, leader, "select n from elsewhere", "postgres") == "7"
@@ -231,7 +231,7 @@ def test_faults_are_repaired_by_one_command(cluster: Lab, damage: Callable[[Lab]
 # --- refused repairs -------------------------------------------------------------------------------------
 
 
-def in_session(lab: Lab, script: str) -> Ran:
+def in_session(lab: Lab, script: str) -> CommandResult:
     """Call kbpg's operations directly, as a bug in kbpg might."""
     import subprocess
     import sys
@@ -256,7 +256,7 @@ def in_session(lab: Lab, script: str) -> Ran:
     done = subprocess.run(
         [sys.executable, "-c", head], capture_output=True, text=True, timeout=200, check=False
     )
-    return Ran(done.returncode, done.stdout, done.stderr, time.monotonic() - started)
+    return CommandResult(done.returncode, done.stdout, done.stderr, time.monotonic() - started)
 
 
 @pytest.mark.parametrize("operation", ["reinitialize", "reinitialize_keeping_old_data", "restart_patroni"])
@@ -264,7 +264,7 @@ def test_replica_repairs_refuse_the_primary(cluster: Lab, operation: str) -> Non
     write_row(cluster)
     leader, before = cluster.leader(), cluster.started()
     ran = in_session(cluster, f"{operation}(site, {leader!r})")
-    assert ran.out.startswith("Refused\n"), ran.everything
+    assert ran.out.startswith("Refused\n"), ran.output
     assert f"{leader} is the primary" in ran.out
     assert cluster.started() == before
     assert cluster.leader() == leader
@@ -277,7 +277,7 @@ def test_reinit_returns_only_after_the_data_is_replaced(cluster: Lab) -> None:
     host = replica(cluster)
     cluster.sh(host, f"touch {PGDATA}/of_the_old_copy")
     ran = cluster.kbpg("reinit", host, "--yes")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert "of_the_old_copy" not in cluster.sh(host, f"ls {PGDATA}")
     assert_kept(cluster)
 
@@ -291,7 +291,7 @@ def test_broken_replica_is_not_reinitialized_without_a_primary(cluster: Lab) -> 
         cluster.sh(host, "docker stop -t 30 patroni")
     for operation in ("reinitialize", "reinitialize_keeping_old_data"):
         ran = in_session(cluster, f"{operation}(site, {broken!r})")
-        assert ran.out.startswith("Refused\n"), ran.everything
+        assert ran.out.startswith("Refused\n"), ran.output
         assert "there is no healthy primary" in ran.out
     assert "PG_VERSION" in cluster.sh(broken, f"ls {PGDATA}")
     assert "broken-" not in cluster.sh(broken, "ls /opt/keybuzz/postgres/data")
@@ -304,7 +304,7 @@ def test_data_moved_aside_is_kept_and_the_replica_cloned(cluster: Lab) -> None:
     write_row(cluster)
     host = replica(cluster)
     ran = in_session(cluster, f"print(reinitialize_keeping_old_data(site, {host!r}))")
-    assert "rm -rf" in ran.out, ran.everything
+    assert "rm -rf" in ran.out, ran.output
     kept = cluster.sh(host, "ls -d /opt/keybuzz/postgres/data/pgdata.broken-*").split()
     assert len(kept) == 1
     assert "PG_VERSION" in cluster.sh(host, f"ls {kept[0]}")
@@ -321,4 +321,4 @@ def test_repair_does_nothing_without_yes_or_a_terminal(cluster: Lab) -> None:
     assert "use --yes to repair without confirmation" in ran.out
     assert cluster.sh(host, "docker inspect --format '{{.State.Status}}' patroni").strip() == "exited"
     repaired_ran = cluster.kbpg("diagnose", "--repair", "--yes")
-    assert repaired_ran.code == 0, repaired_ran.everything
+    assert repaired_ran.code == 0, repaired_ran.output

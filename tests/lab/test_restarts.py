@@ -26,7 +26,7 @@ def converged(lab: Lab) -> Iterator[Lab]:
 
 def settled(lab: Lab, connections: int | None) -> None:
     """Whether all nodes run with this max_connections, no restart is pending, and both replicas stream."""
-    lab.await_whole(30)
+    lab.await_streaming(30)
     assert {host: lab.rest(host).get("pending_restart", False) for host in DB} == dict.fromkeys(DB, False)
     found = {host: int(value) for host, value in lab.everywhere(SHOW, DB).items()}
     assert len(set(found.values())) == 1, found
@@ -44,13 +44,13 @@ def test_max_connections_up_and_down(converged: Lab) -> None:
         try:
             before = lab.leader()
             planned = lab.kbpg("plan", inventory=inventory)
-            assert planned.code == 3, planned.everything
+            assert planned.code == 3, planned.output
             assert f"patroni:config [{impact}]" in planned.out
             lab.apply(inventory)
             settled(lab, wanted)
             assert (lab.leader() == before) is stays
             after = lab.kbpg("plan", inventory=inventory)
-            assert after.code == 0, after.everything
+            assert after.code == 0, after.output
             assert "plan: no changes" in after.out
         finally:
             inventory.unlink()

@@ -4,7 +4,7 @@ from contextlib import contextmanager
 
 from psycopg.conninfo import make_conninfo
 from tests.lab.backups import DATA, MARKS, shared_cluster, unique, until
-from tests.lab.conftest import DB, killed_at_end
+from tests.lab.conftest import DB, killed_on_exit
 from tests.lab.faults_patroni import configured
 
 pytestmark = MARKS
@@ -22,7 +22,7 @@ def copies(lab):
 def restore_in_progress(cluster, table, target):
     lab = cluster.lab
     process = lab.start("restore", "--to", target, "--table", f"public.{table}", inventory=cluster.inventory)
-    with killed_at_end(process):
+    with killed_on_exit(process):
         lab.until(lambda: bool(copies(lab)), 60, "the copy is being restored")
         (host,) = copies(lab)
         yield process, host

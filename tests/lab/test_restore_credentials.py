@@ -43,7 +43,7 @@ def restore_and_check_logins(cluster, options, revoked, roles):
         current[role] = conninfo_to_dict(uri)["password"]
     assert [user for user, password in current.items() if not cluster.accepts(user, password)] == []
     assert [user for user in ("kb_app", *roles) if not cluster.accepts(user, current[user], 6432)] == []
-    cluster.lab.await_whole(60)
+    cluster.lab.await_streaming(60)
     cluster.ok("plan")
 
 

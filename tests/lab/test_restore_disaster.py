@@ -21,7 +21,7 @@ def test_restore_works_without_a_primary(lab):
 
         cluster.insert(table, 3)
         assert cluster.rows(table) == [1, 3]
-        lab.await_whole(90)
+        lab.await_streaming(90)
 
 
 def test_disaster_recovery_skips_a_backup_of_an_abandoned_timeline(lab):
@@ -41,7 +41,7 @@ def test_disaster_recovery_skips_a_backup_of_an_abandoned_timeline(lab):
         cluster.ok("restore", "--from-nothing")
 
         assert cluster.rows(table) == [1, 3]
-        lab.await_whole(60)
+        lab.await_streaming(60)
         cluster.archive()
 
 
@@ -63,7 +63,7 @@ def test_disaster_recovery_refuses_an_archive_that_is_still_written_to(lab):
         with sampling(deliver, interval=6):
             ran = cluster.run("restore", "--from-nothing")
 
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         assert not any(cluster.exists(host, f"{DATA}/pgdata/PG_VERSION") for host in DB)
     finally:
         lab.wipe()

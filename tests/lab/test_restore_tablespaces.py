@@ -18,7 +18,7 @@ def mounted(lab):
 
 
 def assert_rows_on_every_node(cluster, tables, expected):
-    cluster.lab.await_whole(90)
+    cluster.lab.await_streaming(90)
     for table in tables:
         assert cluster.rows(table) == expected
         for host in cluster.replicas():

@@ -37,7 +37,7 @@ def test_lsn_transaction_id_and_restore_point_are_targets(lab):
     assert cluster.restored_rows(table, f"name:{point}") == [1, 2, 3, 4]
     for unreachable in ("lsn:FF/0", "name:never_created"):
         ran = cluster.run("restore", "--to", unreachable, "--table", f"public.{table}")
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
 
 
 def test_restore_works_with_a_read_only_repository(lab):
@@ -52,5 +52,5 @@ def test_restore_works_with_a_read_only_repository(lab):
         assert cluster.rows(table) == [1]
         cluster.insert(table, 3)
 
-    lab.await_whole(60)
+    lab.await_streaming(60)
     assert cluster.restored_rows(table, "latest") == [1, 3]

@@ -58,7 +58,7 @@ class Shop:
 
     def apply(self) -> dict[str, Any]:
         ran = self.lab.kbpg("apply-all", "--json", inventory=self.path, timeout=120)
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         return dict(json.loads(ran.out))
 
     def uri(self, role: str, *options: str) -> str:
@@ -72,7 +72,7 @@ class Shop:
 @pytest.fixture(scope="module")
 def shop(lab: Lab) -> Iterator[Shop]:
     lab.apply()
-    lab.await_whole(deadline=30)
+    lab.await_streaming(deadline=30)
     before = lab.directory / "credentials" / "postgres.env"
     kept = before.read_text()
     shop = Shop(lab, lab.directory / "roles.yaml")
@@ -262,7 +262,7 @@ def test_password_missing_from_the_credentials_file_is_not_regenerated(shop: Sho
     try:
         ran = shop.lab.kbpg("apply-all", inventory=shop.path)
         assert ran.code == 1
-        assert "POSTGRES_ROLE_LAB_WRITER_PASS" in ran.everything
+        assert "POSTGRES_ROLE_LAB_WRITER_PASS" in ran.output
         assert "LAB_WRITER" not in env.read_text()
         psycopg.connect(uri).close()
     finally:
@@ -419,7 +419,7 @@ def test_log_has_connections_and_ddl_but_no_password_set_by_kbpg(shop: Shop) -> 
     assert shown.code == 0, shown.err
     assert "LOG:  statement: alter role lab_logged password '***'" in shown.out
     assert "LOG:  connection authorized: user=kb_app" in shown.out
-    assert typed not in shown.everything
+    assert typed not in shown.output
     assert "role:lab_logged" in {each["resource"] for each in shop.apply()["outcomes"]}
     for host, text in logged_until_now().items():  # the role was altered by kbpg, and had a verifier set
         assert secret() not in text, host

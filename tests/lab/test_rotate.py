@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from tests.lab.conftest import DB, PROXIES, Lab, killed_at_end
+from tests.lab.conftest import DB, PROXIES, Lab, killed_on_exit
 from tests.lab.faults import psql
 from tests.lab.load import Load
 
@@ -80,13 +80,13 @@ def assert_rotated(lab: Lab, before: dict[str, str], words: tuple[str, ...]) -> 
             assert lets_in(lab, proxy, USERS[word], after[NAMES[word]]), (word, proxy)
             assert not lets_in(lab, proxy, USERS[word], before[NAMES[word]]), (word, proxy)
     plan = lab.kbpg("plan")
-    assert plan.code == 0, plan.everything
+    assert plan.code == 0, plan.output
 
 
-def streams_anew(lab: Lab) -> None:
+def reconnect_replicas(lab: Lab) -> None:
     """Terminate the replicas' connections, so that they reconnect with the password that Patroni wrote."""
     psql(lab, lab.leader(), "select pg_terminate_backend(pid) from pg_stat_replication")
-    lab.await_whole(20)
+    lab.await_streaming(20)
 
 
 def resume(lab: Lab) -> None:
@@ -95,7 +95,7 @@ def resume(lab: Lab) -> None:
     def done() -> bool:
         ran = lab.kbpg("credentials", "rotate", "--resume")
         still_running = "is still running, although that kbpg process has exited"
-        assert ran.code == 0 or still_running in ran.err, ran.everything
+        assert ran.code == 0 or still_running in ran.err, ran.output
         return ran.code == 0
 
     lab.until(done, 90, "the end of a command of the killed kbpg")
@@ -106,27 +106,27 @@ def test_each_password_is_rotated_under_load_without_errors(converged: Lab, load
     before = passwords(converged)
     load.reset()
     ran = converged.kbpg("credentials", "rotate", word)
-    assert ran.code == 0, ran.everything
-    assert not [each for each in passwords(converged).values() if each in ran.everything]
-    load.go_on_for(3)
+    assert ran.code == 0, ran.output
+    assert not [each for each in passwords(converged).values() if each in ran.output]
+    load.keep_writing_for(3)
     seen = load.seen()
     print(f"{word}: {seen}, {ran.seconds:.1f} s")
     assert seen.errors == (), seen
     assert_rotated(converged, before, (word,))
-    streams_anew(converged)
+    reconnect_replicas(converged)
 
 
 def test_raft_password_rotation_pauses_clients_once_and_loses_nothing(converged: Lab, load: Load) -> None:
     """`kbpg credentials rotate` itself reports how long clients waited and how long failover was suspended."""
     before, timeline = passwords(converged), converged.rest(converged.leader())["timeline"]
-    load.go_on_for(3)
+    load.keep_writing_for(3)
     load.reset()
     ran = converged.kbpg("credentials", "rotate", "raft")
-    assert ran.code == 0, ran.everything
-    load.go_on_for(3)
+    assert ran.code == 0, ran.output
+    load.keep_writing_for(3)
     seen = load.seen()
     print(f"raft: {seen}, {ran.seconds:.1f} s")
-    print("\n".join(line for line in ran.everything.splitlines() if "waited" in line or "failover" in line))
+    print("\n".join(line for line in ran.output.splitlines() if "waited" in line or "failover" in line))
     assert seen.errors == (), seen
     assert load.stop().lost == 0
     assert "clients waited" in ran.out
@@ -136,12 +136,12 @@ def test_raft_password_rotation_pauses_clients_once_and_loses_nothing(converged:
     assert {converged.rest(host)["state"] for host in DB} <= {"running", "streaming"}
     assert converged.rest(converged.leader())["timeline"] <= timeline + 1
     assert converged.kbpg("raft", "status").code == 0
-    converged.await_whole(30)
+    converged.await_streaming(30)
 
 
 def test_new_logins_succeed_while_the_pgbouncer_password_is_rotated(converged: Lab) -> None:
     """The clients connect for each query, so PgBouncer runs its auth_query each time."""
-    with killed_at_end(converged.start("credentials", "rotate", "pgbouncer")) as process:
+    with killed_on_exit(converged.start("credentials", "rotate", "pgbouncer")) as process:
         logins = 0
         while process.poll() is None:
             for proxy in PROXIES:
@@ -181,7 +181,7 @@ def test_rotation_killed_at_any_point_can_be_resumed(
     converged: Lab, words: tuple[str, ...], moment: float
 ) -> None:
     before, old = passwords(converged), path(converged).read_bytes()
-    with killed_at_end(converged.start("credentials", "rotate", *words)) as process:
+    with killed_on_exit(converged.start("credentials", "rotate", *words)) as process:
         time.sleep(moment)  # the timing is the test's parameter
         ended = process.poll() is not None
         if not ended:
@@ -194,14 +194,14 @@ def test_rotation_killed_at_any_point_can_be_resumed(
         assert "kbpg credentials rotate --resume" in refused.err
         looked = converged.kbpg("status")
         assert looked.code == 0 or words == ("raft",), (
-            looked.everything
+            looked.output
         )  # members with different passwords: Raft is split
         assert "a password rotation was interrupted" in looked.err
         resume(converged)
     rotated = path(converged).read_bytes() != old
     assert rotated or not ended
     assert_rotated(converged, before, words if rotated else ())
-    streams_anew(converged)
+    reconnect_replicas(converged)
     assert converged.one("haproxy-01", 6432, "select 1") == 1
     assert converged.kbpg("diagnose").code in (0, 3)
 
@@ -209,7 +209,7 @@ def test_rotation_killed_at_any_point_can_be_resumed(
 def test_apply_all_restores_the_old_passwords_after_an_abandoned_rotation(converged: Lab) -> None:
     """Without the new credentials file, apply-all restores the old passwords, including the REST API's."""
     before = passwords(converged)
-    with killed_at_end(converged.start("credentials", "rotate", *TOGETHER)) as process:
+    with killed_on_exit(converged.start("credentials", "rotate", *TOGETHER)) as process:
         new = path(converged).with_name("postgres.env.new")
         converged.until(new.exists, 30, "the new file")
         time.sleep(1.5)  # some are already in effect
@@ -220,16 +220,16 @@ def test_apply_all_restores_the_old_passwords_after_an_abandoned_rotation(conver
     assert_rotated(converged, before, ())
     for user, name in (("kb_app", "POSTGRES_APP_PASS"), ("pgbouncer_auth", "PGBOUNCER_AUTH_PASS")):
         assert lets_in(converged, "haproxy-01", user, before[name])
-    streams_anew(converged)
+    reconnect_replicas(converged)
 
 
 def test_no_password_is_in_a_process_or_a_log(converged: Lab) -> None:
     ran = converged.kbpg("credentials", "rotate", "all", "-v")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     journal = "".join(p.read_text() for p in (converged.directory / ".kbpg" / "journal").glob("*.jsonl"))
     logs = "".join(converged.everywhere("for c in $(docker ps -q); do docker logs $c 2>&1; done").values())
     for name, password in passwords(converged).items():
-        for where, text in (("output", ran.everything), ("journal", journal), ("log", logs)):
+        for where, text in (("output", ran.output), ("journal", journal), ("log", logs)):
             assert password not in text, f"{name} seen in {where}"
     shown = subprocess.run(
         ["ls", "-A", str(path(converged).parent)], capture_output=True, text=True, check=True

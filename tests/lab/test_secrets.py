@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.lab.conftest import DB, HOSTS, Lab, killed_at_end
+from tests.lab.conftest import DB, HOSTS, Lab, killed_on_exit
 from tests.lab.faults import psql
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
@@ -76,7 +76,7 @@ def test_no_password_is_exposed_during_installation(bare: Lab) -> None:
 
     watchers = [threading.Thread(target=look, args=(host,), daemon=True) for host in HOSTS]
     watchers.append(threading.Thread(target=look_here, daemon=True))
-    with killed_at_end(bare.start("apply-all", "-v")) as process:
+    with killed_on_exit(bare.start("apply-all", "-v")) as process:
         for watcher in watchers:
             watcher.start()
         try:
@@ -121,8 +121,8 @@ ASKED = (
 
 def test_no_secret_appears_in_output_reports_or_the_journal(cluster: Lab, tmp_path: Path) -> None:
     """Covers a healthy cluster, one with wrong passwords, keys and files, and its repair."""
-    said = [cluster.kbpg(*words).everything for words in ASKED]
-    said += [cluster.kbpg("validate", "-v", "--report", str(tmp_path / "well")).everything]
+    said = [cluster.kbpg(*words).output for words in ASKED]
+    said += [cluster.kbpg("validate", "-v", "--report", str(tmp_path / "well")).output]
     psql(
         cluster,
         cluster.leader(),
@@ -132,16 +132,16 @@ def test_no_secret_appears_in_output_reports_or_the_journal(cluster: Lab, tmp_pa
     cluster.sh(
         DB[0], "echo >>/opt/keybuzz/patroni/secrets.yml; chmod 0644 /opt/keybuzz/patroni/tls/server.key"
     )
-    said += [cluster.kbpg(*words).everything for words in ASKED]
+    said += [cluster.kbpg(*words).output for words in ASKED]
     assert "password" in said[-len(ASKED) + ASKED.index(("diagnose", "-v"))]
-    said += [cluster.kbpg("validate", "-v", "--report", str(tmp_path / "broken")).everything]
-    said += [cluster.kbpg("diagnose", "--repair", "--yes", "-v").everything]
+    said += [cluster.kbpg("validate", "-v", "--report", str(tmp_path / "broken")).output]
+    said += [cluster.kbpg("diagnose", "--repair", "--yes", "-v").output]
     mended = cluster.kbpg("apply-all", "--yes", "-v")
-    assert mended.code == 0, mended.everything
+    assert mended.code == 0, mended.output
     said += [
-        mended.everything,
-        cluster.kbpg("journal").everything,
-        cluster.kbpg("journal", "--json").everything,
+        mended.output,
+        cluster.kbpg("journal").output,
+        cluster.kbpg("journal", "--json").output,
     ]
     files = [
         path
@@ -185,7 +185,7 @@ def test_pg_stat_statements_shows_no_password_to_pg_monitor(cluster: Lab) -> Non
         said = json.loads(cluster.kbpg("diagnose", "--json").out)["findings"]
         assert leader in [each["host"] for each in said if each["id"] == "password-recorded"]
         ran = cluster.kbpg("apply-all", "--json")
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         assert ("cluster", "role:kb_app") in cluster.changed(ran)
         assert {host: psql(cluster, host, RECORDED, "keybuzz") for host in DB} == dict.fromkeys(DB, "0")
         kept = "select count(*) from pg_stat_statements where query ~ '^comment on role'"

@@ -25,7 +25,7 @@ NO_UFW = "iptables -F INPUT; rm -r /etc/ufw"
 @pytest.fixture
 def plain(lab):
     lab.apply()
-    lab.await_whole(60)
+    lab.await_streaming(60)
     return Cluster(lab, lab.inventory)
 
 
@@ -34,8 +34,8 @@ def test_a_firewall_stops_the_installation_and_its_rule_is_printed(bare):
     with cluster.fault(UFW.format("DROP"), NO_UFW, DB[2]):
         for command in ("plan", "apply-all"):
             ran = cluster.run(command)
-            assert ran.code == 1, ran.everything
-            text = " ".join(ran.everything.split())
+            assert ran.code == 1, ran.output
+            text = " ".join(ran.output.split())
             assert "ufw is active" in text
             assert f"ufw allow proto tcp from {bare.addresses[PROXIES[0]]} to any port 5432,8008" in text
             assert f"ufw allow proto tcp from {bare.addresses[DB[0]]} to any port 5432,8008,7000" in text
@@ -52,15 +52,15 @@ def test_a_firewall_on_an_installed_host_is_reported(lab, plain, verdict):
         assert (
             f"ufw allow proto tcp from {lab.addresses[PROXIES[1]]} to any port 5432,8008" in finding["remedy"]
         )
-        assert "cannot reach port" in plain.run("plan").everything
+        assert "cannot reach port" in plain.run("plan").output
 
 
 def test_a_volume_that_is_not_mounted_is_refused(plain):
     line = "/dev/sdb /opt/keybuzz/postgres ext4 discard,nofail,defaults 0 0"
     with plain.fault(f"echo '{line}' >> /etc/fstab", "sed -i /sdb/d /etc/fstab", DB[1]):
         ran = plain.run("apply-all")
-        assert ran.code == 1, ran.everything
-        assert "/opt/keybuzz/postgres is in /etc/fstab but not mounted" in ran.everything
+        assert ran.code == 1, ran.output
+        assert "/opt/keybuzz/postgres is in /etc/fstab but not mounted" in ran.output
         assert plain.findings()["volume-unmounted"]["host"] == DB[1]
     plain.ok("plan")
 
@@ -78,7 +78,7 @@ def test_services_come_up_when_the_address_appears_after_docker(lab, plain):
             return lab.one(proxy, 6432, "select 1") == lab.one(proxy, 5432, "select 1") == 1
 
     until(serves, 60, "the proxy to serve")
-    lab.await_whole(90)
+    lab.await_streaming(90)
     assert lab.sh(proxy, f"ss -Hltn src {lab.addresses[proxy]}:6432").split()[2] == "4096"
     for host, name in ((proxy, "pgbouncer"), (replica, "patroni")):
         check = json.loads(lab.sh(host, f"docker inspect {name}"))[0]["Config"]["Healthcheck"]["Test"][1]
@@ -129,7 +129,7 @@ def test_status_waits_for_slow_ssh_and_never_calls_it_down(lab, plain, tmp_path,
                 host["ssh"] = {"host": "127.0.0.1", "port": ports[host["name"]], "fingerprint": key}
 
         ran = lab.kbpg("status", "--json", inventory=lab.edited(lab.directory / "slow.yaml", change))
-    assert json.loads(ran.out)["status"] == verdict, ran.everything
+    assert json.loads(ran.out)["status"] == verdict, ran.output
 
 
 def test_everything_works_with_rust_coreutils(lab):

@@ -37,14 +37,14 @@ def older(converged: Lab, instant: Path) -> Iterator[str]:
     lab.sh(host, BEFORE, timeout=120)
     try:
         assert lab.kbpg("step", "02", inventory=instant).code == 0
-        lab.await_whole(60)
+        lab.await_streaming(60)
         if lab.leader() != host:
             assert lab.kbpg("switchover", "--to", host, inventory=instant).code == 0
         yield host
     finally:
         lab.sh(host, AFTER, timeout=120)
         lab.apply(instant)
-        lab.await_whole(60)
+        lab.await_streaming(60)
 
 
 @pytest.mark.timeout(600)
@@ -54,15 +54,15 @@ def test_power_loss_of_a_primary_with_an_older_image_loses_nothing(
     lab = converged
     assert "can't be smaller than 20, adjusting" in lab.sh(older, "docker logs patroni 2>&1")
     refused = lab.kbpg("config", "set", "ttl=12", inventory=instant)
-    assert refused.code == 1, refused.everything
+    assert refused.code == 1, refused.output
     assert "the running Patroni image needs a ttl of at least 20 s" in refused.err
     assert f"{older}" in refused.err
     with writing(lab, clients=4) as load:
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         ran = lab.kbpg("drill", "leader-poweroff", "--json", inventory=instant, timeout=300)
-        load.go_on_for(1, deadline=90)
+        load.keep_writing_for(1, deadline=90)
         assert load.stop().lost == 0
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     (drill,) = json.loads(ran.out)["drills"]
     assert drill["target"] == older
     assert drill["figures"]["lost"] == 0

@@ -5,7 +5,7 @@ import signal
 from itertools import count
 
 import pytest
-from tests.lab.conftest import DB, killed_at_end
+from tests.lab.conftest import DB, killed_on_exit
 
 from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.schedule import schedule
@@ -38,7 +38,7 @@ def test_a_cluster_with_user_data_is_refused(lab, empty):
             ran = lab.kbpg("drill", "soak", "--events", "1", "--yes", inventory=empty)
         finally:
             connection.execute("drop table public.orders")
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     assert "database keybuzz: public.orders" in ran.err
     assert_clean(lab)
 
@@ -49,13 +49,13 @@ def test_injected_outage_is_undone_when_kbpg_is_interrupted_or_killed(lab, empty
     seed = next(
         n for n in count() if all(a == b.event.name for a, b in zip(start, schedule(n, EVENTS), strict=False))
     )
-    with killed_at_end(lab.start("drill", "soak", "--seed", str(seed), inventory=empty)) as process:
+    with killed_on_exit(lab.start("drill", "soak", "--seed", str(seed), inventory=empty)) as process:
         assert any("repository-down" in line for line in process.stderr)
         assert not repository_runs(lab)
         process.send_signal(stop)
         assert process.wait(120) == code
     lab.until(lambda: repository_runs(lab), 60, "the repository server runs again")
-    lab.await_whole(180)
+    lab.await_streaming(180)
     lab.apply(empty)
     assert_clean(lab)
 
@@ -67,7 +67,7 @@ def test_restores_match_the_ledger(lab, empty, seed):
         "drill", "soak", "--seed", str(seed), "--events", events, "--json", inventory=empty, timeout=1500
     )
     print(ran.err)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     result = json.loads(ran.out)
     assert {each["name"] for each in result["events"]} == {event.name for event in EVENTS}
     assert [each["outcome"] for each in result["restores"]] == ["ok"] * 5

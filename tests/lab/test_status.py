@@ -12,7 +12,7 @@ from queue import Empty, Queue
 from typing import Any
 
 import pytest
-from tests.lab.conftest import DB, PROXIES, Lab, killed_at_end
+from tests.lab.conftest import DB, PROXIES, Lab, killed_on_exit
 from tests.lab.faults import undone
 from tests.plugins.benchmarks import SpeedLimit
 
@@ -38,11 +38,11 @@ def sql(lab: Lab, host: str, query: str) -> str:
 
 
 def test_healthy_status_fits_on_one_screen(cluster: Lab) -> None:
-    cluster.await_whole(30)
+    cluster.await_streaming(30)
     runs = [cluster.kbpg("status") for _ in range(2)]
     leader = cluster.leader()
     for ran in runs:
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
         lines = ran.out.splitlines()
         assert lines[0] == f"healthy: primary {leader}, 2/2 replicas streaming, RPO 0"
         assert len(lines) <= 30
@@ -51,13 +51,13 @@ def test_healthy_status_fits_on_one_screen(cluster: Lab) -> None:
 
 @pytest.mark.figures
 def test_healthy_status_meets_its_time_limit(cluster: Lab) -> None:
-    cluster.await_whole(30)
+    cluster.await_streaming(30)
     seconds = sorted(cluster.kbpg("status").seconds for _ in range(5))
     assert seconds[2] <= QUICK, seconds
 
 
 def test_status_matches_patroni_and_postgresql(cluster: Lab) -> None:
-    cluster.await_whole(30)
+    cluster.await_streaming(30)
     found, leader = status(cluster), cluster.leader()
     version = sql(cluster, leader, "show server_version")
     assert (found["status"], found["serves"], found["leader"]) == ("healthy", True, leader)
@@ -75,7 +75,7 @@ def test_status_matches_patroni_and_postgresql(cluster: Lab) -> None:
 
 @pytest.mark.faults
 def test_lag_is_reported_while_replay_hangs(cluster: Lab) -> None:
-    cluster.await_whole(30)
+    cluster.await_streaming(30)
     leader = cluster.leader()
     replica = next(name for name in DB if name != leader)
 
@@ -129,7 +129,7 @@ def test_stopped_haproxy_is_named_in_the_headline(cluster: Lab) -> None:
 
 
 def test_hung_services_do_not_block_status(cluster: Lab, speed_limit: SpeedLimit) -> None:
-    cluster.await_whole(30)
+    cluster.await_streaming(30)
     replica = next(name for name in DB if name != cluster.leader())
     frozen = [(replica, "patroni"), (PROXIES[0], "haproxy"), (PROXIES[0], "pgbouncer")]
     for host, name in frozen:
@@ -139,24 +139,24 @@ def test_hung_services_do_not_block_status(cluster: Lab, speed_limit: SpeedLimit
     finally:
         for host, name in frozen:
             cluster.sh(host, f"docker unpause {name}")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     speed_limit(ran.seconds, BOUNDED)
     for said in (f"{replica} is not responding", f"HAProxy on {PROXIES[0]}", f"PgBouncer on {PROXIES[0]}"):
         assert said in ran.out
-    cluster.await_whole(60)
+    cluster.await_streaming(60)
 
 
 def test_partitioned_host_is_reported_as_unreachable(cluster: Lab, speed_limit: SpeedLimit) -> None:
-    cluster.await_whole(30)
+    cluster.await_streaming(30)
     replica = next(name for name in DB if name != cluster.leader())
     drop = "iptables -I INPUT -i eth0 -j DROP; iptables -I OUTPUT -o eth0 -j DROP"
     back = "iptables -D INPUT -i eth0 -j DROP; iptables -D OUTPUT -o eth0 -j DROP"
     with undone(cluster, replica, drop, back):
         ran = cluster.kbpg("status")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     speed_limit(ran.seconds, BOUNDED)
     assert f"{replica} unreachable" in ran.out.splitlines()[0]
-    cluster.await_whole(60)
+    cluster.await_streaming(60)
 
 
 def test_cluster_without_a_primary_is_reported_as_down(cluster: Lab, speed_limit: SpeedLimit) -> None:
@@ -165,10 +165,10 @@ def test_cluster_without_a_primary_is_reported_as_down(cluster: Lab, speed_limit
         ran = cluster.kbpg("status")
     finally:
         cluster.everywhere("docker start patroni", DB)
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     assert ran.out.startswith("down: no primary, Patroni is not responding on any host")
     speed_limit(ran.seconds, BOUNDED)
-    cluster.await_whole(90)
+    cluster.await_streaming(90)
 
 
 class Watch:
@@ -198,13 +198,13 @@ class Watch:
 
 @pytest.mark.faults
 def test_watch_survives_the_reboot_of_a_host(cluster: Lab) -> None:
-    cluster.await_whole(30)
+    cluster.await_streaming(30)
     replica = next(name for name in DB if name != cluster.leader())
 
     def state(found: dict[str, Any]) -> str:
         return str(next(each["state"] for each in found["members"] if each["name"] == replica))
 
-    with killed_at_end(cluster.start("status", "--watch=1", "--json")) as process:
+    with killed_on_exit(cluster.start("status", "--watch=1", "--json")) as process:
         watch = Watch(process)
         watch.until(lambda found: found["status"] == "healthy", 10, "healthy before the reboot")
         subprocess.run(["docker", "restart", "-t", "1", f"kbpg-{replica}"], check=True, capture_output=True)

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg
 import pytest
-from tests.lab.conftest import DB, PROXIES, Lab, Ran, killed_at_end
+from tests.lab.conftest import DB, PROXIES, CommandResult, Lab, killed_on_exit
 from tests.lab.faults import psql
 from tests.lab.faults_patroni import ask
 from tests.lab.load import Load, Seen, writing
@@ -28,13 +28,13 @@ RUNS = 5
 NOTE = "/opt/keybuzz/kbpg/pause"
 
 
-def moved(lab: Lab, load: Load, *args: str, code: int = 0) -> tuple[Ran, Seen]:
+def moved(lab: Lab, load: Load, *args: str, code: int = 0) -> tuple[CommandResult, Seen]:
     """Run a command under load. Return it, and the clients' results from before it until shortly after."""
-    lab.await_whole(60)
+    lab.await_streaming(60)
     load.reset()
     ran = lab.kbpg(*args)
-    assert ran.code == code, ran.everything
-    load.go_on_for(1)
+    assert ran.code == code, ran.output
+    load.keep_writing_for(1)
     return ran, load.seen()
 
 
@@ -62,22 +62,22 @@ def test_immediate_switchover_back_to_the_former_primary(converged: Lab, load: L
     """The former primary needs a few HA cycles to stream and become synchronous. kbpg waits for that; clients do
     not.
     """
-    converged.await_whole(60)
+    converged.await_streaming(60)
     first = converged.leader()
     load.reset()
     away = converged.kbpg("switchover")
-    assert away.code == 0, away.everything
+    assert away.code == 0, away.output
     back = converged.kbpg("switchover", "--to", first)
-    assert back.code == 0, back.everything
+    assert back.code == 0, back.output
     assert converged.leader() == first
-    load.go_on_for(1)
+    load.keep_writing_for(1)
     seen = load.seen()
     assert not seen.errors, seen
     assert load.stop().lost == 0
 
 
 def test_json_reports_how_long_clients_waited(converged: Lab) -> None:
-    converged.await_whole(60)
+    converged.await_streaming(60)
     ran = converged.kbpg("switchover", "--json")
     document = json.loads(ran.out)
     assert document["leader"] == converged.leader()
@@ -94,7 +94,7 @@ def test_json_reports_how_long_clients_waited(converged: Lab) -> None:
 
 def test_invalid_targets_are_refused_with_a_reason(converged: Lab) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
     for args, code, why in (
         (("switchover", "--to", leader), 2, f"{leader} is already the primary"),
@@ -104,14 +104,14 @@ def test_invalid_targets_are_refused_with_a_reason(converged: Lab) -> None:
         (("restart", "--host", "db-9"), 2, "db-9 is not a db host"),
     ):
         ran = lab.kbpg(*args)
-        assert ran.code == code, ran.everything
+        assert ran.code == code, ran.output
         assert why in ran.err
     assert lab.leader() == leader
 
 
 def test_a_lagging_replica_is_refused(converged: Lab) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
     slow = next(host for host in DB if host != leader)
     lab.sh(slow, f"iptables -I INPUT -p tcp -s {lab.addresses[leader]} --sport 5432 -j DROP")
@@ -120,7 +120,7 @@ def test_a_lagging_replica_is_refused(converged: Lab) -> None:
             lab, leader, "create table lag as select repeat(i::text, 100) t from generate_series(1, 100000) i"
         )
         ran = lab.kbpg("switchover", "--to", slow)
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         assert f"{slow} cannot take over from {leader}: its replication lag of" in ran.err
     finally:
         lab.sh(slow, "iptables -F INPUT")
@@ -132,12 +132,12 @@ def test_a_lagging_replica_is_refused(converged: Lab) -> None:
 def test_a_long_transaction_is_waited_for_and_named(converged: Lab, speed_limit: SpeedLimit) -> None:
     """Clients are not paused while kbpg waits for the transaction."""
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
     with writing(lab, 4) as load, lab.connect("haproxy-01", 6432, admin=True) as client:
         client.execute("begin")
         client.execute("select pg_current_xact_id()")
-        load.go_on_for(1.5)
+        load.keep_writing_for(1.5)
         ran, seen = moved(lab, load, "switchover", code=1)
         assert f"timed out after 30 s waiting for transactions on {leader}; nothing was changed" in ran.err
         assert "kb_admin on keybuzz through haproxy-01, idle in transaction" in ran.err
@@ -152,7 +152,7 @@ def test_a_long_transaction_is_waited_for_and_named(converged: Lab, speed_limit:
 def test_switchover_gives_up_if_transactions_outlast_every_pause(converged: Lab) -> None:
     """Each transaction is too young to count as long when kbpg checks, and still open when PAUSE times out."""
     lab, done = converged, threading.Event()
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
 
     def slow_client():
@@ -163,7 +163,7 @@ def test_switchover_gives_up_if_transactions_outlast_every_pause(converged: Lab)
     with writing(lab, 4) as load, ThreadPoolExecutor(1) as pool:
         slow = pool.submit(slow_client)
         try:
-            with killed_at_end(lab.start("switchover")) as process:
+            with killed_on_exit(lab.start("switchover")) as process:
                 _, err = process.communicate(timeout=60)
         finally:
             done.set()
@@ -175,18 +175,18 @@ def test_switchover_gives_up_if_transactions_outlast_every_pause(converged: Lab)
 
 def test_restart_is_refused_while_another_node_is_down(converged: Lab) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
     away = next(host for host in DB if host != leader)
     lab.sh(away, "docker stop -t 60 patroni", timeout=90)
     try:
         ran = lab.kbpg("restart", "--yes")
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         assert "cannot restart: Patroni on" in ran.err
         assert away in ran.err
     finally:
         lab.sh(away, "docker start patroni")
-        lab.await_whole(90)
+        lab.await_streaming(90)
     assert lab.leader() == leader
 
 
@@ -199,7 +199,7 @@ guard counts whole seconds, and PgBouncer resumes a little later.
 """
 
 
-def await_handover(lab: Lab) -> None:
+def await_switchover_request(lab: Lab) -> None:
     """Wait until both PgBouncers are paused and the switchover has been requested.
 
     That state lasts about a second, so the polling runs on the host.
@@ -210,21 +210,21 @@ def await_handover(lab: Lab) -> None:
 
 def test_kbpg_is_killed_between_pause_and_resume(converged: Lab, load: Load, speed_limit: SpeedLimit) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     load.reset()
-    with killed_at_end(lab.start("switchover")) as process:
-        await_handover(lab)
+    with killed_on_exit(lab.start("switchover")) as process:
+        await_switchover_request(lab)
         os.kill(process.pid, signal.SIGKILL)
-    load.go_on_for(0.5, deadline=25)
+    load.keep_writing_for(0.5, deadline=25)
     seen = load.seen()
     speed_limit(seen.worst, AT_MOST)
     assert load.stop().lost == 0
-    lab.await_whole(60)
+    lab.await_streaming(60)
     diagnosis = lab.kbpg("diagnose")
-    assert diagnosis.code == 3, diagnosis.everything
+    assert diagnosis.code == 3, diagnosis.output
     assert "the guard let the clients of pgbouncer resume" in diagnosis.out
     told = lab.kbpg("switchover")
-    assert told.code == 0, told.everything
+    assert told.code == 0, told.output
     assert "an earlier kbpg command paused PgBouncer and did not resume it" in told.err
     assert "killed or lost its connection" in told.err
     lab.until(lambda: lab.kbpg("diagnose").code == 0, 30, "the old leader follows, and all is well")
@@ -235,15 +235,15 @@ def test_a_proxy_is_cut_off_between_pause_and_resume(
     converged: Lab, load: Load, speed_limit: SpeedLimit
 ) -> None:
     lab, cut = converged, PROXIES[0]
-    lab.await_whole(60)
+    lab.await_streaming(60)
     load.reset()
-    with killed_at_end(lab.start("switchover")) as process:
-        await_handover(lab)
+    with killed_on_exit(lab.start("switchover")) as process:
+        await_switchover_request(lab)
         lab.sh(
             cut, "iptables -I INPUT -p tcp --dport 22 -j DROP; iptables -I OUTPUT -p tcp --sport 22 -j DROP"
         )
         try:
-            load.go_on_for(0.5, deadline=25)
+            load.keep_writing_for(0.5, deadline=25)
             out, err = process.communicate(timeout=120)
         finally:
             lab.sh(cut, "iptables -F INPUT; iptables -F OUTPUT")
@@ -253,7 +253,7 @@ def test_a_proxy_is_cut_off_between_pause_and_resume(
     speed_limit(seen.worst, AT_MOST)
     assert seen.longest[PROXIES[1]] < seen.longest[cut]
     assert load.stop().lost == 0
-    lab.await_whole(60)
+    lab.await_streaming(60)
     # As the message explains, sshd on the partitioned host has not noticed, and its session holds the lock
     held = lab.kbpg("apply-all").err
     (pid,) = re.findall(r"kill (\d+)", held) or [""]
@@ -266,21 +266,21 @@ def test_a_proxy_is_cut_off_between_pause_and_resume(
 def test_the_candidate_dies_between_pause_and_resume(converged: Lab, load: Load) -> None:
     """Whichever node becomes the primary, clients resume by themselves, and no acknowledged row is lost."""
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     to = next(host for host in DB if host != lab.leader())
     load.reset()
-    with killed_at_end(lab.start("switchover", "--to", to)) as process:
-        await_handover(lab)
+    with killed_on_exit(lab.start("switchover", "--to", to)) as process:
+        await_switchover_request(lab)
         lab.sh(to, "docker kill patroni")
         try:
-            load.go_on_for(0.5, deadline=60)
+            load.keep_writing_for(0.5, deadline=60)
             out, err = process.communicate(timeout=120)
             assert "Traceback" not in err
             print(f"\n{load.seen()}; exit code {process.returncode}; {out}{err}")
             assert not any(lab.everywhere(f"cat {NOTE} 2>/dev/null || true", PROXIES).values())
         finally:
             lab.sh(to, "docker start patroni")
-            lab.await_whole(90)
+            lab.await_streaming(90)
     assert load.stop().lost == 0
 
 
@@ -288,10 +288,10 @@ def test_leftover_pgbouncer_pause_is_reported_and_repaired(converged: Lab) -> No
     lab = converged
     lab.sh(PROXIES[0], "docker exec pgbouncer sh -c 'kill -USR1 1'")
     found = lab.kbpg("diagnose")
-    assert found.code == 1, found.everything
+    assert found.code == 1, found.output
     assert "PgBouncer is paused" in found.out
     mended = lab.kbpg("diagnose", "--repair", "--yes")
-    assert mended.code == 0, mended.everything
+    assert mended.code == 0, mended.output
     assert lab.one(PROXIES[0], 6432, "select 1") == 1
 
 
@@ -299,16 +299,16 @@ def test_leftover_pgbouncer_pause_is_reported_and_repaired(converged: Lab) -> No
 def test_leftover_pgbouncer_pause_blocks_a_switchover_but_not_a_restart(converged: Lab) -> None:
     """A restart may be part of the fix. Neither command resumes a pause that it did not start."""
     lab, held = converged, PROXIES[0]
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
     lab.sh(held, "docker exec pgbouncer sh -c 'kill -USR1 1'")
     try:
         stopped = lab.kbpg("switchover")
-        assert stopped.code == 1, stopped.everything
+        assert stopped.code == 1, stopped.output
         assert f"{held}: could not pause PgBouncer" in stopped.err
         assert lab.leader() == leader
         ran = lab.kbpg("restart", "--host", leader, "--json")
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         document = json.loads(ran.out)
         assert document["restarted"] == [leader]
         assert list(document["problems"]) == [held]
@@ -325,7 +325,7 @@ def test_leftover_pgbouncer_pause_blocks_a_switchover_but_not_a_restart(converge
 @pytest.mark.faults
 def test_a_rolling_restart(converged: Lab, load: Load) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
     before = {host: lab.rest(host)["postmaster_start_time"] for host in DB}
     ran, seen = moved(lab, load, "restart", "--json")
@@ -345,7 +345,7 @@ def started(lab: Lab) -> dict[str, str]:
 
 def test_the_restart_of_one_node(converged: Lab, load: Load) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     one, before = next(host for host in DB if host != lab.leader()), started(lab)
     ran, seen = moved(lab, load, "restart", "--host", one, "--json")
     assert json.loads(ran.out)["restarted"] == [one]
@@ -358,7 +358,7 @@ def test_the_restart_of_one_node(converged: Lab, load: Load) -> None:
 def test_restart_pending_applies_a_changed_parameter(converged: Lab, load: Load) -> None:
     """The parameter was changed on all nodes without kbpg."""
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     before = started(lab)
 
     def set_to(value: int | None) -> None:
@@ -394,7 +394,7 @@ def test_restart_pending_applies_a_changed_parameter(converged: Lab, load: Load)
 
 def test_reinit_of_a_streaming_replica_under_load(converged: Lab, load: Load) -> None:
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     one, made = (
         next(host for host in DB if host != lab.leader()),
         "stat -c '%i %W' /opt/keybuzz/postgres/data/pgdata",
@@ -408,13 +408,13 @@ def test_reinit_of_a_streaming_replica_under_load(converged: Lab, load: Load) ->
     assert lab.sh(one, made) != inode
     assert not seen.errors, seen
     assert load.stop().lost == 0
-    lab.await_whole(30)
+    lab.await_streaming(30)
 
 
 def test_restart_pending_reports_when_no_restart_is_pending(converged: Lab) -> None:
-    converged.await_whole(60)
+    converged.await_streaming(60)
     ran = converged.kbpg("restart", "--pending")
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     assert "no restart is pending" in ran.out
 
 
@@ -431,7 +431,7 @@ def report(what: str, runs: list[Seen]) -> None:
     assert errors == 0, [seen.errors[:3] for seen in runs if seen.errors]
 
 
-def course(ran: Ran) -> str:
+def course(ran: CommandResult) -> str:
     """Return the candidate that was requested from Patroni, and when each phase finished."""
     return "; ".join(
         line for line in ran.err.splitlines() if "switchover from" in line or "seconds after PAUSE" in line
@@ -445,7 +445,7 @@ def test_client_wait_during_switchovers(
 ) -> None:
     runs = []
     for _ in range(RUNS):
-        converged.await_whole(60)
+        converged.await_streaming(60)
         to = next(host for host in DB if host != converged.leader())
         ran, seen = moved(converged, load, "switchover", *(("--to", to) if named else ()))
         print(f"\n{seen.worst:.2f} s; {course(ran)}")
@@ -472,10 +472,10 @@ def test_client_wait_during_max_connections_changes(converged: Lab, load: Load) 
         inventory = lab.edited(
             path, lambda s, wanted=wanted: s.setdefault("postgresql", {}).update(max_connections=wanted)
         )
-        lab.await_whole(60)
+        lab.await_streaming(60)
         load.reset()
         lab.apply(inventory)
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         runs.append(load.seen())
         path.unlink()
     report("max_connections up and down", runs)
@@ -513,11 +513,11 @@ def test_haproxy_is_reloaded_under_load(converged: Lab, load: Load) -> None:
             client.execute("create temporary table mine (n int) on commit drop")
             open_ones.append(client)
         lab.apply(inventory)
-        load.go_on_for(3)
+        load.keep_writing_for(3)
         for client in open_ones:
             client.execute("insert into mine values (1)")
             client.execute("commit")
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         seen = load.seen()
         assert not seen.errors, seen
         for proxy in PROXIES:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from tests.lab.conftest import DB, HOSTS, PROXIES, Lab, killed_at_end
+from tests.lab.conftest import DB, HOSTS, PROXIES, Lab, killed_on_exit
 from tests.lab.faults_patroni import REST_PASSWORD
 from tests.lab.load import writing
 
@@ -42,10 +42,10 @@ def modes(lab: Lab) -> Iterator[dict[str, Path]]:
         for mode in ("off", "require")
     }
     lab.apply()
-    lab.await_whole(60)
+    lab.await_streaming(60)
     yield paths
     lab.apply()
-    lab.await_whole(60)
+    lab.await_streaming(60)
     for path in paths.values():
         path.unlink()
 
@@ -54,7 +54,7 @@ def modes(lab: Lab) -> Iterator[dict[str, Path]]:
 def secure(lab: Lab, modes: dict[str, Path]) -> Lab:
     """A cluster that requires TLS."""
     lab.apply(modes["require"])
-    lab.await_whole(60)
+    lab.await_streaming(60)
     return lab
 
 
@@ -86,11 +86,11 @@ def test_plaintext_is_refused_and_the_certificate_is_verified(secure: Lab) -> No
 def test_tls_is_turned_on_and_off_under_load(lab: Lab, modes: dict[str, Path]) -> None:
     lab.apply(modes["off"])
     with writing(lab) as load:
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         for mode in ("require", "off"):
             load.reset()
             ran = lab.apply(modes[mode])
-            load.go_on_for(1)
+            load.keep_writing_for(1)
             seen = load.seen()
             print(f"\nto {mode}: {ran.seconds:.1f} s, {seen}")
             assert not seen.errors, seen.errors[:5]
@@ -105,9 +105,9 @@ def test_killed_tls_change_is_finished_by_the_next_run(
 ) -> None:
     lab.apply(modes["off"])
     with writing(lab) as load:
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         load.reset()
-        with killed_at_end(lab.start("apply-all", inventory=modes["require"])) as process:
+        with killed_on_exit(lab.start("apply-all", inventory=modes["require"])) as process:
             if isinstance(moment, float):
                 time.sleep(moment)  # the timing is the test's parameter
             else:
@@ -115,9 +115,9 @@ def test_killed_tls_change_is_finished_by_the_next_run(
                 lab.sh(PROXIES[0], f'timeout 60 sh -c "until {written}; do sleep 0.02; done"')
             assert process.poll() is None, "it had ended"
             os.kill(process.pid, signal.SIGKILL)
-        load.go_on_for(3)
+        load.keep_writing_for(3)
         lab.apply(modes["require"])
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         seen = load.stop()
     print(f"\nkilled after {moment} s: {seen}")
     assert (seen.errors, seen.lost) == ((), 0)
@@ -133,11 +133,11 @@ def serials(lab: Lab) -> dict[str, str]:
 def test_certificates_are_renewed_under_load(secure: Lab, modes: dict[str, Path]) -> None:
     before = serials(secure)
     with writing(secure) as load:
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         load.reset()
         ran = secure.kbpg(*RENEWED, inventory=modes["require"])
-        assert ran.code == 0, ran.everything
-        load.go_on_for(1)
+        assert ran.code == 0, ran.output
+        load.keep_writing_for(1)
         seen = load.stop()
     print(f"\nrenewed in {ran.seconds:.1f} s: {seen}")
     assert (seen.errors, seen.lost) == ((), 0)
@@ -162,15 +162,15 @@ def test_a_renewal_that_was_killed_is_finished_by_the_next_run(
     secure: Lab, modes: dict[str, Path], moment: float
 ) -> None:
     with writing(secure) as load:
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         load.reset()
-        with killed_at_end(secure.start(*RENEWED, inventory=modes["require"])) as process:
+        with killed_on_exit(secure.start(*RENEWED, inventory=modes["require"])) as process:
             time.sleep(moment)  # the timing is the test's parameter
             assert process.poll() is None, "it had ended"
             os.kill(process.pid, signal.SIGKILL)
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         secure.apply(modes["require"])
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         seen = load.stop()
     assert (seen.errors, seen.lost) == ((), 0)
     assert secure.kbpg("plan", inventory=modes["require"]).code == 0
@@ -185,14 +185,14 @@ def test_ca_is_replaced_under_load(secure: Lab, modes: dict[str, Path]) -> None:
     former = secure.ca.read_bytes()
     try:
         with writing(secure) as load:
-            load.go_on_for(1)
+            load.keep_writing_for(1)
             secure.apply(modes["off"])
             pki.rename(aside)
             for hosts, program in ((DB, "patroni"), (PROXIES, "pgbouncer")):
                 secure.everywhere(f"rm /opt/keybuzz/{program}/tls/ca.crt", hosts)
             secure.apply(modes["off"])
             secure.apply(modes["require"])
-            load.go_on_for(1)
+            load.keep_writing_for(1)
             seen = load.stop()
     finally:
         shutil.rmtree(aside, ignore_errors=True)
@@ -246,7 +246,7 @@ def test_node_certificate_from_another_ca_is_rejected(secure: Lab, modes: dict[s
         # HAProxy marks it down as soon as Patroni presents it
         secure.until(_serves(secure, replica, "8008", verified=False), 20, "Patroni has it")
         secure.until(lambda: _state(secure, replica) != "2", 20, "HAProxy takes it out")
-    secure.await_whole(60)
+    secure.await_streaming(60)
     secure.until(lambda: secure.kbpg("diagnose", inventory=modes["require"]).code == 0, 60, "healthy again")
 
 

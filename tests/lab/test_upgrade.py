@@ -69,14 +69,14 @@ create index items_v on items using hnsw (v vector_l2_ops);
     new = versioned(bare, PG16_14, "new.yaml", output_plugin_libraries=PLUGINS, wal_keep_size=0)
     try:
         bare.apply(new, timeout=500)
-        bare.await_whole(60)
+        bare.await_streaming(60)
         shown = "select extversion || ' ' || split_part(version(), ' ', 2) from pg_extension where extname = 'vector'"
         versions = {host: psql(bare, host, shown, "keybuzz") for host in DB}
         assert versions == dict.fromkeys(DB, f"{PG16_14.pgvector} {PG16_14.minor}")
         # a setting that this PostgreSQL does not know yet must not keep a node from starting
         assert {host: psql(bare, host, "show wal_keep_size") for host in DB} == dict.fromkeys(DB, "16MB")
         plan = bare.kbpg("plan", inventory=new)
-        assert plan.code == 0, plan.everything
+        assert plan.code == 0, plan.output
         assert (
             "wal_keep_size: 0 is changed to 16MB: Patroni would replace a smaller value with 128MB"
             in plan.out

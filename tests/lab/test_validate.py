@@ -10,13 +10,13 @@ from typing import Any
 from xml.etree import ElementTree as Tree
 
 import pytest
-from tests.lab.conftest import DB, Lab, Ran
+from tests.lab.conftest import DB, CommandResult, Lab
 from tests.plugins.benchmarks import SpeedLimit
 
 pytestmark = pytest.mark.lab
 
 
-def outcomes(ran: Ran) -> dict[str, dict[str, Any]]:
+def outcomes(ran: CommandResult) -> dict[str, dict[str, Any]]:
     """Return the checks of a `--json` run by id."""
     return {check["id"]: check for check in json.loads(ran.out)["checks"]}
 
@@ -30,10 +30,10 @@ def tables(lab: Lab) -> int:
 def test_all_checks_pass_and_nothing_is_left_behind(
     cluster: Lab, tmp_path: Path, speed_limit: SpeedLimit
 ) -> None:
-    cluster.await_whole(deadline=30)
+    cluster.await_streaming(deadline=30)
     before = cluster.started()
     ran = cluster.kbpg("validate", "--json", "--report", str(tmp_path))
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     checks = outcomes(ran)
     assert {check["outcome"] for check in checks.values()} == {"passed"}
     assert len(checks) >= 28
@@ -62,15 +62,15 @@ def test_all_checks_pass_and_nothing_is_left_behind(
 
 @pytest.mark.faults
 def test_repeated_runs_pass(cluster: Lab) -> None:
-    cluster.await_whole(deadline=30)
+    cluster.await_streaming(deadline=30)
     for _ in range(3):
         ran = cluster.kbpg("validate")
-        assert ran.code == 0, ran.everything
+        assert ran.code == 0, ran.output
 
 
 @pytest.mark.figures
 def test_validate_meets_its_time_limit(cluster: Lab) -> None:
-    cluster.await_whole(deadline=30)
+    cluster.await_streaming(deadline=30)
     seconds = sorted(cluster.kbpg("validate").seconds for _ in range(5))
     assert seconds[2] < 15, seconds
 
@@ -85,16 +85,16 @@ def broken(lab: Lab, *faults: tuple[str, str]) -> Iterator[None]:
     finally:
         for host, name in faults:
             lab.sh(host, f"docker start {name}")
-        lab.await_whole(deadline=60)
+        lab.await_streaming(deadline=60)
 
 
 @pytest.mark.faults
 def test_a_replica_and_a_proxy_that_are_down_are_named(cluster: Lab, tmp_path: Path) -> None:
-    cluster.await_whole(deadline=30)
+    cluster.await_streaming(deadline=30)
     replica = next(name for name in DB if name != cluster.leader())
     with broken(cluster, (replica, "patroni"), ("haproxy-02", "haproxy")):
         ran = cluster.kbpg("validate", "--json", "--report", str(tmp_path))
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     checks = outcomes(ran)
     assert checks["leader"]["outcome"] == "passed"
     assert checks["rest"]["summary"].startswith(f"{replica}: ")

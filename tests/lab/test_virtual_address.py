@@ -96,7 +96,7 @@ def test_clients_connect_through_the_virtual_address_on_either_proxy(virtual: Vi
     lab = virtual.lab
     assert not any(virtual.open_at(port) for port in PORTS)  # the reason for the option
     planned = lab.kbpg("plan")
-    assert planned.code == 3, planned.everything
+    assert planned.code == 3, planned.output
     lab.apply()
     assert {port: virtual.asked(port) for port in PORTS} == dict.fromkeys(PORTS, 1)
     assert not virtual.open_at(STATISTICS)
@@ -106,7 +106,7 @@ def test_clients_connect_through_the_virtual_address_on_either_proxy(virtual: Vi
     assert lab.kbpg("plan").code == 0
     lab.until(lambda: lab.kbpg("diagnose").code == 0, 30, "healthy")
     validated = lab.kbpg("validate", timeout=600)
-    assert validated.code == 0, validated.everything
+    assert validated.code == 0, validated.output
     virtual.given_to(PROXIES[1])
     # Neighbours cache the old MAC address: nothing announces the move here, as keepalived would
     lab.until(lambda: all(virtual.answers(port) for port in PORTS), 90, "the other proxy takes clients there")

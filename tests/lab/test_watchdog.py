@@ -6,7 +6,7 @@ import re
 from contextlib import ExitStack
 
 import pytest
-from tests.lab.conftest import DB, REST, Lab, killed_at_end
+from tests.lab.conftest import DB, REST, Lab, killed_on_exit
 from tests.lab.load import writing
 from tests.lab.silent import KINDS, silent
 from tests.plugins.benchmarks import SpeedLimit
@@ -42,20 +42,20 @@ grep -qx stopped /run/stopped
 """
 
 
-def nobody_is_harmed(lab: Lab, kinds: tuple[str, ...], counts: tuple[int, ...], seconds: float) -> None:
+def assert_no_disruption(lab: Lab, kinds: tuple[str, ...], counts: tuple[int, ...], seconds: float) -> None:
     """Hold idle connections to every Patroni while clients write. Assert no error, restart or failover."""
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader, started = lab.leader(), lab.started()
     timeline = lab.rest(leader)["timeline"]
     addresses = [(lab.addresses[host], REST) for host in DB]
     with writing(lab) as load:
-        load.go_on_for(1)
+        load.keep_writing_for(1)
         load.reset()
         for count in counts:
             with ExitStack() as stack:
                 for kind in kinds:
                     stack.enter_context(silent(addresses, kind, count, seconds))
-                load.go_on_for(seconds)
+                load.keep_writing_for(seconds)
         seen = load.stop()
     print(f"{'/'.join(kinds)}, {'/'.join(map(str, counts))} to each node: {seen}")
     assert seen.errors == ()
@@ -66,12 +66,12 @@ def nobody_is_harmed(lab: Lab, kinds: tuple[str, ...], counts: tuple[int, ...], 
 
 
 def test_idle_rest_connections_cause_no_failover(converged: Lab) -> None:
-    nobody_is_harmed(converged, KINDS, (100,), A_WHILE)
+    assert_no_disruption(converged, KINDS, (100,), A_WHILE)
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_idle_rest_connections_cause_no_failover_in_five_minutes(converged: Lab, kind: str) -> None:
-    nobody_is_harmed(converged, (kind,), (5, 50, 500), FIVE_MINUTES / 3)
+    assert_no_disruption(converged, (kind,), (5, 50, 500), FIVE_MINUTES / 3)
 
 
 def test_patroni_with_a_hung_main_loop_is_killed_although_rest_responds(
@@ -79,16 +79,16 @@ def test_patroni_with_a_hung_main_loop_is_killed_although_rest_responds(
 ) -> None:
     """`kbpg status --watch` runs meanwhile. Its requests make every Patroni read the Raft store."""
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     leader = lab.leader()
     ttl = lab.rest(leader, "/config")["ttl"]
-    with writing(lab) as load, killed_at_end(lab.start("status", "--watch")):
-        load.go_on_for(3)
+    with writing(lab) as load, killed_on_exit(lab.start("status", "--watch")):
+        load.keep_writing_for(3)
         started, before = lab.sh(leader, START), lab.sh(leader, "date +%s.%N")
         lab.sh(leader, STOP_THE_LOOP)
         assert lab.rest(leader)["role"] == "primary"
         lab.until(lambda: lab.sh(leader, START) != started, 60, "the container has ended and started again")
-        load.go_on_for(1, deadline=60)
+        load.keep_writing_for(1, deadline=60)
         seen = load.stop()
     print(seen)
     took = float(lab.sh(leader, START)) - float(before)

@@ -22,17 +22,17 @@ LATER = 8.0
 def raft_leader(converged: Lab) -> Iterator[str]:
     """Return the host that is both the Raft leader and the primary. A change sent to it stays in its log."""
     lab = converged
-    lab.await_whole(60)
+    lab.await_streaming(60)
     members = json.loads(lab.kbpg("raft", "status", "--json").out)["members"]
     found = next(each["host"] for each in members if each["state"] == "leader")
     if lab.leader() != found:
         moved = lab.kbpg("switchover", "--to", found)
-        assert moved.code == 0, moved.everything
-        lab.await_whole(60)
+        assert moved.code == 0, moved.output
+        lab.await_streaming(60)
     yield found
     lab.everywhere(f"{MENDED_CABLE}; docker start patroni", DB)
     assert lab.kbpg("resume").code == 0
-    lab.await_whole(90)
+    lab.await_streaming(90)
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def inventory(converged: Lab) -> Iterator[Path]:
 
 def settled(lab: Lab) -> dict[str, object]:
     """Return the configuration once Raft has committed its pending changes."""
-    lab.await_whole(90, synchronous=False)
+    lab.await_streaming(90, synchronous=False)
     time.sleep(LATER)  # time for an event that must not happen
     return configured(lab)
 
@@ -63,7 +63,7 @@ def test_nothing_is_sent_without_a_quorum(converged: Lab, raft_leader: str, inve
         list(pool.map(lambda host: lab.sh(host, "docker stop -t 20 patroni"), others))
     for words in (("pause",), ("config", "set", "work_mem=17MB")):
         ran = lab.kbpg(*words, inventory=inventory)
-        assert ran.code == 1, ran.everything
+        assert ran.code == 1, ran.output
         assert "nothing was changed" in ran.err
         assert "<" not in ran.err
     lab.everywhere("docker start patroni", DB)

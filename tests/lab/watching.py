@@ -18,14 +18,14 @@ TIMEOUT = 2.0
 
 
 @dataclass(frozen=True)
-class Absence:
+class Downtime:
     """A period in which a host was down: from before the first failed poll to after the next successful one."""
 
     host: str
     began: float
     ended: float
 
-    def overlaps(self, other: Absence) -> bool:
+    def overlaps(self, other: Downtime) -> bool:
         return self.host != other.host and self.began < other.ended and other.began < self.ended
 
     def __str__(self) -> str:
@@ -91,7 +91,7 @@ class Watch:
             thread.join(timeout=3 * TIMEOUT)
 
     @property
-    def absences(self) -> list[Absence]:
+    def absences(self) -> list[Downtime]:
         """Return the outages, ordered by their start."""
         found = []
         for host, looks in self.looks.items():
@@ -100,10 +100,10 @@ class Watch:
                 if not served and began is None:
                     began = at
                 elif served and began is not None:
-                    found.append(Absence(host, began, at))
+                    found.append(Downtime(host, began, at))
                     began = None
             if began is not None:
-                found.append(Absence(host, began, looks[-1][0]))
+                found.append(Downtime(host, began, looks[-1][0]))
         return sorted(found, key=lambda each: each.began)
 
     def assert_one_at_a_time(self) -> None:

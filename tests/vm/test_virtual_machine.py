@@ -60,14 +60,14 @@ def allow_guest(lab, guest):  # noqa: F811
 
 def ok(mixed, *words):
     ran = mixed.kbpg(*words, timeout=SLOW)
-    assert ran.code == 0, ran.everything
+    assert ran.code == 0, ran.output
     print(f"kbpg {words[0]}: {ran.seconds:.0f} s")
 
 
 def open_firewall(mixed):
     """Run the rules that `plan` prints."""
     ran = mixed.kbpg("plan", "--json")
-    assert ran.code == 1, ran.everything
+    assert ran.code == 1, ran.output
     assert "ufw is active" in ran.out
     rules = set(re.findall(r"ufw allow proto tcp from [\d.]+ to any port [\d,]+", ran.out))
     mixed.guest.sh(" && ".join(rules))
@@ -109,8 +109,8 @@ def test_as_a_replica(lab, guest):  # noqa: F811
     assert guest.sh("command -v docker; findmnt -no FSTYPE /sys/fs/cgroup") == "cgroup2"
     assert guest.sh("readlink -f $(command -v install)") == "/usr/bin/coreutils"
     refused = mixed.kbpg("apply-all")
-    assert refused.code == 1, refused.everything
-    assert f"{BASE} is in /etc/fstab but not mounted" in refused.everything
+    assert refused.code == 1, refused.output
+    assert f"{BASE} is in /etc/fstab but not mounted" in refused.output
     guest.sh(f"mount {BASE}")
     open_firewall(mixed)
 
@@ -125,7 +125,7 @@ def test_as_a_replica(lab, guest):  # noqa: F811
 
     with guest.powered_off():
         insert(mixed, 2)
-    mixed.await_whole(300)
+    mixed.await_streaming(300)
     assert_boot_order(guest)
     on_guest = "docker exec patroni psql -XAt -U kb_admin keybuzz -c 'table vm_rows'"
     mixed.until(lambda: guest.sh(on_guest).split() == ["1", "2"], 120, "both rows on the guest")

@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tests.worlds.fake_host import Answer, FakeDirectory, FakeHost, UnknownToFake
+from tests.worlds.fake_host import Answer, FakeDirectory, FakeHost, UnsupportedByFake
 
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
@@ -48,7 +48,7 @@ def docker(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         "version": lambda h, a: Output(0, "20.10"),
     }
     if argv[0] not in verbs:
-        raise UnknownToFake(f"docker {shlex.join(argv)}")
+        raise UnsupportedByFake(f"docker {shlex.join(argv)}")
     return verbs[argv[0]](host, argv[1:])
 
 
@@ -58,7 +58,7 @@ def shell(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
     if script == "kbpg-take-away":
         host.containers.pop(words[0], None)
     elif script != "kbpg-pack-logs":
-        raise UnknownToFake(f"sh: {script}")
+        raise UnsupportedByFake(f"sh: {script}")
     return Output(0, "")
 
 
@@ -167,7 +167,7 @@ def _options(argv: Sequence[str]) -> tuple[dict[str, list[str]], str, list[str]]
             continue
         value = value if given else words.pop(0)
         if name in options and name not in REPEATED:
-            raise UnknownToFake(f"--{name} twice")
+            raise UnsupportedByFake(f"--{name} twice")
         options.setdefault(name, []).append(value)
     return options, words[0], words[1:]
 
@@ -198,7 +198,7 @@ def _file(host: FakeHost, question: FileFact) -> Output:
     return Output(0, f"{found.owner} {found.mode:o}\n{shown}")
 
 
-def _secrets_of_backups(host: FakeHost, question: SecretsFact) -> Output:
+def _backup_secrets(host: FakeHost, question: SecretsFact) -> Output:
     found = host.files.get(f"{question.base}/backup/{CONFIG_FILE}")
     return Output(0, found.content.decode()) if found else Output(44, "")
 
@@ -239,7 +239,7 @@ ANSWERS: dict[type, Answer] = {
     FileFact: _file,
     DirectoryFact: _directory,
     UserlistFact: _userlist,
-    SecretsFact: _secrets_of_backups,
+    SecretsFact: _backup_secrets,
     BackupStateFact: lambda host, question: Output(44, ""),
     MemoryCgroupFact: lambda host, question: Output(0, "yes\n"),
     SystemFact: lambda host, question: Output(0, SYSTEM),

@@ -43,7 +43,7 @@ class FakeDirectory:
 
 
 @dataclass
-class FakeHolding:
+class FakeBackgroundProcess:
     """What `FakeHost.start_background` returns."""
 
     answer: str
@@ -62,7 +62,7 @@ class FakeHolding:
         return self.last if alive else ""
 
 
-class UnknownToFake(LookupError):
+class UnsupportedByFake(LookupError):
     """The fake host does not support this request. Add support for it, or the test would check nothing."""
 
 
@@ -93,21 +93,23 @@ class FakeHost(Writer):
     services: dict[tuple[str, int], tuple[str, int]] = field(default_factory=dict)
     journal: list[list[str]] = field(default_factory=list)
     guard: HeldLock | None = None
-    held: FakeHolding | None = None
-    watches: list[FakeHolding] = field(default_factory=list)
+    held: FakeBackgroundProcess | None = None
+    watches: list[FakeBackgroundProcess] = field(default_factory=list)
     ended: HostError | None = None
 
     def read(
         self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
     ) -> Mapping[str, Output]:
-        """Answer each query by its type. Raises `UnknownToFake`, or `ValueError` for a duplicate key."""
+        """Answer each query by its type. Raises `UnsupportedByFake`, or `ValueError` for a duplicate key."""
         answered: dict[str, Output] = {}
         for question in questions:
             if question.key in answered:
                 raise ValueError(f"duplicate query keys: {question.key}")
             answer = next((self.answers[kind] for kind in type(question).mro() if kind in self.answers), None)
             if answer is None:
-                raise UnknownToFake(f"{self.name} cannot answer a {type(question).__name__}: {question.key}")
+                raise UnsupportedByFake(
+                    f"{self.name} cannot answer a {type(question).__name__}: {question.key}"
+                )
             answered[question.key] = answer(self, question)
         return answered
 
@@ -145,7 +147,7 @@ class FakeHost(Writer):
         timeout: float = DEFAULT_TIMEOUT,
         check: bool = True,
     ) -> Output:
-        """Run a known program. Raises `UnknownToFake`, or `CommandFailed` if `check` is set."""
+        """Run a known program. Raises `UnsupportedByFake`, or `CommandFailed` if `check` is set."""
         output = self._execute(argv, stdin)
         if check and not output.ok:
             said = output.stderr or output.stdout
@@ -170,24 +172,24 @@ class FakeHost(Writer):
 
     def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
-    ) -> FakeHolding:
+    ) -> FakeBackgroundProcess:
         """Take the host's only lock. The response is "ok", or "held" while another process has it.
 
         A `guarded` process is not a lock, and is recorded in `watches`.
         """
         if guarded:
-            self.watches.append(FakeHolding(""))
+            self.watches.append(FakeBackgroundProcess(""))
             return self.watches[-1]
         if self.held is not None and self.held.alive:
-            return FakeHolding("held")
-        self.held = FakeHolding("ok")
+            return FakeBackgroundProcess("held")
+        self.held = FakeBackgroundProcess("ok")
         return self.held
 
     def _execute(self, argv: Sequence[str], stdin: bytes | Iterator[bytes]) -> Output:
         self.journal.append(list(argv))
         program = self.programs.get(argv[0])
         if program is None:
-            raise UnknownToFake(f"{self.name} cannot run {shlex.join(argv)}")
+            raise UnsupportedByFake(f"{self.name} cannot run {shlex.join(argv)}")
         return program(self, argv[1:], stdin if isinstance(stdin, bytes) else b"".join(stdin))
 
 
@@ -203,7 +205,7 @@ def _install(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
     """`install -d -o UID -g GID -m MODE PATH...`."""
     options, paths = _options(argv, flags="d", values="ogm")
     if "d" not in options:
-        raise UnknownToFake(f"install without -d: {shlex.join(argv)}")
+        raise UnsupportedByFake(f"install without -d: {shlex.join(argv)}")
     for path in paths:
         if path in host.files:
             return Output(1, "", f"install: {path}: exists and is no directory")
@@ -219,7 +221,7 @@ def _mkdir(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
     """`mkdir -p PATH...`."""
     options, paths = _options(argv, flags="p")
     if "p" not in options:
-        raise UnknownToFake(f"mkdir without -p: {shlex.join(argv)}")
+        raise UnsupportedByFake(f"mkdir without -p: {shlex.join(argv)}")
     for path in paths:
         if path in host.files:
             return Output(1, "", f"mkdir: {path}: File exists")
@@ -261,7 +263,7 @@ def _mv(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
     if old not in host.directories:
         return Output(1, "", f"mv: cannot stat '{old}': No such file or directory")
     if new in host.directories:
-        raise UnknownToFake(f"mv of a directory onto another: {shlex.join(argv)}")
+        raise UnsupportedByFake(f"mv of a directory onto another: {shlex.join(argv)}")
     inside: tuple[dict[str, Any], ...] = (host.files, host.directories)
     for nodes in inside:
         for path in [path for path in nodes if path == old or path.startswith(f"{old}/")]:
@@ -283,7 +285,7 @@ def _options(argv: Sequence[str], *, flags: str, values: str = "") -> tuple[dict
         elif set(word[1:]) <= set(flags):
             options.update(dict.fromkeys(word[1:], ""))
         else:
-            raise UnknownToFake(f"option {word} in {shlex.join(argv)}")
+            raise UnsupportedByFake(f"option {word} in {shlex.join(argv)}")
     return options, rest
 
 

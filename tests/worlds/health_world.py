@@ -144,7 +144,7 @@ _VERIFIERS = {
 }
 
 
-class AskedKnowledge(FactStore):
+class QueriedFacts(FactStore):
     """Holds only the facts that a diagnosis queries.
 
     Reading any other is a bug: on real hosts it would be unknown.
@@ -327,7 +327,7 @@ class World:
         return run_checks(self.snapshot())
 
     def _facts(self, place: str = CLUSTER) -> Facts:
-        knowledge = AskedKnowledge()
+        knowledge = QueriedFacts()
         for host, answers in self.answers.items():
             knowledge.put(host, answers)
         return Facts(knowledge, place)

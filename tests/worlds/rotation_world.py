@@ -153,7 +153,7 @@ class World:
         fits = scram.verifier_matches(self.roles.get(POOLER_USER), Secret(self.poolers[host]))
         return "" if fits else "server login failed"
 
-    def login_of_a_client(self, host: str) -> str:
+    def client_login_error(self, host: str) -> str:
         """Return the error for a new login through this PgBouncer, or an empty string if it succeeds or waits."""
         return "" if host in self.paused else self._pooler_itself(host)
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import cast
 
 import pytest
-from tests.worlds.fake_host import FakeHolding, FakeHost
+from tests.worlds.fake_host import FakeBackgroundProcess, FakeHost
 from tests.worlds.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine import lock
@@ -28,8 +28,8 @@ class Busy(FakeHost):
 
     def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float
-    ) -> FakeHolding:
-        self.held = FakeHolding(self.told)
+    ) -> FakeBackgroundProcess:
+        self.held = FakeBackgroundProcess(self.told)
         return self.held
 
 
@@ -38,7 +38,7 @@ class Gone(FakeHost):
 
     def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float
-    ) -> FakeHolding:
+    ) -> FakeBackgroundProcess:
         raise Unreachable(self.name, "no answer")
 
 
@@ -175,9 +175,9 @@ def test_holder_description_is_one_line() -> None:
 
         def start_background(
             self, argv: Sequence[str], *, shown: str, marker: str, timeout: float
-        ) -> FakeHolding:
+        ) -> FakeBackgroundProcess:
             self.words = tuple(argv)
-            return FakeHolding("ok")
+            return FakeBackgroundProcess("ok")
 
     host = Curious("a")
     with HostLocks.acquire([host], who="root@h\nere", doing="apply\tall", directory="/run/x"):

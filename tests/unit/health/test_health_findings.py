@@ -909,7 +909,7 @@ def php(world: World) -> None:
     world.say("db-1", UnknownStatementsFact(), lines)
 
 
-def past_haproxy(world: World) -> None:
+def bypass_haproxy(world: World) -> None:
     pooler = world.get("proxy-1", world.ask.pooler)
     databases = tuple(
         {**row, "host": "192.0.2.1"} if row["name"] == "keybuzz" else row for row in pooler.databases
@@ -1367,7 +1367,7 @@ CASES: tuple[tuple[Break, list[tuple[str, str]], Severity, Action | None], ...] 
     (waiting, [("proxy-1", "pgbouncer-waiting")], WARNING, None),
     (left_over, [("proxy-1", "session-left-over")], WARNING, Action.RECONNECT_POOLER),
     (php, [("cluster", "statement-unknown")], WARNING, None),
-    (past_haproxy, [("proxy-1", "pgbouncer-target")], CRITICAL, Action.APPLY_STEP),
+    (bypass_haproxy, [("proxy-1", "pgbouncer-target")], CRITICAL, Action.APPLY_STEP),
     (no_function, [("cluster", "pgbouncer-auth-query")], CRITICAL, Action.APPLY_STEP),
     (no_vectors, [("proxy-1", "vector-unusable")], CRITICAL, None),
     (no_way, [("proxy-1", "pgbouncer-unusable")], CRITICAL, Action.RECONNECT_POOLER),

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.hosts.test_rest_in_clear import Listener
+from tests.unit.hosts.test_rest_plaintext import Listener
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.pki_world import Store
 from tests.worlds.small_cluster import context

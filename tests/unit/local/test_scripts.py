@@ -20,7 +20,7 @@ REFUSED = (
 
 
 @dataclass(frozen=True)
-class Ran:
+class CommandResult:
     """A shell function's exit code, its messages, and the programs that it called."""
 
     code: int
@@ -41,7 +41,7 @@ class Machine:
         path.write_text(f'#!/bin/sh\necho "{name} $*" >> {self.directory}/called\n{does}\n')
         path.chmod(0o755)
 
-    def run(self, function: str, *, before: str = "") -> Ran:
+    def run(self, function: str, *, before: str = "") -> CommandResult:
         """Run one function as the scripts do, with policy-rc.d in this directory."""
         script = f'set -eu; . "{COMMON}"; POLICY={self.directory}/policy-rc.d; {before}\n{function}'
         for name in ("sh", "cat", "rm", "chmod", "sleep", "env"):
@@ -59,7 +59,7 @@ class Machine:
         )
         assert ran.stdout == ""
         called = self.directory / "called"
-        return Ran(
+        return CommandResult(
             ran.returncode,
             ran.stderr.splitlines(),
             called.read_text().splitlines() if called.exists() else [],
@@ -81,7 +81,7 @@ def machine(tmp_path: Path) -> Machine:
     return made
 
 
-def apt(ran: Ran) -> list[str]:
+def apt(ran: CommandResult) -> list[str]:
     return [line for line in ran.called if line.startswith("apt-get")]
 
 
@@ -253,7 +253,7 @@ def checkout(machine: Machine) -> Machine:
     return machine
 
 
-def script_test(checkout: Machine, arguments: str, lab: str = "") -> Ran:
+def script_test(checkout: Machine, arguments: str, lab: str = "") -> CommandResult:
     return checkout.run(f"KBPG_LAB={lab} {checkout.directory}/script/test {arguments}")
 
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from tests.unit.operations.test_belongings import container
+from tests.unit.operations.test_ownership import container
 from tests.worlds.fake_docker import SYSTEM
 from tests.worlds.fake_host import FakeHost, Program
 from tests.worlds.small_cluster import DATABASES, PROXIES, context

@@ -139,7 +139,7 @@ def test_client_logins_never_fail_during_a_pgbouncer_password_rotation(
     plain = World.act
 
     def act(self: World, text: str) -> object:
-        met.extend(filter(None, map(self.login_of_a_client, PROXIES)))
+        met.extend(filter(None, map(self.client_login_error, PROXIES)))
         return plain(self, text)
 
     monkeypatch.setattr(World, "act", act)

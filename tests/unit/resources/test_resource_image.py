@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import pytest
 from tests.worlds.fake_docker import docker, image, with_docker
-from tests.worlds.fake_host import FakeHost, UnknownToFake
+from tests.worlds.fake_host import FakeHost, UnsupportedByFake
 from tests.worlds.small_cluster import DATABASES, context, stage, step
 
 from kbpg.engine.facts import Facts, FactStore
@@ -57,7 +57,7 @@ def sh(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         if replaced:
             host.images[previous] = {**replaced, "RepoTags": [previous]}
         return Output(0, "")
-    raise UnknownToFake(str(words))
+    raise UnsupportedByFake(str(words))
 
 
 def tag(host, source, target):

@@ -44,7 +44,7 @@ class World:
         return {
             outcome.place: outcome.status
             for outcome in sorted(self.report.outcomes, key=lambda each: each.status is Status.FAILED)
-            if not outcome.resource.startswith("certificates:")  # tested in test_step_authority.py
+            if not outcome.resource.startswith("certificates:")  # tested in test_step_certificates.py
         }
 
     def write(self, text: str) -> None:

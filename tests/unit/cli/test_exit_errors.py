@@ -84,7 +84,7 @@ def test_internal_error_saves_its_traceback_to_a_file(
     assert stat.S_IMODE(path.parent.stat().st_mode) == 0o700
     text = path.read_text()
     assert "Traceback (most recent call last)" in text
-    assert "test_endings.py" in text
+    assert "test_exit_errors.py" in text
     assert SECRET not in text
 
 
