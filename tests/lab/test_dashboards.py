@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -56,11 +57,9 @@ def ask(lab: Lab, inventory: Path) -> Iterator[Ask]:
         return list(json.loads(lab.sh(SERVER, f"curl -sf '{url}'"))["data"]["result"])
 
     with writing(lab):
-        lab.until(
-            lambda: len(asked("count_over_time(up[1m]) >= 4 and up == 1")) == 15,
-            120,
-            "15 targets, four times",
-        )
+        # Prometheus may have been running for minutes, but has not yet scraped what `monitoring watch` just wrote
+        scraped = f"count_over_time(up[1m]) >= 4 and up == 1 and timestamp(up) > {time.time() + 45:.0f}"
+        lab.until(lambda: len(asked(scraped)) == 15, 120, "15 targets, four times")
         yield asked
 
 
