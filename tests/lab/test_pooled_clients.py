@@ -13,6 +13,10 @@ from tests.lab.faults import pooler
 from tests.lab.load import writing
 from tests.lab.test_findings import power
 
+from kbpg.cluster.pooler_reconnect import reconnect_servers
+from kbpg.engine.options import Options
+from kbpg.session import CHANGE_REACHABLE_HOSTS, open_session
+
 pytestmark = pytest.mark.lab
 
 CLEANED = 10.0
@@ -125,6 +129,18 @@ def test_reconnect_causes_no_errors_during_logins_and_waits_for_no_transaction(c
     finally:
         for proxy in PROXIES:
             pooler(converged, proxy, "SET server_lifetime = 3600")
+    print(seen)
+    assert (seen.errors, seen.lost) == ((), 0)
+
+
+def test_reconnect_causes_no_errors_while_the_pool_refills_after_another(converged: Lab) -> None:
+    """apply-all does this when it reloads both HAProxies. Two commands could not follow each other as closely."""
+    options = Options(chosen=converged.inventory)
+    with writing(converged) as load, open_session(options, "test", CHANGE_REACHABLE_HOSTS) as session:
+        for _ in range(30):
+            reconnect_servers(session.context, session.hosts[PROXIES[0]])
+        load.keep_writing_for(0.5)
+        seen = load.stop()
     print(seen)
     assert (seen.errors, seen.lost) == ((), 0)
 

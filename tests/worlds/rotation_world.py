@@ -12,6 +12,7 @@ import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -182,6 +183,7 @@ class Connection:
     adapters: Any = psycopg.adapters
     connection: None = None
     rows: Sequence[tuple[Any, ...]] = ()
+    description = (SimpleNamespace(name="sv_login"),)  # only the columns of SHOW POOLS are read by name
 
     def __enter__(self) -> Connection:
         return self
@@ -217,6 +219,8 @@ class Connection:
             return [(self.host != world.leader,)]
         elif "inet_server_addr" in text:
             return [(ADDRESSES[world.leader],)]
+        elif text == "SHOW POOLS":
+            return [(0,)]
         elif text == "show pools":
             gone = ("gone", "kb_app")  # a pool outlives its database
             return [("keybuzz", "kb_app"), ("keybuzz_ro", "kb_app"), ("keybuzz", "reporting"), gone]
@@ -460,7 +464,7 @@ def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(password_rotation, deadline, 0.01 if deadline == "POLL_INTERVAL" else 0.1)
     monkeypatch.setattr(pooler_pause, "await_no_long_transactions", lambda *_: None)
     monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.0)
-    monkeypatch.setattr(password_rotation, "RELOAD_MARGIN", -100.0)  # what is not so at once stays so here
+    monkeypatch.setattr(password_rotation, "RELOAD_MARGIN", -100.0)  # nothing changes by waiting here
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
 
 

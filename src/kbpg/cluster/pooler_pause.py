@@ -21,7 +21,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts.host import BackgroundProcess, Writer
-from kbpg.local import load_host_script, parallel_map
+from kbpg.local import load_host_script, parallel_map, poll
 from kbpg.services import pgbouncer
 from kbpg.services.docker import (
     PROXY_CONTAINERS,
@@ -230,6 +230,9 @@ def parse_leftover_pauses(notes: Mapping[str, str | None]) -> dict[str, Leftover
 
 TRANSACTION_TIMEOUT = 2.5
 """Seconds for transactions in flight to finish; all other clients wait for them."""
+LOGIN_TIMEOUT = 0.5
+"""Seconds to wait for server logins in progress. They take milliseconds unless the server is unresponsive."""
+LOGIN_POLL_INTERVAL = 0.005
 RESUME_TIMEOUT = 3.0
 """Seconds for RESUME, before the guard is told to do it."""
 
@@ -242,6 +245,23 @@ def proxies_with_running_pgbouncer(site: Site, without: Iterable[str] = ()) -> l
     names = [name for name in site.context.proxy_names if name in site.hosts and name not in set(without)]
     facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
     return [name for name in names if is_container_running(facts.get_or_none(fact, name), PGBOUNCER)]
+
+
+def await_no_server_login(console: psycopg.Connection[Any]) -> None:
+    """Wait briefly until PgBouncer is not logging in to a server.
+
+    PAUSE aborts such a login, and PgBouncer counts that as a failure. After RESUME it then rejects every client
+    that is not queued yet, until another login succeeds (`per_loop_pause` and `check_fast_fail` in 1.24.1).
+    """
+    import psycopg
+
+    from kbpg.hosts import sql
+
+    # If the console is broken, the next command fails too and reports it
+    with suppress(OSError, psycopg.Error), sql.disconnect_after(console, RESUME_TIMEOUT):
+        for _ in poll(LOGIN_TIMEOUT, LOGIN_POLL_INTERVAL):
+            if not any(row["sv_login"] for row in pgbouncer.fetch_show_rows(console, "POOLS")):
+                return
 
 
 class PgBouncerControl:
@@ -276,10 +296,13 @@ class PgBouncerControl:
             raise HostError(self.name, why) from error
 
     def pause(self) -> None:
-        """Send PAUSE without waiting; `wait_until_paused` waits for it."""
-        self._paused = _run_in_background(
-            lambda: pgbouncer.execute_on_console(self._host, self._for_pause, "PAUSE")
-        )
+        """Send PAUSE between server logins, without waiting for its result; `wait_until_paused` does that."""
+        await_no_server_login(self._for_pause)
+        with self._lock:
+            if not self.over:  # after Ctrl-C, another thread may have stopped the guard
+                self._paused = _run_in_background(
+                    lambda: pgbouncer.execute_on_console(self._host, self._for_pause, "PAUSE")
+                )
 
     def wait_until_paused(self, ends: float) -> bool:
         """Return whether all transactions finished by `ends` (monotonic). Raises `HostError` if PAUSE failed.
@@ -435,9 +458,8 @@ class PoolerPause:
         guard is gone, or if PAUSE is rejected and `lenient` is not set.
         """
         self.since = time.monotonic()
-        ends = self.since + TRANSACTION_TIMEOUT
-        for clients in self.each.values():
-            clients.pause()
+        self._run_per_proxy_in_parallel(lambda clients: clients.pause())
+        ends = time.monotonic() + TRANSACTION_TIMEOUT
         quiet = all(
             self._run_per_proxy_in_parallel(lambda clients: self._await_pause_or_skip(clients, ends)).values()
         )

@@ -1,20 +1,20 @@
 """Replace PgBouncer's server connections without client errors.
 
-RECONNECT closes the connections that are logging in, and PgBouncer counts those as failed logins: it then rejects
-clients with "server login has been failing, cached error: connect string changed" (`tag_pool_dirty` and
-`check_fast_fail` in 1.24.1). A paused PgBouncer starts no login, so RECONNECT is sent during a brief pause. The pause
-does not wait for open transactions.
+RECONNECT aborts the server logins in progress, and PgBouncer counts those as failures: it then rejects clients with
+"server login has been failing" (`tag_pool_dirty` and `check_fast_fail` in 1.24.1). A paused PgBouncer starts no login
+and queues its clients, so RECONNECT is sent during a brief pause. The pause does not wait for open transactions.
 """
 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from kbpg.cluster.pooler_pause import TRANSACTION_TIMEOUT, PgBouncerControl
+from kbpg.cluster.pooler_pause import TRANSACTION_TIMEOUT, PgBouncerControl, await_no_server_login
 from kbpg.engine.context import Context
 from kbpg.errors import HostError
 from kbpg.hosts import sql
@@ -25,8 +25,9 @@ from kbpg.services import pgbouncer
 if TYPE_CHECKING:
     import psycopg
 
-LOGIN_TIMEOUT = 1.0
-"""Seconds to wait for the logins in progress. They take milliseconds unless the server is unresponsive."""
+PAUSE_DURATION = 0.25
+"""Seconds to stay paused, in case a login began just before PAUSE and was aborted. By then active clients are
+queued, which protects them from being rejected, and `server_login_retry` has passed."""
 POLL_INTERVAL = 0.005
 
 
@@ -45,9 +46,7 @@ def reconnect_servers(context: Context, host: Writer, through: str | None = None
             ):
                 return
             with _paused(context, host, console):
-                for _ in poll(LOGIN_TIMEOUT, POLL_INTERVAL):
-                    if not any(row["sv_login"] for row in pgbouncer.fetch_show_rows(console, "POOLS")):
-                        break
+                await_no_server_login(console)  # in case PgBouncer could not be paused
                 pgbouncer.execute_on_console(host, console, "RECONNECT")
     except (OSError, psycopg.Error) as error:
         raise HostError(
@@ -81,6 +80,7 @@ def _paused(context: Context, host: Writer, console: psycopg.Connection[Any]) ->
                     break
         control.send_heartbeat()
         yield
+        time.sleep(PAUSE_DURATION)
     finally:
         control.resume_clients()
         control.close()

@@ -1,4 +1,4 @@
-"""RECONNECT closes connections that are logging in, so it is sent during a pause, after the logins have finished."""
+"""PAUSE and RECONNECT abort server logins, so PAUSE is sent between logins, and RECONNECT during the pause."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -17,12 +17,12 @@ from kbpg.services import pgbouncer
 
 
 class BusyPgBouncer:
-    """Always has a login in progress unless paused, and an open transaction that keeps PAUSE from ever returning."""
+    """Starts a login at every RESUME, and has an open transaction that keeps PAUSE from ever returning."""
 
     def __init__(self):
         self.commands, self.rejected = [], set()
         self.paused = False
-        self.polls_until_logged_in = self.closed_logins = 0
+        self.polls_until_logged_in, self.closed_logins = 3, 0
         self.disconnected = threading.Event()
 
     @contextmanager
@@ -39,7 +39,7 @@ class BusyPgBouncer:
 
     @property
     def logging_in(self):
-        return not self.paused or self.polls_until_logged_in > 0
+        return not self.paused and self.polls_until_logged_in > 0
 
     def execute(self, command):
         text = command.decode()
@@ -47,11 +47,12 @@ class BusyPgBouncer:
         if text in self.rejected:
             raise psycopg.OperationalError("connection lost")
         if text == "PAUSE":
-            self.polls_until_logged_in, self.disconnected = 3, threading.Event()
+            self.closed_logins += self.logging_in
+            self.disconnected = threading.Event()
             self.paused = True
             self.disconnected.wait(HANG_TIMEOUT)
         elif text == "RESUME":
-            self.paused = False
+            self.paused, self.polls_until_logged_in = False, 3
         else:
             self.closed_logins += self.logging_in
 
@@ -63,7 +64,8 @@ def pooler(monkeypatch):
     monkeypatch.setattr(sql, "disconnect_after", lambda *_: nullcontext())
     monkeypatch.setattr(sql, "disconnect", lambda _: pooler.disconnected.set())
     monkeypatch.setattr(pgbouncer, "fetch_show_rows", pooler.show)
-    monkeypatch.setattr(pooler_reconnect, "LOGIN_TIMEOUT", HANG_TIMEOUT)
+    monkeypatch.setattr(pooler_pause, "LOGIN_TIMEOUT", HANG_TIMEOUT)
+    monkeypatch.setattr(pooler_reconnect, "PAUSE_DURATION", 0)
     monkeypatch.setattr(pooler_reconnect, "TRANSACTION_TIMEOUT", HANG_TIMEOUT)
     return pooler
 
@@ -79,6 +81,23 @@ def test_concurrent_reconnects_close_no_login_and_wait_for_no_transaction(pooler
     assert pooler.commands == ["PAUSE", "RECONNECT", "RESUME"] * 2
     assert pooler.closed_logins == 0
     assert pooler.disconnected.is_set()
+
+
+def test_a_stuck_login_does_not_prevent_the_reconnect(pooler, monkeypatch):
+    monkeypatch.setattr(pooler_pause, "LOGIN_TIMEOUT", 0)
+    reconnect()
+    assert pooler.commands == ["PAUSE", "RECONNECT", "RESUME"]
+
+
+def test_no_pause_is_sent_once_the_guard_has_been_stopped(pooler):
+    """Ctrl-C stops the guard while another thread may still be waiting for logins."""
+    control = pooler_pause.PgBouncerControl(context(""), FakeHost("px-1"))
+    control.prepare_pause("a switchover", "db-1")
+    control.resume_clients()
+    control.pause()
+    control.close()
+    assert control._paused is None
+    assert pooler.commands == []
 
 
 def test_an_existing_pause_is_left_in_place(pooler):
@@ -104,9 +123,8 @@ def test_pgbouncer_is_not_paused_without_a_guard(pooler, monkeypatch):
         raise HostError("px-1", "No space left on device")
 
     monkeypatch.setattr(pooler_pause, "start_pause_guard", disk_full)
-    monkeypatch.setattr(pooler_reconnect, "LOGIN_TIMEOUT", 0)
     reconnect()
-    assert pooler.commands == ["RECONNECT"]
+    assert (pooler.commands, pooler.closed_logins) == (["RECONNECT"], 0)
 
 
 def test_one_pgbouncer_does_not_wait_for_another(pooler):

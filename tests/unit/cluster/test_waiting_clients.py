@@ -31,6 +31,7 @@ from kbpg.cluster.pooler_pause import (
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts import sql
+from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS
 
 RUNNING = {"pgbouncer": {"State": {"Status": "running"}}}
@@ -82,6 +83,7 @@ def consoles(monkeypatch: pytest.MonkeyPatch) -> Iterator[Consoles]:
 
     monkeypatch.setattr(sql, "connect", found.connect)
     monkeypatch.setattr(sql, "disconnect_after", uncut)
+    monkeypatch.setattr(pgbouncer, "fetch_show_rows", lambda *_: [{"sv_login": 0}])
     monkeypatch.setattr(moments, "await_no_long_transactions", lambda *_: None)
     yield found
     found.test_over.set()
