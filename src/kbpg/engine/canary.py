@@ -31,6 +31,9 @@ from kbpg.local import parallel_map, poll
 MAX_WRITE_GAP = 5.0
 """Seconds without a write, beyond the expected downtime, that count as an outage. HAProxy may hold a connection for
 3 s before it tries another server (`timeout connect`)."""
+ADOPTION_DOWNTIME = 30.0
+"""Seconds of additional downtime to tolerate during an adoption. The existing PgBouncer cannot be paused, and after
+a switchover it may need its default server_connect_timeout and server_login_retry, 15 s each."""
 FIRST_WRITE_TIMEOUT = 2.0
 """Seconds allowed for the first write on each route. A slower route is not monitored."""
 WRITE_INTERVAL = 0.5
@@ -187,6 +190,8 @@ class WriteCanary:
         worst = max(self._announced.values(), default=Impact.NONE)
         for way in self.ways:
             allowed = self._allowed_downtime(way, worst)
+            if self._context.adopting:
+                allowed += ADOPTION_DOWNTIME
             if now - max(way.ended, self._excused) > MAX_WRITE_GAP + allowed:
                 downtime = f"at most {allowed:.0f} s of downtime" if allowed else "no downtime"
                 return WriteOutage(

@@ -416,7 +416,7 @@ class SavedOriginalConfiguration(Resource):
             if site.facts.get(self._files):
                 host.run(["cp", "-a", self._directory, f"{self._kept}/"])
             host.write(f"{self._kept}/{self._last}", shown.encode(), owner="0:0", mode=0o600)
-            site.say(f"{site.place}: saved the original configuration of {self._container} in {self._kept}")
+            site.say(f"saved the original configuration of {self._container} in {self._kept}")
         others = {n for n in site.facts.get(self._files) if n.endswith((".yml", ".yaml"))} - KBPG_CONFIG_FILES
         if others:
             host.run(["rm", "-f", *(f"{self._directory}/{name}" for name in sorted(others))])

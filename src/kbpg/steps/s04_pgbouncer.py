@@ -174,7 +174,7 @@ def _reload_pgbouncer(context: Context, site: Site) -> None:
             if clients.pause():
                 _reload_and_wait_for_sslmode(context, site)
                 return
-    site.say(f"{site.place}: open transactions did not finish, so some clients may see an error")
+    site.say("open transactions did not finish, so some clients may see an error")
     _reload_and_wait_for_sslmode(context, site)
 
 

@@ -6,6 +6,7 @@ import base64
 import re
 import threading
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
@@ -240,6 +241,19 @@ def test_expected_downtime_is_tolerated(clock: Clock, cluster: Cluster, impact: 
     report = cluster.apply(replace(stage(("db-2", Value("a", impact=impact))), rollout=Waits(cluster, clock)))
     assert report.has_failures is failed
     put(cluster.hosts["db-1"], bad="old")
+
+
+@pytest.mark.parametrize(
+    ("adopting", "seconds", "fails"), [(True, 29, False), (True, 40, True), (False, 29, True)]
+)
+def test_an_adoption_tolerates_the_existing_pgbouncers_timeouts(clock, cluster, adopting, seconds, fails):
+    found = WriteCanary(replace(context(), adopting=adopting), cluster.hosts)
+    found.start()
+    put(cluster.hosts["db-1"], bad="new")
+    clock.sleep(seconds)
+    with pytest.raises(WriteOutage) if fails else nullcontext():
+        found.raise_on_write_outage()
+    found.stop()
 
 
 def test_restart_waits_until_writes_are_verified(cluster: Cluster) -> None:
