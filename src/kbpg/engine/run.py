@@ -93,12 +93,14 @@ def apply_fixes(
         now = {place: impacts[place] for place in wave}
         if any(o.status is Status.FAILED for o in outcomes.values()) or not watch.can_start_changes(now):
             break
+        items = [c.placed for c in todo if c.placed.place in wave]
+        reading.gather(items)  # earlier batches invalidated the facts that they share with this one
         with watch.canary.allow_expected_downtime(now):
             for done in parallel_map(
                 lambda place: _fix_resources_at_place(reading, step, rollout, place, todo, watch), wave
             ):
                 outcomes |= done
-        reading.invalidate_facts(c.placed for c in todo if c.placed.place in wave)
+        reading.invalidate_facts(items)
     why = STOPPED_BY_WRITE_OUTAGE if watch.canary.error else "another host failed first"
     for missed in todo:
         outcomes.setdefault(missed.placed, not_attempted_outcome(step, missed, why))

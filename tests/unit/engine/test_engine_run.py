@@ -728,6 +728,21 @@ def test_failed_rollout_hook_stops_later_batches(
     assert waiting == {("another host failed first",)}
 
 
+def test_fix_in_a_later_batch_gets_the_facts_that_an_earlier_batch_also_used() -> None:
+    """Each proxy's userlist.txt is made from the roles on the primary."""
+    world, shared, seen = hosts(), ValueFact("roles"), []
+    put(world["db-1"], roles="app")
+
+    class Derived(Value):
+        def required_facts(self, place, context):
+            return [*super().required_facts(place, context), ("db-1", shared)]
+
+    fix = doing(lambda site: seen.append(site.facts.get_or_none(shared, "db-1")), write("a", "new"))
+    items = tuple(Placed(place, Derived("a", fix=fix)) for place in ("px-1", "px-2"))
+    assert not run(world).apply([step(Stage("proxies", items, Ordered([["px-1"], ["px-2"]])))]).has_failures
+    assert seen == ["app", "app"]
+
+
 def test_rollout_facts_are_queried_on_every_db_host() -> None:
     world = hosts()
     rollout = Ordered([DATABASES], facts=(ValueFact("seen"),))
