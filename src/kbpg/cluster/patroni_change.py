@@ -21,7 +21,7 @@ from kbpg.hosts.rest import Response
 from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services.layout import host_paths
-from kbpg.services.patroni import REST_USER
+from kbpg.services.patroni import REST_USER, ConfigFact
 from kbpg.services.running_config import PatroniInUseFact
 from kbpg.services.tls_change import is_plaintext_allowed
 
@@ -169,6 +169,8 @@ UNKNOWN_OUTCOME_TIMEOUT = 40.0
 (leaderFallbackTimeout, pysyncobj/config.py), and an election takes under 2 s."""
 ELECTION_TIMEOUT = 6.0
 """Seconds without a quorum before it counts as lost: an election takes under 2 s."""
+CONFIG_REFRESH_TIMEOUT = 15.0
+"""Seconds for Patroni to report a changed configuration. The PATCH wakes its HA loop, which may be busy."""
 RESPONSE_MARGIN = 20.0
 """Seconds allowed for Patroni's response on top of `retry_timeout`, which it may spend waiting for Raft."""
 
@@ -204,6 +206,18 @@ def patch_dynamic_config(
             raise unknown
         time.sleep(POLL_INTERVAL)
         seen = read_raft_status(site)
+
+
+def await_config_refresh(site: Site, host: str, before: Mapping[str, Any] | None) -> None:
+    """After a PATCH, wait until `host` no longer reports the configuration `before`.
+
+    Patroni answers GET /config from a copy that its HA loop refreshes (`do_GET_config`, patroni/api.py). A timeout
+    is not an error: the next comparison reports any remaining difference.
+    """
+    fact = ConfigFact(site.context.inventory.ports.patroni)
+    for _ in site.poll(CONFIG_REFRESH_TIMEOUT, each=[host]):
+        if site.refresh_facts({host: (fact,)}).get_or_none(fact, host) not in (None, before):
+            return
 
 
 def _send_config_patch(site: Site, host: str, body: Mapping[str, Any]) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from kbpg.cluster.patroni_change import patch_dynamic_config
+from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
 from kbpg.credentials import scram
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
@@ -450,6 +450,8 @@ class SwitchoverPrerequisites(Resource):
     def have(self, facts: Facts) -> Want:
         config = facts.get(self._config, primary_from_facts(facts, self._node, self._context.db_names))
         found: dict[str, int | bool] = {key: int(config.get(key, 0)) for key in self._timers}
+        if found["ttl"] == self._context.inventory.timers.ttl:  # already set, after the nodes were replaced
+            found["ttl"] = self._timers["ttl"]
         mode = str(config.get("synchronous_mode", False)).lower()
         return {**found, **({"synchronous": mode in ("true", "on", "quorum")} if self._synchronous else {})}
 
@@ -460,7 +462,9 @@ class SwitchoverPrerequisites(Resource):
         if "synchronous" in change.changed_keys():
             new = is_patroni_4_or_newer(site.facts.get(self._node, leader).version)
             body["synchronous_mode"] = synchronous_mode(self._context.inventory) if new else True
+        previous = site.facts.get_or_none(self._config, leader)
         patch_dynamic_config(site, leader, body)
+        await_config_refresh(site, leader, previous)
         if not self._synchronous:
             return
         for _ in site.poll(SYNCHRONOUS_DEADLINE, each=[leader]):

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from kbpg.cluster.patroni_change import patch_dynamic_config
+from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
 from kbpg.cluster.pooler_pause import LeftoverPause, clear_leftover_pause, parse_pause_state_file
 from kbpg.cluster.restart import restart_postgresql
 from kbpg.engine.context import Context
@@ -381,10 +381,12 @@ class DynamicConfig(Resource):
         names = self._context.db_names
         leader = primary_from_facts(site.facts, self._node, names)
         body = build_config_patch(self._current_config(site.facts), self._desired_config(site.facts))
-        before = self._read_config_load_times(site)
+        previous, before = site.facts.get(self._config, leader), self._read_config_load_times(site)
         patch_dynamic_config(site, leader, body)
         if any(name.startswith("postgresql.parameters") for name in change.changed_keys()):
             self._wait_for_reload(site, before)
+        else:
+            await_config_refresh(site, leader, previous)
 
     def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         """Return an action that reverts the PATCH, whether Raft has already committed it or does so later.

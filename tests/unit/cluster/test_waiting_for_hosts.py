@@ -191,6 +191,7 @@ def test_candidate_wait_fails_when_the_connection_is_lost(monkeypatch: pytest.Mo
 
 def test_adoption_wait_fails_only_if_the_primary_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kbpg.resources.adoption.patch_dynamic_config", lambda *_: None)
+    monkeypatch.setattr("kbpg.cluster.patroni_change.CONFIG_REFRESH_TIMEOUT", 0.05)
     monkeypatch.setattr("kbpg.resources.adoption.SYNCHRONOUS_DEADLINE", 0.05)
     first = SwitchoverPrerequisites(context())
 

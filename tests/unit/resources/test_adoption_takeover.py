@@ -221,6 +221,14 @@ def test_switchover_prerequisites(config: dict[str, object], wrong: set[str]) ->
     assert (set(change.changed_keys()) if change else set()) == wrong
 
 
+def test_the_inventorys_short_ttl_is_not_raised_again_by_a_later_pass() -> None:
+    known = answers()
+    config = {"ttl": 10, "loop_wait": 1, "retry_timeout": 4, "synchronous_mode": "quorum"}
+    known["db-1"][ConfigFact(8008).key] = config
+    resource = SwitchoverPrerequisites(context("failover: instant\n"))
+    assert compare(Placed(CLUSTER, resource), knowing(known, CLUSTER)).change is None
+
+
 def test_foreign_image_gets_no_unsupported_ttl() -> None:
     wanted = SwitchoverPrerequisites(context("failover: instant\n")).want(knowing({}, CLUSTER))
     assert wanted == {"ttl": 20, "loop_wait": 1, "retry_timeout": 4, "synchronous": True}

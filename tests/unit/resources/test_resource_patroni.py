@@ -555,10 +555,11 @@ def everywhere(when: str, pending: bool = False) -> dict[str, object]:
     return dict.fromkeys(DATABASES, ((when, pending),))
 
 
-def test_patroni_setting_is_sent_without_waiting(patroni: Patroni) -> None:
-    looking = fixed(patroni, {**right(), "ttl": 60}, [everywhere("12:00")])
+def test_patroni_setting_is_waited_for_until_the_primary_reports_it(patroni: Patroni, clock) -> None:
+    old = {**right(), "ttl": 60}
+    looking = fixed(patroni, old, [everywhere("12:00"), {"db-2": old}, {"db-2": old}, {"db-2": right()}])
     assert patroni.asked == [("PATCH", "/config", {"ttl": 20}, LOGIN)]
-    assert looking.looked == 1
+    assert looking.looked == 4
 
 
 def test_a_setting_that_raft_did_not_confirm_is_sent_again(
@@ -567,7 +568,7 @@ def test_a_setting_that_raft_did_not_confirm_is_sent_again(
     """It may still take effect later, so reporting a failure would mislead the user."""
     monkeypatch.setattr("kbpg.cluster.patroni_change.POLL_INTERVAL", 0.0, raising=False)
     patroni.answers = iter([(409, PAGE), (503, PAGE), (200, "")])
-    fixed(patroni, {**right(), "ttl": 60}, [everywhere("12:00")])
+    fixed(patroni, {**right(), "ttl": 60}, [everywhere("12:00"), {"db-2": right()}])
     assert [body for _, _, body, _ in patroni.asked] == [{"ttl": 20}] * 3
 
 
