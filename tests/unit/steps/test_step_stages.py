@@ -401,6 +401,8 @@ def test_every_container_has_a_marker_that_its_files_remove(cluster: Context) ->
             if name == "pgbackrest" and item.place in cluster.db_names:
                 continue  # see the next test
             loaded = [file for file in reloaded if file.marker or name != "pgbackrest"]
+            if name == "kbpg-wal-stream":  # the script's revision is in the marker's digest instead
+                assert loaded.pop().path == f"{path}stream.py"
             assert {file.marker for file in loaded} == {marker}
 
 
