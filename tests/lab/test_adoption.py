@@ -104,7 +104,9 @@ def test_manually_built_cluster_is_adopted(
     assert "apply-all --adopt" in ran.err
     assert lab.started() == started
     assert (lab.directory / "credentials" / "postgres.env").read_text() == by_hand.FOUR
-    assert lab.kbpg("plan", "--adopt").code == 3
+    planned = lab.kbpg("plan", "--adopt")
+    assert planned.code == 3
+    assert "for up to 30 s after each switchover" in " ".join(planned.out.split())
 
     client = by_hand.Writer(lab)
     with client.writing():

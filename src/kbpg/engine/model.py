@@ -306,7 +306,7 @@ class Resource(ABC):
         return []
 
     def plan_warnings(self, site: Site) -> list[str]:
-        """Return why the fix is likely to fail. Only `plan` calls this, and only if there is a difference."""
+        """Return likely failures and side effects of the fix. Only `plan` calls this, if there is a difference."""
         return []
 
     def failure_details(self, site: Site) -> list[str]:

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
 from kbpg.credentials import scram
+from kbpg.engine.canary import ADOPTION_DOWNTIME
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Impact, Resource, Site, Want
@@ -406,6 +407,12 @@ class SavedOriginalConfiguration(Resource):
             "saved": self._last in facts.get(self._there),
             "other files": ", ".join(sorted(others)) or "none",
         }
+
+    def plan_warnings(self, site: Site) -> list[str]:
+        return [
+            "warning: an existing PgBouncer cannot be paused; its clients may wait or get errors "
+            f"for up to {ADOPTION_DOWNTIME:g} s after each switchover"
+        ]
 
     def fix(self, site: Site, change: Change) -> None:
         """Save the configuration, then remove the other files. After a `HostError` nothing has been removed."""
