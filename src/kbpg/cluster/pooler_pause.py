@@ -232,7 +232,8 @@ TRANSACTION_TIMEOUT = 2.5
 """Seconds for transactions in flight to finish; all other clients wait for them."""
 LOGIN_TIMEOUT = 0.5
 """Seconds to wait for server logins in progress. They take milliseconds unless the server is unresponsive."""
-LOGIN_POLL_INTERVAL = 0.005
+CONSOLE_POLL_INTERVAL = 0.005
+"""Seconds between queries to the console while waiting for a login or a pause."""
 RESUME_TIMEOUT = 3.0
 """Seconds for RESUME, before the guard is told to do it."""
 
@@ -259,7 +260,7 @@ def await_no_server_login(console: psycopg.Connection[Any]) -> None:
 
     # If the console is broken, the next command fails too and reports it
     with suppress(OSError, psycopg.Error), sql.disconnect_after(console, RESUME_TIMEOUT):
-        for _ in poll(LOGIN_TIMEOUT, LOGIN_POLL_INTERVAL):
+        for _ in poll(LOGIN_TIMEOUT, CONSOLE_POLL_INTERVAL):
             if not any(row["sv_login"] for row in pgbouncer.fetch_show_rows(console, "POOLS")):
                 return
 

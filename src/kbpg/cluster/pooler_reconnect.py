@@ -14,7 +14,12 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from kbpg.cluster.pooler_pause import TRANSACTION_TIMEOUT, PgBouncerControl, await_no_server_login
+from kbpg.cluster.pooler_pause import (
+    CONSOLE_POLL_INTERVAL,
+    TRANSACTION_TIMEOUT,
+    PgBouncerControl,
+    await_no_server_login,
+)
 from kbpg.engine.context import Context
 from kbpg.errors import HostError
 from kbpg.hosts import sql
@@ -28,7 +33,6 @@ if TYPE_CHECKING:
 PAUSE_DURATION = 0.25
 """Seconds to stay paused, in case a login began just before PAUSE and was aborted. By then active clients are
 queued, which protects them from being rejected, and `server_login_retry` has passed."""
-POLL_INTERVAL = 0.005
 
 
 def reconnect_servers(context: Context, host: Writer, through: str | None = None) -> None:
@@ -75,7 +79,7 @@ def _paused(context: Context, host: Writer, console: psycopg.Connection[Any]) ->
             control.prepare_pause("a reconnect", "")
             control.send_heartbeat()
             control.pause()
-            for _ in poll(TRANSACTION_TIMEOUT, POLL_INTERVAL):
+            for _ in poll(TRANSACTION_TIMEOUT, CONSOLE_POLL_INTERVAL):
                 if control.wait_until_paused(0) or _is_paused(console):
                     break
         control.send_heartbeat()
