@@ -17,12 +17,16 @@ from pathlib import Path
 import psycopg
 from tests.lab.conftest import PROXIES, Lab
 
+from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL
+
 CLIENTS = 20
 TABLE = "numbered_rows"
 BREAK = 0.005
 """Seconds between a client's rows. Without a pause, twenty clients would only measure the machine's CPU."""
 RECONNECT = 0.1
 """Seconds between connection attempts."""
+KEEPALIVES = {"keepalives_idle": KEEPALIVE_IDLE, "keepalives_interval": KEEPALIVE_INTERVAL}
+"""As in `kbpg uri`. Without them, a client whose proxy loses power before it responds waits for two hours."""
 
 
 @dataclass
@@ -80,8 +84,10 @@ class Load:
     def keep_writing_for(self, seconds: float, *, deadline: float = 60.0) -> None:
         """Wait for this many seconds, and then until every client has had another row acknowledged."""
         since = time.monotonic() + seconds
-        while not all(client.last > since for client in self.clients):
-            assert time.monotonic() < since + deadline, "clients do not go on"
+        while waiting := [client for client in self.clients if client.last <= since]:
+            assert time.monotonic() < since + deadline, "no write succeeded for " + "; ".join(
+                f"client {each.number} of {each.proxy}, last error: {each.errors[-1:]}" for each in waiting
+            )
             time.sleep(0.05)
 
     def reset(self) -> None:
@@ -119,7 +125,7 @@ class Load:
         n = 0
         while not self._ends.is_set():
             try:
-                with self._lab.connect(client.proxy, 6432) as connection:
+                with self._lab.connect(client.proxy, 6432, **KEEPALIVES) as connection:
                     while not self._ends.is_set():
                         n += 1
                         connection.execute(f"insert into {TABLE} values (%s, %s)", (client.number, n))  # noqa: S608
