@@ -248,6 +248,7 @@ def _load_inventory_and_credentials(
         inventory,
         credentials,
         adopting=options.adopt,
+        allow_collation_change=options.allow_collation_change,
         initial_data=options.initial_data,
         limit=options.limit,
         pki=pki,

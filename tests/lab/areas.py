@@ -11,14 +11,14 @@ AREAS = {
     "install": "install interrupted drift canary adoption docker_settings non_root servers",
     "config": "config config_load restarts without_quorum",
     "clients": "drivers moving_in pooled_clients read_side roles virtual_address",
-    "failover": "switchover failover_time raft short_ttl watchdog",
+    "failover": "switchover unlogged failover_time raft short_ttl watchdog",
     "drills": "drills",
     "backup": "backup* restore* archive soak clone",
     "monitoring": "monitoring alarms dashboards",
     "health": "status validate findings repair",
     "security": "tls certificate_expiry rotate secrets firewall keys containers",
     "operations": "operations host_away leaving moved_host renamed_hosts reboot",
-    "upgrade": "upgrade image_change images patroni33",
+    "upgrade": "upgrade collations image_change images patroni33",
 }
 """Each word is a glob for NAME in `test_NAME.py`. Every file belongs to exactly one area."""
 

@@ -468,7 +468,7 @@ class World:
             views.connections.key: ((9,),),
             views.versions.key: (("16.11", "0.8.1", "900", SYSTEM_ID, f"{SYSTEM_ID} 16.11/0.8.1@700"),),
             views.plugins.key: (),
-            **{fact.key: () for fact in (*views.indexes, *views.held)},
+            **{fact.key: () for fact in (*views.indexes, *views.held, *views.unlogged, *views.collations)},
             views.primary.key: ((False, address),),
             views.replicas.key: ((True, "192.0.2.2"),),
             views.pooled.key: ((False, address),),

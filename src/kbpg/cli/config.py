@@ -12,12 +12,12 @@ from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.options import CONFIG_SET_LIMIT_HINT, command_group, secrets_in_assignments
 from kbpg.cli.output import Progress, suggested_command
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Status
+from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, Refused
@@ -106,7 +106,7 @@ def change_settings(options: Options, words: Sequence[str], unset: Sequence[str]
         session.learn(secrets_in_assignments(words))
         require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
         work = _SettingsUpdate(session, console, edited, wanted)
-        return work.apply_and_report(as_json=options.json)
+        return work.apply_and_report(options)
 
 
 class _SettingsUpdate:
@@ -124,13 +124,14 @@ class _SettingsUpdate:
             self._new, session.hosts, session.controller, self._progress.report_progress
         )
 
-    def apply_and_report(self, *, as_json: bool) -> int:
+    def apply_and_report(self, options: Options) -> int:
         """Apply the settings, print the result and return the exit code."""
         steps = config.steps_for_settings(self._wanted)
         trials = config.validate_settings(self._site, self._wanted)
-        self._require_no_obstacles(
-            config.blocking_outcomes(self._create_run(self._new, quiet=True).plan(steps))
-        )
+        plan = self._create_run(self._new, quiet=True).plan(steps)
+        self._require_no_obstacles(config.blocking_outcomes(plan))
+        if any(outcome.impact is Impact.SWITCHOVER for outcome in plan.outcomes):
+            confirm_switchover(options, self._console, self._site)
         applied = config.apply_with_rollback(
             self._site,
             self._edit,
@@ -139,7 +140,7 @@ class _SettingsUpdate:
             lambda: self._create_run(self._old),
         )
         if applied.report.has_failures:
-            return self._report_rollback(applied, as_json=as_json)
+            return self._report_rollback(applied, as_json=options.json)
         self._console.show_spinner("verifying the settings")
         verified = config.verify_effective_settings(self._site, trials)
         left = (
@@ -147,7 +148,7 @@ class _SettingsUpdate:
             .plan(ALL)
             .outcomes_with_status(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
         )
-        if as_json:
+        if options.json:
             self._console.print_json(self._result_to_json(applied, verified, left))
         else:
             self._console.print_result(self._format_result(verified, left))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import difflib
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -15,12 +16,13 @@ from kbpg.cli import output
 from kbpg.cli.console import Console
 from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
-from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
+from kbpg.cluster.unlogged import switchover_warning
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
-from kbpg.engine.model import CONTROLLER, Stage, Status, Step
+from kbpg.engine.model import CONTROLLER, Impact, Site, Stage, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, UsageError
@@ -52,13 +54,24 @@ Adopt = Annotated[
 
 
 @app.command("apply-all", cls=_CommandWithStepList)
-def apply_all(ctx: typer.Context, adopt: Adopt = False) -> None:
+def apply_all(
+    ctx: typer.Context,
+    adopt: Adopt = False,
+    allow_collation_change: Annotated[
+        bool,
+        typer.Option(
+            "--allow-collation-change",
+            help="Roll out an image that changes collation versions. Rebuild the affected indexes afterwards.",
+        ),
+    ] = False,
+) -> None:
     """Install or update the cluster to match the inventory.
 
     The steps run in order and change only what differs, so it is safe to run again after a failure.
     """
 
     _set_adopt_option(ctx, adopt)
+    ctx.obj.allow_collation_change = allow_collation_change
     raise typer.Exit(apply_steps(ctx.obj, catalogue.ALL, doing="apply-all"))
 
 
@@ -161,7 +174,10 @@ def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: S
             if not writing:
                 require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
             part = "--limit" if options.limit else "a single step" if after else ""
-            report = apply_with_tls_transition(session, progress, steps, after, part, ahead)
+            confirm = partial(confirm_switchover, options, console)
+            report = apply_with_tls_transition(
+                session, progress, steps, after, part, ahead, before_switchover=confirm
+            )
         seconds = time.monotonic() - started
         console.stop_spinner()
         if options.json:
@@ -188,6 +204,8 @@ def apply_with_tls_transition(
     after: Sequence[Step],
     part: str,
     ahead: PrecomputedStages = NO_PRECOMPUTED_STAGES,
+    *,
+    before_switchover: Callable[[Site], None] = lambda site: None,
 ) -> Report:
     """Apply the steps. If `tls` has changed, go through a transitional state that accepts both modes.
 
@@ -196,7 +214,7 @@ def apply_with_tls_transition(
     from kbpg.resources import certificate_names
     from kbpg.services import tls_change
 
-    run = _create_run(session, progress, ahead)
+    run = _create_run(session, progress, ahead, before_switchover)
     if part:
         certificate_names.refuse_partial_run_during_rename(session.context, session.hosts, part)
     if tls_change.is_tls_mode_changing(session.context, session.hosts, session.known):
@@ -208,7 +226,7 @@ def apply_with_tls_transition(
             CONTROLLER, f"tls: changing to {mode}; first configuring all services to accept both modes"
         )
         between = replace(session, context=replace(session.context, between=True))
-        first = _create_run(between, progress).apply(
+        first = _create_run(between, progress, before_switchover=before_switchover).apply(
             [step for step in steps if step.number <= LAST_SERVICE_STEP]
         )
         if first.has_failures:
@@ -231,6 +249,7 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
             ahead=ahead.compute,
         ) as session:
             report = _create_run(session, None, ahead).plan(steps)
+            _add_switchover_warning(report, site_for_session(session, console))
             unmet = report.outcomes_with_status(Status.FAILED)
         if options.json:
             console.print_json(output.plan_to_json(report, unmet))
@@ -241,6 +260,14 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
     if unmet:
         return int(Exit.FAILED)
     return int(Exit.DIFFERS if report.outcomes_with_status(*output.CHANGE_STATUSES) else Exit.OK)
+
+
+def _add_switchover_warning(report: Report, site: Site) -> None:
+    """Add any warning about unlogged data to the first change that causes a switchover."""
+    for index, outcome in enumerate(report.outcomes):
+        if outcome.impact is Impact.SWITCHOVER:
+            report.outcomes[index] = replace(outcome, lines=(*outcome.lines, *switchover_warning(site)))
+            return
 
 
 def _unreachable_details_callback(steps: Sequence[Step]) -> OtherProblemsCallback:
@@ -259,8 +286,13 @@ def _unreachable_details_callback(steps: Sequence[Step]) -> OtherProblemsCallbac
 
 
 def _create_run(
-    session: Session, listener: ProgressListener | None, ahead: PrecomputedStages = NO_PRECOMPUTED_STAGES
+    session: Session,
+    listener: ProgressListener | None,
+    ahead: PrecomputedStages = NO_PRECOMPUTED_STAGES,
+    before_switchover: Callable[[Site], None] = lambda site: None,
 ) -> Run:
+    context = session.context
+    stages = ahead.for_context(context)
     return Run(
-        session.context, session.hosts, session.controller, listener, ahead.for_context(session.context)
+        context, session.hosts, session.controller, listener, stages, before_switchover=before_switchover
     )

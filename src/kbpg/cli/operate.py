@@ -6,13 +6,19 @@ import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import (
+    CONNECT_DEADLINE,
+    confirm_switchover,
+    open_session_with_spinner,
+    site_for_session,
+)
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
@@ -59,6 +65,7 @@ def run_switchover(options: Options, to: str, without: Sequence[str], *, cut: bo
         console.stop_spinner()
         console.log([Line(f"{leaving} is the primary", Style.TITLE)])
         console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(site, leaving)])
+        confirm_switchover(options, console, site)
         console.show_spinner("switchover")
         done = hand_over(site, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut, without=without))
         console.stop_spinner()
@@ -89,7 +96,8 @@ def restart_postgresql(
     ):
         _require_proxies_reachable(session, without)
         started = time.monotonic()
-        done = restart_nodes(site, chosen, pending=pending, without=without)
+        confirm = partial(confirm_switchover, options, console)
+        done = restart_nodes(site, chosen, pending=pending, without=without, before_switchover=confirm)
         console.stop_spinner()
         seconds = time.monotonic() - started
         if options.json:

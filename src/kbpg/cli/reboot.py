@@ -10,7 +10,8 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
+from kbpg.cluster.replicas import find_primary
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
@@ -55,6 +56,8 @@ def reboot(
                 ):
                     site = site_for_session(session, console)
                     name = operation.next_host_to_reboot(site, remaining)
+                    if not done and find_primary(site) in remaining:
+                        confirm_switchover(options, console, site)
                     operation.reboot(site.for_place(name), links, upgrade=upgrade_packages)
                 remaining.remove(name)
                 done.append(name)

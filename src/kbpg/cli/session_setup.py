@@ -9,11 +9,13 @@ from typing import TypedDict, Unpack
 from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import Progress
+from kbpg.cluster.unlogged import switchover_warning
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
 from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
+from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
 from kbpg.session import OtherProblemsCallback, Session, SessionRequirements, UserInteraction, open_session
 
@@ -72,3 +74,14 @@ def site_for_session(session: Session, console: Console) -> Site:
     return make_cluster_site(
         session.context, session.hosts, session.controller, Progress(console).report_progress
     )
+
+
+def confirm_switchover(options: Options, console: Console, site: Site) -> None:
+    """Warn if a switchover would lose unlogged data, and ask on a terminal. Raises `Refused` if the answer is no.
+
+    Without a terminal the command continues, so that an unlogged cache table does not stop scheduled maintenance.
+    """
+    lines = switchover_warning(site)
+    console.log([Line(text, Style.WARNING) for text in lines])
+    if lines and console.prompter and not options.yes and not console.confirm("continue?"):
+        raise Refused("nothing was changed")

@@ -34,6 +34,7 @@ class Context:
 
     `between`: all services accept connections with and without TLS, during a change to the inventory's TLS mode.
     `adopting`: take over a cluster that kbpg did not start, once it is verified to match the inventory.
+    `allow_collation_change`: roll out an image even if it changes the version of a collation in use.
     `initial_data`: a new cluster starts from this backup. `former`: the previous credentials during an unfinished
     rotation. `limit`: the hosts named by `--limit`; empty means all. `future_primary`: roles and databases are
     applied on this host, which runs a restored copy, instead of on the primary.
@@ -42,6 +43,7 @@ class Context:
     inventory: Inventory
     credentials: Credentials
     adopting: bool = False
+    allow_collation_change: bool = False
     between: bool = False
     former: Credentials | None = None
     limit: frozenset[str] = frozenset()

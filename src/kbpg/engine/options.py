@@ -37,6 +37,7 @@ class Options(ConnectOptions):
     yes: bool = False
     color: bool = True
     adopt: bool = False
+    allow_collation_change: bool = False
     initial_data: InitialData | None = None
     renew_tls: bool = False
     mask: Callable[[str], str] = field(default=_mask_nothing, repr=False)

@@ -8,7 +8,7 @@ no longer matches its loaded marker) is found by the next comparison, so there a
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from kbpg.engine.canary import RecordedChange, RollbackLog, WriteCanary
@@ -200,6 +200,7 @@ class Run:
     """One run of kbpg against connected hosts. Stages in `known` are not computed again.
 
     `watched` enables the write canary. Callers turn it off when clients are paused anyway.
+    `before_switchover` is called before the first change of a run that will switch over, and may raise to cancel it.
     """
 
     def __init__(
@@ -211,7 +212,9 @@ class Run:
         known: Mapping[Step, Sequence[Stage]] | None = None,
         *,
         watched: bool = True,
+        before_switchover: Callable[[Site], None] = lambda site: None,
     ) -> None:
+        self._before_switchover = before_switchover
         self.context = context
         self.listener = listener or NullListener()
         self.report = Report()
@@ -255,7 +258,11 @@ class Run:
         self.reading.gather_all(item for _, stage in staged for item in self._items_within_limit(stage))
         self._check_requirements(required)
         rest = staged[len(required) :]
-        ahead = self._items_to_prefetch([stage for _, stage in rest])
+        compared = [self._compare_stage(stage) for _, stage in rest]
+        impacts = {found.impact for stage in compared for found in stage}
+        if Impact.SWITCHOVER in impacts and not self.report.has_failures:
+            self._before_switchover(self.reading.make_site(CLUSTER))
+        ahead = _items_to_prefetch(compared)
         try:
             for step in steps:
                 mine = [(s, items) for (owner, s), items in zip(rest, ahead, strict=True) if owner is step]
@@ -291,21 +298,6 @@ class Run:
         ]
 
     # --- Steps and stages ---
-
-    def _items_to_prefetch(self, stages: Sequence[Stage]) -> list[list[Placed]]:
-        """Return, for each stage, the items whose facts to gather when it begins: its own and those of later stages.
-
-        A change invalidates many facts. Consecutive stages without a difference only need to be checked again, so
-        their facts are gathered in one pass. Prefetching past a stage that makes changes would be wasted.
-        """
-        ahead: list[list[Placed]] = []
-        later: list[Placed] = []
-        for stage in reversed(stages):
-            items = list(self._items_within_limit(stage))
-            differs = any(found.change for found in self._compare_stage(stage))
-            ahead.insert(0, items if differs else items + later)
-            later = [] if differs else ahead[0]
-        return ahead
 
     def _apply_step(
         self, step: Step, stages: Sequence[tuple[Stage, Sequence[Placed]]], *, last: bool
@@ -430,3 +422,19 @@ class Run:
     def _record_outcome(self, outcome: ResourceOutcome) -> None:
         self.report.outcomes.append(outcome)
         self.listener.resource_done(outcome)
+
+
+def _items_to_prefetch(stages: Sequence[Sequence[Comparison]]) -> list[list[Placed]]:
+    """Return, for each stage, the items whose facts to gather when it begins: its own and those of later stages.
+
+    A change invalidates many facts. Consecutive stages without a difference only need to be checked again, so
+    their facts are gathered in one pass. Prefetching past a stage that makes changes would be wasted.
+    """
+    ahead: list[list[Placed]] = []
+    later: list[Placed] = []
+    for stage in reversed(stages):
+        items = [found.placed for found in stage]
+        differs = any(found.change for found in stage)
+        ahead.insert(0, items if differs else items + later)
+        later = [] if differs else ahead[0]
+    return ahead

@@ -17,6 +17,7 @@ from kbpg.health.check import CONTAINER_FAULT, Check
 from kbpg.health.checks import (
     clients,
     containers,
+    contents,
     hosts,
     network,
     patroni,
@@ -56,6 +57,7 @@ ALL_CHECKS: tuple[Check, ...] = (
     *postgres.POSTGRES_CHECKS,
     *postgres.PGVECTOR_CHECKS,
     *postgres.UPGRADE_CHECKS,
+    *contents.CONTENT_CHECKS,
     *proxies.HAPROXY_CHECKS,
     *proxies.PGBOUNCER_CHECKS,
     *proxies.READ_CHECKS,

@@ -9,6 +9,7 @@ from typing import Any
 
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.services.archiver import ArchiverFact
+from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
@@ -16,6 +17,7 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
 from kbpg.resources import container
 from kbpg.resources.adoption import AdoptionCheck
+from kbpg.resources.collations import COLLATIONS_QUERY
 from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.versions import versions_fact
@@ -333,6 +335,8 @@ class SqlQueries:
     versions: RowsFact
     indexes: tuple[RowsFact, ...]
     held: tuple[RowsFact, ...]
+    unlogged: tuple[RowsFact, ...]
+    collations: tuple[RowsFact, ...]
     primary: RowsFact
     replicas: RowsFact
     pooled: RowsFact
@@ -355,6 +359,8 @@ class SqlQueries:
             self.versions,
             *self.indexes,
             *self.held,
+            *self.unlogged,
+            *self.collations,
         )
 
     def proxy_queries(self) -> Sequence[RowsFact]:
@@ -395,6 +401,8 @@ def build_sql_queries(context: Context) -> SqlQueries:
         versions=versions_fact(context),
         indexes=queries_for_each_database("indexes", _AFFECTED_INDEXES_SQL),
         held=queries_for_each_database("held", _IDLE_SESSION_STATE_SQL),
+        unlogged=queries_for_each_database("unlogged", UNLOGGED_QUERY),
+        collations=queries_for_each_database("collations", COLLATIONS_QUERY),
         primary=route_query(ports.primary),
         replicas=route_query(ports.replicas),
         pooled=RowsFact(app, "health route", _ROUTE_SQL, pooled=True, live=True),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE
@@ -10,6 +10,7 @@ from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import restart_postgresql
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import Refused
+from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import RestartOrder
 from kbpg.services.patroni import NodeFact
 
@@ -23,7 +24,12 @@ class RestartResult:
 
 
 def restart_nodes(
-    site: Site, hosts: Sequence[str], *, pending: bool = False, without: Sequence[str] = ()
+    site: Site,
+    hosts: Sequence[str],
+    *,
+    pending: bool = False,
+    without: Sequence[str] = (),
+    before_switchover: Callable[[Site], None] = lambda site: None,
 ) -> RestartResult:
     """Restart PostgreSQL on these db hosts, replicas first and the primary last.
 
@@ -31,8 +37,10 @@ def restart_nodes(
     parameter is being lowered that needs a restart in place. Either way PgBouncer clients are paused, except on the
     proxies in `without`. Raises `Refused` if there is no primary, a node is unreachable or its Patroni is not
     responding, and `NotConverged` if the other nodes are unhealthy.
+
+    If there will be a switchover, `before_switchover` is called before the first restart, and may raise to cancel.
     """
-    find_primary(site)
+    primary = find_primary(site)
     missing = [name for name in site.context.db_names if name not in site.hosts]
     if missing:
         raise Refused(
@@ -48,6 +56,8 @@ def restart_nodes(
             f"cannot restart: Patroni on {' and '.join(silent)} is not responding", hint="kbpg diagnose"
         )
     chosen = [n for n in hosts if not pending or ((s := facts.get_or_none(node, n)) and s.pending_restart)]
+    if primary in chosen and not PrimarySettings(site.context).pending_limit_changes(facts).shrinks:
+        before_switchover(site)
     done = RestartResult()
     for (place,) in rollout.plan_batches(dict.fromkeys(chosen, Impact.RESTART), facts):
         there = site.for_place(place)

@@ -12,13 +12,12 @@ from kbpg.credentials import scram
 from kbpg.engine.canary import ADOPTION_DOWNTIME
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Impact, Resource, Site, Want
+from kbpg.engine.model import ABSENT, Change, Resource, Site, Want
 from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.document import is_patroni_4_or_newer
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
 from kbpg.resources.files import DataDirectoryFact, ListingFact
 from kbpg.resources.identity import NOT_RECORDED, HostClaim, is_adoption_in_progress
-from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import LABEL_SPEC, ContainersFact
 from kbpg.services.layout import CONTAINER_UID, OWNER, PATRONI, REPLICATION_USER, host_paths
@@ -300,10 +299,6 @@ KBPG_CONFIG_FILES = frozenset({"patroni.yml", "secrets.yml", "bootstrap.yml"})
 """The files that kbpg writes for Patroni, which reads every *.yml in its directory."""
 SYNCHRONOUS_DEADLINE = 60.0
 """Seconds to wait for a synchronous standby: one Patroni loop (10 s by default) plus its reload."""
-_COLLATION_MISMATCH_QUERY = (
-    "select coalesce(string_agg(datname, ', ' order by datname), '') from pg_catalog.pg_database where datallowconn"
-    " and datcollversion is distinct from pg_catalog.pg_database_collation_actual_version(oid)"
-)
 
 
 class AdoptedClusterRecord(HostClaim):
@@ -486,31 +481,3 @@ class SwitchoverPrerequisites(Resource):
             site.refresh_facts({leader: (self._node,)}), self._node, leader, self._context.db_names
         )
         return any(each.sync_state in ("sync", "quorum") for each in found.values())
-
-
-class AdoptionOrder(OneNodeAtATime):
-    """One node at a time, the primary last; after each, checks that kbpg's image has the same collations."""
-
-    def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        self._collations = RowsFact(context.superuser_login(), "collations", _COLLATION_MISMATCH_QUERY)
-        self._known = context.inventory.versions.postgresql >= 15  # datcollversion is new in 15
-
-    def after_change(self, site: Site, impact: Impact) -> None:
-        """Wait until the cluster is healthy, then compare the databases' collation versions with the image's.
-
-        Raises `NotConverged` on a mismatch, so that the primary, which writes to the indexes, is not replaced.
-        """
-        super().after_change(site, impact)
-        if impact < Impact.RESTART or not self._known:
-            return
-        ((databases,),) = site.refresh_facts({site.place: (self._collations,)}).get(
-            self._collations, site.place
-        )
-        if databases:
-            raise NotConverged(
-                f"collation version mismatch in {databases}: {site.place} now has a different C library version, "
-                "so index scans may miss rows",
-                detail=("no further node will be replaced; this replica is streaming and accepts no writes",),
-                hint="docs/adopting.md, section `Collations`",
-            )

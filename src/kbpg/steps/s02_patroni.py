@@ -13,11 +13,11 @@ from kbpg.inventory.model import Host
 from kbpg.resources.adoption import (
     AdoptedClusterRecord,
     AdoptionDone,
-    AdoptionOrder,
     SavedOriginalConfiguration,
     SwitchoverPrerequisites,
 )
 from kbpg.resources.certificate_names import HaproxyServerNames
+from kbpg.resources.collations import CollationCheckedRollout
 from kbpg.resources.databases import Role
 from kbpg.resources.files import File
 from kbpg.resources.identity import (
@@ -43,7 +43,7 @@ from kbpg.resources.patroni import (
     sizing_facts,
 )
 from kbpg.resources.roles import RewindPrivileges, SuperuserAccess
-from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
+from kbpg.resources.rolling import RestartOrder
 from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.patroni import NodeFact
@@ -138,7 +138,7 @@ def _managed_node_stages(context: Context) -> Sequence[Stage]:
         Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap_file(context)),)),
         Stage("previous versions", (Placed(CLUSTER, VersionsRecordedBeforeUpdate(context)),)),
         Stage("reload before restart", tuple(early_reload_resource(context, host) for host in hosts)),
-        Stage(NODES, nodes, OneNodeAtATime(context)),
+        Stage(NODES, nodes, CollationCheckedRollout(context, patroni_image(context))),
     )
 
 
@@ -168,7 +168,11 @@ def _adoption_stages(context: Context) -> Sequence[Stage]:
         Stage("pg_rewind privileges", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
         Stage("switchover", (Placed(CLUSTER, SwitchoverPrerequisites(context)),)),
         Stage("adopt", tuple(Placed(host.name, AdoptedClusterRecord(context)) for host in hosts)),
-        Stage(NODES, tuple(p for host in hosts for p in node_resources(host)), AdoptionOrder(context)),
+        Stage(
+            NODES,
+            tuple(p for host in hosts for p in node_resources(host)),
+            CollationCheckedRollout(context, patroni_image(context)),
+        ),
         Stage("finish adoption", tuple(Placed(host.name, AdoptionDone(context)) for host in hosts)),
     )
 

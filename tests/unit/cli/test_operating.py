@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -241,7 +242,7 @@ def test_restart_treats_limit_like_host(
 
     monkeypatch.setattr(operate, "restart_nodes", restarted)
     assert run_command_line(["restart", *words]) == 0
-    assert seen == [(chosen, {"pending": False, "without": ()})]
+    assert seen == [(chosen, {"pending": False, "without": (), "before_switchover": ANY})]
 
 
 def test_restart_continues_without_a_proxy_as_its_hint_suggests(
@@ -249,7 +250,7 @@ def test_restart_continues_without_a_proxy_as_its_hint_suggests(
 ) -> None:
     seen: list[Any] = []
 
-    def restarted(site: Any, hosts: list[str], *, pending: bool, without: tuple[str, ...]) -> RestartResult:
+    def restarted(site: Any, hosts: list[str], *, without: tuple[str, ...], **_: Any) -> RestartResult:
         seen.append(without)
         return RestartResult(list(hosts))
 

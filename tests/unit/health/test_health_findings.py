@@ -5,12 +5,14 @@ from __future__ import annotations
 import copy
 import dataclasses
 import json
+import shlex
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 from tests.worlds.health_world import FOUND, GB, INVENTORY, SYSTEM_ID, World
 from tests.worlds.pki_world import DAY, NOW
 
@@ -26,6 +28,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.errors import AccessDenied, Exit
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
+from kbpg.health.checks.contents import CONTENT_CHECKS
 from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.queries import (
@@ -1205,6 +1208,31 @@ def hnsw_under_an_old_vacuum(world: World) -> None:
     has_index(world, "hnsw", 750)
 
 
+def test_unlogged_tables_are_only_a_notice() -> None:
+    world = World()
+    world.say("db-1", world.ask.views.unlogged[-1], (("keybuzz", "public.cache", False),))
+    (found,) = (each for each in world.diagnose().findings if each.id == "unlogged-tables")
+    assert (found.severity, found.evidence) == (Severity.NOTICE, ("table public.cache in keybuzz",))
+
+
+def collation_changed(*hosts: str, database: str = "keybuzz") -> Break:
+    def change(world: World) -> None:
+        for host in ("db-1", "db-2", "db-3"):
+            row = (database, "", False, "de_DE.UTF-8", "2.36", "2.41" if host in hosts else "2.36")
+            world.say(host, world.ask.views.collations[0], (row,))
+
+    return change
+
+
+def test_database_name_cannot_redirect_the_reindex_command() -> None:
+    world = World()
+    collation_changed("db-1", "db-2", "db-3", database="host=other")(world)
+    (finding,) = CONTENT_CHECKS[1].collect_findings(world.snapshot())
+    words = shlex.split(finding.remedy)
+    assert conninfo_to_dict(words[-1]) == {"dbname": "host=other"}
+    assert 'alter database "host=other" refresh collation version' in words
+
+
 def strange_plugin(world: World) -> None:
     settings = world.get("db-1", world.ask.views.settings)
     allowed = ("output_plugin_libraries", "pgoutput, test_decoding", None, False)
@@ -1267,6 +1295,8 @@ def recorded(world: World) -> None:
 
 # fmt: off
 CASES: tuple[tuple[Break, list[tuple[str, str]], Severity, Action | None], ...] = (
+    (collation_changed("db-1", "db-2", "db-3"), [("cluster", "collation-version")], WARNING, None),
+    (collation_changed("db-3"), [("db-3", "collation-version")], WARNING, None),
     (skewed, [("db-3", "clock-skew")], CRITICAL, None),
     (no_backup_program, [("db-2", "backup-container")], WARNING, Action.APPLY_STEP),
     (backups(error="no route to host"), [("db-1", "backup-repository")], CRITICAL, None),
@@ -1429,6 +1459,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "backup-first",
         "backup-stream",
         "restore-copy",
+        "unlogged-tables",
         "ssh-refused",
         "docker-down",
         "docker-restart",

@@ -11,6 +11,7 @@ ELSEWHERE = {
     "archive-failing": "test_archive.py",
     "backup-stream": "test_backup.py",
     "cluster-unmanaged": "test_adoption.py",
+    "collation-version": "test_collations.py",
     "data-unreadable": "test_repair.py",
     "docker-restart": "test_docker_settings.py",
     "docker-settings": "test_docker_settings.py",
@@ -32,6 +33,7 @@ ELSEWHERE = {
     "restore-unfinished": "test_backup.py",
     "session-left-over": "test_pooled_clients.py",
     "statement-unknown": "test_pooled_clients.py",
+    "unlogged-tables": "test_unlogged.py",
     "unmanaged": "test_roles.py",
     "volume-unmounted": "test_servers.py",
 }

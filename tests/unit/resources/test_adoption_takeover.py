@@ -21,10 +21,10 @@ from kbpg.inventory.load import load
 from kbpg.resources.adoption import (
     AdoptedClusterRecord,
     AdoptionDone,
-    AdoptionOrder,
     SavedOriginalConfiguration,
     SwitchoverPrerequisites,
 )
+from kbpg.resources.collations import CollationCheckedRollout
 from kbpg.resources.databases import Role
 from kbpg.resources.files import File, ListingFact
 from kbpg.resources.rolling import OneProxyAtATime
@@ -119,7 +119,7 @@ def test_stage_order_is_roles_then_records_then_nodes() -> None:
     roles = {item.resource.id for item in stages[1].items if isinstance(item.resource, Role)}
     assert roles == {"role:kb_admin", "role:replicator", "role:rewind_user", "role:kb_app"}
     nodes = stages[5]
-    assert isinstance(nodes.rollout, AdoptionOrder)
+    assert isinstance(nodes.rollout, CollationCheckedRollout)
     mine = [item.resource for item in nodes.items if item.place == "db-slave-01"]
     assert [type(resource).__name__ for resource in mine] == [
         "SavedOriginalConfiguration",

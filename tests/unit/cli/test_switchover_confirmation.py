@@ -1,0 +1,37 @@
+"""The warning about unlogged tables before a switchover."""
+
+import io
+import sys
+
+import pytest
+
+from kbpg.cli import session_setup
+from kbpg.cli.console import Console
+from kbpg.engine.options import Options
+from kbpg.errors import Refused
+
+
+@pytest.mark.parametrize(
+    ("warning", "terminal", "yes", "answer", "outcome"),
+    [
+        ([], True, False, "n", "continues"),
+        (["warning: table cache"], False, False, "n", "continues"),
+        (["warning: table cache"], True, True, "n", "continues"),
+        (["warning: table cache"], True, False, "y", "asks and continues"),
+        (["warning: table cache"], True, False, "", "asks and stops"),
+    ],
+)
+def test_only_a_terminal_is_asked(monkeypatch, capsys, warning, terminal, yes, answer, outcome):
+    stdin = io.StringIO(f"{answer}\n")
+    stdin.isatty = lambda: terminal
+    monkeypatch.setattr(sys, "stdin", stdin)
+    monkeypatch.setattr(session_setup, "switchover_warning", lambda site: warning)
+    options, result = Options(yes=yes), "continues"
+    with Console.from_options(options) as console:
+        try:
+            session_setup.confirm_switchover(options, console, None)
+        except Refused:
+            result = "stops"
+    printed = capsys.readouterr().err
+    assert ("asks and " if "continue?" in printed else "") + result == outcome
+    assert ("table cache" in printed) == bool(warning)
