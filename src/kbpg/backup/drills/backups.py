@@ -12,6 +12,7 @@ import psycopg
 
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.operations import backups, restore, restore_copy
+from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.restore_state import Cutover
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.switchover import switchover
@@ -79,7 +80,19 @@ def inject_repository_outage(scene: RunningDrill) -> None:
 
 
 def _diagnose_repository_problem(ground: DrillCluster) -> str:
-    """Return the first repository problem that `kbpg diagnose` finds, or ""."""
+    """Return the first repository problem that `kbpg diagnose` finds, or "".
+
+    A diagnosis loads every host and would distort the measurement, so it runs only once the primary's backup agent
+    has recorded a problem.
+    """
+    fact = BackupStateFact(ground.context.inventory.cluster.base_dir)
+    try:
+        primary = ground.current_primary()
+    except Refused:
+        return ""
+    state = ground.site.refresh_facts({primary: (fact,)}).get_or_none(fact, primary)
+    if not state or not (state.error or (state.own_stanza and state.own_stanza.problems)):
+        return ""
     found = diagnose_cluster(ground.context, ground.links.connected_hosts).findings_with_ids(
         "backup-repository"
     )
