@@ -17,7 +17,6 @@ from kbpg.cli.console import Console
 from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
-from kbpg.cluster.unlogged import switchover_warning
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
@@ -264,6 +263,8 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
 
 def _add_switchover_warning(report: Report, site: Site) -> None:
     """Add any warning about unlogged data to the first change that causes a switchover."""
+    from kbpg.cluster.unlogged import switchover_warning  # not needed before the hosts are connected
+
     for index, outcome in enumerate(report.outcomes):
         if outcome.impact is Impact.SWITCHOVER:
             report.outcomes[index] = replace(outcome, lines=(*outcome.lines, *switchover_warning(site)))

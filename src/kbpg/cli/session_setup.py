@@ -9,7 +9,6 @@ from typing import TypedDict, Unpack
 from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import Progress
-from kbpg.cluster.unlogged import switchover_warning
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
 from kbpg.engine.gather import make_cluster_site
@@ -81,6 +80,8 @@ def confirm_switchover(options: Options, console: Console, site: Site) -> None:
 
     Without a terminal the command continues, so that an unlogged cache table does not stop scheduled maintenance.
     """
+    from kbpg.cluster.unlogged import switchover_warning  # most commands never switch over
+
     lines = switchover_warning(site)
     console.log([Line(text, Style.WARNING) for text in lines])
     if lines and console.prompter and not options.yes and not console.confirm("continue?"):

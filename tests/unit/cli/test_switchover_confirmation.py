@@ -7,6 +7,7 @@ import pytest
 
 from kbpg.cli import session_setup
 from kbpg.cli.console import Console
+from kbpg.cluster import unlogged
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 
@@ -25,7 +26,7 @@ def test_only_a_terminal_is_asked(monkeypatch, capsys, warning, terminal, yes, a
     stdin = io.StringIO(f"{answer}\n")
     stdin.isatty = lambda: terminal
     monkeypatch.setattr(sys, "stdin", stdin)
-    monkeypatch.setattr(session_setup, "switchover_warning", lambda site: warning)
+    monkeypatch.setattr(unlogged, "switchover_warning", lambda site: warning)
     options, result = Options(yes=yes), "continues"
     with Console.from_options(options) as console:
         try:
