@@ -50,7 +50,7 @@ def check_collation_versions(snapshot: Snapshot) -> Iterable[Observation]:
         changed = [each for each in on_primary if each.database == database]
         yield Observation(
             CLUSTER,
-            f"indexes in database {database} were built with another collation version",
+            f"indexes in database {database} were built with a different collation version",
             _describe_mismatches(changed),
             _reindex_command(database, changed),
             subject=database,
@@ -59,7 +59,7 @@ def check_collation_versions(snapshot: Snapshot) -> Iterable[Observation]:
         if own := [each for each in _mismatched_collations(snapshot, host) if each not in on_primary]:
             yield Observation(
                 host,
-                f"this replica has other collation versions than the primary, {snapshot.primary}",
+                f"this replica's collation versions differ from those of the primary, {snapshot.primary}",
                 _describe_mismatches(own),
                 "{kbpg} apply-all",
                 why="its index scans may miss rows, and writes would corrupt the indexes after a failover to it",
@@ -88,7 +88,7 @@ CONTENT_CHECKS = (
         "unlogged tables have data",
         Severity.NOTICE,
         "they are neither replicated nor backed up: every switchover, failover, crash and restore empties them",
-        "if the data matters, run ALTER TABLE … SET LOGGED, which rewrites the table and locks it meanwhile",
+        "if the data matters, run ALTER TABLE … SET LOGGED, which rewrites the table under an exclusive lock",
         check_unlogged_relations,
         explained_by=NO_SINGLE_PRIMARY,
     ),
