@@ -29,16 +29,20 @@ from kbpg.credentials.file import (
 from kbpg.credentials.file import load as load_credentials
 from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
 from kbpg.engine.context import Context
-from kbpg.engine.facts import FactsByHost, FactStore
+from kbpg.engine.facts import Facts, FactsByHost, FactStore
+from kbpg.engine.gather import gather
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.lock import underlying_connection_error
-from kbpg.errors import CredentialsError, HostError
+from kbpg.engine.model import CONTROLLER
+from kbpg.errors import CredentialsError, HostError, Refused
 from kbpg.hosts.connect import connect_all, raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load
 from kbpg.local import YesNoPrompt, current_username
+from kbpg.migration.services.state import read_state_files, serving_context
+from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.workflow import (
     OpeningSession,
     UnfinishedWork,
@@ -78,7 +82,8 @@ class SessionRequirements:
     save them; other commands tolerate expired certificates. `lenient`, for read-only commands: a key on the
     controller that other users can read is not an error, and is listed in `context.pki.exposed`. `pauses`: it pauses
     clients, so an interrupted pause or Raft rebuild is dealt with first. `salvaging`: it recovers from the hosts
-    those entries of a lost credentials file that only the user could otherwise supply.
+    those entries of a lost credentials file that only the user could otherwise supply. `during_upgrade`: it may
+    run during a major version upgrade, and then sees only the cluster that serves clients.
     """
 
     lock: bool = False
@@ -88,6 +93,7 @@ class SessionRequirements:
     lenient: bool = False
     pauses: bool = False
     salvaging: bool = False
+    during_upgrade: bool = True
     unfinished_rotation: UnfinishedRotation = UnfinishedRotation.REFUSE
 
 
@@ -97,7 +103,8 @@ RECOVER_CREDENTIALS = SessionRequirements(partial=True, salvaging=True)
 """Read from the remaining hosts, without a credentials file if necessary."""
 READ_REACHABLE_HOSTS = SessionRequirements(partial=True, credentials_exist=True)
 READ_FOR_DIAGNOSIS = replace(READ_REACHABLE_HOSTS, lenient=True)
-"""Read in order to report problems, including keys that other users can read."""
+"""Read in order to report problems, including keys that other users can read. A hung host must not delay these
+commands, so they look for an upgrade in their own queries."""
 PLAN = SessionRequirements(renewing=True)
 INSTALL = SessionRequirements(lock=True, renewing=True)
 """A run that includes step 00, which saves passwords and certificates."""
@@ -108,7 +115,9 @@ REPAIR = replace(CHANGE_REACHABLE_HOSTS, unfinished_rotation=UnfinishedRotation.
 """A change that may be needed before an interrupted rotation can finish."""
 CHANGE_WITH_CLIENT_PAUSE = replace(CHANGE_REACHABLE_HOSTS, pauses=True)
 """A change that pauses clients."""
-ROTATE_PASSWORDS = replace(CHANGE_ALL_HOSTS, pauses=True, unfinished_rotation=UnfinishedRotation.ROTATE)
+CHANGE_EVERY_NODE = replace(CHANGE_ALL_HOSTS, during_upgrade=False)
+"""A change that the other cluster of an upgrade would miss."""
+ROTATE_PASSWORDS = replace(CHANGE_EVERY_NODE, pauses=True, unfinished_rotation=UnfinishedRotation.ROTATE)
 
 
 # --- Interrupted operations ---
@@ -369,17 +378,27 @@ def open_session(
         if needs.lock:
             stack.enter_context(_acquire_cluster_lock(hosts.values(), doing))
             interrupted = find_interrupted_on_hosts(opening, known, first(context), pauses=needs.pauses)
+        elif not needs.lenient:
+            gather(hosts, known, UPGRADE_STATE.facts_by_host(context))
         getting_ready.join()
+        whole, context = context, serving_context(context, Facts(known, CONTROLLER))
+        if context.split and not needs.during_upgrade:
+            raise Refused(
+                f"kbpg {doing} cannot run during a major version upgrade",
+                hint="end it with kbpg upgrade --finish or --undo",
+            )
         if needs.lock:
-            finish_unfinished_work(opening, left, interrupted)
+            finish_unfinished_work(replace(opening, context=context), left, interrupted)
+        if needs.lock and context.split:  # an interrupted cutover may have ended either way
+            context = serving_context(whole, read_state_files(opening.make_site()))
         unknown = None
         if found and found.missing_names and not found.has_only_backup_secrets:
-            context, whole = _read_missing_passwords_from_hosts(
+            context, completed = _read_missing_passwords_from_hosts(
                 context, found, hosts, redactor, strict=needs.lock
             )
-            unknown = whole.missing_names
+            unknown = completed.missing_names
             if needs.credentials_exist and needs.lock:  # read-only commands can do without a password
-                _require_complete_credentials(context, whole)
+                _require_complete_credentials(context, completed)
         controller = LocalHost(recorder)
         try:
             yield Session(

@@ -23,7 +23,7 @@ from kbpg.errors import KbpgError
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
-from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE, StateFile
+from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE, UPGRADE_STATE, StateFile
 
 DRILL_STATE_FILE = "drill.json"
 
@@ -77,6 +77,7 @@ WORKFLOWS = (
         lambda context, _: pending_file_path(context.inventory.credentials_path),
     ),
     Workflow("kbpg.drills.undo", lambda _, options: options.state_directory / DRILL_STATE_FILE),
+    Workflow("kbpg.migration.operations.cutover", UPGRADE_STATE),
     Workflow("kbpg.backup.operations.restore", RESTORE_STATE),
     Workflow("kbpg.operations.raft", RAFT_REBUILD_STATE, only_before_pause=True),
     Workflow("kbpg.cluster.pooler_pause", PAUSE_STATE, only_before_pause=True),

@@ -54,6 +54,8 @@ HELP_SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
         "restart": CommandEntry("operate", "restart PostgreSQL, one node at a time"),
         "reboot": CommandEntry("reboot", "reboot the hosts one at a time, optionally upgrading packages"),
         "images": CommandEntry("images", "update and roll back the images; save and load them offline"),
+        "upgrade": CommandEntry("upgrade", "move to a new major version of PostgreSQL"),
+        "import": CommandEntry("importing", "move a database here from another server"),
         "slots": CommandEntry("slots", "list, reset and drop logical replication slots"),
         "pause": CommandEntry("operate", "disable automatic failover"),
         "resume": CommandEntry("operate", "enable automatic failover again"),

@@ -35,7 +35,7 @@ from kbpg.workflow import find_unfinished_on_controller
 
 app = command_group()
 
-ADD_APP_NEEDS = SessionRequirements(lock=True)
+ADD_APP_NEEDS = SessionRequirements(lock=True, during_upgrade=False)
 """Does not require complete credentials: the new role's password is generated."""
 ADD_APP_STEPS = (0, 5, 4)
 """In this order: generate the password, create the role and its database, then configure PgBouncer."""

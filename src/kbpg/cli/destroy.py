@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from dataclasses import replace
 from typing import Annotated, Any
 
 import typer
@@ -60,7 +61,9 @@ def destroy_cluster(options: Options, wanted: RemovalOptions, *, confirm: str | 
     options.patience = CONNECT_DEADLINE
     with Console.from_options(options) as console:
         console.show_spinner("connecting to the hosts")
-        with open_cli_session(options, console, "destroy", CHANGE_REACHABLE_HOSTS) as session:
+        with open_cli_session(
+            options, console, "destroy", replace(CHANGE_REACHABLE_HOSTS, during_upgrade=False)
+        ) as session:
             removed = _confirm_and_destroy(session, console, options, wanted, confirm)
         if options.json:
             console.print_json(_result_to_json(session, wanted, removed))

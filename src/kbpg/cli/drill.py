@@ -32,7 +32,7 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import format_prediction
 from kbpg.report.files import DRILL_FILES, prepare_report_directory, write_report_files
-from kbpg.session import CHANGE_ALL_HOSTS
+from kbpg.session import CHANGE_EVERY_NODE
 
 app = command_group()
 
@@ -179,7 +179,7 @@ def run_drill_series(
     """Run the drills in sequence, stopping if one leaves the cluster unhealthy."""
     started, began, done, problem = datetime.now(UTC), time.monotonic(), list[running.DrillResult](), ""
     with (
-        open_session_with_spinner(options, console, "drill", CHANGE_ALL_HOSTS) as session,
+        open_session_with_spinner(options, console, "drill", CHANGE_EVERY_NODE) as session,
         undo.hold_drill_lock(options.state_directory),
         reconnecting_host_links(session.context.inventory, options, session.journal, session.hosts) as links,
     ):

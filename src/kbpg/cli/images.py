@@ -19,7 +19,7 @@ from kbpg.hosts.controller import LocalHost
 from kbpg.inventory.edit import prepare_edit, set_string_value
 from kbpg.operations import image_bundle, images
 from kbpg.operations.images import PackageChange
-from kbpg.session import CHANGE_ALL_HOSTS, SessionRequirements, read_context
+from kbpg.session import CHANGE_EVERY_NODE, SessionRequirements, read_context
 from kbpg.steps import ALL
 
 app = command_group(
@@ -43,7 +43,7 @@ def update(
     options, revision = ctx.obj, f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     with (
         Console.from_options(options) as console,
-        open_session_with_spinner(options, console, "images update", CHANGE_ALL_HOSTS) as session,
+        open_session_with_spinner(options, console, "images update", CHANGE_EVERY_NODE) as session,
     ):
         changes = images.build_revision(site_for_session(session, console), revision, pull=not no_pull)
         console.stop_spinner()
@@ -75,7 +75,7 @@ def rollback(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        open_session_with_spinner(options, console, "images rollback", CHANGE_ALL_HOSTS) as session,
+        open_session_with_spinner(options, console, "images rollback", CHANGE_EVERY_NODE) as session,
     ):
         revision = images.previous_revision(site_for_session(session, console))
         require_confirmation(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT_NOTICE}")

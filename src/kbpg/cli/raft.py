@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Annotated
 
 import typer
@@ -94,7 +95,9 @@ def remove_stale_member(options: Options, address: str) -> int:
     if not re.fullmatch(r"\S+:\d{1,5}", address):
         raise UsageError(f"expected ADDRESS:PORT, got {address}", hint="such as 10.0.0.123:7000")
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "raft remove-member", REPAIR) as session:
+        with open_session_with_spinner(
+            options, console, "raft remove-member", replace(REPAIR, during_upgrade=False)
+        ) as session:
             question = (
                 f"remove {address} from the Raft cluster? if that host comes back, it has to join again"
             )
@@ -121,7 +124,9 @@ def rebuild_raft_cluster(options: Options, without: tuple[str, ...]) -> int:
         if inventory.host(name).role != "db":
             raise UsageError(f"{name} is not a Raft member", hint=f"members: {', '.join(names)}")
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "raft rebuild", REPAIR) as session:
+        with open_session_with_spinner(
+            options, console, "raft rebuild", replace(REPAIR, during_upgrade=False)
+        ) as session:
             site = site_for_session(session, console)
             work = Rebuild(site, without)
             before = work.read_state()

@@ -20,7 +20,7 @@ from kbpg.operations import reboot as operation
 from kbpg.session import SessionRequirements
 
 app = command_group()
-REBOOT_NEEDS = SessionRequirements(lock=True, credentials_exist=True, pauses=True)
+REBOOT_NEEDS = SessionRequirements(lock=True, credentials_exist=True, pauses=True, during_upgrade=False)
 
 
 @app.command("reboot")

@@ -279,6 +279,9 @@ _SERVER_COUNT_FIELDS = ("servers_active", "servers_idle")
 
 
 def _labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
+    if status.migration:
+        kind, _, progress = status.migration.partition(" ")
+        yield kind, progress
     if status.raft:
         yield "raft", _describe_raft(status.raft)
     if status.endpoints:

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from kbpg.backup.agent.planner import Target
     from kbpg.credentials.certificate_store import Pki
     from kbpg.credentials.model import Credentials
-    from kbpg.inventory.model import Inventory
+    from kbpg.inventory.model import DbHost, Host, Inventory
 
 
 @dataclass(frozen=True)
@@ -26,6 +26,20 @@ class InitialData:
     target: Target
     identifier: str = ""
     source: Context | None = None
+
+
+@dataclass(frozen=True)
+class Split:
+    """During a major version upgrade the db hosts form two clusters, and a context describes one of them.
+
+    `inventory` is the one in the file, and `excluded` are the other cluster's hosts. `serving` is the major version
+    that the proxies route to, and `old` the one before the upgrade.
+    """
+
+    inventory: Inventory
+    excluded: frozenset[str]
+    serving: int
+    old: int
 
 
 @dataclass(frozen=True)
@@ -49,6 +63,7 @@ class Context:
     limit: frozenset[str] = frozenset()
     initial_data: InitialData | None = None
     future_primary: str = ""
+    split: Split | None = None
     pki: Pki = field(kw_only=True)
 
     @property
@@ -73,9 +88,19 @@ class Context:
         )
 
     @property
+    def hosts(self) -> list[Host]:
+        """Return all hosts, except those of the other cluster during an upgrade."""
+        return [*self.db_hosts, *self.inventory.proxies]
+
+    @property
+    def db_hosts(self) -> list[DbHost]:
+        """Return the nodes of this cluster. The other db hosts of an upgrade are still members of its Raft."""
+        return [host for host in self.inventory.db if not (self.split and host.name in self.split.excluded)]
+
+    @property
     def db_names(self) -> list[str]:
         """Return the names of the db hosts, in inventory order."""
-        return [host.name for host in self.inventory.db]
+        return [host.name for host in self.db_hosts]
 
     @property
     def db_names_outside_limit(self) -> list[str]:

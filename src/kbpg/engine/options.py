@@ -26,6 +26,7 @@ class Options(ConnectOptions):
 
     `limit` selects hosts; empty means all. `adopt` allows taking over a running cluster that kbpg did not start.
     `initial_data` is the backup that a new cluster starts from. `renew_tls` reissues every host's certificate.
+    `forced_undo` leaves an upgrade's interrupted cutover to `kbpg upgrade --undo --force`.
     `mask` redacts the secrets known so far. `words` is the command line without secrets. `journals` record the exit
     code, and `ending` the reason for a failure.
     """
@@ -40,6 +41,7 @@ class Options(ConnectOptions):
     allow_collation_change: bool = False
     initial_data: InitialData | None = None
     renew_tls: bool = False
+    forced_undo: bool = False
     mask: Callable[[str], str] = field(default=_mask_nothing, repr=False)
     words: tuple[str, ...] = ()
     journals: list[Journal] = field(default_factory=list, repr=False)

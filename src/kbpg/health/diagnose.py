@@ -29,6 +29,7 @@ from kbpg.health.checks import (
 )
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.snapshot import Snapshot, take_snapshot
+from kbpg.migration.health.checks import MIGRATION_CHECKS
 from kbpg.monitoring.health import alerts, exporters
 
 if TYPE_CHECKING:
@@ -54,6 +55,7 @@ ALL_CHECKS: tuple[Check, ...] = (
     *replication.STREAMING_CHECKS,
     *replication.REPLICATION_CHECKS,
     *CDC_CHECKS,
+    *MIGRATION_CHECKS,
     *archive.ARCHIVE_CHECKS,
     *backups.BACKUP_CHECKS,
     *postgres.POSTGRES_CHECKS,

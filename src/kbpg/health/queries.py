@@ -17,6 +17,7 @@ from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
 from kbpg.hosts.host import Output
 from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
+from kbpg.migration.services.progress import ImportProgressFact
 from kbpg.resources import container
 from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.collations import COLLATIONS_QUERY
@@ -33,7 +34,7 @@ from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.raft import RaftFact, raft_status_fact
 from kbpg.services.sql_facts import RolesFact, RowsFact
-from kbpg.services.state_file import RAFT_REBUILD_STATE, RESTORE_STATE
+from kbpg.services.state_file import IMPORT_STATE, RAFT_REBUILD_STATE, RESTORE_STATE, UPGRADE_STATE
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE, patroni_image_name
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
 
@@ -486,6 +487,11 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> QueriesBy
         found.setdefault(host.name, []).append(FileFact(host_tls_path(context, host, HOST_CERTIFICATE_FILE)))
     for name in context.db_names:
         found[name] += [RAFT_REBUILD_STATE.fact(context), RESTORE_STATE.fact(context)]
+        found[name] += [
+            UPGRADE_STATE.fact(context),
+            IMPORT_STATE.fact(context),
+            ImportProgressFact(context.superuser_login()),
+        ]
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [ask.node, ask.cluster, ask.config, ask.raft, ask.roles, ask.extensions]
         found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.db_host_queries()]

@@ -24,6 +24,7 @@ from kbpg.health.queries import (
 )
 from kbpg.hosts.host import Reader, format_ssh_command
 from kbpg.local import DEFAULT_INVENTORY
+from kbpg.migration.services.state import serving_context
 from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ContainersFact
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import host_paths
@@ -79,7 +80,7 @@ class Snapshot:
 
     @property
     def connected_hosts(self) -> list[Host]:
-        return [host for host in self.inventory.hosts if host.name not in self.unreachable]
+        return [host for host in self.context.hosts if host.name not in self.unreachable]
 
     @cached_property
     def host_names_by_address(self) -> dict[str, str]:
@@ -266,4 +267,6 @@ def take_snapshot(
     """
     items = list_step_resources(context)
     facts = query_hosts(hosts, build_diagnosis_queries(context, items), begun=begun)
+    if not context.split and (serving := serving_context(context, facts)).split:
+        return take_snapshot(serving, hosts, unreachable)
     return Snapshot(context, facts, items, unreachable, time.time())

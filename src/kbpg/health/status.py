@@ -19,6 +19,8 @@ from kbpg.hosts.sql import Login
 from kbpg.inventory.document import format_exact_size
 from kbpg.inventory.prediction import predict_recovery_times
 from kbpg.inventory.types import read_only_database_name
+from kbpg.migration.health.progress import describe_migration, migration_facts
+from kbpg.migration.services.state import serving_context
 from kbpg.services import pgbouncer as pooler
 from kbpg.services.haproxy import HaproxyFact, Server
 from kbpg.services.patroni import (
@@ -530,6 +532,7 @@ class ClusterStatus:
     others; `problem` is why there is none. `rpo_zero` is whether every acknowledged commit is also on a replica, and
     `synchronous` whether the inventory requires that. `paused` is Patroni's maintenance mode, `max_lag` the allowed
     replication lag in bytes; `notes` are informational. `archive_problem` is why WAL archiving is stuck.
+    `migration` is the progress of an upgrade or an import.
     """
 
     cluster: str
@@ -548,6 +551,7 @@ class ClusterStatus:
     notes: tuple[str, ...] = ()
     backups: BackupSummary | None = None
     archive_problem: str | None = None
+    migration: str | None = None
     problems: tuple[StatusProblem, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -641,7 +645,9 @@ class _StatusBuilder:
             datetime.now(UTC),
             self._leader or self._told,
             None if self._leader or self._told else self._describe_why_no_primary(),
-            tuple(self._with_replication_lag(self._build_member_status(host)) for host in inventory.db),
+            tuple(
+                self._with_replication_lag(self._build_member_status(host)) for host in self._context.db_hosts
+            ),
             tuple(self._build_proxy_status(host) for host in inventory.proxies),
             self._build_raft_summary(),
             self._is_rpo_zero(),
@@ -899,7 +905,9 @@ def collect_status(
     unreachable hosts with their errors. Queries that need a password `missing` from the credentials file are skipped.
     """
     ask = StatusQueries.from_context(context, missing)
-    wanted = {name: ask.db_host_facts() for name in context.db_names if name in hosts}
+    wanted = {
+        name: [*ask.db_host_facts(), *migration_facts(context)] for name in context.db_names if name in hosts
+    }
     wanted |= {name: ask.proxy_facts() for name in context.proxy_names if name in hosts}
     inventory = context.inventory
     timeouts = [
@@ -908,4 +916,7 @@ def collect_status(
         if inventory.has_explicit_connect_timeout(h)
     ]
     facts = query_hosts(hosts, wanted, deadline=deadline or max([QUERY_DEADLINE, *timeouts]))
-    return build_status(context, facts, ask, lost)
+    if not context.split and (serving := serving_context(context, facts)).split:
+        return collect_status(serving, hosts, lost, missing=missing, deadline=deadline)
+    status = build_status(context, facts, ask, lost)
+    return replace(status, migration=describe_migration(context, facts, hosts, status.leader))

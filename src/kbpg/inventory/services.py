@@ -184,6 +184,10 @@ class Cluster(Section):
     name: ClusterName = Field(
         description="cluster name, used as Patroni's scope; cannot be changed after install"
     )
+    namespace: ClusterName | None = Field(
+        None,
+        description="Patroni's namespace in Raft; kbpg upgrade --finish sets it, and it cannot be changed by hand (null: Patroni's default)",
+    )
     database: Identifier = Field("keybuzz", description="the application database")
     superuser: Identifier = Field("kb_admin", description="the superuser, used by administrators and by kbpg")
     app_user: Identifier = Field("kb_app", description="the role the application connects as")
@@ -216,7 +220,7 @@ class Versions(Section):
     """The versions to install."""
 
     postgresql: int = Field(
-        16, description="PostgreSQL major version: 16, 17 or 18; cannot be changed after install"
+        16, description="PostgreSQL major version: 16, 17 or 18; after install, only kbpg upgrade changes it"
     )
     patroni: Release = Field("4.1.5", description="Patroni version, 3.3.6 or newer")
     pgvector: Release = Field(

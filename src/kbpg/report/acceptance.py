@@ -57,7 +57,9 @@ def build_topology(subject: AcceptanceSubject) -> dict[str, Any]:
             "read_only": ports.replicas,
             "postgresql": ports.postgresql,
         },
-        "nodes": [_build_node_entry(subject, host, replicas.get(host.name)) for host in inventory.db],
+        "nodes": [
+            _build_node_entry(subject, host, replicas.get(host.name)) for host in subject.context.db_hosts
+        ],
         "proxies": [_build_proxy_entry(subject, host) for host in inventory.proxies],
     }
 

@@ -74,13 +74,18 @@ def _require_libraries_on_every_node(site: Site, libraries: Collection[str]) -> 
             )
 
 
+def list_extension_files(host: Writer, image: str) -> set[str]:
+    """Return the names of an image's control files, extension scripts and libraries. Raises `HostError`."""
+    run = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS, image, "sh", "-c", _LIST_FILES_SCRIPT]
+    return set(host.run(run).stdout.split())
+
+
 def require_extensions_in_image(
     site: Site, primary: str, host: Writer, image: str, libraries: Collection[str]
 ) -> None:
     """Raise `Refused` if `image` lacks an installed extension or one of `libraries`. Raises `NotKnown`."""
     installed = _installed_extensions(site, primary)
-    run = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS, image, "sh", "-c", _LIST_FILES_SCRIPT]
-    files = set(host.run(run).stdout.split())
+    files = list_extension_files(host, image)
     missing = [
         *(
             f"extension {name} in database {where}"

@@ -135,12 +135,22 @@ def immutable_ports(inventory: Inventory) -> dict[str, int]:
     return {"postgresql": ports.postgresql, "patroni": ports.patroni, "raft": ports.raft}
 
 
+def _cluster_names(context: Context) -> dict[str, str]:
+    cluster = context.inventory.cluster
+    return {"cluster": cluster.name, **({"namespace": cluster.namespace} if cluster.namespace else {})}
+
+
+def claim_record(context: Context) -> bytes:
+    """Return the record that assigns a host's present and future data to this cluster."""
+    return (json.dumps({**_cluster_names(context), "system_identifier": ""}) + "\n").encode()
+
+
 class ClusterRecord(Resource):
     """Base class of resources that read or write a db host's cluster record."""
 
     def __init__(self, context: Context) -> None:
         self._ports = immutable_ports(context.inventory)
-        self._name = context.inventory.cluster.name
+        self._name, self._names = context.inventory.cluster.name, _cluster_names(context)
         self._path = ownership_record_path(context.inventory.cluster.base_dir)
         self._fact = FileFact(self._path)
         self.facts = (self._fact,)
@@ -158,7 +168,7 @@ class ClusterRecord(Resource):
             )
 
     def _write_record(self, site: Site, identifier: str, **more: object) -> None:
-        record: dict[str, object] = {"cluster": self._name, "system_identifier": identifier, **more}
+        record: dict[str, object] = {**self._names, "system_identifier": identifier, **more}
         if identifier:  # the ports may change until the cluster is initialized
             record["ports"] = self._ports
         site.host.write(self._path, (json.dumps(record) + "\n").encode(), owner="0:0", mode=0o600)

@@ -256,10 +256,18 @@ class PreflightSubject:
         """Return the fact's value on this host. Raises `NotKnown`."""
         return self.facts.get(fact, self.host.name)
 
+    def is_excluded(self, name: str) -> bool:
+        """Return whether a host belongs to the other cluster of an upgrade."""
+        return bool(self.context and self.context.split and name in self.context.split.excluded)
+
     def get_fact_by_host(self, fact: Fact[T], *, db: bool = False) -> dict[str, T]:
         """Return the fact's value by host name, for all hosts (or db hosts) on which it is known."""
         hosts = self.inventory.db if db else self.inventory.hosts
-        found = {host.name: self.facts.get_or_none(fact, host.name) for host in hosts}
+        found = {
+            host.name: self.facts.get_or_none(fact, host.name)
+            for host in hosts
+            if not (db and self.is_excluded(host.name))
+        }
         return {name: answer for name, answer in found.items() if answer is not None}
 
 
@@ -292,12 +300,20 @@ def is_in_initialized_cluster(subject: PreflightSubject) -> bool:
 def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
     """The data directory is empty or belongs to this cluster."""
     inventory = subject.inventory
+    if subject.is_excluded(subject.host.name):
+        return None
     seen, found = (
         subject.get_fact(data_directory_fact(inventory)),
         subject.get_fact(cluster_record_fact(inventory)),
     )
     record = Ownership.from_record(found.text if found else None)
     why = check_data_ownership(seen, record, inventory.cluster.name, inventory.versions.postgresql)
+    namespace = parse_json_object(found.text if found else None).get("namespace")
+    if why is None and seen.present and namespace != inventory.cluster.namespace:
+        return PreflightProblem(
+            "cluster.namespace differs from the one that this node uses; a node in another one would become a second primary",
+            f"set cluster.namespace: {namespace or 'null'}",
+        )
     if why is None:
         half = is_partly_adopted(subject) and subject.context is not None and not subject.context.adopting
         return (
@@ -312,7 +328,7 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
     ):
         return PreflightProblem(
             why,
-            f"set versions.postgresql: {seen.version}; editing it does not change the major version of the data",
+            f"set versions.postgresql: {seen.version}; to change the major version of the data, run kbpg upgrade",
         )
     looks = inspection_commands(seen, inventory.images.pgvector)
     detail = (

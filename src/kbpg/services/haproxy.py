@@ -19,10 +19,16 @@ SHOW_SERVERS_STATE = (
     """'echo "show servers state primary" | socat -t 2 - /run/haproxy/admin.sock'"""
 )
 """Prints the state of the servers in the backend `primary` (management.txt, "show servers state")."""
+ROUTING_MAP = "serving.map"
+"""During an upgrade: a file next to the configuration, with the major version that health checks accept."""
 _NOT_CHECKED = {"0", "1", "2"}
 """HCHK_STATUS_UNKNOWN, _INI and _START."""
 _IN_PROGRESS = "* "
 """Precedes the result of the last health check while the next one is running."""
+
+
+def routing_map_entry(major: int) -> str:
+    return f"major {major}"
 
 
 @dataclass(frozen=True)

@@ -51,5 +51,7 @@ RESTORE_STATE = StateFile("restore.json")
 """JSON: the stage and hosts of a restore (`backup/services/restore_state.py`)."""
 RAFT_REBUILD_STATE = StateFile("raft-rebuild.json")
 """JSON: `id` is the rebuild's start time, in UTC."""
+UPGRADE_STATE, IMPORT_STATE = StateFile("upgrade.json"), StateFile("import.json")
+"""JSON: see `migration/services/state.py`."""
 PAUSE_STATE = StateFile("pause", on_proxies=True)
 """Timestamped lines that the pause guard writes (`cluster/pooler_pause.py`)."""

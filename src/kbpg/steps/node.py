@@ -218,7 +218,7 @@ def _container_and_reload(context: Context, host: Host) -> tuple[Container, Load
     contents = [*_config_file_contents(context, host).values(), *tls_file_contents(context, host).values()]
     config = ContainerConfiguration(PATRONI, marker, combined_digest(contents))
     node = NodeFact(context.inventory.ports.patroni)
-    container = NodeContainer(_container_spec(context, host), config, node)
+    container = NodeContainer(patroni_container_spec(context, host), config, node)
     reload, again = partial(_reload_patroni, context), partial(_reload_after_rollback, context)
     return container, LoadedConfiguration(
         config, DB_CONTAINERS, reload, patroni_file_resources(context, host), again
@@ -269,7 +269,7 @@ def _config_file_resource(context: Context, name: str, content: bytes, marker: s
     )
 
 
-def _container_spec(context: Context, host: Host) -> ContainerSpec:
+def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
     paths, image = host_paths(context), patroni_image(context)
     return ContainerSpec(
         name=PATRONI,

@@ -8,16 +8,17 @@ from kbpg.backup.steps import wal_stream
 from kbpg.engine.context import Context
 from kbpg.engine.model import Stage, Step
 from kbpg.resources.databases import PrimaryResource
-from kbpg.steps import s04_pgbouncer, s05_pgvector
+from kbpg.steps import s02_patroni, s04_pgbouncer, s05_pgvector
 
 
 def _sql_stages(context: Context) -> Sequence[Stage]:
     every = (
         stage for module in (s04_pgbouncer, wal_stream, s05_pgvector) for stage in module.stages(context)
     )
-    return [
+    chosen = (
         stage for stage in every if all(isinstance(item.resource, PrimaryResource) for item in stage.items)
-    ]
+    )
+    return [*s02_patroni.leftover_stages(context), *chosen]
 
 
 ROLES_STEP = Step(5, "pgvector", "roles, databases and privileges", _sql_stages)

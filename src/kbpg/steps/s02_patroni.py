@@ -10,6 +10,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Stage
 from kbpg.inventory.model import Host
+from kbpg.migration.resources.leftovers import NoUpgradeLeftovers
 from kbpg.resources.adoption import (
     AdoptedClusterRecord,
     AdoptionDone,
@@ -100,6 +101,7 @@ def stages(context: Context) -> Sequence[Stage]:
             "finish bootstrap",
             (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap_file(context).path)),),
         ),
+        *leftover_stages(context),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),
         Stage(CONFIGURATION, (Placed(CLUSTER, DynamicConfig(context)),)),
         Stage(
@@ -108,6 +110,15 @@ def stages(context: Context) -> Sequence[Stage]:
         Stage(ROLES, tuple(Placed(CLUSTER, role) for role in _patroni_roles(context))),
         Stage("rewind", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
         Stage("versions", (Placed(CLUSTER, RecordedVersions(context)),)),
+    )
+
+
+def leftover_stages(context: Context) -> Sequence[Stage]:
+    """Return the stage that opens data which was restored from the time of an upgrade, unless one is in progress."""
+    return (
+        ()
+        if context.split
+        else (Stage("upgrade leftovers", (Placed(CLUSTER, NoUpgradeLeftovers(context)),)),)
     )
 
 
@@ -125,7 +136,7 @@ def _initial_restore_requirement(context: Context) -> Stage:
 
 def _managed_node_stages(context: Context) -> Sequence[Stage]:
     """Return the stages that create or update the nodes of a cluster that kbpg manages."""
-    hosts = context.inventory.db
+    hosts = context.db_hosts
     files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
     nodes = tuple(p for host in hosts for p in patroni_container_resources(context, host))
     return (

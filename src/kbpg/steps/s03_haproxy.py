@@ -37,7 +37,7 @@ from kbpg.resources.rolling import OneProxyAtATime
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
 from kbpg.services.files import combined_digest
-from kbpg.services.haproxy import CheckedFact
+from kbpg.services.haproxy import ROUTING_MAP, CheckedFact, routing_map_entry
 from kbpg.services.layout import HAPROXY, OWNER, PGBOUNCER, host_paths
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
@@ -101,7 +101,13 @@ def stages(context: Context) -> Sequence[Stage]:
 
 def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
     paths = host_paths(context)
-    text = render("haproxy/haproxy.cfg.j2", inventory=context.inventory, host=host, tls=context.tls).encode()
+    text = render(
+        "haproxy/haproxy.cfg.j2",
+        inventory=context.inventory,
+        host=host,
+        tls=context.tls,
+        routing_map=ROUTING_MAP if context.split else "",
+    ).encode()
     marker = paths.loaded_config_marker(HAPROXY)
     scripts = {name: render(f"haproxy/{name}").encode() for name in SCRIPTS}
     loaded_first = [
@@ -115,7 +121,7 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
                 marker=marker,
                 impact=Impact.RELOAD,
             )
-            for name, script in scripts.items()
+            for name, script in (scripts | _routing_map(context)).items()
         ),
     ]
     file = File(
@@ -138,6 +144,11 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
         config, PROXY_CONTAINERS, partial(reload_haproxy_config, context), [*loaded_first, file]
     )
     return [Placed(host.name, resource) for resource in (*loaded_first, file, container, limit, loaded)]
+
+
+def _routing_map(context: Context) -> dict[str, bytes]:
+    """A cutover changes the map without a reload, so it is not part of the configuration's digest."""
+    return {ROUTING_MAP: f"{routing_map_entry(context.split.serving)}\n".encode()} if context.split else {}
 
 
 class HaproxyContainer(Container):

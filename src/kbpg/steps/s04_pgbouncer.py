@@ -87,7 +87,13 @@ def userlist_stage(context: Context) -> Stage:
 def _pgbouncer_resources(context: Context, host: Host) -> list[Placed]:
     paths = host_paths(context)
     marker = paths.loaded_config_marker(PGBOUNCER)
-    ini = render("pgbouncer/pgbouncer.ini.j2", inventory=context.inventory, host=host, tls=context.tls)
+    ini = render(
+        "pgbouncer/pgbouncer.ini.j2",
+        inventory=context.inventory,
+        host=host,
+        tls=context.tls,
+        tracks_search_path=_tracks_search_path(context),
+    )
     files = [
         *tls_file_resources(context, host, paths.pgbouncer_dir, marker),
         File(
@@ -111,12 +117,18 @@ def _pgbouncer_resources(context: Context, host: Host) -> list[Placed]:
     ]
 
 
+def _tracks_search_path(context: Context) -> bool:
+    """PgBouncer can track only what the server reports, which includes search_path since PostgreSQL 18."""
+    return (context.split.old if context.split else context.inventory.versions.postgresql) >= 18
+
+
 def _container_spec(context: Context, host: Host) -> ContainerSpec:
     _, image = proxy_images(context)
     # The listen address and port are read only at startup; an additional 127.0.0.1 never changes
     ports, at = context.inventory.ports, context.inventory.listen_addresses(host)[0]
     # Only with this isolation does PgBouncer track an extra parameter per client
     tracks = " tracks" if context.inventory.pgbouncer.isolation == "idle" else ""
+    tracks += " search_path" if tracks and _tracks_search_path(context) else ""
     return ContainerSpec(
         name=PGBOUNCER,
         image=image.name,

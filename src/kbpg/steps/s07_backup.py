@@ -57,7 +57,9 @@ def stages(context: Context) -> Sequence[Stage]:
                     tuple(Placed(host.name, BackupServicesRemoved(context)) for host in others),
                 )
             )
-    hosts = tuple(Placed(host.name, each) for host in inventory.db for each in agent_resources(context, host))
+    hosts = tuple(
+        Placed(host.name, each) for host in context.db_hosts for each in agent_resources(context, host)
+    )
     return (
         *found,
         Stage("db hosts", hosts),

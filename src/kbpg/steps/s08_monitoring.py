@@ -26,11 +26,11 @@ def stages(context: Context) -> Sequence[Stage]:
     """Return the stages of step 08. Without `monitoring:`, they remove what was installed earlier."""
     inventory = context.inventory
     if inventory.monitoring is None:
-        gone = tuple(Placed(host.name, exporter_removal(context, host)) for host in inventory.hosts)
+        gone = tuple(Placed(host.name, exporter_removal(context, host)) for host in context.hosts)
         return (*prometheus.monitoring_server_stages(context), Stage("remove exporters", gone))
-    names = [host.name for host in inventory.hosts]
-    each = [(host, exporter) for host in inventory.hosts for exporter in host_exporters(context, host)]
-    directories = tuple(p for host in inventory.hosts for p in exporter_directories(context, host))
+    names = [host.name for host in context.hosts]
+    each = [(host, exporter) for host in context.hosts for exporter in host_exporters(context, host)]
+    directories = tuple(p for host in context.hosts for p in exporter_directories(context, host))
     return (
         Stage("image", (Placed(CONTROLLER, Images("exporters", [exporters_image(context)], names)),)),
         Stage("directories", directories),

@@ -5,7 +5,7 @@ from functools import cache
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
-CAPABILITIES = ("backup", "cdc", "monitoring")
+CAPABILITIES = ("backup", "cdc", "migration", "monitoring")
 """Packages whose subpackages belong to the layer of the same name."""
 LAYERS = (
     {"errors", "secret", "prompts", "local"},

@@ -174,7 +174,7 @@ def _db_host_common_names(context: Context) -> list[str]:
     Raises `CredentialsError`.
     """
     if context.pki.ca_key is not None:
-        return context.db_names
+        return [host.name for host in context.inventory.db]
     from kbpg.credentials.certificates import common_name, parse_certificates
 
     names = {

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
 
-from kbpg.cdc.services.slots import NodeSlots, PermanentSlot, SlotsFact, permanent_slots
+from kbpg.cdc.services.slots import NodeSlots, PermanentSlot, SlotsFact, is_upgrade_slot, permanent_slots
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.facts import NotKnown
@@ -157,8 +157,10 @@ def _drop_on_all_nodes(site: Site, found: ClusterSlots, name: str) -> None:
     from psycopg.sql import SQL
 
     drop = SQL(
-        "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots"
-        " WHERE slot_name = {}"
+        "SELECT pg_catalog.pg_terminate_backend(active_pid, 1000) FROM pg_catalog.pg_replication_slots"
+        " WHERE slot_name = {0} AND NOT pg_catalog.pg_is_in_recovery();"
+        " SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots"
+        " WHERE slot_name = {0}"
     ).format(name)
     for host in (found.primary, *found.on_replicas):
         failures: list[HostError] = []
@@ -183,12 +185,13 @@ def reset_slot(site: Site, name: str) -> None:
     create_slot(site, slot)
 
 
-def drop_slot(site: Site, name: str) -> None:
-    """Remove a slot from Patroni's configuration and from all nodes. Raises `KbpgError`."""
+def drop_slot(site: Site, name: str, *, disconnect: bool = False) -> None:
+    """Remove a slot from Patroni and all nodes; with `disconnect`, even one that is in use. Raises `KbpgError`."""
     found = read_slots(site)
     if name not in found.on_primary.slots:
         found.require_permanent(name)
-    _require_inactive(found, name)
+    if not disconnect:
+        _require_inactive(found, name)
     if name in found.permanent:
         patch_dynamic_config(site, found.primary, {"slots": {name: None}})
         _await_entry(site, [found.primary, *found.on_replicas], name, None)
@@ -200,11 +203,12 @@ def require_slots_on_replicas(site: Site, candidate: str) -> None:
 
     A replica lacks them for a few seconds after it was cloned or rewound. Raises `Refused`.
     """
-    names, missing = site.context.inventory.slot_names, list[str]()
-    if not names:
+    listed, missing = site.context.inventory.slot_names, list[str]()
+    if not listed and not site.context.split:
         return
     for _ in site.poll(_settle_timeout(site)):
         found = read_slots(site)
+        names = [*listed, *filter(is_upgrade_slot, found.permanent)]
         missing = [
             f"{host} does not have slot {name}"
             for name in names

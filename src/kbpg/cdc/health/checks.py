@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable
 
 from kbpg.cdc.services.publications import no_identity_facts
-from kbpg.cdc.services.slots import NodeSlots, PermanentSlot, permanent_slots
+from kbpg.cdc.services.slots import NodeSlots, PermanentSlot, is_upgrade_slot, permanent_slots
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
 from kbpg.health.finding import Severity
@@ -31,7 +31,7 @@ def _command(verb: str, name: str) -> str:
 def check_lost_slots(snapshot: Snapshot) -> Iterable[Observation]:
     permanent, found = _slots_of_primary(snapshot)
     for name, slot in found.merged_with(permanent).items():
-        if why := found.why_lost(slot):
+        if (why := found.why_lost(slot)) and not is_upgrade_slot(name):
             remedy = _command("reset" if name in snapshot.inventory.slot_names else "drop", name)
             yield Observation(
                 CLUSTER, f"slot {name} in database {slot.database} {why}", remedy=remedy, subject=name
@@ -66,7 +66,7 @@ def check_slots_on_replicas(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_unmanaged_slots(snapshot: Snapshot) -> Iterable[Observation]:
     for name, slot in _slots_of_primary(snapshot)[0].items():
-        if name not in snapshot.inventory.slot_names:
+        if name not in snapshot.inventory.slot_names and not is_upgrade_slot(name):
             yield Observation(
                 CLUSTER,
                 f"slot {name} in database {slot.database} is not in the inventory",

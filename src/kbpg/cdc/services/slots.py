@@ -12,6 +12,7 @@ from typing import Any
 
 from kbpg.engine.facts import SqlFact
 from kbpg.hosts.sql import Login
+from kbpg.migration.agent import UPGRADE
 
 TIMELINE_KEY = "kbpg_timeline"
 """The timeline on which kbpg created the slot; also in templates/patroni/patches/logical-slots.patch."""
@@ -41,8 +42,17 @@ def permanent_slots(config: Mapping[str, Any]) -> dict[str, PermanentSlot]:
     }
 
 
+def is_upgrade_slot(name: str) -> bool:
+    """Return whether `kbpg upgrade` has created this slot, and will drop it."""
+    return name.startswith(UPGRADE)
+
+
 def managed_slot_names(config: Mapping[str, Any]) -> list[str]:
-    return [name for name, slot in permanent_slots(config).items() if slot.timeline is not None]
+    return [
+        name
+        for name, slot in permanent_slots(config).items()
+        if slot.timeline is not None and not is_upgrade_slot(name)
+    ]
 
 
 @dataclass(frozen=True)

@@ -176,7 +176,7 @@ def check_raft_quorum(subject: AcceptanceSubject) -> CheckVerdict:
         leaders.add(status.leader)
         evidence.append(
             f"{name}: quorum {'yes' if status.has_quorum else 'no'}, "
-            f"{len(status.partners) - len(away)} of {len(names) - 1} peers, leader {status.leader},"
+            f"{len(status.partners) - len(away)} of {len(subject.context.inventory.db) - 1} peers, leader {status.leader},"
             f" term {status.term}, commit index {status.commit_index}"
         )
         if not status.has_quorum:

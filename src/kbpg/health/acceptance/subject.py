@@ -24,6 +24,7 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
+from kbpg.migration.services.state import serving_context
 from kbpg.services import pgbouncer
 from kbpg.services.layout import HAPROXY
 
@@ -80,7 +81,7 @@ class AcceptanceSubject:
         """Return the values that check titles may refer to."""
         inventory = self.context.inventory
         return {
-            "nodes": len(inventory.db),
+            "nodes": len(self.context.db_names),
             "proxies": len(inventory.proxies),
             "ports": inventory.ports,
             "cluster": inventory.cluster,
@@ -141,7 +142,10 @@ def collect_check_inputs(
     for name in context.proxy_names:
         questions[name] += [make_pgbouncer_config_fact(context), HaproxyVersionFact()]
     taken = time.time()
-    snapshot = Snapshot(context, query_hosts(hosts, questions), items, unreachable, taken)
+    facts = query_hosts(hosts, questions)
+    if not context.split and (serving := serving_context(context, facts)).split:
+        return collect_check_inputs(serving, found, hosts, unreachable)
+    snapshot = Snapshot(context, facts, items, unreachable, taken)
     return AcceptanceSubject(
         context, found, hosts, run_checks_with_logs(snapshot, hosts).snapshot or snapshot
     )

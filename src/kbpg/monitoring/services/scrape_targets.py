@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kbpg.inventory.model import Host, Inventory
+    from kbpg.engine.context import Context
+    from kbpg.inventory.model import Host
 
 
 @dataclass(frozen=True)
@@ -19,13 +20,14 @@ class Target:
     port: int
 
 
-def list_scrape_targets(inventory: Inventory) -> Iterator[Target]:
+def list_scrape_targets(context: Context) -> Iterator[Target]:
     """Yield all targets, grouped by job."""
+    inventory = context.inventory
     ports = inventory.ports
     for job, port, hosts in (
-        ("patroni", ports.patroni, inventory.db),
+        ("patroni", ports.patroni, context.db_hosts),
         ("haproxy", ports.stats, inventory.proxies),
-        ("postgresql", ports.postgresql_metrics, inventory.db),
+        ("postgresql", ports.postgresql_metrics, context.db_hosts),
         ("pgbouncer", ports.pgbouncer_metrics, inventory.proxies),
         ("host", ports.host_metrics, inventory.hosts),
     ):

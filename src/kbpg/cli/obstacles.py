@@ -1,0 +1,57 @@
+"""Print the obstacles to an upgrade or an import."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import asdict
+
+from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.output import format_count
+from kbpg.engine.options import Options
+from kbpg.errors import Exit, Refused
+from kbpg.migration.agent.obstacles import Obstacle
+
+MAX_LISTED = 12
+
+
+def format_obstacles(obstacles: Sequence[Obstacle]) -> list[Line]:
+    lines = []
+    for each in obstacles:
+        kind, style = ("obstacle", Style.BAD) if each.blocking else ("note", Style.WARNING)
+        lines.append(
+            Line(f"{kind}: {f'database {each.database}: ' if each.database else ''}{each.problem}", style)
+        )
+        lines += [Line(f"  {name}") for name in each.objects[:MAX_LISTED]]
+        if len(each.objects) > MAX_LISTED:
+            lines.append(Line(f"  … and {len(each.objects) - MAX_LISTED} more, which --check --json lists"))
+        lines.append(Line(f"  fix: {each.fix}", Style.HINT))
+    return lines
+
+
+def _count_blocking(obstacles: Sequence[Obstacle]) -> int:
+    return sum(each.blocking for each in obstacles)
+
+
+def report_check(options: Options, console: Console, obstacles: Sequence[Obstacle], what: str) -> int:
+    """Print the result of --check, and return its exit code."""
+    console.stop_spinner()
+    blocking = _count_blocking(obstacles)
+    if options.json:
+        console.print_json({"possible": not blocking, "obstacles": [asdict(each) for each in obstacles]})
+    else:
+        summary = (
+            f"{what} is not possible yet: {format_count(blocking, 'obstacle')}"
+            if blocking
+            else f"{what} is possible"
+        )
+        console.print_result(
+            [*format_obstacles(obstacles), Line(summary, Style.BAD if blocking else Style.GOOD)]
+        )
+    return int(Exit.FAILED if blocking else Exit.OK)
+
+
+def require_no_obstacles(console: Console, obstacles: Sequence[Obstacle]) -> None:
+    """Print the obstacles and notes. Raises `Refused` if there is an obstacle."""
+    console.log(format_obstacles(obstacles))
+    if blocking := _count_blocking(obstacles):
+        raise Refused(f"nothing was changed: {format_count(blocking, 'obstacle')}")

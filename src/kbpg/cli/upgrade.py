@@ -1,0 +1,228 @@
+"""`kbpg upgrade`: move the cluster to a new major version of PostgreSQL."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Annotated
+
+import typer
+
+from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.obstacles import report_check, require_no_obstacles
+from kbpg.cli.options import command_group
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.engine.model import Site
+from kbpg.engine.options import Options
+from kbpg.errors import Refused, UsageError
+from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
+from kbpg.migration.agent.obstacles import Obstacle
+from kbpg.migration.operations import check, cutover, nodes, upgrade
+from kbpg.migration.operations.cutover import Waits
+from kbpg.migration.operations.sides import Sides
+from kbpg.migration.services.state import (
+    FINISHING,
+    PREPARING,
+    UNDOING,
+    Upgrade,
+    find_upgrade,
+    read_state_files,
+    side_inventory,
+)
+from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, READ_REACHABLE_HOSTS
+
+app = command_group()
+
+SEARCH_PATH_TRACKED_SINCE = 18
+
+
+@app.command("upgrade")
+def upgrade_cluster(
+    ctx: typer.Context,
+    to: Annotated[
+        int | None, typer.Option("--to", metavar="VERSION", help="The new major version: 17 or 18.")
+    ] = None,
+    check_only: Annotated[
+        bool, typer.Option("--check", help="Only list the obstacles, each with its fix.")
+    ] = False,
+    prepare: Annotated[
+        bool, typer.Option("--prepare", help="Stop before the cutover; run again without this to cut over.")
+    ] = False,
+    in_place: Annotated[
+        bool,
+        typer.Option(
+            "--in-place", help="Run pg_upgrade on the primary: a longer pause, and --undo loses later writes."
+        ),
+    ] = False,
+    undo: Annotated[bool, typer.Option("--undo", help="Return to the old version on all hosts.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="With --undo: even if the old cluster lacks some writes.")
+    ] = False,
+    finish: Annotated[
+        bool,
+        typer.Option(
+            "--finish", help="Convert the last host and update the inventory; there is no --undo afterwards."
+        ),
+    ] = False,
+) -> None:
+    """Upgrade to a new major version of PostgreSQL.
+
+    A replica is converted and follows by logical replication. After the rows have been compared, clients move to it
+    during one short pause. The old version then follows the new one, until --finish or --undo.
+    """
+    options: Options = ctx.obj
+    if [to is not None, undo, finish].count(True) != 1:
+        raise UsageError("expected one of --to VERSION, --undo and --finish")
+    if to is None and (check_only or prepare or in_place):
+        raise UsageError("--check, --prepare and --in-place require --to VERSION")
+    if to is not None and to not in SUPPORTED_POSTGRESQL:
+        raise UsageError(f"--to: expected 17 or 18, got {to}")
+    if force and not undo:
+        raise UsageError("--force requires --undo")
+    if prepare and in_place:
+        raise UsageError("--prepare and --in-place cannot be combined")
+    options.forced_undo = force
+    needs = READ_REACHABLE_HOSTS if check_only else CHANGE_WITH_CLIENT_PAUSE
+    with (
+        Console.from_options(options) as console,
+        open_session_with_spinner(options, console, "upgrade", needs) as session,
+    ):
+        site = site_for_session(session, console)
+        state = find_upgrade(site.context, read_state_files(site))
+        if to is None:
+            if state is None:
+                raise Refused(
+                    "no upgrade is in progress",
+                    hint="kbpg apply-all completes one that was interrupted at its very end",
+                )
+            _end_upgrade(options, console, Sides(site, state), finish=finish, force=force)
+            return
+        _require_all_hosts(site)
+        if check_only:
+            if state:
+                raise Refused(
+                    f"an upgrade to PostgreSQL {state.new.major} is in progress", hint="kbpg status"
+                )
+            obstacles = _find_obstacles(site, upgrade.plan_upgrade(site, to, in_place=in_place))[1]
+            raise typer.Exit(report_check(options, console, obstacles, f"the upgrade to PostgreSQL {to}"))
+        if state and state.phase in (PREPARING, UNDOING):
+            site.say("rolling back an interrupted upgrade first")
+            site, state = upgrade.undo(Sides(site, state))[0], None
+        _run_upgrade(options, console, site, state, to, in_place=in_place, prepare=prepare)
+
+
+def _require_all_hosts(site: Site) -> None:
+    if missing := [host.name for host in site.context.inventory.hosts if host.name not in site.hosts]:
+        raise Refused(f"cannot upgrade while {', '.join(missing)} is unreachable", hint="kbpg diagnose")
+
+
+def _find_obstacles(site: Site, state: Upgrade) -> tuple[str, list[Obstacle]]:
+    """Return the host that would be converted, which gets the new image, and the obstacles."""
+    first = upgrade.choose_first_host(site, in_place=state.in_place)
+    new = replace(
+        site, context=replace(site.context, inventory=side_inventory(site.context.inventory, state.new))
+    )
+    nodes.install_image(new, [first])
+    return first, check.upgrade_obstacles(site, new, site.hosts[first], in_place=state.in_place)
+
+
+def _single_copy_warning(major: int, host: str) -> Line:
+    return Line(
+        f"warning: from the cutover until a replica has been cloned, PostgreSQL {major} runs only on {host}: "
+        "acknowledged commits are on that host alone, and there is no failover",
+        Style.WARNING,
+    )
+
+
+def _announce(state: Upgrade, first: str) -> list[Line]:
+    if state.in_place:
+        how = "clients wait while pg_upgrade runs, or get errors after pgbouncer.query_wait_timeout; --undo loses later writes"
+    else:
+        how = "DDL is blocked until --finish or --undo; at the cutover, PgBouncer's clients wait and all others reconnect"
+    alone = state.in_place or len(state.old.hosts) < 4
+    return [
+        Line(f"{first} becomes the primary of PostgreSQL {state.new.major}"),
+        Line(how),
+        *[_single_copy_warning(state.new.major, first)] * alone,
+    ]
+
+
+def _run_upgrade(
+    options: Options,
+    console: Console,
+    site: Site,
+    state: Upgrade | None,
+    to: int,
+    *,
+    in_place: bool,
+    prepare: bool,
+) -> None:
+    waits = Waits()
+    if state is None:
+        state = upgrade.plan_upgrade(site, to, in_place=in_place)
+        first, obstacles = _find_obstacles(site, state)
+        require_no_obstacles(console, obstacles)
+        console.log(_announce(state, first))
+        require_confirmation(options, console, f"upgrade to PostgreSQL {to}?")
+        console.show_spinner("upgrade")
+        sides = Sides(site, state)
+        waits = upgrade.start(sides, first)
+    elif state.new.major != to or state.phase == FINISHING:
+        raise Refused(
+            f"an upgrade to PostgreSQL {state.new.major} is in progress",
+            hint="end it with kbpg upgrade --finish or --undo",
+        )
+    else:
+        sides = Sides(site, state)
+        if state.serving != to and not prepare:
+            console.log([_single_copy_warning(to, state.new.hosts[0])] * (len(state.new.hosts) == 1))
+            require_confirmation(options, console, f"cut over to PostgreSQL {to}?")
+            console.show_spinner("upgrade")
+    if sides.state.serving != to:
+        cutover.verify(sides)
+        if prepare:
+            _report(
+                options,
+                console,
+                sides.state,
+                waits,
+                f"PostgreSQL {to} is following",
+                f"kbpg upgrade --to {to} cuts over, --undo gives up",
+            )
+            return
+        waits = cutover.cut_over(sides)
+    site.say(f"PostgreSQL {to} serves clients")
+    upgrade.complete_cutover(sides)
+    hint = f"kbpg upgrade --finish converts {', '.join(sides.state.old.hosts)}; --undo returns to PostgreSQL {state.old.major}"
+    _report(options, console, sides.state, waits, f"PostgreSQL {to} serves clients", hint)
+
+
+def _end_upgrade(options: Options, console: Console, sides: Sides, *, finish: bool, force: bool) -> None:
+    state, hint, waits = sides.state, "", Waits()
+    if finish:
+        require_confirmation(
+            options, console, f"remove the data of PostgreSQL {state.old.major}? --undo needs it"
+        )
+        console.show_spinner("upgrade --finish")
+        upgrade.finish(sides)
+        hint = "versions.postgresql and cluster.namespace in the inventory were updated: keep these changes"
+        if state.old.major < SEARCH_PATH_TRACKED_SINCE <= state.new.major:
+            hint += "; the next kbpg apply-all restarts PgBouncer, so that it tracks search_path"
+    else:
+        if state.serving == state.new.major and len(state.old.hosts) == 1:
+            console.log([_single_copy_warning(state.old.major, state.old.hosts[0])])
+        lossy = force or (state.in_place and state.serving == state.new.major)
+        loss = f" writes that only PostgreSQL {state.new.major} has are no longer served" if lossy else ""
+        require_confirmation(options, console, f"return to PostgreSQL {state.old.major}?{loss}")
+        console.show_spinner("upgrade --undo")
+        waits = upgrade.undo(sides, force=force)[1]
+    _report(options, console, sides.state, waits, f"all db hosts run PostgreSQL {sides.state.serving}", hint)
+
+
+def _report(options: Options, console: Console, state: Upgrade, waits: Waits, done: str, hint: str) -> None:
+    console.stop_spinner()
+    if options.json:
+        hosts = {str(side.major): list(side.hosts) for side in (state.old, state.new) if side.hosts}
+        console.print_json({"serving": state.serving, "hosts": hosts, "waited": waits})
+        return
+    waited = f"; clients waited {max(waits.values()):.1f} s" if waits else ""
+    console.print_result([Line(done + waited, Style.GOOD), *([Line(hint, Style.HINT)] if hint else [])])

@@ -1,0 +1,1 @@
+"""Major version upgrades and imports: move data to another PostgreSQL server by logical replication."""

@@ -1,0 +1,22 @@
+"""The SQL of upgrades and imports. It is sent to a db host with each call, and runs in Patroni's container.
+
+That host reaches both servers, so no data passes through the controller, and a cutover that has begun ends properly
+even if kbpg is killed. This package imports only itself, the standard library and psycopg.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+UPGRADE, IMPORT = "kbpg_upgrade", "kbpg_import"
+"""The name of the publications and subscriptions, and the prefix of their slots."""
+MARKER = "kbpg-migration:"
+"""Precedes each result that the agent prints."""
+
+
+class AgentError(Exception):
+    """An expected failure, which kbpg reports to the user."""
+
+    def __init__(self, message: str, detail: Sequence[str] = (), hint: str = "") -> None:
+        super().__init__(message)
+        self.detail, self.hint = list(detail), hint

@@ -1,0 +1,56 @@
+"""Catalog queries that several parts of the agent share. They work on PostgreSQL 13 and newer."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from psycopg.sql import SQL
+
+from kbpg.migration.agent.server import Server, Session
+
+USER_RELATIONS = """(
+select c.* from pg_class c
+ where c.oid >= 16384 and c.relpersistence <> 't' and c.relnamespace <> 'information_schema'::regnamespace
+   and c.relname !~ '^kbpg_validate_[0-9a-f]+(_id_seq)?$')"""
+"""A subquery of pg_class."""
+IN_EXTENSION = (
+    "exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')"
+)
+HAS_IDENTITY_INDEX = """exists (
+select from pg_index i where i.indrelid = c.oid and i.indisvalid and i.indimmediate
+   and case c.relreplident when 'd' then i.indisprimary when 'i' then i.indisreplident end)"""
+
+
+@dataclass(frozen=True)
+class Table:
+    """`name` and `columns` are quoted SQL. `identity` is `relreplident`; `keyed` is whether an index provides it."""
+
+    name: str
+    size: int
+    columns: str
+    identity: str
+    keyed: bool
+
+    @property
+    def sql(self) -> SQL:
+        return SQL(self.name)
+
+
+def list_relations(session: Session, kind: str = "r", *, extensions: bool = True) -> list[Table]:
+    """Return the tables, or other relations of this `relkind`, in the order of their creation."""
+    query = f"""
+select c.oid::regclass::text, greatest(pg_table_size(c.oid), 0),
+       (select coalesce(string_agg(quote_ident(attname), ', ' order by attnum), '') from pg_attribute
+         where attrelid = c.oid and attnum > 0 and not attisdropped),
+       c.relreplident::text, {HAS_IDENTITY_INDEX}
+  from {USER_RELATIONS} c
+ where c.relkind = '{kind}' and c.relispopulated and ({extensions} or not {IN_EXTENSION}) order by c.oid"""
+    return [Table(*row) for row in session.rows(query)]
+
+
+def list_databases(server: Server) -> list[str]:
+    """Return the databases that may hold user data."""
+    return server.main.column(
+        "select datname from pg_database where datname not in ('template0', 'template1')"
+        " and datallowconn and datconnlimit <> -2 order by datname <> 'postgres', datname"
+    )

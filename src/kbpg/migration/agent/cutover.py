@@ -1,0 +1,107 @@
+"""The cutover of an upgrade, in either direction: close the source, drain it, and open the target."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from kbpg.migration.agent import AgentError, fence, roles
+from kbpg.migration.agent.catalog import list_relations
+from kbpg.migration.agent.replication import Link, published_tables
+from kbpg.migration.agent.sequences import SequenceCopy
+from kbpg.migration.agent.server import Server
+
+DRAIN_TIMEOUT = 5
+"""Seconds for which the source may be closed before the cutover is given up."""
+
+
+@contextmanager
+def deadline(seconds: int) -> Iterator[None]:
+    """Raise `AgentError` in the block after `seconds`, whatever it is waiting for."""
+
+    def expire(*_: object) -> None:
+        raise AgentError(
+            f"the target did not catch up within {seconds} s, so the source serves clients again",
+            hint="try again when there are fewer writes",
+        )
+
+    signal.signal(signal.SIGALRM, expire)
+    signal.alarm(seconds)
+    try:
+        yield
+    finally:
+        signal.alarm(0)
+
+
+def require_same_schema(link: Link) -> None:
+    """Raise `AgentError` if DDL may have passed the event triggers."""
+    problems = []
+    for name in link.databases:
+        source = link.source.database(name)
+        published = published_tables(source, link.name)
+        problems += [
+            f"table {each.name} in database {name} is new"
+            for each in list_relations(source)
+            if each.name not in published
+        ]
+        if not fence.is_ddl_blocked(source):
+            problems.append(f"the event triggers in database {name} were disabled or dropped")
+    if problems:
+        raise AgentError("the schema has changed since the upgrade began", problems, "revert these changes")
+
+
+def require_everything_replicated(link: Link) -> None:
+    """Copy the roles, and raise `AgentError` for any other change that the target cannot have received."""
+    roles.copy_roles(link.source, link.target)
+    problems = roles.database_differences(link.source, link.target)
+    problems += [
+        f"prepared transaction {each}"
+        for each in link.source.main.column("select gid from pg_prepared_xacts")
+    ]
+    for name in link.databases:
+        if link.source.database(name).rows("select from pg_largeobject_metadata limit 1"):
+            problems.append(f"large objects in database {name}")
+    if problems:
+        raise AgentError(
+            "some changes since the upgrade began cannot be replicated", problems, "revert these changes"
+        )
+
+
+def drain(link: Link, sequences: list[SequenceCopy]) -> None:
+    """Once the source is closed to new writers: disconnect the others, and let the target catch up."""
+    databases = list(link.databases)
+    fence.disconnect_clients(link.source, databases)
+    link.catch_up()
+    # A session that was logging in while the source was being closed appears late
+    if fence.disconnect_clients(link.source, databases):
+        link.catch_up()
+    for each in sequences:
+        each.copy_changes()
+
+
+def cut_over(link: Link, await_signal: Callable[[], bool]) -> bool:
+    """Prepare, and cut over once `await_signal` returns true. Return whether the target is open.
+
+    The commit that opens the target decides. After any earlier failure the source is opened again; after a failure
+    of that commit it stays closed, because the outcome is unknown.
+    """
+    require_everything_replicated(link)
+    sequences = [SequenceCopy(source, target, extensions=True) for source, target in link.pairs]
+    for each in sequences:
+        each.copy_changes()
+    link.catch_up()
+    if not await_signal():
+        return False
+    try:
+        with deadline(DRAIN_TIMEOUT):
+            fence.fence(link.source)
+            drain(link, sequences)
+            require_everything_replicated(link)
+    except BaseException:
+        source = Server(link.source.parameters)
+        source.stop_earlier_agents()
+        fence.unfence(source)
+        raise
+    fence.unfence(link.target)
+    return True

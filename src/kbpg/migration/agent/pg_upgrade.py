@@ -1,0 +1,152 @@
+"""Convert this host's stopped data directory with `pg_upgrade --link`. Runs in a container with both versions."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from kbpg.migration.agent import AgentError, fence
+from kbpg.migration.agent.server import Server
+
+DATA = Path("/var/lib/postgresql/data/pgdata")
+NEW, REPLACED = DATA.with_name("pgdata.upgrading"), DATA.with_name("pgdata.upgraded")
+"""The new version's directory until it is complete, and the old one's afterwards."""
+SOCKETS, PORT = Path("/tmp"), "50432"  # noqa: S108 (private to the container)
+LOG = SOCKETS / "postgresql.log"
+NO_TIMEOUT = "--timeout=86400"
+ISOLATED = (
+    "listen_addresses=",
+    "ssl=off",
+    "archive_mode=off",
+    "primary_conninfo=",
+    "synchronous_standby_names=",
+    "max_logical_replication_workers=0",
+    "cron.launch_active_jobs=off",
+    "session_replication_role=replica",
+    "pg_stat_statements.track=none",
+)
+"""Settings with which a server contacts nothing, starts no job, and records no password verifier."""
+
+
+def _run(argv: Sequence[str | Path], logs: Sequence[Path] = ()) -> str:
+    done = subprocess.run(
+        argv,
+        cwd=SOCKETS,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        errors="replace",
+        check=False,
+    )
+    if done.returncode:
+        reports = [*logs, *NEW.glob("pg_upgrade_output.d/*/*.txt")]
+        text = (
+            done.stdout
+            + done.stderr
+            + "".join(each.read_text(errors="replace") for each in reports if each.exists())
+        )
+        lines = [line for line in text.splitlines() if line.strip() and not line.endswith(" ok")]
+        raise AgentError(f"{Path(argv[0]).name} failed", lines[-20:])
+    return done.stdout
+
+
+def _options(settings: Sequence[str]) -> str:
+    return " ".join(f"-c {each}" for each in settings)
+
+
+@dataclass(frozen=True)
+class Conversion:
+    """`config` is Patroni's dynamic configuration for the new cluster."""
+
+    old: int
+    new: int
+    superuser: str
+    config: Mapping[str, Any]
+
+    def program(self, major: int, name: str = "") -> Path:
+        return Path(f"/usr/lib/postgresql/{major}/bin", name)
+
+    def initialize(self) -> None:
+        """Create the new data directory. The old server may still be running."""
+        lines = _run([self.program(self.old, "pg_controldata"), DATA]).splitlines()
+        control = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
+        checksums = (
+            ["--data-checksums"]
+            if control["Data page checksum version"] != "0"
+            else ["--no-data-checksums"] * (self.new >= 18)
+        )
+        segment = int(control["Bytes per WAL segment"]) >> 20
+        shutil.rmtree(NEW, ignore_errors=True)
+        options = [
+            "--encoding=UTF8",
+            "--locale=C.UTF-8",
+            "--auth-local=trust",
+            "--auth-host=scram-sha-256",
+            "--no-sync",
+        ]
+        _run(
+            [
+                self.program(self.new, "initdb"),
+                NEW,
+                f"--username={self.superuser}",
+                f"--wal-segsize={segment}",
+                *options,
+                *checksums,
+            ]
+        )
+        # A Patroni that finds no configuration in Raft stores this one
+        (NEW / "patroni.dynamic.json").write_text(json.dumps(self.config), encoding="utf-8")
+
+    def promote_replica(self) -> str:
+        """End the stopped replica's recovery and fence it. Return the LSN up to which it has the primary's WAL."""
+        control: list[str | Path] = [self.program(self.old, "pg_ctl"), f"--pgdata={DATA}", NO_TIMEOUT]
+        options = _options((*ISOLATED, f"unix_socket_directories={SOCKETS}", f"port={PORT}"))
+        _run([*control, f"--log={LOG}", f"--options={options}", "start"], [LOG])
+        try:
+            _run([*control, "promote"], [LOG])
+            server = Server(
+                {"host": str(SOCKETS), "port": PORT, "user": self.superuser, "dbname": "postgres"}
+            )
+            server.main.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots")
+            fence.fence(server)
+            timeline = server.main.value("select left(pg_walfile_name(pg_current_wal_lsn()), 8)")
+        finally:
+            _run([*control, "--mode=fast", "stop"], [LOG])
+        history = (DATA / "pg_wal" / f"{timeline}.history").read_text(encoding="utf-8")
+        return history.strip().splitlines()[-1].split()[1]
+
+    def upgrade(self) -> None:
+        """Replace the data directory. After a failure the old one is usable, because the new one has never run."""
+        parameters = self.config["postgresql"]["parameters"]
+        libraries = parameters.get("shared_preload_libraries", "").replace(" ", "")
+        kept = [
+            f"{name}={value}"
+            for name, value in parameters.items()
+            if name in ("max_locks_per_transaction", "max_connections", "cron.database_name")
+        ]
+        # pg_upgrade flushes the new directory at the end
+        new = (*ISOLATED, *kept, f"shared_preload_libraries={libraries}", "fsync=off")
+        argv: list[str | Path] = [
+            self.program(self.new, "pg_upgrade"),
+            "--link",
+            f"--jobs={min(os.cpu_count() or 1, 8)}",
+            f"--username={self.superuser}",
+            f"--socketdir={SOCKETS}",
+            f"--old-bindir={self.program(self.old)}",
+            f"--old-datadir={DATA}",
+            f"--old-options={_options((*ISOLATED, 'shared_buffers=32MB'))}",
+            f"--new-datadir={NEW}",
+            f"--new-options={_options(new)}",
+        ]
+        _run(argv)
+        DATA.rename(REPLACED)
+        NEW.rename(DATA)
+        descriptor = os.open(DATA.parent, os.O_RDONLY)
+        os.fsync(descriptor)
+        os.close(descriptor)

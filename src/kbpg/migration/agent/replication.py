@@ -1,0 +1,168 @@
+"""Publications and subscriptions between two servers, and waiting until the target has applied everything."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import psycopg
+from psycopg.sql import SQL, Identifier
+
+from kbpg.migration.agent import AgentError
+from kbpg.migration.agent.catalog import Table
+from kbpg.migration.agent.server import POLL_INTERVAL, Server, Session
+
+LOCK_TIMEOUT_MS = 200
+"""How long a lock request may wait. Clients that need the same table wait behind it."""
+LOCK_ATTEMPTS = 60
+RETRY_INTERVAL = 0.5
+WORKER_TIMEOUT = 30.0
+"""Seconds for an apply worker to start, also after a failover."""
+MAX_WORKER_FAILURES = 30
+"""A worker that fails is started again twice a second."""
+TABLES_PER_STATEMENT = 200
+
+
+def run_with_short_lock(session: Session, table: str, action: str) -> None:
+    """Run ALTER TABLE, which needs an exclusive lock, without making clients wait for a long transaction."""
+    for _ in range(LOCK_ATTEMPTS):
+        try:
+            with session.connection.transaction():
+                # This cancels autovacuum and blocks no query
+                session.run(f"lock table only {table} in share update exclusive mode")
+                session.run(f"set local lock_timeout = {LOCK_TIMEOUT_MS}; alter table only {table} {action}")
+            return
+        except psycopg.errors.LockNotAvailable:
+            time.sleep(RETRY_INTERVAL)
+    raise AgentError(
+        f"could not lock table {table}", hint="end the long transactions that use it, and try again"
+    )
+
+
+def publish(session: Session, name: str, tables: Sequence[Table]) -> None:
+    """Create the publication. Tables without a key get REPLICA IDENTITY FULL, and its comment lists them."""
+    keyless = {each.name: each.identity for each in tables if not each.keyed and each.identity != "f"}
+    publication = Identifier(name)
+    session.run("create publication {0}; comment on publication {0} is {1}", publication, json.dumps(keyless))
+    for table in keyless:
+        run_with_short_lock(session, table, "replica identity full")
+    for start in range(0, len(tables), TABLES_PER_STATEMENT):
+        batch = (SQL("only ") + each.sql for each in tables[start : start + TABLES_PER_STATEMENT])
+        session.run("alter publication {} add table {}", publication, SQL(", ").join(batch))
+
+
+def published_tables(session: Session, name: str) -> set[str]:
+    query = "select prrelid::regclass::text from pg_publication_rel, pg_publication p where p.oid = prpubid and pubname = {}"
+    return set(session.column(query, name))
+
+
+def changed_identities(session: Session, name: str) -> dict[str, str]:
+    """Return the former `relreplident` of the tables that `publish` changed."""
+    query = "select obj_description(oid, 'pg_publication') from pg_publication where pubname = {}"
+    return dict(json.loads(session.value(query, name) or "{}"))
+
+
+def restore_identities(session: Session, identities: Mapping[str, str]) -> None:
+    for table, former in identities.items():
+        if session.value("select to_regclass({})", table):
+            run_with_short_lock(
+                session, table, f"replica identity {'nothing' if former == 'n' else 'default'}"
+            )
+
+
+def unpublish(session: Session, name: str) -> None:
+    """Undo `publish`. A published table without a replica identity would reject updates, hence the order."""
+    if session.rows("select from pg_publication where pubname = {}", name):
+        session.run("alter publication {} set (publish = '')", Identifier(name))
+        restore_identities(session, changed_identities(session, name))
+        session.run("drop publication {}", Identifier(name))
+
+
+def subscription_id(session: Session, name: str) -> int | None:
+    query = "select s.oid from pg_subscription s, pg_database d where d.oid = subdbid and datname = current_database() and subname = {}"
+    found: int | None = session.value(query, name)
+    return found
+
+
+def subscribe(session: Session, name: str, conninfo: str, slot: str, start: str = "") -> None:
+    """Follow an existing slot, from the LSN `start` if given. An existing subscription only gets `conninfo`.
+
+    With `origin = none` the source does not send what it has received itself, so two servers can follow each other.
+    """
+    subscription = Identifier(name)
+    if subscription_id(session, name):
+        session.run("alter subscription {} connection {}", subscription, conninfo)
+    else:
+        with session.connection.transaction():
+            session.run(
+                "create subscription {0} connection {1} publication {0} with (slot_name = {2}, create_slot = false,"
+                " copy_data = false, enabled = false, streaming = off, origin = none)",
+                subscription,
+                conninfo,
+                slot,
+            )
+        if start:
+            session.run(
+                "select pg_replication_origin_advance({}, {})", f"pg_{subscription_id(session, name)}", start
+            )
+    session.run("alter subscription {} enable", subscription)
+
+
+def unsubscribe(session: Session, name: str) -> None:
+    """Drop the subscription without contacting its source, which may be gone."""
+    if subscription_id(session, name):
+        for statement in (
+            "alter subscription {} disable",
+            "alter subscription {} set (slot_name = none)",
+            "drop subscription {}",
+        ):
+            session.run(statement, Identifier(name))
+
+
+@dataclass(frozen=True)
+class Link:
+    """`target` follows `source`. `databases` maps the source's databases to the target's."""
+
+    name: str
+    source: Server
+    target: Server
+    databases: Mapping[str, str]
+
+    @property
+    def pairs(self) -> list[tuple[Session, Session]]:
+        return [
+            (self.source.database(one), self.target.database(other)) for one, other in self.databases.items()
+        ]
+
+    def catch_up(self, seconds: float = float("inf")) -> bool:
+        """Wait until the target has applied all that the source has committed; return false after `seconds`.
+
+        A worker applies transactions in commit order, and keepalives tell it how far the source has decoded. So
+        once it has received the position of a new WAL message, it has applied every earlier commit.
+        """
+        with self.source.main.connection.transaction():
+            self.source.main.run("set local synchronous_commit = local")
+            position = self.source.main.value("select pg_logical_emit_message(true, 'kbpg', 'barrier')::text")
+        query = (
+            "select count(*) filter (where received_lsn >= {}), count(pid), sum(apply_error_count)"
+            " from pg_stat_subscription s join pg_stat_subscription_stats using (subid)"
+            " where s.subname = {} and relid is null"
+        )
+        started = running = time.monotonic()
+        failures = set[int]()
+        while True:
+            done, workers, errors = self.target.main.rows(query, position, self.name)[0]
+            if done == len(self.databases):
+                return True
+            now = time.monotonic()
+            running = now if workers == len(self.databases) else running
+            failures.add(errors)
+            if now - running > WORKER_TIMEOUT or len(failures) > MAX_WORKER_FAILURES:
+                raise AgentError(
+                    "logical replication has stopped", hint="the target's PostgreSQL log has the reason"
+                )
+            if now - started > seconds:
+                return False
+            time.sleep(POLL_INTERVAL if now - started < 1 else 0.1)

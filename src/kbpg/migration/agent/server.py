@@ -1,0 +1,131 @@
+"""Connections to the primary of the source or the target."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import psycopg
+from psycopg.conninfo import make_conninfo
+from psycopg.sql import SQL, Composable
+
+APPLICATION = "kbpg migration"
+SETTINGS = {
+    "search_path": "pg_catalog,pg_temp",
+    "role": "none",
+    "default_transaction_read_only": "off",
+    "default_transaction_isolation": "read committed",
+    "statement_timeout": "0",
+    "lock_timeout": "0",
+    "idle_in_transaction_session_timeout": "0",
+    "client_min_messages": "error",
+    "row_security": "off",
+    # Both servers must print every value alike, for checksums
+    "datestyle": "iso",
+    "intervalstyle": "postgres",
+    "timezone": "UTC",
+    "extra_float_digits": "3",
+    "bytea_output": "hex",
+    "lc_monetary": "C",
+}
+SUPERUSER_SETTINGS = {
+    "session_replication_role": "replica",  # event triggers, such as the one that blocks DDL, do not fire
+    "log_statement": "none",  # ALTER ROLE contains a password verifier
+    "log_min_error_statement": "panic",
+    "log_min_duration_statement": "-1",
+    "pg_stat_statements.track_utility": "off",
+    "pgaudit.log": "none",
+}
+NETWORK = {
+    "connect_timeout": "10",
+    "keepalives_idle": "5",
+    "keepalives_interval": "2",
+    "keepalives_count": "3",
+}
+POLL_INTERVAL = 0.002
+
+
+class Session:
+    """An autocommit connection. The `{}` in a statement are filled with literals or identifiers."""
+
+    def __init__(self, connection: psycopg.Connection[Any]) -> None:
+        self.connection = connection
+
+    def rows(self, statement: str | Composable, *values: Any) -> list[Any]:
+        query = SQL(statement).format(*values) if isinstance(statement, str) and values else statement
+        text = query if isinstance(query, str) else query.as_string(self.connection)
+        cursor = self.connection.execute(text)
+        return cursor.fetchall() if cursor.description else []
+
+    def run(self, statement: str | Composable, *values: Any) -> None:
+        self.rows(statement, *values)
+
+    def column(self, statement: str | Composable, *values: Any) -> list[Any]:
+        return [row[0] for row in self.rows(statement, *values)]
+
+    def value(self, statement: str | Composable, *values: Any) -> Any:
+        """Return the first value, or None without a row."""
+        return next(iter(self.column(statement, *values)), None)
+
+
+class Server:
+    """`parameters` are libpq's. Their `dbname` is used for statements that concern the whole server."""
+
+    def __init__(self, parameters: Mapping[str, str]) -> None:
+        self.parameters = {**NETWORK, **parameters}
+        self._sessions: dict[str, Session] = {}
+
+    def conninfo(self, database: str) -> str:
+        return make_conninfo("", **{**self.parameters, "dbname": database})
+
+    def open(self, database: str) -> Session:
+        """Return a new session."""
+        session = Session(self.connect(database))
+        superuser = session.connection.info.parameter_status("is_superuser") == "on"
+        settings = SETTINGS | (SUPERUSER_SETTINGS if superuser else {})
+        session.run(
+            SQL(";").join(
+                SQL("select pg_catalog.set_config({}, {}, false)").format(*pair) for pair in settings.items()
+            )
+        )
+        return session
+
+    def connect(self, database: str, replication: str | None = None) -> psycopg.Connection[Any]:
+        return psycopg.connect(
+            self.conninfo(database),
+            application_name=APPLICATION,
+            client_encoding="UTF8",
+            tcp_user_timeout=10_000,
+            replication=replication,
+            autocommit=True,
+            prepare_threshold=None,
+        )
+
+    def database(self, name: str) -> Session:
+        """Return the session for a database. One that is lost stays lost, so that a failover is not missed."""
+        if name not in self._sessions:
+            self._sessions[name] = self.open(name)
+        return self._sessions[name]
+
+    @property
+    def main(self) -> Session:
+        return self.database(self.parameters["dbname"])
+
+    def close(self, name: str) -> None:
+        if session := self._sessions.pop(name, None):
+            session.connection.close()
+
+    def epoch(self) -> str:
+        """Return a value that changes with every restart, switchover and failover."""
+        query = "select pg_postmaster_start_time() || left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+        return str(self.main.value(query))
+
+    def stop_earlier_agents(self) -> None:
+        """Terminate the sessions of an agent that an interrupted command left running. Call this first."""
+        query = (
+            "select pg_terminate_backend(pid) from pg_stat_activity"
+            " where application_name = {} and usename = session_user and pid <> pg_backend_pid()"
+        )
+        while self.main.rows(query, APPLICATION):
+            time.sleep(POLL_INTERVAL)

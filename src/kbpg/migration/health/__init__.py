@@ -1,0 +1,1 @@
+"""The progress and the health checks of an upgrade or import."""

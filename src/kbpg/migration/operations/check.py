@@ -1,0 +1,155 @@
+"""`--check`: what prevents an upgrade or an import. The SQL checks are in `agent/obstacles.py`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from kbpg.backup.operations.restore import list_pre_restore_data, pending_restore
+from kbpg.cluster.replicas import RoomFact, disk_space_for_clone, find_primary, list_switchover_candidates
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.model import Site, Status
+from kbpg.engine.run import Run
+from kbpg.errors import HostError, Refused
+from kbpg.hosts.host import Writer
+from kbpg.migration.agent.obstacles import IN_PLACE, LIVE, Obstacle
+from kbpg.migration.services.agent import call_agent, local_server
+from kbpg.resources.collations import require_same_collations
+from kbpg.resources.extensions import list_extension_files, preloaded_libraries
+from kbpg.services.layout import host_paths
+from kbpg.services.patroni import ConfigFact
+from kbpg.steps import ALL
+from kbpg.steps.images import patroni_image
+
+CONVERSION_SPACE = 512 << 20
+"""Bytes for the new catalogs and WAL, and a copy of the old programs."""
+
+
+def parse_obstacles(found: Iterable[Mapping[str, Any]]) -> list[Obstacle]:
+    return [Obstacle(**each) for each in found]
+
+
+def extension_versions(files: Iterable[str]) -> dict[str, list[str]]:
+    """Return the versions that an image can install or update from, by extension, given its file names."""
+    names = sorted(files)
+    known: dict[str, list[str]] = {
+        name.removesuffix(".control"): [] for name in names if name.endswith(".control")
+    }
+    for name in names:
+        extension, *versions = name.removesuffix(".sql").split("--")
+        if extension in known and name.endswith(".sql"):
+            known[extension] += [each for each in versions if each not in known[extension]]
+    return known
+
+
+def read_disk_space(site: Site) -> dict[str, tuple[int, int]]:
+    """Return the size of the data and the free space, in bytes, by db host. Raises `HostError`."""
+    paths, names = host_paths(site.context), site.context.db_names
+    fact = RoomFact(paths.data_mount, paths.pgdata)
+    facts, found = site.refresh_facts(dict.fromkeys(names, (fact,))), {}
+    for name in names:
+        try:
+            found[name] = facts.get(fact, name)
+        except NotKnown as error:
+            raise HostError(name, error.reason) from error
+    return found
+
+
+def disk_obstacles(needed: Mapping[str, int], free: Mapping[str, int]) -> Iterator[Obstacle]:
+    short = [
+        f"{name}: {needed[name] >> 20} MB needed, {free[name] >> 20} MB free"
+        for name in needed
+        if free[name] < needed[name]
+    ]
+    if short:
+        yield Obstacle(
+            "disk-space", "there is not enough disk space", "free some, or enlarge the disks", short
+        )
+
+
+def _cluster_obstacles(site: Site, primary: str) -> Iterator[Obstacle]:
+    report = Run(site.context, site.hosts, site.controller).plan(ALL)
+    if differing := [
+        f"{each.place}: {each.resource}" for each in report.outcomes if each.status is not Status.OK
+    ]:
+        yield Obstacle(
+            "drift", "the cluster is unhealthy or differs from the inventory", "run kbpg apply-all", differing
+        )
+    if behind := [
+        each.describe() for each in list_switchover_candidates(site, primary) if each.state != "streaming"
+    ]:
+        yield Obstacle("replicas", "replicas are not streaming", "run kbpg diagnose", behind)
+    if kept := list_pre_restore_data(site) or pending_restore(site):
+        hosts = list(kept) if isinstance(kept, dict) else [kept.to]
+        yield Obstacle(
+            "restore-data",
+            "data from a restore is kept, which the new version could not use",
+            "run kbpg restore --discard",
+            hosts,
+        )
+    space = read_disk_space(site)
+    clone = disk_space_for_clone(space[primary][0])
+    needed = {name: max(CONVERSION_SPACE, clone - size) for name, (size, _) in space.items()}
+    yield from disk_obstacles(needed, {name: free for name, (_, free) in space.items()})
+
+
+def _image_obstacles(site: Site, primary: str, image: str, files: Iterable[str]) -> Iterator[Obstacle]:
+    config = ConfigFact(site.context.inventory.ports.patroni)
+    libraries = preloaded_libraries(site.refresh_facts({primary: (config,)}).get(config, primary))
+    if missing := [name for name in libraries if "/" not in name and f"{name}.so" not in files]:
+        yield Obstacle(
+            "library-missing",
+            "the new image lacks preloaded libraries",
+            "add their packages to the inventory",
+            missing,
+        )
+    try:
+        require_same_collations(site, primary, image)
+    except Refused as error:
+        fix = "first update the current version's image to the same libraries (kbpg images update), or use kbpg import"
+        yield Obstacle(
+            "collation", "the new image changes collations, so indexes would miss rows", fix, error.detail
+        )
+
+
+def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool) -> list[Obstacle]:
+    """Return the obstacles, the blocking ones first. `builder` has the image of `new`. Raises `KbpgError`."""
+    inventory, primary = site.context.inventory, find_primary(site)
+    image, major = patroni_image(new.context).name, new.context.inventory.versions.postgresql
+    files = list_extension_files(builder, image)
+    try:
+        found = [
+            *_cluster_obstacles(site, primary),
+            *_image_obstacles(site.for_place(builder.name), primary, image, files),
+        ]
+    except NotKnown as error:
+        raise HostError(primary, error.reason, hint="kbpg diagnose") from error
+    if not in_place and not inventory.build.patch_patroni:
+        problem = "replication slots survive a failover only with kbpg's patches to Patroni"
+        found.append(
+            Obstacle("patroni-unpatched", problem, "set build.patch_patroni: true, or use --in-place")
+        )
+    answer = call_agent(
+        site.hosts[primary],
+        "check_upgrade",
+        server=local_server(site.context),
+        mode=IN_PLACE if in_place else LIVE,
+        major=major,
+        hosts=len(inventory.db),
+        extensions=extension_versions(files),
+    )
+    return sorted([*found, *parse_obstacles(answer)], key=lambda each: not each.blocking)
+
+
+def base_image_for(current: str | None, old: int, new: int) -> str | None:
+    """Return `build.images.pgvector` for the new version. Raises `Refused` if its name does not show the version."""
+    if current is None:
+        return None
+    changed, count = re.subn(rf"(?<=pg){old}(?!\d)", str(new), current)
+    if not count or "@" in current:
+        raise Refused(
+            f"cannot derive the base image for PostgreSQL {new} from build.images.pgvector",
+            hint=f"use a name with pg{old} in it and without a digest, or remove the key",
+        )
+    return changed

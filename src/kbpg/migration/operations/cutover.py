@@ -1,0 +1,319 @@
+"""Move clients between the two clusters of an upgrade, and settle a cutover that was interrupted."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+
+from kbpg.cluster.patroni_change import request_patroni_change
+from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
+from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint, wake_patroni_while_paused
+from kbpg.engine.context import Context
+from kbpg.engine.model import Site
+from kbpg.engine.options import Options
+from kbpg.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.hosts.host import BackgroundProcess
+from kbpg.local import load_host_script, parallel_map
+from kbpg.migration.agent import MARKER
+from kbpg.migration.operations import nodes
+from kbpg.migration.operations.sides import Sides, await_primary
+from kbpg.migration.services import agent
+from kbpg.migration.services.state import CUTTING_OVER, PREPARING, RUNNING, find_upgrade, read_state_files
+from kbpg.operations import patroni_pause
+from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE
+from kbpg.services.haproxy import ROUTING_MAP, routing_map_entry
+from kbpg.services.layout import HAPROXY, OWNER, PATRONI, host_paths
+from kbpg.services.patroni import ConfigFact, NodeFact, member_name
+from kbpg.services.saved_logs import remove_container_keeping_log
+from kbpg.workflow import OpeningSession, UnfinishedWork
+
+AGENT_TIMEOUT = 30.0
+"""Seconds for the agent to end a cutover, which it gives up after `DRAIN_TIMEOUT`."""
+PREPARATION_TIMEOUT = 3600.0
+WRITE_TIMEOUT = 30.0
+_SWITCH_ROUTES = load_host_script("switch-routes.sh")
+Waits = dict[str, float]
+"""How many seconds the clients of each proxy were paused."""
+
+
+# --- Routes ---
+
+
+def _route_commands(site: Site, primary: str) -> str:
+    """Return the commands that make HAProxy route to this site's cluster without waiting for health checks."""
+    context = site.context
+    others = [host.name for host in context.inventory.db if host.name not in context.db_names]
+    commands = [
+        f"set map /etc/haproxy/{ROUTING_MAP} {routing_map_entry(context.inventory.versions.postgresql)}"
+    ]
+    commands += [
+        f"set server {backend}/{name} health down" for backend in ("primary", "replicas") for name in others
+    ]
+    return ";".join(commands + [f"set server primary/{primary} health up"] * bool(primary))
+
+
+def _map_arguments(context: Context) -> tuple[str, str]:
+    return f"{host_paths(context).haproxy_dir}/{ROUTING_MAP}", routing_map_entry(
+        context.inventory.versions.postgresql
+    )
+
+
+def route_to(site: Site, primary: str = "") -> None:
+    """Route every reachable proxy to this site's cluster. Raises `HostError` only if that works on none."""
+    path, entry = _map_arguments(site.context)
+    script = 'echo "$0" | socat -t 2 - /run/haproxy/admin.sock'
+
+    def route(name: str) -> HostError | None:
+        try:
+            site.hosts[name].write(path, f"{entry}\n".encode(), owner=OWNER, mode=HAPROXY_CONFIG_MODE)
+            site.hosts[name].run(
+                ["docker", "exec", HAPROXY, "sh", "-c", script, _route_commands(site, primary)]
+            )
+        except HostError as error:
+            site.say(f"{error.message}; once it is back, run kbpg step 03")
+            return error
+        return None
+
+    errors = parallel_map(route, [name for name in site.context.proxy_names if name in site.hosts])
+    if errors and all(errors):
+        raise next(filter(None, errors))
+
+
+@contextmanager
+def _armed_routes(site: Site, primary: str) -> Iterator[list[BackgroundProcess]]:
+    argv = [
+        "setsid",
+        "--wait",
+        "sh",
+        "-c",
+        _SWITCH_ROUTES,
+        "kbpg-routes",
+        *_map_arguments(site.context),
+        _route_commands(site, primary),
+    ]
+    with ExitStack() as stack:
+        armed = []
+        for name in site.context.proxy_names:
+            armed.append(
+                site.hosts[name].start_background(
+                    argv, shown="prepare the routes", marker="kbpg-routes:", timeout=10.0, guarded=True
+                )
+            )
+            stack.callback(armed[-1].release)
+        yield armed
+
+
+def require_writes_through_proxies(site: Site) -> None:
+    primary = await_primary(site)
+    probe = ProxyWriteProbe(site, primary, lambda name: None)
+    proxies = [name for name in site.context.proxy_names if name in site.hosts]
+    if failing := probe.wait_for_writes(proxies, time.monotonic() + WRITE_TIMEOUT):
+        detail = [f"{name}: {probe.describe_failure(name)}" for name in failing]
+        raise NotConverged(
+            "writes do not reach the cluster that serves clients", detail=detail, hint="kbpg diagnose"
+        )
+
+
+# --- Live cutover ---
+
+
+def verify(sides: Sides) -> int | None:
+    """Compare both clusters. Return the number of tables, or None if an earlier comparison still holds."""
+    sides.say("waiting for the other cluster to catch up, and comparing both")
+    host = sides.hosts[await_primary(sides.serving)]
+    await_primary(sides.other)
+    found = agent.call_agent(host, "verify_upgrade", verified=sides.state.verified, **sides.link_arguments())
+    for warning in found["warnings"]:
+        sides.say(f"warning: {warning}")
+    if found["tables"] is not None:
+        sides.say(f"all {found['tables']} tables have the same rows")
+    sides.record(verified=found["epoch"])
+    return None if found["tables"] is None else int(found["tables"])
+
+
+def cut_over(sides: Sides) -> Waits:
+    """Make the other cluster the serving one, during one pause of PgBouncer. Raises `KbpgError`."""
+    source, target = sides.serving, sides.other
+    leaving, arriving = await_primary(source), await_primary(target)
+    host, major = sides.hosts[leaving], sides.state.other_side.major
+    arguments = json.dumps({"verified": sides.state.verified, **sides.link_arguments()})
+    argv = [*agent.install_agent(host), "cut_over", arguments]
+    with _settled_afterwards(sides), _armed_routes(target, arriving) as routes, ExitStack() as stack:
+        worker = host.start_background(
+            argv, shown="prepare the cutover", marker=MARKER, timeout=PREPARATION_TIMEOUT, guarded=True
+        )
+        stack.callback(worker.release)
+        agent.parse_result(host, MARKER + worker.answer)
+        with pause_clients(source, leaving, f"cutover to PostgreSQL {major}", PauseOptions()) as clients:
+            try:
+                # From here on, the agent and the proxies finish without kbpg
+                for each in (worker, *routes):
+                    each.send(b"\n")
+                agent.parse_result(host, worker.release(AGENT_TIMEOUT))
+                if not all("switched" in each.release() for each in routes):
+                    route_to(target, arriving)
+            except HostError:
+                with suppress(KbpgError):
+                    settle(sides)  # while clients are still waiting
+                raise
+            clients.resume_clients()
+            waited = time.monotonic() - clients.since
+        sides.record(serving=major, phase=RUNNING)
+    require_writes_through_proxies(sides.serving)
+    return dict.fromkeys(clients.each, waited)
+
+
+@contextmanager
+def _settled_afterwards(sides: Sides) -> Iterator[None]:
+    """Record that a cutover begins. If the block fails, find out which cluster serves clients."""
+    sides.record(phase=CUTTING_OVER)
+    try:
+        yield
+    except KbpgError as error:
+        try:
+            settle(sides)
+        except KbpgError as problem:
+            error.detail, error.hint = (*error.detail, problem.message), problem.hint
+        else:
+            error.detail = (*error.detail, f"PostgreSQL {sides.state.serving} serves clients")
+        raise
+
+
+# --- In place ---
+
+
+def upgrade_in_place(sides: Sides) -> Waits:
+    """Convert the primary while clients wait. Patroni stays paused on the replicas, so that none is promoted."""
+    old, major = sides.serving, sides.state.new.major
+    primary = await_primary(old)
+    config = ConfigFact(old.context.inventory.ports.patroni)
+    settings = old.refresh_facts({primary: (config,)}).get(config, primary)
+    sides.record(sides.state.with_host(primary, major))
+    new, waits = sides.site(major), Waits()
+    with _settled_afterwards(sides):
+        convert = nodes.prepare_conversion(old, new, primary, settings, replica=False)
+        patroni_pause.pause(old)
+        checkpoint(old, primary)
+        with pause_clients(old, primary, f"upgrade to PostgreSQL {major}", PauseOptions()) as clients:
+            route_to(new)
+            convert()
+            sides.say(f"pg_upgrade finished {time.monotonic() - clients.since:.1f} s after the pause began")
+
+            def resume(proxy: str) -> None:
+                clients.resume_clients(proxy)
+                waits.setdefault(proxy, time.monotonic() - clients.since)
+
+            ends = max(clients.since + pause_time_limit(old.context), time.monotonic() + WRITE_TIMEOUT)
+            wake_patroni_while_paused(new, [primary], clients, ends, pause=0.1)
+            ProxyWriteProbe(new, primary, resume).wait_for_writes(list(clients.each), ends)
+    settle(sides)
+    require_writes_through_proxies(sides.serving)
+    return waits
+
+
+def _settle_in_place(sides: Sides) -> None:
+    state = sides.state
+    (name,) = state.new.hosts
+    if name not in sides.hosts or sides.hosts[name].connection_error():
+        raise _unknown_outcome(name, state.new.major)
+    new = sides.site(state.new.major)
+    if nodes.end_conversion(new, name) == state.new.major:
+        nodes.claim_host(new, name)
+        if (
+            sides.hosts[name]
+            .run(
+                ["docker", "exec", PATRONI, "test", "-d", f"/usr/lib/postgresql/{state.new.major}"],
+                check=False,
+            )
+            .status
+        ):
+            with remove_container_keeping_log(new.for_place(name), PATRONI, 10):
+                pass  # the conversion was cut short before it replaced the container
+        nodes.start_node(new, name)
+        route_to(new, name)
+        sides.record(serving=state.new.major, phase=RUNNING)
+        return
+    sides.record(state.with_host(name, state.old.major), phase=PREPARING)
+    resume_old_cluster(sides)
+
+
+def await_patroni(site: Site, name: str) -> None:
+    node = NodeFact(site.context.inventory.ports.patroni)
+    for _ in site.poll(WRITE_TIMEOUT, each=[name]):
+        if site.refresh_facts({name: (node,)}).get_or_none(node, name):
+            return
+    raise NotConverged(f"Patroni on {name} is not responding", hint="kbpg diagnose")
+
+
+def resume_old_cluster(sides: Sides) -> None:
+    """Let the old cluster serve clients again, after an upgrade in place has failed or is undone."""
+    old = sides.serving
+    for name in (each for each in old.context.db_names if each in old.hosts):
+        old.hosts[name].run(["docker", "start", PATRONI], check=False)
+        await_patroni(old, name)
+    route_to(old)
+    patroni_pause.resume(old)
+    if (
+        len(old.context.db_names) == 1
+    ):  # with quorum commit, one replica alone is never promoted automatically
+        (name,), node = old.context.db_names, NodeFact(old.context.inventory.ports.patroni)
+        if not old.refresh_facts({name: (node,)}).get(node, name).is_primary:
+            nodes.allow_single_node(old, name)
+            with suppress(HostError):  # it may have been promoted meanwhile
+                request_patroni_change(
+                    old.context,
+                    old.hosts[name],
+                    "POST",
+                    "/failover",
+                    {"candidate": member_name(old.facts, node, name)},
+                )
+    require_writes_through_proxies(old)
+
+
+# --- After an interruption ---
+
+
+def _unknown_outcome(hosts: str, major: int) -> Refused:
+    return Refused(
+        f"cannot tell whether PostgreSQL {major} on {hosts} has accepted writes, so the other cluster stays closed",
+        hint="bring it back and run kbpg upgrade again; or lose those writes with kbpg upgrade --undo --force",
+    )
+
+
+def _is_open(sides: Sides, major: int) -> bool | None:
+    """Return whether a cluster accepts writes, or None if that is unknown."""
+    with suppress(Refused, HostError):
+        return bool(sides.call(major, "is_open"))
+    return None
+
+
+def settle(sides: Sides) -> None:
+    """End an interrupted cutover, so that exactly one cluster serves clients. Raises `KbpgError`."""
+    state = sides.state
+    if state.phase != CUTTING_OVER:
+        return
+    if state.in_place:
+        _settle_in_place(sides)
+        return
+    target = state.other_side
+    opened = _is_open(sides, target.major)
+    if opened is None and not _is_open(sides, state.serving):
+        raise _unknown_outcome(", ".join(target.hosts), target.major)
+    serving = target.major if opened else state.serving
+    sides.call(serving, "open_cluster")
+    route_to(sides.site(serving), await_primary(sides.site(serving)))
+    sides.record(serving=serving, phase=RUNNING)
+
+
+def unfinished(context: Context, options: Options) -> UnfinishedWork:
+    def settle_interrupted_cutover(opening: OpeningSession) -> None:
+        site = opening.make_site()
+        state = find_upgrade(context, read_state_files(site))
+        if state and state.phase == CUTTING_OVER and not options.forced_undo:
+            sides = Sides(site, state)
+            settle(sides)
+            opening.say(f"settled an interrupted cutover: PostgreSQL {sides.state.serving} serves clients")
+
+    return UnfinishedWork(finish=settle_interrupted_cutover)

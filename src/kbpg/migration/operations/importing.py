@@ -1,0 +1,199 @@
+"""`kbpg import`: copy a database from another server, follow it, and cut over."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import Any
+
+from kbpg.cluster.replicas import disk_space_for_clone, find_primary
+from kbpg.engine.model import Site
+from kbpg.errors import KbpgError, Refused
+from kbpg.migration.agent import IMPORT
+from kbpg.migration.agent.obstacles import IMPORT as FOLLOWING_MODE
+from kbpg.migration.agent.obstacles import OFFLINE, Obstacle
+from kbpg.migration.operations.check import (
+    disk_obstacles,
+    extension_versions,
+    parse_obstacles,
+    read_disk_space,
+)
+from kbpg.migration.operations.sides import apply_stages, await_primary
+from kbpg.migration.services import agent
+from kbpg.migration.services.progress import ImportProgressFact, describe_import
+from kbpg.migration.services.state import (
+    ABORTING,
+    COPYING,
+    CUTTING_OVER,
+    FINISHING,
+    FOLLOWING,
+    Import,
+    remove_state,
+    write_state,
+)
+from kbpg.resources.extensions import list_extension_files
+from kbpg.services.state_file import IMPORT_STATE
+from kbpg.steps.images import patroni_image
+
+FILES = {"passfile": "import.pgpass", "sslrootcert": "import-ca.crt"}
+"""The libpq parameters that name a file, and that file on the db hosts."""
+PROGRESS_INTERVAL = 1.0
+
+
+@dataclass(frozen=True)
+class Source:
+    """libpq's `parameters`, and the contents of the `files` for the keys of `FILES`, which include the password."""
+
+    parameters: Mapping[str, str]
+    files: Mapping[str, str]
+
+
+def check_import(
+    site: Site, source: Source, database: str, *, offline: bool
+) -> tuple[Import, list[Obstacle]]:
+    """Return the first state of an import, and the obstacles with the blocking ones first. Raises `KbpgError`."""
+    primary = site.hosts[find_primary(site)]
+    found = agent.call_agent(
+        primary,
+        "check_import",
+        source=source.parameters,
+        files=source.files,
+        server=agent.local_server(site.context),
+        into=database,
+        mode=OFFLINE if offline else FOLLOWING_MODE,
+        extensions=extension_versions(list_extension_files(primary, patroni_image(site.context).name)),
+    )
+    free = {name: space for name, (_, space) in read_disk_space(site).items()}
+    obstacles = [
+        *parse_obstacles(found["obstacles"]),
+        *disk_obstacles(dict.fromkeys(free, disk_space_for_clone(found["size"])), free),
+    ]
+    paths = {key: f"{agent.CONTAINER_CONFIG_DIR}/{FILES[key]}" for key in source.files}
+    stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"
+    state = Import(
+        stamp, database, offline, found["size"], found["read_only"], {**source.parameters, **paths}
+    )
+    return state, sorted(obstacles, key=lambda each: not each.blocking)
+
+
+class Importer:
+    """An import in progress. Each method can be repeated after an interruption, and raises `KbpgError`."""
+
+    def __init__(self, site: Site, state: Import, *, source_gone: bool = False) -> None:
+        self._site, self.state, self._source_gone = site, state, source_gone
+        self._hosts = [site.hosts[name] for name in site.context.db_names if name in site.hosts]
+
+    def _record(self, **changes: Any) -> None:
+        self.state = replace(self.state, **changes, serial=self.state.serial + 1)
+        write_state(self._site, self.state)
+
+    def _call(self, command: str, **arguments: object) -> Any:
+        site, state = self._site, self.state
+        return agent.call_agent(
+            site.hosts[await_primary(site)],
+            command,
+            source=state.source,
+            server=agent.local_server(site.context),
+            into=state.database,
+            slot="" if state.offline else f"{IMPORT}_{state.stamp}",
+            **arguments,
+        )
+
+    def store_credentials(self, source: Source) -> None:
+        """Give every db host the source's password, because any of them may become the primary."""
+        self._record()
+        for key, content in source.files.items():
+            agent.write_private_file(self._site.context, self._hosts, FILES[key], content)
+
+    def copy(self, jobs: int, progress: Callable[[str], None]) -> float:
+        """Return how many seconds it took."""
+        if self.state.phase != COPYING:
+            return 0.0
+        started = time.monotonic()
+        site, fact = self._site, ImportProgressFact(self._site.context.superuser_login())
+        primary = await_primary(site)
+        pool = ThreadPoolExecutor(1)
+        job = pool.submit(self._call, "copy", jobs=jobs)
+        pool.shutdown(wait=False)
+        while wait([job], PROGRESS_INTERVAL).not_done:
+            progress(
+                describe_import(self.state, site.refresh_facts({primary: (fact,)}).get_or_none(fact, primary))
+            )
+        try:
+            job.result()
+        except agent.AgentFailed as error:
+            self._abort_after(error)
+            raise
+        self._record(phase=FOLLOWING)
+        return time.monotonic() - started
+
+    def _abort_after(self, error: KbpgError) -> None:
+        """A slot that nothing reads would fill the source's disk."""
+        try:
+            self.abort()
+        except KbpgError as problem:
+            error.detail = (*error.detail, f"could not clean up: {problem.message}")
+            error.hint = "run kbpg import --abort, or the source may keep WAL for this import"
+        else:
+            error.detail = (*error.detail, "the import was aborted, and left nothing on the source")
+
+    def verify(self) -> int | None:
+        """Return the number of tables that were compared; None if an earlier comparison holds, or offline."""
+        found = self._call("verify_import", verified=self.state.verified)
+        for warning in found["warnings"]:
+            self._site.say(f"warning: {warning}")
+        self._record(verified=found["epoch"])
+        return None if found["tables"] is None else int(found["tables"])
+
+    def cut_over(self) -> float:
+        """Close the source, and put the copy in place. Return the seconds from the one to the other."""
+        if self.state.phase in (COPYING, ABORTING):
+            raise Refused(
+                "the copy is not complete",
+                hint="run kbpg import with the source's URI again, or with --abort",
+            )
+        if self.state.phase != FINISHING:
+            self.verify()
+        started = time.monotonic()
+        if self.state.phase != FINISHING:
+            if not self.state.offline:
+                self._record(phase=CUTTING_OVER, reopen=True)
+                self._call("close_source", verified=self.state.verified, read_only=self.state.read_only)
+            self._record(phase=FINISHING)
+        self._call("replace_target")
+        apply_stages(self._site, 5)
+        seconds = time.monotonic() - started
+        self._clean_up(reopen=False)
+        return seconds
+
+    def abort(self) -> None:
+        if self.state.phase == FINISHING:
+            raise Refused(
+                "the cutover cannot be aborted any more", hint="finish it with kbpg import --cutover"
+            )
+        self._record(phase=ABORTING)
+        self._clean_up(reopen=self.state.reopen)
+
+    def _clean_up(self, *, reopen: bool) -> None:
+        self._call("discard_copy")
+        if not self.state.offline:
+            try:
+                self._call("clean_source", reopen=reopen, read_only=self.state.read_only)
+            except KbpgError as error:
+                error.hint = "once the source is reachable, run the same command again; add --source-gone if it never will be"
+                if not self._source_gone:
+                    raise
+                self._site.say(
+                    f"warning: the source may still have slot {IMPORT}_{self.state.stamp} and publication {IMPORT}"
+                )
+        missing = [name for name in self._site.context.db_names if name not in self._site.hosts]
+        if missing:
+            raise Refused(
+                f"{', '.join(missing)} still has the source's password",
+                hint="run the same command again once it is back",
+            )
+        agent.remove_private_files(self._site.context, self._hosts, *FILES.values())
+        remove_state(self._site, IMPORT_STATE)

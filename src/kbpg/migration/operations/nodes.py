@@ -1,0 +1,247 @@
+"""Move a db host to the cluster of another major version: by converting its data, or by cloning that cluster."""
+
+from __future__ import annotations
+
+import copy
+import json
+import shlex
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from kbpg.cluster.patroni_change import patch_dynamic_config, require_quorum
+from kbpg.engine.context import Context
+from kbpg.engine.model import CONTROLLER, Placed, Site, Stage, Step
+from kbpg.errors import HostError, Refused
+from kbpg.hosts.host import Writer
+from kbpg.local import load_host_script
+from kbpg.migration.operations.sides import Sides, apply_stages, apply_step, await_primary
+from kbpg.migration.services import agent
+from kbpg.resources.container import ONE_OFF_OPTIONS, tmpfs_mount
+from kbpg.resources.identity import claim_record
+from kbpg.resources.image import Images
+from kbpg.resources.patroni import UNMANAGED_KEYS
+from kbpg.services.data_directory import DataFact, ownership_record_path
+from kbpg.services.layout import (
+    CONTAINER_DATA_PATH,
+    OWNER,
+    PATRONI,
+    PATRONI_STOP_TIMEOUT,
+    PGBACKREST,
+    PGBACKREST_BACKUP,
+    host_paths,
+)
+from kbpg.services.machine import read_system_info
+from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
+from kbpg.services.raft import keeps_quorum_without, raft_addresses
+from kbpg.services.saved_logs import remove_container_keeping_log
+from kbpg.steps import s02_patroni
+from kbpg.steps.images import patroni_image
+from kbpg.steps.node import patroni_container_spec, render_patroni_config
+
+CONVERTER = "kbpg-upgrade"
+"""A container with the programs of both versions."""
+STAGED = ".staged"
+REMOVAL_TIMEOUT = 3600.0
+_CONVERT = load_host_script("convert-node.sh")
+_EXPORT_PROGRAMS = """
+directory=$1 major=$2; shift 2
+rm -rf "$directory" && install -d -m 755 "$directory" &&
+"$@" tar -C / -c "usr/lib/postgresql/$major" "usr/share/postgresql/$major/." | tar -C "$directory" -x
+"""
+# The new directory has never been used unless it has replaced the old one, whose files it shares
+_TIDY_UP = """
+if [ -e "$1.upgraded" ]; then [ -e "$1" ] || mv -T "$1.upgrading" "$1" || exit; rm -rf "$1.upgraded"
+elif [ -e "$1/global/pg_control.old" ]; then mv "$1/global/pg_control.old" "$1/global/pg_control"; fi
+data=$1; shift
+rm -rf "$data.upgrading" "$@"
+"""
+
+
+def _programs_dir(context: Context) -> str:
+    return f"{host_paths(context).state_dir}/upgrade-programs"
+
+
+def _config_path(context: Context) -> str:
+    return f"{host_paths(context).patroni_dir}/patroni.yml"
+
+
+def _with_conversion_lock(context: Context, *argv: str) -> list[str]:
+    """Return a command that waits for a conversion that an interrupted kbpg left running."""
+    return ["flock", host_paths(context).data_mount, *argv]
+
+
+def install_image(site: Site, hosts: Sequence[str]) -> None:
+    """Give these hosts the image of this site's version. It is built if none of them has it."""
+    images = Images(PATRONI, [patroni_image(site.context)], hosts)
+    apply_step(site, Step(2, "patroni", "", lambda context: [Stage("image", (Placed(CONTROLLER, images),))]))
+
+
+def stop_backup_agent(host: Writer) -> None:
+    """Step 07 starts it again, with the image that fits the data."""
+    host.run(["docker", "rm", "--force", PGBACKREST, PGBACKREST_BACKUP], check=False)
+
+
+def new_dynamic_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the old cluster's dynamic configuration for a new one with a single node."""
+    kept = {
+        key: copy.deepcopy(value)
+        for key, value in config.items()
+        if key not in {*UNMANAGED_KEYS, UNCONFIRMED_PAUSE_KEY}
+    }
+    return {**kept, "synchronous_mode_strict": False}
+
+
+def prepare_conversion(
+    old: Site, new: Site, name: str, config: Mapping[str, Any], *, replica: bool
+) -> Callable[[], str]:
+    """Do all that is possible while the node is running, and return the function that converts it.
+
+    That returns the LSN up to which a replica has the primary's changes. Both raise `HostError`.
+    """
+    host, context = old.hosts[name], new.context
+    paths, programs, major = (
+        host_paths(context),
+        _programs_dir(context),
+        old.context.inventory.versions.postgresql,
+    )
+    once = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS]
+    host.run(
+        [
+            "sh",
+            "-c",
+            _EXPORT_PROGRAMS,
+            "export",
+            programs,
+            str(major),
+            *once,
+            patroni_image(old.context).name,
+        ],
+        timeout=600,
+    )
+    mounts = [
+        f"{paths.data_mount}:{CONTAINER_DATA_PATH}:rw",
+        *(
+            f"{programs}/usr/{part}/postgresql/{major}:/usr/{part}/postgresql/{major}:ro"
+            for part in ("lib", "share")
+        ),
+    ]
+    scratch = ["--shm-size=1g", "--tmpfs", tmpfs_mount("/tmp", 256, "1777")]  # noqa: S108 (inside the container)
+    volumes = [f"--volume={each}" for each in mounts]
+    host.run(
+        [
+            *once,
+            "--detach",
+            "--name",
+            CONVERTER,
+            *scratch,
+            *volumes,
+            patroni_image(context).name,
+            "sleep",
+            "infinity",
+        ]
+    )
+    arguments = {
+        "old": major,
+        "new": context.inventory.versions.postgresql,
+        "superuser": context.credentials.superuser,
+        "config": new_dynamic_config(config),
+    }
+    agent.call_agent(host, "initialize", CONVERTER, **arguments)
+    record, member = ownership_record_path(paths.base), context.inventory.host(name)
+    host.write(
+        _config_path(context) + STAGED,
+        render_patroni_config(context, member).encode(),
+        owner=OWNER,
+        mode=0o600,
+    )
+    host.write(record + STAGED, claim_record(context), owner="0:0", mode=0o600)
+    convert = [
+        *agent.install_agent(host, CONVERTER),
+        "convert",
+        json.dumps({**arguments, "replica": replica}),
+    ]
+    start = patroni_container_spec(context, member).docker_run_command(read_system_info(new.for_place(name)))
+    words = [paths.pgdata, STAGED, _config_path(context), record, shlex.join(convert), *start]
+    stop_backup_agent(host)
+
+    def run() -> str:
+        argv = ["setsid", "--wait", *_with_conversion_lock(context, "sh", "-c", _CONVERT, "convert", *words)]
+        output = host.run(argv, timeout=agent.TIMEOUT, check=False)
+        return str(agent.parse_result(host, output.stdout, output.stdout + output.stderr))
+
+    return run
+
+
+def end_conversion(site: Site, name: str) -> int:
+    """Leave a usable data directory after a conversion, complete or not. Return its major version, or 0."""
+    host, context = site.hosts[name], site.context
+    paths = host_paths(context)
+    host.run(
+        _with_conversion_lock(context, "docker", "rm", "--force", "--volumes", CONVERTER),
+        timeout=agent.TIMEOUT,
+        check=False,
+    )
+    staged = (_config_path(context) + STAGED, ownership_record_path(paths.base) + STAGED)
+    host.run(
+        ["sh", "-c", _TIDY_UP, "tidy-up", paths.pgdata, _programs_dir(context), *staged],
+        timeout=REMOVAL_TIMEOUT,
+    )
+    fact = DataFact(paths.data_mount)
+    return int(fact.parse(host.read([fact])[fact.key]).version or 0)
+
+
+def start_node(site: Site, name: str) -> None:
+    """Give the host this cluster's files and containers, and wait until it is the primary or streams from it."""
+    titles = ("image", "files", s02_patroni.NODES, s02_patroni.CLUSTER_HEALTHY, "identity")
+    apply_stages(site, 2, titles, [name])
+    if site.context.inventory.backup:
+        apply_stages(site, 7, ["db hosts"], [name])
+
+
+def claim_host(site: Site, name: str) -> None:
+    """Record that the host's data belongs to this cluster; step 02 adds the system identifier."""
+    path = ownership_record_path(site.context.inventory.cluster.base_dir)
+    site.hosts[name].write(path, claim_record(site.context), owner="0:0", mode=0o600)
+
+
+def allow_single_node(site: Site, name: str) -> None:
+    """Turn strict synchronous replication off before a cluster loses its last replica; step 02 turns it on again."""
+    if site.context.split and site.context.split.inventory.cluster.synchronous == "strict":
+        patch_dynamic_config(site, name, {"synchronous_mode_strict": False})
+
+
+def require_quorum_without(site: Site, name: str) -> None:
+    """Raise `Refused` if stopping Patroni on this host would cost Raft its quorum, and so stop the primary."""
+    primary = await_primary(site)
+    for _ in site.poll(20.0):
+        status = require_quorum(site).responding_members.get(primary)
+        if status and keeps_quorum_without(status, raft_addresses(site.context)[name]):
+            return
+    raise Refused(f"Raft would lose its quorum without {name}", hint="bring the other db hosts back first")
+
+
+def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -> None:
+    """Replace the host's data with a clone of the cluster of this version. Safe to repeat. Raises `KbpgError`."""
+    if name not in sides.hosts:
+        raise HostError(name, "is unreachable", hint="bring it back, and run the same command again")
+    site, host = sides.site(major), sides.hosts[name]
+    await_primary(site)
+    install_image(site, [name, *site.context.db_names])
+    if end_conversion(site, name) not in (0, major) or name not in site.context.db_names:
+        require_quorum_without(sides.serving, name)
+        sides.say(f"{name}: cloning the PostgreSQL {major} cluster")
+        paths = host_paths(site.context)
+        stop_backup_agent(host)
+        with remove_container_keeping_log(site.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
+            aside = f"{paths.pgdata}.{'undone' if keep_data else 'moved'}-{sides.state.stamp}"
+            host.run(["sh", "-c", '[ ! -e "$1" ] || mv -T "$1" "$2"', "set-aside", paths.pgdata, aside])
+            if keep_data:
+                sides.say(f"{name}: its data is kept in {aside}")
+            # Data from before a restore, and the backup agent's state, belong to the version that is left
+            stale = 'rm -rf "$1".moved-* "$1".before-* "$1".replica-* "$2"/state/*.json'
+            host.run(
+                ["sh", "-c", stale, "remove", paths.pgdata, paths.backup_config_dir], timeout=REMOVAL_TIMEOUT
+            )
+        claim_host(site, name)
+        sides.record(sides.state.with_host(name, major))
+    start_node(sides.site(major), name)

@@ -1,0 +1,298 @@
+"""`kbpg upgrade`: split the db hosts into a cluster of each major version, cut over, and unite them again.
+
+Both clusters share Raft, under different namespaces. Each follows the other by logical replication, and one of them
+is fenced, so a cutover is the same in both directions. See docs/adr/0031-major-upgrades.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from kbpg.backup.operations import backups
+from kbpg.cdc.cluster.slots import create_slot, drop_slot, read_slots, register_slot
+from kbpg.cdc.services.slots import NOT_CREATED_YET, PermanentSlot
+from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, KbpgError, NotConverged, Refused, UsageError
+from kbpg.inventory.edit import Edit, prepare_edit, set_string_value, set_value
+from kbpg.migration.agent import UPGRADE
+from kbpg.migration.operations import cutover, nodes
+from kbpg.migration.operations.check import base_image_for
+from kbpg.migration.operations.cutover import Waits
+from kbpg.migration.operations.sides import Sides, apply_stages, await_primary
+from kbpg.migration.services import agent
+from kbpg.migration.services.state import (
+    FINISHING,
+    PREPARING,
+    RUNNING,
+    UNDOING,
+    Side,
+    Upgrade,
+    remove_state,
+    side_inventory,
+)
+from kbpg.services.patroni import ConfigFact
+from kbpg.services.sql_facts import RowsFact
+from kbpg.services.state_file import UPGRADE_STATE
+
+REPLAY_TIMEOUT = 600.0
+
+
+def plan_upgrade(site: Site, major: int, *, in_place: bool) -> Upgrade:
+    """Return the first state of an upgrade to this version. Raises `UsageError`, `Refused`."""
+    inventory = site.context.inventory
+    current, image = inventory.versions.postgresql, inventory.build.images.pgvector
+    if major <= current:
+        raise UsageError(f"--to: expected a version after {current}, which the inventory has, got {major}")
+    stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"
+    old = Side(current, inventory.cluster.namespace, image, tuple(site.context.db_names))
+    new = Side(major, f"pg{major}-{stamp}", base_image_for(image, current, major), ())
+    inventory_edit(site, new)  # the inventory must be valid for the new version
+    return Upgrade(stamp, in_place, old, new, serving=current)
+
+
+def inventory_edit(site: Site, side: Side) -> Edit:
+    """Return the edit that makes the inventory describe this cluster. Raises `UsageError`."""
+
+    def change(text: str) -> str:
+        text = set_value(text, ("versions", "postgresql"), str(side.major))
+        for path, value in (
+            (("cluster", "namespace"), side.namespace),
+            (("build", "images", "pgvector"), side.base_image),
+        ):
+            text = set_string_value(text, path, value) if value else text
+        return text
+
+    return prepare_edit(site.context.inventory.path, change)
+
+
+def choose_first_host(site: Site, *, in_place: bool) -> str:
+    """Return the host whose data is converted. Commits would wait for a replica that is the only synchronous one."""
+    primary = find_primary(site)
+    if in_place:
+        return primary
+    return min(
+        list_switchover_candidates(site, primary), key=lambda each: (each.sync == "sync", each.name)
+    ).name
+
+
+# --- Start ---
+
+
+def _create_slots(sides: Sides, major: int) -> None:
+    site = sides.site(major)
+    for database, name in sides.state.slots(major).items():
+        slot = PermanentSlot(name, database, "pgoutput", None)
+        register_slot(site, read_slots(site), slot, NOT_CREATED_YET)
+        create_slot(site, slot)
+
+
+def _await_replay(site: Site, replica: str) -> None:
+    """Wait until the replica has everything that was committed before the slots were created."""
+    primary, login = find_primary(site), site.context.superuser_login()
+    written = RowsFact(login, "flushed", "select (pg_current_wal_flush_lsn() - '0/0')::bigint", live=True)
+    replayed = RowsFact(login, "replayed", "select (pg_last_wal_replay_lsn() - '0/0')::bigint", live=True)
+    position = site.refresh_facts({primary: (written,)}).get_or_none(written, primary)
+    for _ in site.poll(REPLAY_TIMEOUT, each=[replica]):
+        found = site.refresh_facts({replica: (replayed,)}).get_or_none(replayed, replica)
+        if position and found and (found[0][0] or 0) >= position[0][0]:
+            return
+    raise NotConverged(f"timed out waiting for {replica} to catch up", hint="kbpg status")
+
+
+def _build_follower(sides: Sides, first: str) -> None:
+    old, new = sides.state.old.major, sides.state.new.major
+    sides.say("blocking DDL, and publishing all tables")
+    sides.record(databases=tuple(sides.call(old, "publish")))
+    _create_slots(sides, old)
+    site, config = sides.serving, ConfigFact(sides.serving.context.inventory.ports.patroni)
+    settings = site.refresh_facts({first: (config,)}).get(config, first)
+    _await_replay(site, first)
+    nodes.require_quorum_without(site, first)
+    if find_primary(site) == first:
+        raise Refused(f"{first} has become the primary", hint="run the same command again")
+    sides.record(sides.state.with_host(first, new))
+    sides.say(f"{first}: converting its data with pg_upgrade")
+    position = nodes.prepare_conversion(site, sides.other, first, settings, replica=True)()
+    nodes.end_conversion(sides.other, first)
+    nodes.start_node(sides.other, first)
+    sides.subscribe(new, position)
+    _create_slots(sides, new)
+    sides.subscribe(old)
+    sides.say(f"{first}: collecting statistics")
+    sides.call(new, "analyze")
+    _add_hosts_to_new_cluster(sides, leave=(len(site.context.inventory.db) + 1) // 2)
+
+
+def _add_hosts_to_new_cluster(sides: Sides, *, leave: int) -> None:
+    """Move replicas of the old cluster until it has `leave` hosts."""
+    state = sides.state
+    for name in state.new.hosts[1:]:  # its clone may have been interrupted
+        nodes.move_host(sides, name, state.new.major)
+    while len(sides.state.old.hosts) > leave:
+        old = sides.site(state.old.major)
+        kept = old.context.db_names[-1] if state.in_place else await_primary(old)
+        if len(old.context.db_names) == 2:
+            nodes.allow_single_node(old, kept)
+        nodes.move_host(sides, next(name for name in old.context.db_names if name != kept), state.new.major)
+        for major in () if state.in_place else (state.old.major, state.new.major):
+            sides.subscribe(major)
+
+
+@contextmanager
+def _rolled_back_on_error(sides: Sides) -> Iterator[None]:
+    try:
+        yield
+    except KbpgError as error:
+        if sides.state.phase == PREPARING:
+            sides.say(f"rolling back: {error.message}")
+            try:
+                undo(sides)
+            except KbpgError as problem:
+                error.detail = (*error.detail, f"could not roll back: {problem.message}")
+                error.hint = "once every host is back, run kbpg upgrade --undo"
+            else:
+                error.detail = (*error.detail, "the upgrade was rolled back")
+        raise
+
+
+def start(sides: Sides, first: str) -> Waits:
+    """Create the new cluster. In place, this includes the cutover. Raises `KbpgError`."""
+    with _rolled_back_on_error(sides):
+        sides.record()
+        site = sides.serving
+        apply_stages(site, 3)
+        keepers = [host.name] if (host := site.context.inventory.repository_host) else []
+        nodes.install_image(sides.other, [*site.context.db_names, *keepers])
+        if sides.state.in_place:
+            return cutover.upgrade_in_place(sides)
+        content = agent.password_file(site.context.credentials.superuser_password)
+        agent.write_private_file(
+            site.context,
+            [site.hosts[name] for name in site.context.db_names],
+            agent.UPGRADE_PASSWORD_FILE,
+            content,
+        )
+        _build_follower(sides, first)
+        sides.record(phase=RUNNING)
+    apply_stages(sides.serving, 8)
+    return {}
+
+
+def complete_cutover(sides: Sides) -> None:
+    """Give the new primary its replicas, and move the services that follow the primary to it. Safe to repeat."""
+    _add_hosts_to_new_cluster(sides, leave=1)
+    if sides.state.in_place:
+        sides.say("collecting statistics")
+        sides.call(sides.state.new.major, "analyze")
+    for step in (2, 3, 7, 8):
+        apply_stages(sides.serving, step)
+
+
+# --- End ---
+
+
+def _require_backup(site: Site) -> None:
+    if site.context.inventory.backup and not backups.read_repository_contents(site).own.backups:
+        site.say("taking the first backup of the new version")
+        backups.back_up(site, lambda phase, percent: None, full=True)
+
+
+def finish(sides: Sides) -> None:
+    """Convert the remaining hosts, which removes the old cluster's data. Safe to repeat. Raises `KbpgError`."""
+    state = sides.state
+    if state.serving != state.new.major:
+        raise Refused(
+            f"PostgreSQL {state.new.major} does not serve clients",
+            hint=f"run kbpg upgrade --to {state.new.major} first, or --undo",
+        )
+    _require_backup(sides.serving)
+    inventory_edit(sides.serving, state.new).write()
+    if state.phase != FINISHING:
+        if state.old.hosts[0] in sides.hosts and not state.in_place and sides.other.context.inventory.backup:
+            with suppress(KbpgError):  # the new cluster has these commits too
+                backups.check_wal_archiving(sides.other)
+        sides.record(phase=FINISHING)
+    _unite(sides)
+
+
+def undo(sides: Sides, *, force: bool = False) -> tuple[Site, Waits]:
+    """Return to the old version on all hosts; with `force`, even if that loses commits. Raises `KbpgError`.
+
+    The result has the site of the whole cluster.
+    """
+    state, waits = sides.state, Waits()
+    if state.phase == FINISHING:
+        raise Refused("the old cluster is being removed", hint="run kbpg upgrade --finish")
+    if state.phase not in (PREPARING, UNDOING) and (
+        force or (state.in_place and state.serving == state.new.major)
+    ):
+        _abandon_new_cluster(sides)
+    elif state.serving == state.new.major:
+        with _suggesting_force():
+            cutover.verify(sides)
+            waits = cutover.cut_over(sides)
+    if sides.state.lossy:
+        _open_old_cluster(sides)
+    sides.record(phase=UNDOING)
+    return _unite(sides), waits
+
+
+@contextmanager
+def _suggesting_force() -> Iterator[None]:
+    try:
+        yield
+    except KbpgError as error:
+        other = "kbpg upgrade --undo --force returns without the changes that the old cluster lacks"
+        error.hint = f"{error.hint}; {other}" if error.hint else other
+        raise
+
+
+def _abandon_new_cluster(sides: Sides) -> None:
+    state = sides.state
+    with suppress(Refused, HostError):  # no proxy will route to it when it comes back
+        sides.call(state.new.major, "close_cluster")
+    sides.record(serving=state.old.major, phase=UNDOING, lossy=True)
+
+
+def _open_old_cluster(sides: Sides) -> None:
+    if sides.state.in_place:
+        cutover.resume_old_cluster(sides)
+    elif not sides.call(sides.state.serving, "is_open"):
+        sides.call(sides.state.serving, "open_cluster", skip_sequence_values=True)
+    cutover.route_to(sides.serving, await_primary(sides.serving))
+
+
+def _drop_slots(site: Site) -> None:
+    found = read_slots(site)
+    for name in {*found.permanent, *found.on_primary.slots}:
+        if name.startswith(UPGRADE):
+            drop_slot(site, name, disconnect=True)
+
+
+def _unite(sides: Sides) -> Site:
+    """Make every host a node of the serving cluster, and remove all traces of the upgrade."""
+    state, site = sides.state, sides.serving
+    if not state.in_place:
+        sides.call(state.serving, "clean_up")
+        _drop_slots(site)
+    last = state.other_side.hosts[:1]
+    with suppress(Refused):
+        last = (find_primary(sides.other),)
+    for name in (*state.serving_side.hosts, *sorted(state.other_side.hosts, key=lambda each: each in last)):
+        nodes.move_host(sides, name, state.serving, keep_data=state.lossy and name in last)
+    agent.remove_private_files(
+        site.context,
+        [site.hosts[host.name] for host in site.context.inventory.db],
+        agent.UPGRADE_PASSWORD_FILE,
+    )
+    assert site.context.split  # noqa: S101 (it is a side's)
+    inventory = side_inventory(site.context.split.inventory, state.serving_side)
+    united = replace(site, context=replace(site.context, inventory=inventory, split=None))
+    remove_state(united, UPGRADE_STATE)
+    for step in (2, 3, 5, 7, 8):
+        apply_stages(united, step)
+    return united

@@ -1,0 +1,1 @@
+"""Resources that remove what an upgrade left in restored data."""

@@ -1,0 +1,34 @@
+"""Remove what an upgrade has added to the catalogs, from data that was backed up during that upgrade."""
+
+from __future__ import annotations
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import ABSENT, Change, Site, Want
+from kbpg.migration.agent import UPGRADE
+from kbpg.migration.services.agent import call_agent, local_server
+from kbpg.resources.databases import PrimaryResource
+from kbpg.services.sql_facts import RowsFact
+
+
+class NoUpgradeLeftovers(PrimaryResource):
+    """The cluster is not fenced, does not block DDL, and has none of an upgrade's publications and subscriptions."""
+
+    id = "upgrade leftovers"
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        query = f"select nspname from pg_catalog.pg_namespace where nspname = '{UPGRADE}'"  # noqa: S608 (a constant)
+        self._fact = RowsFact(context.superuser_login(), "upgrade leftovers", query)
+        self.facts = (self._fact,)
+
+    def want(self, facts: Facts) -> Want:
+        return ABSENT
+
+    def have(self, facts: Facts) -> Want:
+        return {"leftovers": True} if facts.get(self._fact, self.find_primary(facts)) else ABSENT
+
+    def fix(self, site: Site, change: Change) -> None:
+        # A restored copy has no replicas yet
+        server = {**local_server(site.context), "options": "-c synchronous_commit=local"}
+        call_agent(site.hosts[self.find_primary(site.facts)], "clean_up", server=server)

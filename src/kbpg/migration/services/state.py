@@ -1,0 +1,197 @@
+"""The state files of an upgrade and of an import, and the context of each of an upgrade's two clusters."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+
+from kbpg.engine.context import Context, Split
+from kbpg.errors import HostError, Refused
+from kbpg.migration.agent import UPGRADE
+from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile
+
+if TYPE_CHECKING:
+    from kbpg.engine.facts import Facts
+    from kbpg.engine.model import Site
+    from kbpg.inventory.model import Inventory
+
+PREPARING, RUNNING, CUTTING_OVER, FINISHING, UNDOING = (
+    "preparing",
+    "running",
+    "cutting over",
+    "finishing",
+    "undoing",
+)
+"""The phases of an upgrade. While it is `RUNNING`, either cluster may be the one that serves clients."""
+COPYING, FOLLOWING, ABORTING = "copying", "following", "aborting"
+"""The phases of an import, with `CUTTING_OVER` and `FINISHING`."""
+
+
+@dataclass(frozen=True)
+class Side:
+    """The cluster of one major version. `namespace` and `base_image` are its values for those inventory keys."""
+
+    major: int
+    namespace: str | None
+    base_image: str | None
+    hosts: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Upgrade:
+    """`serving` is the major version that accepts writes; during a cutover, the one that did before it.
+
+    `verified` identifies the two primaries whose rows were last found equal. `lossy` is set once the other cluster
+    may have commits that the serving one lacks. The file with the highest `serial` is the current one.
+    """
+
+    stamp: str
+    in_place: bool
+    old: Side
+    new: Side
+    serving: int
+    phase: str = PREPARING
+    databases: tuple[str, ...] = ()
+    verified: str = ""
+    lossy: bool = False
+    serial: int = 0
+
+    @property
+    def serving_side(self) -> Side:
+        return self.old if self.serving == self.old.major else self.new
+
+    @property
+    def other_side(self) -> Side:
+        return self.new if self.serving == self.old.major else self.old
+
+    def side(self, major: int) -> Side:
+        return self.old if major == self.old.major else self.new
+
+    def slots(self, major: int) -> dict[str, str]:
+        """Return the slot for each database on the cluster of this version."""
+        return {
+            name: f"{UPGRADE}_{self.stamp}_{major}_{number}" for number, name in enumerate(self.databases)
+        }
+
+    def with_host(self, host: str, major: int) -> Upgrade:
+        """Return the state in which `host` belongs to the cluster of this version."""
+
+        def assign(side: Side) -> Side:
+            others = tuple(name for name in side.hosts if name != host)
+            return replace(side, hosts=(*others, host) if side.major == major else others)
+
+        return replace(self, old=assign(self.old), new=assign(self.new))
+
+
+@dataclass(frozen=True)
+class Import:
+    """An import into `database`. `source` has libpq's parameters, without the password.
+
+    `size` is the source's in bytes, and `read_only` its default_transaction_read_only before the import. `reopen`
+    is whether an abort must restore that.
+    """
+
+    stamp: str
+    database: str
+    offline: bool
+    size: int
+    read_only: str | None
+    source: dict[str, str] = field(default_factory=dict)
+    phase: str = COPYING
+    verified: str = ""
+    reopen: bool = False
+    serial: int = 0
+
+    @property
+    def source_name(self) -> str:
+        return f"{self.source['host']}:{self.source.get('port', '5432')}/{self.source['dbname']}"
+
+
+def _newest(file: StateFile, context: Context, facts: Facts) -> dict[str, Any] | None:
+    states = []
+    for host in context.inventory.db:
+        if found := facts.get_or_none(file.fact(context), host.name):
+            try:
+                states.append(json.loads(found.text or ""))
+            except ValueError as error:
+                raise Refused(
+                    f"{host.name}: {file.path(context)} is damaged", hint="copy it from another db host"
+                ) from error
+    return max(states, key=lambda each: int(each["serial"]), default=None)
+
+
+def find_upgrade(context: Context, facts: Facts) -> Upgrade | None:
+    """Return the upgrade in progress, from facts that include `UPGRADE_STATE`."""
+    found = _newest(UPGRADE_STATE, context, facts)
+    if found is None:
+        return None
+    sides = {key: Side(**{**found[key], "hosts": tuple(found[key]["hosts"])}) for key in ("old", "new")}
+    return Upgrade(**{**found, **sides, "databases": tuple(found["databases"])})
+
+
+def find_import(context: Context, facts: Facts) -> Import | None:
+    found = _newest(IMPORT_STATE, context, facts)
+    return Import(**found) if found else None
+
+
+def read_state_files(site: Site) -> Facts:
+    files = (UPGRADE_STATE.fact(site.context), IMPORT_STATE.fact(site.context))
+    return site.refresh_facts(
+        {host.name: files for host in site.context.inventory.db if host.name in site.hosts}
+    )
+
+
+def write_state(site: Site, state: Upgrade | Import) -> None:
+    """Write the state file on the connected db hosts. Raises `HostError` unless a majority of all db hosts has it."""
+    file = UPGRADE_STATE if isinstance(state, Upgrade) else IMPORT_STATE
+    hosts, errors = site.context.inventory.db, list[HostError]()
+    for name in (host.name for host in hosts):
+        try:
+            if name not in site.hosts:
+                raise HostError(name, "is unreachable")  # noqa: TRY301 (counted like any other failure)
+            file.write(site.context, site.hosts[name], json.dumps(asdict(state)) + "\n")
+        except HostError as error:
+            errors.append(error)
+    if 2 * len(errors) >= len(hosts):
+        raise errors[0]
+
+
+def remove_state(site: Site, file: StateFile) -> None:
+    for host in site.context.inventory.db:
+        file.remove(site.context, site.hosts[host.name])
+
+
+def side_inventory(inventory: Inventory, side: Side) -> Inventory:
+    """Return the inventory as it would be for this cluster alone."""
+    images = inventory.build.images.model_copy(update={"pgvector": side.base_image})
+    return inventory.model_copy(
+        update={
+            "versions": inventory.versions.model_copy(update={"postgresql": side.major}),
+            "cluster": inventory.cluster.model_copy(update={"namespace": side.namespace}),
+            "build": inventory.build.model_copy(update={"images": images}),
+        }
+    )
+
+
+def side_context(context: Context, upgrade: Upgrade, major: int) -> Context:
+    """Return the context in which only the cluster of this version is visible. Raises `Refused`."""
+    original, side = context.split.inventory if context.split else context.inventory, upgrade.side(major)
+    names = {host.name for host in original.db}
+    if names != (begun := {*upgrade.old.hosts, *upgrade.new.hosts}):
+        raise Refused(
+            "the db hosts in the inventory have changed during an upgrade",
+            hint=f"list {', '.join(sorted(begun))} again, until kbpg upgrade --finish or --undo",
+        )
+    inventory = side_inventory(original, side)
+    if len(side.hosts) == 1 and inventory.cluster.synchronous == "strict":  # it could never commit
+        cluster = inventory.cluster.model_copy(update={"synchronous": "quorum"})
+        inventory = inventory.model_copy(update={"cluster": cluster})
+    split = Split(original, frozenset(names - set(side.hosts)), upgrade.serving, upgrade.old.major)
+    return replace(context, inventory=inventory, split=split)
+
+
+def serving_context(context: Context, facts: Facts) -> Context:
+    """Return the context of the cluster that serves clients, if the facts show an upgrade in progress."""
+    upgrade = find_upgrade(context, facts)
+    return side_context(context, upgrade, upgrade.serving) if upgrade else context

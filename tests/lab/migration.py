@@ -1,0 +1,139 @@
+"""Data and clients for the tests of upgrades and imports."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import threading
+import time
+from contextlib import contextmanager
+
+import psycopg
+from tests.lab.conftest import DB, PROXIES
+
+SCHEMA = """
+create table orders (id bigint generated always as identity primary key, client int, n int, touched int default 0,
+                     embedding vector(3), doc jsonb, unique (client, n));
+create index on orders using hnsw (embedding vector_l2_ops);
+create table events (id serial, client int, n int, primary key (client, n)) partition by hash (client);
+create table events_0 partition of events for values with (modulus 2, remainder 0);
+create table events_1 partition of events for values with (modulus 2, remainder 1);
+create table keyless (client int, counter int);
+insert into keyless select generate_series(0, 19), 0;
+create schema "Odd ""schema";
+create table "Odd ""schema"."a {table} 100%" ("it's" text primary key, twice int generated always as (2) stored);
+insert into "Odd ""schema"."a {table} 100%" values ('x');
+create sequence unused start 40;
+create materialized view fixed as select g from generate_series(1, 5) g;
+create materialized view totals as select count(*) from orders;
+"""
+# One transaction: every table gets the row or none does
+WRITE = """
+with o as (insert into orders (client, n, embedding, doc) values (%(c)s, %(n)s, %(v)s, '{"a": 1}') returning id),
+     e as (insert into events (client, n) values (%(c)s, %(n)s) returning id),
+     k as (update keyless set counter = counter + 1 where client = %(c)s)
+select o.id, e.id from o, e
+"""
+
+
+class Writers:
+    """Clients of the tables in `SCHEMA`. `connect(client)` opens a connection; after an error they reconnect."""
+
+    def __init__(self, connect, clients, pause=0.02):
+        self._connect, self._pause, self._stop = connect, pause, threading.Event()
+        self.acknowledged = {}
+        """The ids of the order and the event, by client and number."""
+        self.errors, self.longest = [], 0.0
+        self._last = dict.fromkeys(clients, time.monotonic())
+        self._threads = [threading.Thread(target=self._write, args=(each,), daemon=True) for each in clients]
+        for thread in self._threads:
+            thread.start()
+
+    def _write(self, client):
+        numbers = itertools.count(int(time.time() * 100) % 10**9)
+        while not self._stop.is_set():
+            try:
+                with self._connect(client) as connection:
+                    while not self._stop.wait(self._pause):
+                        n = next(numbers)
+                        values = {"c": client, "n": n, "v": f"[{client},{n % 1000},1]"}
+                        self.acknowledged[client, n] = connection.execute(WRITE, values).fetchone()
+                        self.longest = max(self.longest, time.monotonic() - self._last[client])
+                        self._last[client] = time.monotonic()
+            except psycopg.Error as error:
+                self.errors.append(f"client {client}: {' '.join(str(error).split())}")
+                self._stop.wait(0.1)
+
+    def await_writes(self, seconds=90):
+        since = time.monotonic()
+        while min(self._last.values()) < since:
+            assert time.monotonic() < since + seconds, f"clients cannot write: {self.errors[-2:]}"
+            time.sleep(0.05)
+
+    def reset(self):
+        self.await_writes()
+        self.errors, self.longest = [], 0.0
+
+    def stop(self):
+        self._stop.set()
+        for thread in self._threads:
+            thread.join(90)
+
+    def verify(self, connection, clients):
+        """Assert that the database has every acknowledged row of these clients, with the ids that they were told."""
+        told = {key: ids for key, ids in dict(self.acknowledged).items() if key[0] in clients}
+        query = "select client, n, o.id, e.id from orders o join events e using (client, n)"
+        found = {(client, n): tuple(ids) for client, n, *ids in connection.execute(query)}
+        assert told
+        assert {key: found.get(key) for key in told} == told
+        assert len({ids[1] for ids in found.values()}) == len(found), "a sequence value was used twice"
+        query = "select count(*) from keyless k where counter <> (select count(*) from orders where client = k.client)"
+        assert connection.execute(query).fetchone() == (0,)
+
+
+@contextmanager
+def writing(lab, databases=("keybuzz",), clients=4):
+    """Write through both PgBouncers. `check()` of the result checks every database."""
+
+    def connect(client):
+        database = databases[client // 2 % len(databases)]
+        return lab.connect(
+            PROXIES[client % 2], 6432, dbname=database, keepalives_idle=5, keepalives_interval=2
+        )
+
+    writers = Writers(connect, range(clients))
+
+    def check():
+        writers.await_writes()
+        for index, database in enumerate(databases):
+            with lab.connect(PROXIES[0], 6432, dbname=database) as connection:
+                writers.verify(connection, [c for c in range(clients) if c // 2 % len(databases) == index])
+
+    writers.check = check
+    try:
+        writers.await_writes()
+        yield writers
+    finally:
+        writers.stop()
+
+
+def run(lab, *words):
+    """Run a command that must succeed, and return its JSON output."""
+    ran = lab.kbpg("--json", "--yes", *words, timeout=1500)
+    assert ran.code == 0, ran.output
+    return json.loads(ran.out)
+
+
+def version(lab):
+    return int(lab.one(PROXIES[0], 6432, "show server_version_num")) // 10000
+
+
+def writable_hosts(lab):
+    """Return the major version of each db host on which the application's database accepts ordinary writes."""
+    query = (
+        "select current_setting('server_version_num')::int / 10000 from pg_database where datname = current_database()"
+        " and datconnlimit <> 0 and current_setting('transaction_read_only') = 'off'"
+    )
+    psql = f'docker exec patroni psql -U kb_admin -d keybuzz -Atc "{query}"'
+    found = {host: lab.sh(host, psql, check=False).strip() for host in DB}
+    return {host: int(major) for host, major in found.items() if major}
