@@ -14,13 +14,14 @@ AREAS = {
     "failover": "switchover unlogged failover_time raft short_ttl watchdog",
     "extensions": "extensions",
     "cdc": "cdc",
+    "import": "import",
     "drills": "drills",
     "backup": "backup* restore* archive soak clone",
     "monitoring": "monitoring alarms dashboards",
     "health": "status validate findings repair",
     "security": "tls certificate_expiry rotate secrets firewall keys containers",
     "operations": "operations host_away leaving moved_host renamed_hosts reboot",
-    "upgrade": "upgrade major_versions collations image_change images patroni33",
+    "upgrade": "upgrade major_versions major_upgrade* collations image_change images patroni33",
 }
 """Each word is a glob for NAME in `test_NAME.py`. Every file belongs to exactly one area."""
 

@@ -317,6 +317,19 @@ def backed(lab: Lab) -> Iterator[Path]:
     path.unlink()
 
 
+EARLIER = "1d8b9d5"
+"""The last commit that wrote format 2."""
+
+
+def install_earlier_version(inventory, directory):
+    root = Path(__file__).parents[2]
+    source = subprocess.run(["git", "-C", root, "archive", EARLIER], stdout=subprocess.PIPE, check=True)
+    subprocess.run(["tar", "-x", "-C", directory], input=source.stdout, check=True)
+    environment = {**ENVIRONMENT, "PYTHONPATH": str(directory / "src")}
+    argv = [sys.executable, "-m", "kbpg", "-i", inventory, "apply-all"]
+    subprocess.run(argv, env=environment, cwd=directory, check=True, timeout=600)
+
+
 @contextmanager
 def own_cluster(lab: Lab, major: int, **settings: Any) -> Iterator[Lab]:
     """A new cluster with an inventory of its own, which tests may change with `edit`. It is removed afterwards."""

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import itertools
 import json
+import subprocess
 import threading
 import time
 from contextlib import contextmanager
+from dataclasses import replace
 
 import psycopg
 from tests.lab.conftest import DB, PROXIES
+
+from kbpg.lab.docker import NETWORK, docker, inspect
+from kbpg.lab.standin_postgresql import PG16_14, build_pgvector_image
 
 SCHEMA = """
 create table orders (id bigint generated always as identity primary key, client int, n int, touched int default 0,
@@ -137,3 +142,66 @@ def writable_hosts(lab):
     psql = f'docker exec patroni psql -U kb_admin -d keybuzz -Atc "{query}"'
     found = {host: lab.sh(host, psql, check=False).strip() for host in DB}
     return {host: int(major) for host, major in found.items() if major}
+
+
+SOURCE_PASSWORD = "s0urce-Pa55 w:o\\r'd"
+
+
+class PlainServer:
+    """A PostgreSQL 15 on the lab's network. `shop` owns the database `shop`, and may replicate but is no superuser."""
+
+    NAME = "kbpg-import-source"
+    IMAGE = f"pgvector/pgvector:{PG16_14.pgvector}-pg15-trixie"
+    START = (
+        "initdb -D /tmp/data -U postgres -E UTF8 --locale=C.UTF-8 --auth-local=trust && "
+        "echo 'host all all all scram-sha-256' >> /tmp/data/pg_hba.conf && "
+        "exec postgres -D /tmp/data -k /tmp -c listen_addresses='*' -c wal_level=logical"
+    )
+
+    def __init__(self, lab):
+        self._lab = lab
+        self.address = lab.addresses[DB[0]].rpartition(".")[0] + ".200"
+        self.uri = f"postgresql://shop@{self.address}/shop"
+
+    def __enter__(self):
+        if not inspect("image", self.IMAGE):
+            build_pgvector_image(self.IMAGE, replace(PG16_14, minor="15.18"))
+        self.__exit__()
+        place = (
+            "--network",
+            NETWORK,
+            "--ip",
+            self.address,
+            "--user",
+            "999",
+            "--env",
+            "PGHOST=/tmp",
+            "--shm-size=1g",
+        )
+        docker(
+            "run", "--detach", "--name", self.NAME, *place, "--entrypoint", "sh", self.IMAGE, "-c", self.START
+        )
+        ready = ["docker", "exec", self.NAME, "pg_isready", "--quiet"]
+        self._lab.until(lambda: subprocess.run(ready, check=False).returncode == 0, 60, "the source")
+        literal = SOURCE_PASSWORD.replace("'", "''")
+        self.admin(f"create role shop login replication password '{literal}'", "postgres")
+        self.admin("create database shop owner shop", "postgres")
+        self.admin("create extension vector")
+        return self
+
+    def __exit__(self, *_):
+        subprocess.run(["docker", "rm", "--force", "--volumes", self.NAME], capture_output=True, check=False)
+
+    def admin(self, statement, database="shop"):
+        psql = ("psql", "-U", "postgres", "-d", database, "-XAtqc", statement)
+        return docker(
+            "exec", "--env", "PGOPTIONS=-c default_transaction_read_only=off", self.NAME, *psql
+        ).strip()
+
+    def connect(self, **more):
+        return psycopg.connect(self.uri, password=SOURCE_PASSWORD, autocommit=True, **more)
+
+    def pgbench(self, *options):
+        """Start pgbench, and return its process."""
+        argv = ["docker", "exec", self.NAME, "pgbench", "-U", "shop", *options, "shop"]
+        return subprocess.Popen(argv, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

@@ -1,9 +1,6 @@
 """Backups made by an earlier version of kbpg."""
 
-import subprocess
-import sys
 from datetime import datetime
-from pathlib import Path
 
 from tests.lab.backups import (
     MARKS,
@@ -14,21 +11,9 @@ from tests.lab.backups import (
     until,
     write_inventory,
 )
-from tests.lab.conftest import DB, ENVIRONMENT
+from tests.lab.conftest import DB, install_earlier_version
 
 pytestmark = MARKS
-
-EARLIER = "1d8b9d5"
-"""The last commit that did not detect gaps in the archive."""
-
-
-def install_earlier_version(inventory, directory):
-    root = Path(__file__).parents[2]
-    source = subprocess.run(["git", "-C", root, "archive", EARLIER], stdout=subprocess.PIPE, check=True)
-    subprocess.run(["tar", "-x", "-C", directory], input=source.stdout, check=True)
-    environment = {**ENVIRONMENT, "PYTHONPATH": str(directory / "src")}
-    argv = [sys.executable, "-m", "kbpg", "-i", inventory, "apply-all"]
-    subprocess.run(argv, env=environment, cwd=directory, check=True, timeout=600)
 
 
 def in_window(listing, target):

@@ -9,6 +9,7 @@ from tests.lab.conftest import DB, killed_on_exit
 
 from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.schedule import schedule
+from kbpg.lab.images import ensure_base_images
 
 pytestmark = [pytest.mark.lab, pytest.mark.drills, pytest.mark.timeout(1800)]
 
@@ -17,7 +18,12 @@ pytestmark = [pytest.mark.lab, pytest.mark.drills, pytest.mark.timeout(1800)]
 def empty(lab, request):
     """The inventory of a new cluster with backups; other tests leave tables behind."""
     lab.wipe()
-    return request.getfixturevalue("backed")
+    for major in (17, 18):
+        ensure_base_images(print, major)
+    inventory = request.getfixturevalue("backed")
+    ran = lab.kbpg("config", "set", "wal_level=logical", "--yes", inventory=inventory)  # for the upgrade
+    assert ran.code == 0, ran.output
+    return inventory
 
 
 def assert_clean(lab):
@@ -60,7 +66,7 @@ def test_injected_outage_is_undone_when_kbpg_is_interrupted_or_killed(lab, empty
     assert_clean(lab)
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, 2, 3])
 def test_restores_match_the_ledger(lab, empty, seed):
     events = str(sum(event.count for event in EVENTS))
     ran = lab.kbpg(

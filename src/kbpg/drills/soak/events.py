@@ -16,6 +16,7 @@ from kbpg.drills.soak.state import Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
 from kbpg.errors import KbpgError, Refused
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 
 SERVICE_PASSWORDS = ("superuser", "replication", "rewind", "pgbouncer")
 """The passwords besides the application's that PostgreSQL stores, and that a restore could therefore roll back."""
@@ -158,6 +159,29 @@ def _cut_over(soak: Soak, target: float | None) -> None:
     checks.check_live_rows(soak)
 
 
+def _upgrade_and_undo(soak: Soak, random: Random) -> str:
+    if soak.cutovers:
+        soak.kbpg("restore", "--discard")
+    current = soak.ground.context.inventory.versions.postgresql
+    major, since = (
+        random.choice([each for each in SUPPORTED_POSTGRESQL if each > current]),
+        soak.server_time_after_commits(),
+    )
+    soak.kbpg("upgrade", "--to", str(major))
+    soak.clients.await_commits()
+    soak.kbpg("upgrade", "--undo")
+    soak.replayed.append((since, soak.server_time_after_commits()))
+    checks.check_live_rows(soak)
+    return f"to {major}, and undone"
+
+
+def _skip_reason_without_upgrade(inventory: Inventory, lab: bool) -> str:
+    if inventory.versions.postgresql == max(SUPPORTED_POSTGRESQL):
+        return "there is no newer major version"
+    logical = inventory.postgresql.parameters.get("wal_level") == "logical"
+    return "" if logical else "the inventory does not set wal_level: logical"
+
+
 def _skip_reason_without_power_control(inventory: Inventory, lab: bool) -> str:
     configured = lab or (inventory.drills.power_off and inventory.drills.power_on)
     return "" if configured else "the inventory does not set drills.power_off and drills.power_on"
@@ -202,4 +226,11 @@ EVENTS = (
     ),
     Event("restore", _restore, needs_healthy=True, needs_repository=True),
     Event("undo", _undo_restore, needs_healthy=True, needs_repository=True),
+    Event(
+        "upgrade",
+        _upgrade_and_undo,
+        needs_healthy=True,
+        needs_repository=True,
+        unavailable=_skip_reason_without_upgrade,
+    ),
 )

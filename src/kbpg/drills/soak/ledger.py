@@ -88,7 +88,14 @@ class Branch:
 class Ledger:
     """A snapshot of what clients were told. Raises `KbpgError` unless they have committed after each cutover."""
 
-    def __init__(self, commits: Iterable[Commit], cutovers: Sequence[Cutover] = ()) -> None:
+    def __init__(
+        self,
+        commits: Iterable[Commit],
+        cutovers: Sequence[Cutover] = (),
+        inexact: Sequence[tuple[float, float]] = (),
+    ) -> None:
+        """`inexact` are periods that must not be recovery targets."""
+        self._inexact = inexact
         ordered = sorted(commits, key=lambda commit: commit.earliest)
         self._unknown = [commit for commit in ordered if commit.timeline is None]
         self._acknowledged = rest = [commit for commit in ordered if commit.timeline is not None]
@@ -128,6 +135,10 @@ class Ledger:
             (max(since, branch.first_commit_time), min(until, branch.last_commit_time))
             for branch in self._branches
         ]
+        for first, last in self._inexact:
+            spans = [
+                part for start, end in spans for part in ((start, min(end, first)), (max(start, last), end))
+            ]
         spans = [(start, end) for start, end in spans if start < end]
         ((start, end),) = random.choices(spans, [end - start for start, end in spans])
         return random.uniform(start, end)

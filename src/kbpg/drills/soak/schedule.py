@@ -30,6 +30,11 @@ def schedule(seed: int, events: Sequence[Event]) -> Iterator[Step]:
         deck = _shuffle_round(random, events)
         if tuple(event.name for event in deck if event.name in ORDERED_EVENTS) != ORDERED_EVENTS:
             continue
+        names = [event.name for event in deck]
+        if (
+            "upgrade" in names[names.index("restore") : names.index("undo")]
+        ):  # it discards the data for the undo
+            continue
         for event in deck:
             yield Step(event, event.needs_healthy or random.random() < 0.5, random.getrandbits(32))
 

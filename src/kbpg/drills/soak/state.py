@@ -35,6 +35,8 @@ class Soak:
         """The host with the data that the last cutover replaced."""
         self.revoked: list[tuple[float, Credentials]] = []
         """When each password rotation began, and the credentials until then."""
+        self.replayed: list[tuple[float, float]] = []
+        """The periods of upgrades, in which the archive has each commit later than its client saw it."""
         self.outage_end: float | None = None
 
     def server_time_after_commits(self) -> float:
@@ -43,7 +45,7 @@ class Soak:
 
     def ledger(self) -> Ledger:
         """Return the ledger as of now."""
-        return Ledger(self.clients.commits(), self.cutovers)
+        return Ledger(self.clients.commits(), self.cutovers, self.replayed)
 
     def reload_credentials(self) -> None:
         """Use the passwords and certificates that a command has written."""

@@ -167,6 +167,7 @@ def check_raft_quorum(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every Raft member has a quorum, is connected to all its peers, and reports the same leader."""
     snapshot, names = subject.snapshot, subject.context.db_names
     problems, evidence, leaders, whole = [], [], set(), 0
+    peers = len(subject.context.inventory.db) - 1
     for name in names:
         status, reason = subject.get_fact_or_error(snapshot.ask.raft, name)
         if status is None:
@@ -176,15 +177,15 @@ def check_raft_quorum(subject: AcceptanceSubject) -> CheckVerdict:
         leaders.add(status.leader)
         evidence.append(
             f"{name}: quorum {'yes' if status.has_quorum else 'no'}, "
-            f"{len(status.partners) - len(away)} of {len(subject.context.inventory.db) - 1} peers, leader {status.leader},"
+            f"{len(status.partners) - len(away)} of {peers} peers, leader {status.leader},"
             f" term {status.term}, commit index {status.commit_index}"
         )
         if not status.has_quorum:
             problems.append(f"{name} has no quorum")
         if away:
             problems.append(f"{name} is not connected to {', '.join(away)}")
-        if len(status.partners) != len(names) - 1:
-            problems.append(f"{name} has {len(status.partners)} peers, expected {len(names) - 1}")
+        if len(status.partners) != peers:
+            problems.append(f"{name} has {len(status.partners)} peers, expected {peers}")
         whole += status.has_quorum and not away
     if len(leaders) > 1:
         problems.append(f"members report different Raft leaders: {', '.join(map(str, leaders))}")

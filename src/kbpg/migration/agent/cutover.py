@@ -86,6 +86,7 @@ def cut_over(link: Link, await_signal: Callable[[], bool]) -> bool:
     The commit that opens the target decides. After any earlier failure the source is opened again; after a failure
     of that commit it stays closed, because the outcome is unknown.
     """
+    fence.fence(link.target)  # it already is, unless an asynchronous failover has lost that commit
     require_everything_replicated(link)
     sequences = [SequenceCopy(source, target, extensions=True) for source, target in link.pairs]
     for each in sequences:
@@ -98,10 +99,12 @@ def cut_over(link: Link, await_signal: Callable[[], bool]) -> bool:
             fence.fence(link.source)
             drain(link, sequences)
             require_everything_replicated(link)
+            link.target.main.run("begin")
+            fence.unfence(link.target)
     except BaseException:
         source = Server(link.source.parameters)
         source.stop_earlier_agents()
         fence.unfence(source)
         raise
-    fence.unfence(link.target)
+    link.target.main.run("commit")
     return True

@@ -21,9 +21,12 @@ READ_ONLY = "default_transaction_read_only"
 
 _BLOCK_DDL = f"""
 create schema {UPGRADE};
-create function {UPGRADE}.block_ddl() returns event_trigger language plpgsql set search_path = pg_catalog, pg_temp as $$
+create function {UPGRADE}.block_ddl() returns event_trigger language plpgsql
+  set search_path = pg_catalog, pg_temp set kbpg.database = {{}} as $$
 begin
-  if tg_event = 'ddl_command_start' then  -- these commit before the other events fire
+  if current_database() <> current_setting('kbpg.database') then  -- a copy that was restored under another name
+    return;
+  elsif tg_event = 'ddl_command_start' then  -- these commit before the other events fire
     if tg_tag not in ('CREATE INDEX', 'DROP INDEX', 'ALTER TABLE') or current_query() !~* 'concurrently' then
       return;
     end if;
@@ -47,7 +50,7 @@ create event trigger {UPGRADE}_drop on sql_drop execute function {UPGRADE}.block
 
 
 def block_ddl(session: Session) -> None:
-    session.run(_BLOCK_DDL)
+    session.run(_BLOCK_DDL, session.connection.info.dbname)
 
 
 def allow_ddl(session: Session) -> None:

@@ -29,7 +29,7 @@ from kbpg.services.patroni import ConfigFact, NodeFact, member_name
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.workflow import OpeningSession, UnfinishedWork
 
-AGENT_TIMEOUT = 30.0
+AGENT_TIMEOUT = 10.0
 """Seconds for the agent to end a cutover, which it gives up after `DRAIN_TIMEOUT`."""
 PREPARATION_TIMEOUT = 3600.0
 WRITE_TIMEOUT = 30.0
@@ -298,11 +298,14 @@ def settle(sides: Sides) -> None:
         _settle_in_place(sides)
         return
     target = state.other_side
-    opened = _is_open(sides, target.major)
-    if opened is None and not _is_open(sides, state.serving):
-        raise _unknown_outcome(", ".join(target.hosts), target.major)
-    serving = target.major if opened else state.serving
-    sides.call(serving, "open_cluster")
+    serving = state.serving
+    # The agent opens the target only while the source is closed
+    if not _is_open(sides, serving):
+        opened = _is_open(sides, target.major)
+        if opened is None:
+            raise _unknown_outcome(", ".join(target.hosts), target.major)
+        serving = target.major if opened else serving
+        sides.call(serving, "open_cluster")
     route_to(sides.site(serving), await_primary(sides.site(serving)))
     sides.record(serving=serving, phase=RUNNING)
 
