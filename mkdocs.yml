@@ -22,6 +22,8 @@ nav:
       - configuration.md
       - extensions.md
       - cdc.md
+      - import.md
+      - major-upgrade.md
       - growing.md
       - adopting.md
       - backup.md

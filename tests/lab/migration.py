@@ -92,7 +92,10 @@ class Writers:
         assert told
         assert {key: found.get(key) for key in told} == told
         assert len({ids[1] for ids in found.values()}) == len(found), "a sequence value was used twice"
-        query = "select count(*) from keyless k where counter <> (select count(*) from orders where client = k.client)"
+        query = (
+            "select count(*) from keyless k where counter <> (select count(*) from orders where client = "
+            "k.client)"
+        )
         assert connection.execute(query).fetchone() == (0,)
 
 
@@ -136,7 +139,8 @@ def version(lab):
 def writable_hosts(lab):
     """Return the major version of each db host on which the application's database accepts ordinary writes."""
     query = (
-        "select current_setting('server_version_num')::int / 10000 from pg_database where datname = current_database()"
+        "select current_setting('server_version_num')::int / 10000 from pg_database where datname = "
+        "current_database()"
         " and datconnlimit <> 0 and current_setting('transaction_read_only') = 'off'"
     )
     psql = f'docker exec patroni psql -U kb_admin -d keybuzz -Atc "{query}"'
@@ -148,7 +152,7 @@ SOURCE_PASSWORD = "s0urce-Pa55 w:o\\r'd"
 
 
 class PlainServer:
-    """A PostgreSQL 15 on the lab's network. `shop` owns the database `shop`, and may replicate but is no superuser."""
+    """A PostgreSQL 15 on the lab's network. `shop` owns the database `shop` and may replicate."""
 
     NAME = "kbpg-import-source"
     IMAGE = f"pgvector/pgvector:{PG16_14.pgvector}-pg15-trixie"

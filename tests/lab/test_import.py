@@ -1,4 +1,4 @@
-"""`kbpg import` from a plain PostgreSQL 15, as a user who is not a superuser, while pgbench and other clients write."""
+"""`kbpg import` from a plain PostgreSQL 15, as a user who is not a superuser, under pgbench."""
 
 import json
 import subprocess
@@ -13,7 +13,10 @@ from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, PlainServer, Writers, r
 pytestmark = [pytest.mark.lab, pytest.mark.ordered, pytest.mark.timeout(900)]
 
 PROXY = PROXIES[0]
-TRACES = "select (select count(*) from pg_replication_slots) + (select count(*) from pg_publication) + (select count(*) from pg_class where relreplident = 'f')"
+TRACES = (
+    "select (select count(*) from pg_replication_slots) + (select count(*) from pg_publication) + (select "
+    "count(*) from pg_class where relreplident = 'f')"
+)
 BALANCES = """
 select (select sum(abalance) from pgbench_accounts), (select sum(tbalance) from pgbench_tellers),
        (select sum(bbalance) from pgbench_branches), (select sum(delta) from pgbench_history),

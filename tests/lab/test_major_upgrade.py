@@ -16,7 +16,8 @@ DATABASES = ("keybuzz", "shop")
 PROXY = PROXIES[0]
 TRACES = """
 select (select count(*) from pg_publication) + (select count(*) from pg_subscription)
-     + (select count(*) from pg_event_trigger) + (select count(*) from pg_replication_slots where slot_type = 'logical')
+     + (select count(*) from pg_event_trigger)
+     + (select count(*) from pg_replication_slots where slot_type = 'logical')
      + (select count(*) from pg_class where relreplident = 'f')
 """
 OBSTACLES = """

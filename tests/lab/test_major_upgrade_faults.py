@@ -155,8 +155,11 @@ def test_both_primaries_lose_power_while_the_new_one_follows(cluster, clients):
 
 def test_a_difference_in_the_rows_stops_the_cutover(cluster, clients):
     # As a replica, so that the change does not travel back
-    change = "set default_transaction_read_only = off; commit; select pg_replication_origin_create('t{0}');"
-    change += ' select pg_replication_origin_session_setup(\'t{0}\'); update "Odd ""schema"."a {{table}} 100%" set "it\'s" = \'{0}\''
+    change = """
+set default_transaction_read_only = off;
+select pg_replication_origin_create('{0}'), pg_replication_origin_session_setup('{0}');
+update "Odd ""schema"."a {{table}} 100%" set "it's" = '{0}'
+"""
     follower = primary_of(cluster, 17)
     psql(cluster, follower, change.format("y"), "keybuzz")
     refused = cluster.kbpg(*UPGRADE, "--yes")
@@ -259,10 +262,8 @@ def test_in_place_killed_during_pg_upgrade_and_during_finish(cluster):
     with writing(cluster) as writers:
         primary = cluster.leader()
         with killed_on_exit(cluster.start(*UPGRADE, "--in-place", "--yes")):
-            running = lambda: cluster.sh(
-                primary, "docker top kbpg-upgrade | grep bin/pg_upgrade", check=False
-            )  # noqa: E731
-            cluster.until(running, 200, "pg_upgrade")
+            running = "docker top kbpg-upgrade | grep bin/pg_upgrade"
+            cluster.until(lambda: cluster.sh(primary, running, check=False), 200, "pg_upgrade")
         assert_serves(cluster, writers, 17)
         await_unlocked(cluster)
         run(cluster, *UPGRADE, "--in-place")

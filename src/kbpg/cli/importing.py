@@ -225,7 +225,8 @@ def _end_import(options: Options, console: Console, importer: Importer, *, abort
         result = {"database": state.database}
         lines = [
             Line(
-                f"database {state.database} has all data of {state.source_name}, which is now read-only ({seconds:.1f} s)",
+                f"database {state.database} has all data of {state.source_name}, which is now read-only "
+                f"({seconds:.1f} s)",
                 Style.GOOD,
             ),
             Line("point the applications to this cluster: kbpg uri", Style.HINT),

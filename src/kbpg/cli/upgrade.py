@@ -135,9 +135,15 @@ def _single_copy_warning(major: int, host: str) -> Line:
 
 def _announce(state: Upgrade, first: str) -> list[Line]:
     if state.in_place:
-        how = "clients wait while pg_upgrade runs, or get errors after pgbouncer.query_wait_timeout; --undo loses later writes"
+        how = (
+            "clients wait while pg_upgrade runs, or get errors after pgbouncer.query_wait_timeout; --undo "
+            "loses later writes"
+        )
     else:
-        how = "DDL is blocked until --finish or --undo; at the cutover, PgBouncer's clients wait and all others reconnect"
+        how = (
+            "DDL is blocked until --finish or --undo; at the cutover, PgBouncer's clients wait and all "
+            "others reconnect"
+        )
     alone = state.in_place or len(state.old.hosts) < 4
     return [
         Line(f"{first} becomes the primary of PostgreSQL {state.new.major}"),
@@ -192,7 +198,10 @@ def _run_upgrade(
         waits = cutover.cut_over(sides)
     site.say(f"PostgreSQL {to} serves clients")
     upgrade.complete_cutover(sides)
-    hint = f"kbpg upgrade --finish converts {', '.join(sides.state.old.hosts)}; --undo returns to PostgreSQL {state.old.major}"
+    hint = (
+        f"kbpg upgrade --finish converts {', '.join(sides.state.old.hosts)}; --undo returns to PostgreSQL "
+        f"{state.old.major}"
+    )
     _report(options, console, sides.state, waits, f"PostgreSQL {to} serves clients", hint)
 
 

@@ -186,7 +186,8 @@ class Cluster(Section):
     )
     namespace: ClusterName | None = Field(
         None,
-        description="Patroni's namespace in Raft; kbpg upgrade --finish sets it, and it cannot be changed by hand (null: Patroni's default)",
+        description="Patroni's namespace in Raft; kbpg upgrade --finish sets it, and it cannot be changed by hand "
+        "(null: Patroni's default)",
     )
     database: Identifier = Field("keybuzz", description="the application database")
     superuser: Identifier = Field("kb_admin", description="the superuser, used by administrators and by kbpg")

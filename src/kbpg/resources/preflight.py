@@ -311,7 +311,8 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
     namespace = parse_json_object(found.text if found else None).get("namespace")
     if why is None and seen.present and namespace != inventory.cluster.namespace:
         return PreflightProblem(
-            "cluster.namespace differs from the one that this node uses; a node in another one would become a second primary",
+            "cluster.namespace differs from the one that this node uses; a node in another one would "
+            "become a second primary",
             f"set cluster.namespace: {namespace or 'null'}",
         )
     if why is None:

@@ -35,7 +35,7 @@ ITEMS = [*(f"4.{n}" for n in range(1, 13)), *(f"5.{n}" for n in range(1, 33))]
 CONTEXT = context()
 DB, PROXY = CONTEXT.inventory.db[0], CONTEXT.inventory.proxies[0]
 SPECS = {
-    "patroni": node._container_spec(CONTEXT, DB),
+    "patroni": node.patroni_container_spec(CONTEXT, DB),
     "haproxy": s03_haproxy._container_spec(CONTEXT),
     "pgbouncer": s04_pgbouncer._container_spec(CONTEXT, PROXY),
 }
@@ -226,14 +226,14 @@ def test_one_off_containers_are_equally_restricted() -> None:
     runs = [m for text in SOURCES.values() for m in re.findall(r'"docker", "run",[^\n\]]*', text)]
     # `docker run --detach` is a container that stays: ContainerSpec
     assert [line for line in runs if "ONE_OFF_OPTIONS" not in line and "--detach" not in line] == []
-    assert len(runs) == 8
+    assert len(runs) == 9
     assert set(ONE_OFF_OPTIONS) - set(ONE_OFF_OPTIONS_WITH_NETWORK) == {"none"}
 
 
 def test_changed_connection_limit_does_not_recreate_the_container() -> None:
     def spec(settings: str) -> ContainerSpec:
         wanted = context(settings)
-        return node._container_spec(wanted, wanted.inventory.db[0])
+        return node.patroni_container_spec(wanted, wanted.inventory.db[0])
 
     assert spec("postgresql: {max_connections: 3000}\n").expected_state() == SPECS["patroni"].expected_state()
     assert spec("postgresql: {max_connections: 4000}\n").pids_limit == 8192

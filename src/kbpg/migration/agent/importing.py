@@ -158,12 +158,16 @@ class Import:
         )
         staging = self.target.database(STAGING)
         schemas = (
-            "select nspname from pg_namespace n where nspname !~ '^pg_' and nspname <> 'information_schema' and not exists"
+            "select nspname from pg_namespace n where nspname !~ '^pg_' and nspname <> "
+            "'information_schema' and not exists"
             " (select from pg_depend where classid = 'pg_namespace'::regclass and objid = n.oid and deptype = 'e')"
         )
         for name in self.source.main.column(schemas):
             staging.run("create schema if not exists {} authorization {}", Identifier(name), owner)
-        extensions = "select extname, nspname from pg_extension e, pg_namespace n where n.oid = extnamespace order by e.oid"
+        extensions = (
+            "select extname, nspname from pg_extension e, pg_namespace n where n.oid = extnamespace order by "
+            "e.oid"
+        )
         for name, schema in self.source.main.rows(extensions):
             staging.run(
                 "create extension if not exists {} schema {} cascade", Identifier(name), Identifier(schema)
@@ -208,6 +212,16 @@ class Import:
                 f"database {self.into} is no longer empty", contents[:12], "move or drop these objects"
             )
 
+    def _require_everything_replicated(self) -> None:
+        query = (
+            "select from pg_largeobject_metadata"
+            " union all select from pg_prepared_xacts where database = current_database() limit 1"
+        )
+        if self.source.main.rows(query):
+            raise AgentError(
+                "the source has large objects or prepared transactions, which are not replicated"
+            )
+
     def close_source(self, read_only: str | None) -> None:
         """Make the source read-only and drain it. After a failure its default is `read_only` again."""
         self._require_empty_target()
@@ -218,11 +232,7 @@ class Import:
             with deadline(DRAIN_TIMEOUT):
                 self.source.main.run(fence.set_read_only(self.database, "on"))
                 drain(self.link, sequences)
-                query = "select from pg_largeobject_metadata union all select from pg_prepared_xacts where database = current_database()"
-                if self.source.main.rows(f"{query} limit 1"):
-                    raise AgentError(
-                        "the source has large objects or prepared transactions, which are not replicated"
-                    )
+                self._require_everything_replicated()
         except BaseException as error:
             source = Server(self.source.parameters)
             source.stop_earlier_agents()

@@ -70,7 +70,8 @@ SERVER_RULES = (
         "logical-slots",
         UPGRADES,
         "logical replication slots cannot be upgraded",
-        "let their consumers catch up, remove them from the inventory and run kbpg slots drop; add them again afterwards",
+        "let their consumers catch up, remove them from the inventory and run kbpg slots drop; add them "
+        "again afterwards",
         "select slot_name::text from pg_replication_slots where slot_type = 'logical'",
     ),
     Rule(
@@ -92,7 +93,8 @@ SERVER_RULES = (
         UPGRADES,
         "databases do not allow connections",
         "run ALTER DATABASE … ALLOW_CONNECTIONS true, or drop them",
-        "select datname::text from pg_database where datname <> 'template0' and (not datallowconn or datconnlimit = -2)",
+        "select datname::text from pg_database where datname <> 'template0' and (not datallowconn or "
+        "datconnlimit = -2)",
     ),
 )
 DATABASE_RULES = (
@@ -144,7 +146,8 @@ DATABASE_RULES = (
         "the user cannot read these relations",
         "grant it SELECT on them and USAGE on their schemas",
         _tables(
-            f"relkind in ('r', 'p', 'S', 'm') and not {IN_EXTENSION} and not (has_table_privilege(c.oid, 'select') and has_schema_privilege(relnamespace, 'usage'))"
+            f"relkind in ('r', 'p', 'S', 'm') and not {IN_EXTENSION} and not (has_table_privilege(c.oid, "
+            "'select') and has_schema_privilege(relnamespace, 'usage'))"
         ),
     ),
     Rule(
@@ -152,7 +155,8 @@ DATABASE_RULES = (
         (IMPORT,),
         "the user does not own the database, so it cannot make it read-only at the cutover",
         "connect as its owner, or as a member of the owner's role",
-        "select datname::text from pg_database where datname = current_database() and not pg_has_role(datdba, 'usage')",
+        "select datname::text from pg_database where datname = current_database() and not "
+        "pg_has_role(datdba, 'usage')",
     ),
     Rule(
         "foreign-servers",
@@ -174,7 +178,9 @@ DATABASE_RULES = (
         IMPORTS,
         "the privileges of these roles are not imported; the target database's owner will own everything",
         "add the roles and their grants to the inventory",
-        f"select distinct r::regrole::text from {USER_RELATIONS} c, aclexplode(coalesce(relacl, acldefault('r', relowner))) a, lateral (select a.grantee) g (r) where r not in (0, (select oid from pg_roles where rolname = session_user)) and not {IN_EXTENSION}",
+        f"select distinct r::regrole::text from {USER_RELATIONS} c, aclexplode(coalesce(relacl, "
+        "acldefault('r', relowner))) a, lateral (select a.grantee) g (r) where r not in (0, (select oid "
+        f"from pg_roles where rolname = session_user)) and not {IN_EXTENSION}",
         blocking=False,
     ),
     Rule(
@@ -182,7 +188,8 @@ DATABASE_RULES = (
         IMPORTS,
         "the database's settings are not imported",
         "add them to the database's settings in the inventory",
-        "select unnest(setconfig) from pg_db_role_setting, pg_database d where d.oid = setdatabase and datname = current_database()",
+        "select unnest(setconfig) from pg_db_role_setting, pg_database d where d.oid = setdatabase and "
+        "datname = current_database()",
         blocking=False,
     ),
     Rule(
@@ -220,7 +227,8 @@ def _keyless_tables(session: Session, database: str, mode: str, major: int) -> I
         query = _tables(
             "relkind = 'r' and exists (select from pg_attribute where attrelid = c.oid and attgenerated <> ''"
             " and coalesce((select bool_or(attnum = any(indkey)) from pg_index where indrelid = c.oid"
-            " and case c.relreplident when 'd' then indisprimary and indimmediate when 'i' then indisreplident end), true))"
+            " and case c.relreplident when 'd' then indisprimary and indimmediate when 'i' then "
+            "indisreplident end), true))"
         )
         problem = (
             "PostgreSQL 18 rejects updates of published tables whose replica identity has a generated column"
@@ -237,7 +245,10 @@ def _extensions(session: Session, database: str, known: Mapping[str, Sequence[st
     if newer := [
         f"{name} {version}" for name, version in installed if version not in known.get(name, [version])
     ]:
-        fix = "for pgvector, raise versions.pgvector in the inventory; for an old version, run ALTER EXTENSION … UPDATE"
+        fix = (
+            "for pgvector, raise versions.pgvector in the inventory; for an old version, run ALTER EXTENSION "
+            "… UPDATE"
+        )
         yield Obstacle(
             "extension-version", "the target's image does not support these versions", fix, newer, database
         )
@@ -354,7 +365,10 @@ def _collations(source: Session, target: Session, database: str) -> Iterator[Obs
             blocking=False,
         )
     system = "select collname::text from pg_collation where collnamespace = 'pg_catalog'::regnamespace"
-    used = f"{system} and oid in (select attcollation from pg_attribute union select unnest(indcollation) from pg_index)"
+    used = (
+        f"{system} and oid in (select attcollation from pg_attribute union select unnest(indcollation) from "
+        "pg_index)"
+    )
     if missing := set(source.column(used)) - set(target.column(system)):
         fix = "change the columns and indexes to a collation that this cluster has"
         yield Obstacle(

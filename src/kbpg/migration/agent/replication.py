@@ -54,7 +54,10 @@ def publish(session: Session, name: str, tables: Sequence[Table]) -> None:
 
 
 def published_tables(session: Session, name: str) -> set[str]:
-    query = "select prrelid::regclass::text from pg_publication_rel, pg_publication p where p.oid = prpubid and pubname = {}"
+    query = (
+        "select prrelid::regclass::text from pg_publication_rel, pg_publication p where p.oid = prpubid and "
+        "pubname = {}"
+    )
     return set(session.column(query, name))
 
 
@@ -81,7 +84,10 @@ def unpublish(session: Session, name: str) -> None:
 
 
 def subscription_id(session: Session, name: str) -> int | None:
-    query = "select s.oid from pg_subscription s, pg_database d where d.oid = subdbid and datname = current_database() and subname = {}"
+    query = (
+        "select s.oid from pg_subscription s, pg_database d where d.oid = subdbid and datname = "
+        "current_database() and subname = {}"
+    )
     found: int | None = session.value(query, name)
     return found
 

@@ -14,7 +14,8 @@ _ROLES = """
 select rolname, rolsuper, rolinherit, rolcreaterole, rolcreatedb, rolcanlogin, rolreplication, rolbypassrls,
        rolconnlimit, rolpassword, coalesce(rolvaliduntil, 'infinity')::text from pg_authid where rolname !~ '^pg_'"""
 _MEMBERSHIPS = """
-select pg_get_userbyid(roleid), pg_get_userbyid(member), pg_get_userbyid(grantor), admin_option, inherit_option, set_option
+select pg_get_userbyid(roleid), pg_get_userbyid(member), pg_get_userbyid(grantor),
+       admin_option, inherit_option, set_option
   from pg_auth_members where pg_get_userbyid(member) !~ '^pg_' order by oid"""
 _DATABASES = f"""
 select format('database %I with owner %s and privileges %s', datname, datdba::regrole,

@@ -107,7 +107,10 @@ def _image_obstacles(site: Site, primary: str, image: str, files: Iterable[str])
     try:
         require_same_collations(site, primary, image)
     except Refused as error:
-        fix = "first update the current version's image to the same libraries (kbpg images update), or use kbpg import"
+        fix = (
+            "first update the current version's image to the same libraries (kbpg images update), or use "
+            "kbpg import"
+        )
         yield Obstacle(
             "collation", "the new image changes collations, so indexes would miss rows", fix, error.detail
         )

@@ -183,7 +183,10 @@ class Importer:
             try:
                 self._call("clean_source", reopen=reopen, read_only=self.state.read_only)
             except KbpgError as error:
-                error.hint = "once the source is reachable, run the same command again; add --source-gone if it never will be"
+                error.hint = (
+                    "once the source is reachable, run the same command again; add --source-gone if it never "
+                    "will be"
+                )
                 if not self._source_gone:
                     raise
                 self._site.say(

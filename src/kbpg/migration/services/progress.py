@@ -61,7 +61,10 @@ def describe_import(state: Import, found: ImportProgress | None) -> str:
     if found and (problem := import_problem(state, found)) and state.phase != COPYING:
         doing = problem
     elif found and state.phase == COPYING:
-        doing = f"{'building indexes' if found.indexing else 'copying'}, {_megabytes(found.copied)} of about {_megabytes(state.size)}"
+        doing = (
+            f"{'building indexes' if found.indexing else 'copying'}, {_megabytes(found.copied)} of about "
+            f"{_megabytes(state.size)}"
+        )
     elif found and state.phase == FOLLOWING and not state.offline:
         doing = f"following, last message {found.silent_for:.0f} s ago"
     return f"import of {state.source_name}: {doing}"

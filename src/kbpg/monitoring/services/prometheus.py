@@ -55,7 +55,7 @@ def _to_yaml(document: Mapping[str, Any]) -> bytes:
 
 
 def _prometheus_config(context: Context, alertmanager: str | None) -> dict[str, Any]:
-    by_job = groupby(list_scrape_targets(context), key=lambda target: target.job)
+    by_job = groupby(list_scrape_targets(context.inventory, context.db_hosts), key=lambda target: target.job)
     found: dict[str, Any] = {
         "global": {"scrape_interval": INTERVAL, "evaluation_interval": INTERVAL},
         "rule_files": [RULES],

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.inventory.model import Host
+    from kbpg.inventory.model import Host, Inventory
 
 
 @dataclass(frozen=True)
@@ -20,14 +19,13 @@ class Target:
     port: int
 
 
-def list_scrape_targets(context: Context) -> Iterator[Target]:
-    """Yield all targets, grouped by job."""
-    inventory = context.inventory
-    ports = inventory.ports
+def list_scrape_targets(inventory: Inventory, nodes: Sequence[Host] = ()) -> Iterator[Target]:
+    """Yield all targets, grouped by job. During an upgrade, `nodes` are the db hosts that serve clients."""
+    ports, nodes = inventory.ports, nodes or inventory.db
     for job, port, hosts in (
-        ("patroni", ports.patroni, context.db_hosts),
+        ("patroni", ports.patroni, nodes),
         ("haproxy", ports.stats, inventory.proxies),
-        ("postgresql", ports.postgresql_metrics, context.db_hosts),
+        ("postgresql", ports.postgresql_metrics, nodes),
         ("pgbouncer", ports.pgbouncer_metrics, inventory.proxies),
         ("host", ports.host_metrics, inventory.hosts),
     ):
