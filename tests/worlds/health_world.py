@@ -43,6 +43,7 @@ from kbpg.health.queries import (
 )
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory import load
+from kbpg.migration.services.progress import ImportProgress, ImportProgressFact
 from kbpg.monitoring.steps.exporter_containers import MetricsFact
 from kbpg.resources.container import Container, ContainerSpec, LoadedConfiguration, MemoryCgroupFact
 from kbpg.resources.files import DataDirectory, DataDirectoryFact, Directory, DirectoryFact, File, ListingFact
@@ -371,6 +372,7 @@ class World:
             UnitFact: UnitState(systemd=False),
             MetricsFact: True,
             StanzasFact: {},
+            ImportProgressFact: ImportProgress(0, False, False, None),
             ArchiverFact: Archiver(),
             RepositorySpaceFact: 80 * GB,
             SafeFact: DataLossWindow(40.0, 0.3),
@@ -452,6 +454,8 @@ class World:
         return known[fact.key]
 
     def _rows(self, host: str, fact: RowsFact) -> Any:
+        if fact.name == "upgrade leftovers":
+            return ()
         leads, views = host == self.context.db_names[0], self.ask.views
         slots = tuple(
             (name.replace("-", "_"), "physical", True, "reserved", 0) for name in self.context.db_names[1:]

@@ -1495,6 +1495,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "pgbouncer-vulnerable", "port-blocked", "volume-unmounted",  # in test_server_findings.py
         "slot-lost", "slot-lagging", "slot-not-replicated", "slot-unmanaged",  # in test_cdc_findings.py
         "replica-identity-missing",  # in the lab
+        "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py
     }  # fmt: skip
     assert {check.id for check in diagnose.ALL_CHECKS} == tried | here | left
 

@@ -17,6 +17,7 @@ ELSEWHERE = {
     "docker-settings": "test_docker_settings.py",
     "haproxy-replica-down": "test_read_side.py",
     "host-empty": "test_docker_settings.py",
+    "import-in-progress": "test_import.py",
     "index-rebuild": "test_upgrade.py",
     "memory-promised": "test_findings.py",
     "nofile-low": "test_findings.py",
@@ -39,6 +40,8 @@ ELSEWHERE = {
     "statement-unknown": "test_pooled_clients.py",
     "unlogged-tables": "test_unlogged.py",
     "unmanaged": "test_roles.py",
+    "upgrade-in-progress": "test_major_upgrade_faults.py",
+    "upgrade-not-following": "test_major_upgrade_faults.py",
     "volume-unmounted": "test_servers.py",
 }
 """Findings that are not in `FAULTS`, and the lab test that causes each."""

@@ -22,6 +22,7 @@ from kbpg.services.patroni import ConfigFact
 from kbpg.steps import ALL
 from kbpg.steps.images import patroni_image
 
+PROBE_TIMEOUT = 30.0
 CONVERSION_SPACE = 512 << 20
 """Bytes for the new catalogs and WAL, and a copy of the old programs."""
 
@@ -68,11 +69,18 @@ def disk_obstacles(needed: Mapping[str, int], free: Mapping[str, int]) -> Iterat
         )
 
 
+def _differences_from_inventory(site: Site) -> list[str]:
+    """Return what `plan` reports. As in `apply-all`, a probe is a condition to wait for."""
+    for _ in site.poll(PROBE_TIMEOUT):
+        report = Run(site.context, site.hosts, site.controller).plan(ALL)
+        differing = [each for each in report.outcomes if each.status is not Status.OK]
+        if not differing or not all(each.resource.startswith("probe:") for each in differing):
+            break
+    return [f"{each.place}: {each.resource}" for each in differing]
+
+
 def _cluster_obstacles(site: Site, primary: str) -> Iterator[Obstacle]:
-    report = Run(site.context, site.hosts, site.controller).plan(ALL)
-    if differing := [
-        f"{each.place}: {each.resource}" for each in report.outcomes if each.status is not Status.OK
-    ]:
+    if differing := _differences_from_inventory(site):
         yield Obstacle(
             "drift", "the cluster is unhealthy or differs from the inventory", "run kbpg apply-all", differing
         )
