@@ -164,8 +164,11 @@ def test_undo_keeps_the_rows_and_roles_that_were_added_on_17(cluster, clients, m
     (primary,) = writable_hosts(cluster)
     psql(cluster, primary, "create role late login password 'x'; grant reader to late")
     verifier = psql(cluster, primary, "select rolpassword from pg_authid where rolname = 'late'")
+    psql(cluster, primary, "select lo_create(4242)", "shop")
     refused = cluster.kbpg("upgrade", "--undo", "--yes")
     assert refused.code == 1
+    assert "large objects in database shop" in refused.err
+    psql(cluster, primary, "select lo_unlink(4242)", "shop")
     assert f"only on the cluster that serves clients: database {moments['copy']}" in refused.err
     drop(cluster, moments["copy"])
     assert upgrade(cluster, clients, "--undo")["hosts"].keys() == {"16"}

@@ -56,7 +56,7 @@ class Session:
         query = SQL(statement).format(*values) if isinstance(statement, str) and values else statement
         text = query if isinstance(query, str) else query.as_string(self.connection)
         cursor = self.connection.execute(text)
-        return cursor.fetchall() if cursor.description else []
+        return [] if cursor.description is None else cursor.fetchall()
 
     def run(self, statement: str | Composable, *values: Any) -> None:
         self.rows(statement, *values)
