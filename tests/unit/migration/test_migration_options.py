@@ -1,0 +1,78 @@
+"""Mistakes on the command lines of `kbpg upgrade` and `kbpg import` are reported before any host is contacted."""
+
+import subprocess
+import sys
+
+import pytest
+
+from kbpg.cli.importing import parse_source
+from kbpg.errors import UsageError
+from kbpg.migration.services.agent import _program, password_file
+from kbpg.secret import Secret
+
+URI = "postgresql://owner@old.example/shop"
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["upgrade"], "expected one of --to VERSION, --undo and --finish"),
+        (["upgrade", "--to", "19"], "--to: expected 17 or 18, got 19"),
+        (["upgrade", "--finish", "--force"], "--force requires --undo"),
+        (["import", "--cutover", "--offline"], "require the source's URI"),
+        (["import", URI], "KBPG_SOURCE_PASSWORD is not set"),
+        (["import", "postgresql://owner:hunter2@old.example/shop"], "contains a password"),
+    ],
+)
+def test_usage_errors(words, message, tmp_path):
+    argv = [sys.executable, "-m", "kbpg", *words]
+    done = subprocess.run(
+        argv, cwd=tmp_path, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 2
+    assert message in done.stderr
+    assert "hunter2" not in done.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_uri_and_a_connection_string_mean_the_same():
+    expected = {
+        "user": "o wner",
+        "host": "old.example",
+        "port": "6543",
+        "dbname": "shop",
+        "sslmode": "require",
+    }
+    assert parse_source(" postgres://o%20wner@old.example:6543/shop?sslmode=require\r\n") == expected
+    assert parse_source("user='o wner' host=old.example port=6543 dbname=shop sslmode=require") == expected
+
+
+@pytest.mark.parametrize(
+    ("uri", "message"),
+    [
+        ("postgresql://old.example", "lacks: user, dbname"),
+        (f"{URI}?password=hunter2", "contains a password"),
+        (f"{URI}?sslkey=key.pem", "unsupported parameter in the source's URI: sslkey"),
+        ("mysql://owner:hunter2@old.example/shop", "not a valid connection URI"),
+    ],
+)
+def test_a_wrong_uri_is_explained_without_being_repeated(uri, message):
+    with pytest.raises(UsageError, match=message) as raised:
+        parse_source(uri)
+    assert "hunter2" not in " ".join(raised.value.lines())
+
+
+def test_the_password_file_escapes_its_separators():
+    assert password_file(Secret("a:b\\c")) == "*:*:*:*:a\\:b\\\\c\n"
+
+
+def test_the_agent_needs_nothing_of_kbpg_but_its_own_archive(tmp_path):
+    (tmp_path / "agent.zip").write_bytes(_program())
+    server = f'{{"server": {{"host": "{tmp_path}", "dbname": "postgres"}}}}'
+    done = subprocess.run(
+        [sys.executable, tmp_path / "agent.zip", "is_open", server],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.stdout.startswith('kbpg-migration:{"error": "connection'), done.stderr

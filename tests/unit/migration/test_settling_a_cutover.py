@@ -1,0 +1,62 @@
+"""After an interrupted cutover, kbpg opens a cluster only if the other one cannot have accepted writes."""
+
+from dataclasses import replace
+
+import pytest
+
+from kbpg.errors import HostError, Refused
+from kbpg.migration.operations import cutover
+from kbpg.migration.services.state import CUTTING_OVER, RUNNING, Side, Upgrade
+
+OPEN, CLOSED, DOWN = True, False, None
+
+
+class Clusters:
+    """Stands for `Sides`. The site of a cluster is its major version."""
+
+    def __init__(self, old, new):
+        self.open, self.routed = {16: old, 17: new}, None
+        sides = Side(16, None, None, ("db-1", "db-2")), Side(17, "pg17", None, ("db-3",))
+        self.state = Upgrade("1", False, *sides, serving=16, phase=CUTTING_OVER)
+
+    def site(self, major):
+        return major
+
+    def record(self, **changes):
+        self.state = replace(self.state, **changes)
+
+    def call(self, major, command):
+        if self.open[major] is DOWN:
+            raise HostError("db", "is unreachable")
+        self.open[major] |= command == "open_cluster"
+        return self.open[major]
+
+
+def settle(clusters, monkeypatch):
+    monkeypatch.setattr(cutover, "await_primary", lambda site: "db")
+    monkeypatch.setattr(cutover, "route_to", lambda major, primary: setattr(clusters, "routed", major))
+    cutover.settle(clusters)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "serving"),
+    [(OPEN, CLOSED, 16), (OPEN, DOWN, 16), (CLOSED, CLOSED, 16), (CLOSED, OPEN, 17), (DOWN, OPEN, 17)],
+)
+def test_exactly_one_cluster_is_open_and_routed_to(old, new, serving, monkeypatch):
+    clusters = Clusters(old, new)
+    settle(clusters, monkeypatch)
+    assert [major for major, is_open in clusters.open.items() if is_open] == [serving]
+    assert (clusters.routed, clusters.state.serving, clusters.state.phase) == (serving, serving, RUNNING)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"), [(CLOSED, DOWN, Refused), (DOWN, DOWN, Refused), (DOWN, CLOSED, HostError)]
+)
+def test_nothing_is_opened_while_the_cluster_that_may_have_the_last_commits_is_down(
+    old, new, error, monkeypatch
+):
+    clusters = Clusters(old, new)
+    with pytest.raises(error):
+        settle(clusters, monkeypatch)
+    assert not any(clusters.open.values())
+    assert (clusters.routed, clusters.state.phase) == (None, CUTTING_OVER)
