@@ -90,6 +90,9 @@ def publish(server: Parameters) -> list[str]:
     databases = list_databases(primary)
     for name in databases:
         session = primary.database(name)
+        # A database that was restored from the time of an earlier upgrade still has these
+        replication.unpublish(session, UPGRADE)
+        fence.allow_ddl(session)
         fence.block_ddl(session)
         replication.publish(session, UPGRADE, list_relations(session))
     return databases

@@ -78,7 +78,7 @@ SERVER_RULES = (
         "subscriptions",
         UPGRADES,
         "subscriptions would lose their position",
-        "finish the import, or run DROP SUBSCRIPTION and subscribe again afterwards",
+        "run DROP SUBSCRIPTION and subscribe again afterwards",
         "select subname::text from pg_subscription",
     ),
     Rule(

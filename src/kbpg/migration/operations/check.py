@@ -15,6 +15,7 @@ from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.migration.agent.obstacles import IN_PLACE, LIVE, Obstacle
 from kbpg.migration.services.agent import call_agent, local_server
+from kbpg.migration.services.state import find_import, read_state_files
 from kbpg.resources.collations import require_same_collations
 from kbpg.resources.extensions import list_extension_files, preloaded_libraries
 from kbpg.services.layout import host_paths
@@ -95,6 +96,13 @@ def _cluster_obstacles(site: Site, primary: str) -> Iterator[Obstacle]:
             "data from a restore is kept, which the new version could not use",
             "run kbpg restore --discard",
             hosts,
+        )
+    if importing := find_import(site.context, read_state_files(site)):
+        yield Obstacle(
+            "import",
+            "an import is in progress",
+            "run kbpg import --cutover or --abort",
+            [importing.source_name],
         )
     space = read_disk_space(site)
     clone = disk_space_for_clone(space[primary][0])

@@ -225,9 +225,10 @@ def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -
     if name not in sides.hosts:
         raise HostError(name, "is unreachable", hint="bring it back, and run the same command again")
     site, host = sides.site(major), sides.hosts[name]
-    await_primary(site)
     install_image(site, [name, *site.context.db_names])
-    if end_conversion(site, name) not in (0, major) or name not in site.context.db_names:
+    found = end_conversion(site, name)
+    if found != major and (found or name not in site.context.db_names):
+        await_primary(site)
         require_quorum_without(sides.serving, name)
         sides.say(f"{name}: cloning the PostgreSQL {major} cluster")
         paths = host_paths(site.context)
@@ -243,5 +244,6 @@ def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -
                 ["sh", "-c", stale, "remove", paths.pgdata, paths.backup_config_dir], timeout=REMOVAL_TIMEOUT
             )
         claim_host(site, name)
+    if name not in site.context.db_names:
         sides.record(sides.state.with_host(name, major))
     start_node(sides.site(major), name)

@@ -103,6 +103,12 @@ def _await_replay(site: Site, replica: str) -> None:
     raise NotConverged(f"timed out waiting for {replica} to catch up", hint="kbpg status")
 
 
+def _update_monitoring(sides: Sides) -> None:
+    """Let Prometheus scrape only the nodes that serve clients, so that it does not report two primaries."""
+    if sides.serving.context.inventory.monitoring:
+        apply_stages(sides.serving, 8)
+
+
 def _build_follower(sides: Sides, first: str) -> None:
     old, new = sides.state.old.major, sides.state.new.major
     sides.say("blocking DDL, and publishing all tables")
@@ -115,6 +121,7 @@ def _build_follower(sides: Sides, first: str) -> None:
     if find_primary(site) == first:
         raise Refused(f"{first} has become the primary", hint="run the same command again")
     sides.record(sides.state.with_host(first, new))
+    _update_monitoring(sides)
     sides.say(f"{first}: converting its data with pg_upgrade")
     position = nodes.prepare_conversion(site, sides.other, first, settings, replica=True)()
     nodes.end_conversion(sides.other, first)
@@ -178,12 +185,13 @@ def start(sides: Sides, first: str) -> Waits:
         )
         _build_follower(sides, first)
         sides.record(phase=RUNNING)
-    apply_stages(sides.serving, 8)
+    _update_monitoring(sides)
     return {}
 
 
 def complete_cutover(sides: Sides) -> None:
     """Give the new primary its replicas, and move the services that follow the primary to it. Safe to repeat."""
+    _update_monitoring(sides)
     _add_hosts_to_new_cluster(sides, leave=1)
     if sides.state.in_place:
         sides.say("collecting statistics")
@@ -210,12 +218,11 @@ def finish(sides: Sides) -> None:
             hint=f"run kbpg upgrade --to {state.new.major} first, or --undo",
         )
     _require_backup(sides.serving)
+    if state.phase != FINISHING and not state.in_place:
+        with suppress(KbpgError):  # the new cluster has these commits too
+            backups.check_wal_archiving(sides.other)
     inventory_edit(sides.serving, state.new).write()
-    if state.phase != FINISHING:
-        if state.old.hosts[0] in sides.hosts and not state.in_place and sides.other.context.inventory.backup:
-            with suppress(KbpgError):  # the new cluster has these commits too
-                backups.check_wal_archiving(sides.other)
-        sides.record(phase=FINISHING)
+    sides.record(phase=FINISHING)
     _unite(sides)
 
 
