@@ -48,7 +48,7 @@ class Writers:
         self._connect, self._pause, self._stop = connect, pause, threading.Event()
         self.acknowledged = {}
         """The ids of the order and the event, by client and number."""
-        self.errors, self.longest = [], 0.0
+        self.errors, self.longest, self.longest_at = [], 0.0, 0.0
         self._last = dict.fromkeys(clients, time.monotonic())
         self._threads = [threading.Thread(target=self._write, args=(each,), daemon=True) for each in clients]
         for thread in self._threads:
@@ -63,7 +63,8 @@ class Writers:
                         n = next(numbers)
                         values = {"c": client, "n": n, "v": f"[{client},{n % 1000},1]"}
                         self.acknowledged[client, n] = connection.execute(WRITE, values).fetchone()
-                        self.longest = max(self.longest, time.monotonic() - self._last[client])
+                        if (waited := time.monotonic() - self._last[client]) > self.longest:
+                            self.longest, self.longest_at = waited, self._last[client]
                         self._last[client] = time.monotonic()
             except psycopg.Error as error:
                 self.errors.append(f"client {client}: {' '.join(str(error).split())}")
