@@ -69,7 +69,8 @@ def measure_upgrades(lab: Lab, runs: int, *, in_place: bool) -> None:
             for what, value in (("pause", paused), ("longest wait", clients.longest), ("command", seconds)):
                 results.setdefault(f"{name}, {what}", []).append(value)
             print(
-                f"{name}: pause {paused:.2f} s, longest wait {clients.longest:.2f} s, {seconds:.0f} s",
+                f"{name}: pause {paused:.2f} s, longest wait {clients.longest:.2f} s "
+                f"at {clients.longest_at - started:.0f} s of {seconds:.0f}",
                 flush=True,
             )
     for title, values in results.items():

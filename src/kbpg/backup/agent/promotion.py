@@ -21,6 +21,8 @@ from kbpg.backup.agent.wal import is_segment, timeline_of
 
 SUSPENDED_JOBS_FILE = "kbpg-suspended.json"
 """In a data directory: the statements, by database, that re-enable its subscriptions and pg_cron jobs."""
+UPGRADE_SUBSCRIPTION = "kbpg_upgrade"
+"""That of `kbpg upgrade`, which has no use in restored data and is dropped at the cutover."""
 _SUBSCRIPTIONS = """
 select subname from pg_subscription
  where subenabled and subdbid = (select oid from pg_database where datname = current_database())
@@ -52,7 +54,8 @@ def suspend_subscriptions_and_cron(copy: Instance) -> None:
     for database in copy.databases():
         for name in map(quote_ident, copy.query_column(_SUBSCRIPTIONS, database)):
             suspend.append((database, f"alter subscription {name} disable"))
-            resume.append((database, f"alter subscription {name} enable"))
+            if name != quote_ident(UPGRADE_SUBSCRIPTION):
+                resume.append((database, f"alter subscription {name} enable"))
         if copy.execute("select 1 from pg_extension where extname = 'pg_cron'", database):
             for job in copy.query_column("select jobid from cron.job where active", database):
                 suspend.append((database, f"update cron.job set active = false where jobid = {job:d}"))  # noqa: S608
