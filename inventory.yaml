@@ -9,6 +9,8 @@
 cluster:
   # Patroni's scope: lower-case letters, digits, _ and -. Cannot be changed after install.
   name: keybuzz
+  # Patroni's namespace in Raft. kbpg upgrade --finish sets it; it cannot be changed by hand.
+  #namespace: null
   # The application database.
   #database: keybuzz
   # The superuser, used by administrators and by kbpg.
@@ -38,7 +40,7 @@ cluster:
 #credentials: credentials/postgres.env
 
 versions:
-  # Major version: 16, 17 or 18. It cannot be changed after install.
+  # Major version: 16, 17 or 18. After install, only kbpg upgrade changes it.
   #postgresql: 16
   # 3.3 (3.3.6 or newer) or 4.x.
   #patroni: 4.1.5

@@ -378,7 +378,7 @@ def open_session(
         if needs.lock:
             stack.enter_context(_acquire_cluster_lock(hosts.values(), doing))
             interrupted = find_interrupted_on_hosts(opening, known, first(context), pauses=needs.pauses)
-        elif not needs.lenient:
+        elif not (needs.lenient or needs.salvaging):
             gather(hosts, known, UPGRADE_STATE.facts_by_host(context))
         getting_ready.join()
         whole, context = context, serving_context(context, Facts(known, CONTROLLER))

@@ -39,6 +39,13 @@ with o as (insert into orders (client, n, embedding, doc) values (%(c)s, %(n)s, 
      k as (update keyless set counter = counter + 1 where client = %(c)s)
 select o.id, e.id from o, e
 """
+TRACES = """
+select (select count(*) from pg_publication) + (select count(*) from pg_subscription)
+     + (select count(*) from pg_event_trigger)
+     + (select count(*) from pg_replication_slots where slot_type = 'logical')
+     + (select count(*) from pg_class where relreplident = 'f')
+"""
+"""Counts what an upgrade adds to a database."""
 
 
 class Writers:

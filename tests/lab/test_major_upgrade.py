@@ -6,7 +6,7 @@ import psycopg
 import pytest
 from tests.lab.conftest import DB, PROXIES, Lab, install_earlier_version, listed
 from tests.lab.faults import psql
-from tests.lab.migration import SCHEMA, run, version, writable_hosts, writing
+from tests.lab.migration import SCHEMA, TRACES, run, version, writable_hosts, writing
 
 from kbpg.lab.images import ensure_base_images
 
@@ -14,12 +14,6 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.ordered, pytest.m
 
 DATABASES = ("keybuzz", "shop")
 PROXY = PROXIES[0]
-TRACES = """
-select (select count(*) from pg_publication) + (select count(*) from pg_subscription)
-     + (select count(*) from pg_event_trigger)
-     + (select count(*) from pg_replication_slots where slot_type = 'logical')
-     + (select count(*) from pg_class where relreplident = 'f')
-"""
 OBSTACLES = """
 create table no_key (doc json); create table procedures (id int primary key, p regproc[]);
 create unlogged table cache (id int primary key); select lo_create(4242);
@@ -59,12 +53,8 @@ def clients(cluster):
 
 
 @pytest.fixture(scope="module")
-def moments():
+def copies():
     return {}
-
-
-def now(cluster):
-    return cluster.one(PROXY, 6432, "select to_char(now() at time zone 'UTC', 'YYYY-MM-DD HH24:MI:SS.US')")
 
 
 def contents(cluster, database, until):
@@ -131,16 +121,15 @@ def test_check_lists_every_obstacle_and_changes_nothing(cluster):
     run(cluster, "config", "set", "wal_level=logical")
 
 
-def test_upgrade_to_17(cluster, clients, moments):
+def test_upgrade_to_17(cluster, clients, copies):
     assert_stage(cluster, clients, 16)
-    moments["before"] = now(cluster), cluster.rest(cluster.leader())["database_system_identifier"]
     refused = cluster.kbpg("upgrade", "--to", "17")
     assert refused.code == 1
     assert "acknowledged commits are on that host alone" in refused.err
     result = upgrade(cluster, clients, "--to", "17")
     assert {major: len(hosts) for major, hosts in result["hosts"].items()} == {"16": 1, "17": 2}
     assert "17 serves clients; 16 on" in cluster.kbpg("status").out
-    moments["copy"] = assert_stage(cluster, clients, 17, keep_copy=True)
+    copies[17] = assert_stage(cluster, clients, 17, keep_copy=True)
 
 
 def test_ddl_and_changes_to_every_node_are_refused_meanwhile(cluster):
@@ -160,7 +149,7 @@ def test_ddl_and_changes_to_every_node_are_refused_meanwhile(cluster):
     )
 
 
-def test_undo_keeps_the_rows_and_roles_that_were_added_on_17(cluster, clients, moments):
+def test_undo_keeps_the_rows_and_roles_that_were_added_on_17(cluster, clients, copies):
     (primary,) = writable_hosts(cluster)
     psql(cluster, primary, "create role late login password 'x'; grant reader to late")
     verifier = psql(cluster, primary, "select rolpassword from pg_authid where rolname = 'late'")
@@ -169,8 +158,8 @@ def test_undo_keeps_the_rows_and_roles_that_were_added_on_17(cluster, clients, m
     assert refused.code == 1
     assert "large objects in database shop" in refused.err
     psql(cluster, primary, "select lo_unlink(4242)", "shop")
-    assert f"only on the cluster that serves clients: database {moments['copy']}" in refused.err
-    drop(cluster, moments["copy"])
+    assert f"only on the cluster that serves clients: database {copies[17]}" in refused.err
+    drop(cluster, copies[17])
     assert upgrade(cluster, clients, "--undo")["hosts"].keys() == {"16"}
     member = (
         "select rolpassword from pg_authid where rolname = 'late' and pg_has_role(oid, 'reader', 'member')"
@@ -181,10 +170,8 @@ def test_undo_keeps_the_rows_and_roles_that_were_added_on_17(cluster, clients, m
     assert_stage(cluster, clients, 16)
 
 
-def test_upgrade_to_18_and_finish(cluster, clients, moments):
+def test_upgrade_to_18_and_finish(cluster, clients):
     upgrade(cluster, clients, "--to", "18")
-    cluster.until(lambda: listed(cluster, cluster.inventory)["backups"], 120, "a backup of 18")
-    moments["during"] = now(cluster)
     assert len(upgrade(cluster, clients, "--finish")["hosts"]["18"]) == len(DB)
     assert "postgresql: 18" in cluster.inventory.read_text()
     assert cluster.one(PROXY, 6432, "select nextval('unused')") == 40
@@ -195,29 +182,3 @@ def test_upgrade_to_18_and_finish(cluster, clients, moments):
     cluster.lose_primary()
     clients.check()
     clients.stop()
-
-
-def test_an_inventory_without_the_namespace_is_refused(cluster):
-    path = cluster.edited(
-        cluster.directory / "stale.yaml", lambda settings: settings["cluster"].pop("namespace")
-    )
-    ran = cluster.kbpg("apply-all", inventory=path)
-    path.unlink()
-    assert ran.code == 1
-    assert "set cluster.namespace: pg18-" in ran.output
-
-
-def test_a_restore_to_the_time_of_the_upgrade_has_none_of_its_restrictions(cluster, moments):
-    assert run(cluster, "restore", "--to", moments["during"])["problems"] == {}
-    with cluster.connect(PROXY, 6432) as connection:
-        connection.execute("create table afterwards ()")
-    assert psql(cluster, cluster.leader(), TRACES, "shop") == "0"
-
-
-def test_a_backup_from_before_the_upgrade_can_be_restored(cluster, moments):
-    target, identifier = moments["before"]
-    cluster.everywhere("docker ps -aq | xargs -r docker rm -f; rm -rf /opt/keybuzz", DB)
-    cluster.edit(versions={**cluster.settings["versions"], "postgresql": 16})
-    run(cluster, "restore", "--from-nothing", "--cluster", identifier, "--to", target)
-    assert version(cluster) == 16
-    assert cluster.one(PROXY, 6432, "select count(*) from orders") > 0

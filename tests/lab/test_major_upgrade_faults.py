@@ -1,12 +1,12 @@
 """An upgrade while kbpg is killed and hosts lose power: one cluster accepts writes, and the next run completes it."""
 
 import os
+import select
 import signal
 import subprocess
 import time
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 
-import psycopg
 import pytest
 from tests.lab.conftest import DB, PROXIES, killed_on_exit, own_cluster
 from tests.lab.faults import psql
@@ -93,8 +93,8 @@ def cutover_under_way(cluster, *words):
         watcher = cluster.connect(
             PROXIES[0], 5432, admin=True, dbname="postgres", application_name="kbpg test"
         )
-        with watcher, pytest.raises(psycopg.OperationalError):
-            watcher.execute("select pg_sleep(120)")
+        with closing(watcher):
+            assert select.select([watcher.fileno()], [], [], 60)[0], "the cutover did not begin"
         yield process
 
 

@@ -25,7 +25,9 @@ from tests.worlds.waiting import HANG_TIMEOUT
 from kbpg.__main__ import run_command_line
 from kbpg.errors import ConnectionLost, HostError, Unreachable
 from kbpg.hosts.controller import LocalHost
+from kbpg.hosts.host import Output
 from kbpg.hosts.settings import NullRecorder
+from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, open_session, read_context
 
 Capture = pytest.CaptureFixture[str]
@@ -43,6 +45,10 @@ class Near(LocalHost):
     def __init__(self, name: str, web: int | None, *, opened: bool = True) -> None:
         super().__init__(name=name)
         self._web, self._opened = web, opened
+
+    def read(self, questions: Any, *, timeout: float = 0.0) -> dict[str, Output]:
+        """It has no state files."""
+        return {each.key: Output(NOT_FOUND_STATUS, "") for each in questions}
 
     def close(self) -> None:
         """Simulate a lost connection."""

@@ -14,7 +14,7 @@ from typing import Any
 from kbpg.migration.agent import AgentError, fence
 from kbpg.migration.agent.server import Server
 
-DATA = Path("/var/lib/postgresql/data/pgdata")
+DATA = Path(os.environ.get("PGDATA", "pgdata"))
 NEW, REPLACED = DATA.with_name("pgdata.upgrading"), DATA.with_name("pgdata.upgraded")
 """The new version's directory until it is complete, and the old one's afterwards."""
 SOCKETS, PORT = Path("/tmp"), "50432"  # noqa: S108 (private to the container)
