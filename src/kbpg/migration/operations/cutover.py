@@ -175,9 +175,9 @@ def _settled_afterwards(sides: Sides) -> Iterator[None]:
         try:
             settle(sides)
         except KbpgError as problem:
-            error.detail, error.hint = (*error.detail, problem.message), problem.hint
-        else:
-            error.detail = (*error.detail, f"PostgreSQL {sides.state.serving} serves clients")
+            sides.say(f"the cutover failed: {error.message}")
+            raise problem from error
+        sides.say(f"the cutover failed; PostgreSQL {sides.state.serving} serves clients")
         raise
 
 

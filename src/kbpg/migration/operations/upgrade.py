@@ -159,10 +159,11 @@ def _rolled_back_on_error(sides: Sides) -> Iterator[None]:
             try:
                 undo(sides)
             except KbpgError as problem:
-                error.detail = (*error.detail, f"could not roll back: {problem.message}")
-                error.hint = "once every host is back, run kbpg upgrade --undo"
+                sides.say(
+                    f"could not roll back: {problem.message}; once that is fixed, run kbpg upgrade --undo"
+                )
             else:
-                error.detail = (*error.detail, "the upgrade was rolled back")
+                sides.say("the upgrade was rolled back")
         raise
 
 
