@@ -86,7 +86,8 @@ MIGRATION_CHECKS = (
         "the other cluster of an upgrade is not following",
         Severity.WARNING,
         "no lossless cutover to it is possible, and the primary retains WAL for it up to max_slot_wal_keep_size",
-        "start its hosts and read their PostgreSQL log; if it has missed changes, give it up with {kbpg} upgrade "
+        "start its hosts, run the last {kbpg} upgrade --to again, and read their PostgreSQL log; if it "
+        "has missed changes, give it up with {kbpg} upgrade "
         "--finish, or with --undo before the cutover",
         check_upgrade_replication,
         explained_by=NO_SINGLE_PRIMARY,

@@ -123,7 +123,7 @@ def verify(sides: Sides) -> int | None:
     """Compare both clusters. Return the number of tables, or None if an earlier comparison still holds."""
     sides.say("waiting for the other cluster to catch up, and comparing both")
     host = sides.hosts[await_primary(sides.serving)]
-    await_primary(sides.other)
+    sides.update_subscriptions()
     found = agent.call_agent(host, "verify_upgrade", verified=sides.state.verified, **sides.link_arguments())
     for warning in found["warnings"]:
         sides.say(f"warning: {warning}")

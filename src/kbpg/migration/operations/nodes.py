@@ -246,4 +246,5 @@ def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -
         claim_host(site, name)
     if name not in site.context.db_names:
         sides.record(sides.state.with_host(name, major))
+    sides.update_subscriptions()
     start_node(sides.site(major), name)

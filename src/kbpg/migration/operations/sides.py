@@ -13,7 +13,7 @@ from kbpg.engine.model import Site, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, Refused
 from kbpg.migration.services import agent
-from kbpg.migration.services.state import Upgrade, side_context, write_state
+from kbpg.migration.services.state import RUNNING, Upgrade, side_context, write_state
 from kbpg.steps import ALL
 
 PRIMARY_MARGIN = 20.0
@@ -87,6 +87,12 @@ class Sides:
             "target": agent.remote_primary(context, self.state.other_side.hosts),
             "databases": self.state.slots(self.state.serving),
         }
+
+    def update_subscriptions(self) -> None:
+        """Let each cluster find the other's primary among the hosts that the other has now."""
+        if self.state.phase == RUNNING and not self.state.in_place:
+            for side in (self.state.old, self.state.new):
+                self.subscribe(side.major)
 
     def subscribe(self, major: int, start: str = "") -> None:
         """Make the cluster of this version follow the other one, on the hosts that the other one has now."""

@@ -145,8 +145,6 @@ def _add_hosts_to_new_cluster(sides: Sides, *, leave: int) -> None:
         if len(old.context.db_names) == 2:
             nodes.allow_single_node(old, kept)
         nodes.move_host(sides, next(name for name in old.context.db_names if name != kept), state.new.major)
-        for major in () if state.in_place else (state.old.major, state.new.major):
-            sides.subscribe(major)
 
 
 @contextmanager
