@@ -16,7 +16,9 @@ if [ -e "$data.upgraded" ] && [ -e "$data" ]; then
   mv "$config$staged" "$config" && mv "$record$staged" "$record" &&
     docker update --restart=no patroni >/dev/null &&
     docker rename patroni "kbpg-former-patroni-$(date -u +%Y%m%dT%H%M%S.%3NZ)" &&
-    "$@" >/dev/null
+    "$@" >/dev/null &&
+    # Patroni, which takes seconds to start, would begin with recovery, and that empties unlogged tables
+    docker exec patroni sh -c 'pg_ctl start --no-wait --silent >/proc/1/fd/1 2>&1'
 else
   [ ! -e "$data/global/pg_control.old" ] || mv "$data/global/pg_control.old" "$data/global/pg_control"
   docker start patroni >/dev/null

@@ -56,6 +56,14 @@ def _run(argv: Sequence[str | Path], logs: Sequence[Path] = ()) -> str:
     return done.stdout
 
 
+def _fsync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def _options(settings: Sequence[str]) -> str:
     return " ".join(f"-c {each}" for each in settings)
 
@@ -121,6 +129,23 @@ class Conversion:
         history = (DATA / "pg_wal" / f"{timeline}.history").read_text(encoding="utf-8")
         return history.strip().splitlines()[-1].split()[1]
 
+    def _copy_configuration(self) -> None:
+        """Give the new directory the files that Patroni has written, so that it can start before Patroni."""
+        described = _run([self.program(self.new, "postgres"), "--describe-config"]).splitlines()
+        known = {line.partition("\t")[0].lower() for line in described} - {"synchronous_standby_names"}
+        lines = (DATA / "postgresql.conf").read_text(encoding="utf-8").splitlines(keepends=True)
+        kept = [
+            line
+            for line in lines
+            if (name := line.partition(" ")[0].lower()) in {*known, "include"} or "." in name
+        ]
+        (NEW / "postgresql.conf").rename(NEW / "postgresql.base.conf")
+        (NEW / "postgresql.conf").write_text("".join(kept), encoding="utf-8")
+        for name in ("pg_hba.conf", "pg_ident.conf"):
+            shutil.copyfile(DATA / name, NEW / name)
+        for name in ("postgresql.conf", "pg_hba.conf", "pg_ident.conf", "."):
+            _fsync(NEW / name)
+
     def upgrade(self) -> None:
         """Replace the data directory. After a failure the old one is usable, because the new one has never run."""
         parameters = self.config["postgresql"]["parameters"]
@@ -145,8 +170,7 @@ class Conversion:
             f"--new-options={_options(new)}",
         ]
         _run(argv)
+        self._copy_configuration()
         DATA.rename(REPLACED)
         NEW.rename(DATA)
-        descriptor = os.open(DATA.parent, os.O_RDONLY)
-        os.fsync(descriptor)
-        os.close(descriptor)
+        _fsync(DATA.parent)

@@ -233,6 +233,9 @@ def _settle_in_place(sides: Sides) -> None:
                 pass  # the conversion was cut short before it replaced the container
         nodes.start_node(new, name)
         route_to(new, name)
+        node = NodeFact(new.context.inventory.ports.patroni)
+        if (status := new.refresh_facts({name: (node,)}).get_or_none(node, name)) and status.timeline > 1:
+            sides.say("warning: the new primary started with recovery, which empties unlogged tables")
         sides.record(serving=state.new.major, phase=RUNNING)
         return
     sides.record(state.with_host(name, state.old.major), phase=PREPARING)
