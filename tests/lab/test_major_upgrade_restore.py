@@ -38,7 +38,7 @@ def now(cluster):
 
 def scraped_nodes(cluster):
     """Return the db hosts whose Patroni is in Prometheus's configuration."""
-    config = cluster.sh(PROXY, "cat /opt/keybuzz/monitoring/prometheus/prometheus.yml")
+    config = cluster.sh(PROXY, "cat /opt/keybuzz/monitoring/prometheus/etc/prometheus.yml")
     return [host for host in DB if f"{cluster.addresses[host]}:8008" in config]
 
 
