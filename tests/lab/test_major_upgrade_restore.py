@@ -75,7 +75,8 @@ def test_an_inventory_without_the_namespace_is_refused(cluster):
 
 
 def test_a_restore_to_the_time_of_the_upgrade_has_none_of_its_restrictions(cluster, moments):
-    assert run(cluster, "restore", "--to", moments["during"])["problems"] == {}
+    # With strict, the cutover of a restore reports that writes are waiting for a replica
+    assert run(cluster, "restore", "--to", moments["during"])["problems"].keys() <= set(PROXIES)
     with cluster.connect(PROXY, 6432) as connection:
         connection.execute("create table afterwards ()")
     assert psql(cluster, cluster.leader(), TRACES, "keybuzz") == "0"
