@@ -38,7 +38,7 @@ def fill(lab: Lab, gigabytes: int, tables: int) -> None:
         if connection.execute("select to_regclass('orders')").fetchone() == (None,):
             connection.execute(SCHEMA)
         for number in range(gigabytes):
-            rows = f"select g as id, repeat(md5(g::text), 32) as filler from generate_series(1, {ROWS_PER_GIGABYTE}) g"  # noqa: S608
+            rows = f"select g as id, repeat(md5(g::text), 32) as text from generate_series(1, {ROWS_PER_GIGABYTE}) g"  # noqa: S608
             connection.execute(f"create table if not exists large_{number} as {rows}")
         for first in range(0, tables, 200):
             numbers = range(first, min(first + 200, tables))
