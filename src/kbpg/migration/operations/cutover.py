@@ -119,8 +119,8 @@ def require_writes_through_proxies(site: Site) -> None:
 # --- Live cutover ---
 
 
-def verify(sides: Sides) -> int | None:
-    """Compare both clusters. Return the number of tables, or None if an earlier comparison still holds."""
+def verify(sides: Sides) -> None:
+    """Compare both clusters, unless an earlier comparison still holds. Raises `KbpgError` if they differ."""
     sides.say("waiting for the other cluster to catch up, and comparing both")
     host = sides.hosts[await_primary(sides.serving)]
     sides.update_subscriptions()
@@ -130,7 +130,6 @@ def verify(sides: Sides) -> int | None:
     if found["tables"] is not None:
         sides.say(f"all {found['tables']} tables have the same rows")
     sides.record(verified=found["epoch"])
-    return None if found["tables"] is None else int(found["tables"])
 
 
 def cut_over(sides: Sides) -> Waits:
@@ -280,7 +279,7 @@ def resume_old_cluster(sides: Sides) -> None:
 
 def _unknown_outcome(hosts: str, major: int) -> Refused:
     return Refused(
-        f"cannot tell whether PostgreSQL {major} on {hosts} has accepted writes, so the other cluster stays closed",
+        f"cannot determine whether PostgreSQL {major} on {hosts} accepted writes, so the other cluster stays fenced",
         hint="bring it back and run kbpg upgrade again; or lose those writes with kbpg upgrade --undo --force",
     )
 
@@ -320,6 +319,6 @@ def unfinished(context: Context, options: Options) -> UnfinishedWork:
         if state and state.phase == CUTTING_OVER and not options.forced_undo:
             sides = Sides(site, state)
             settle(sides)
-            opening.say(f"settled an interrupted cutover: PostgreSQL {sides.state.serving} serves clients")
+            opening.say(f"resolved an interrupted cutover: PostgreSQL {sides.state.serving} serves clients")
 
     return UnfinishedWork(finish=settle_interrupted_cutover)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import shlex
 from collections.abc import Callable, Mapping, Sequence
@@ -84,9 +83,7 @@ def stop_backup_agent(host: Writer) -> None:
 def new_dynamic_config(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the old cluster's dynamic configuration for a new one with a single node."""
     kept = {
-        key: copy.deepcopy(value)
-        for key, value in config.items()
-        if key not in {*UNMANAGED_KEYS, UNCONFIRMED_PAUSE_KEY}
+        key: value for key, value in config.items() if key not in {*UNMANAGED_KEYS, UNCONFIRMED_PAUSE_KEY}
     }
     return {**kept, "synchronous_mode_strict": False}
 
