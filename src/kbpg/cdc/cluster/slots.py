@@ -152,16 +152,16 @@ def _require_inactive(found: ClusterSlots, name: str) -> None:
         raise Refused(f"slot {name} is in use", hint="stop its consumer first")
 
 
-def _drop_on_all_nodes(site: Site, found: ClusterSlots, name: str) -> None:
+def _drop_on_all_nodes(site: Site, found: ClusterSlots, name: str, *, disconnect: bool = False) -> None:
     """Drop the slot, the primary's first. It is busy on a replica while Patroni advances it. Raises `HostError`."""
     from psycopg.sql import SQL
 
     drop = SQL(
         "SELECT pg_catalog.pg_terminate_backend(active_pid, 1000) FROM pg_catalog.pg_replication_slots"
-        " WHERE slot_name = {0} AND NOT pg_catalog.pg_is_in_recovery();"
+        " WHERE slot_name = {0} AND {1} AND NOT pg_catalog.pg_is_in_recovery();"
         " SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots"
         " WHERE slot_name = {0}"
-    ).format(name)
+    ).format(name, disconnect)
     for host in (found.primary, *found.on_replicas):
         failures: list[HostError] = []
         for _ in site.poll(_settle_timeout(site), each=[host]):
@@ -195,7 +195,7 @@ def drop_slot(site: Site, name: str, *, disconnect: bool = False) -> None:
     if name in found.permanent:
         patch_dynamic_config(site, found.primary, {"slots": {name: None}})
         _await_entry(site, [found.primary, *found.on_replicas], name, None)
-    _drop_on_all_nodes(site, found, name)
+    _drop_on_all_nodes(site, found, name, disconnect=disconnect)
 
 
 def require_slots_on_replicas(site: Site, candidate: str) -> None:

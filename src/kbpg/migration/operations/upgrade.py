@@ -285,11 +285,11 @@ def _unite(sides: Sides) -> Site:
     if not state.in_place:
         sides.call(state.serving, "clean_up")
         _drop_slots(site)
-    last = state.other_side.hosts[:1]
+    newest = state.other_side.hosts  # without a primary, any of them may have the latest data
     with suppress(Refused):
-        last = (find_primary(sides.other),)
-    for name in (*state.serving_side.hosts, *sorted(state.other_side.hosts, key=lambda each: each in last)):
-        nodes.move_host(sides, name, state.serving, keep_data=state.lossy and name in last)
+        newest = (find_primary(sides.other),)
+    for name in (*state.serving_side.hosts, *sorted(state.other_side.hosts, key=lambda each: each in newest)):
+        nodes.move_host(sides, name, state.serving, keep_data=state.lossy and name in newest)
     agent.remove_private_files(
         site.context,
         [site.hosts[host.name] for host in site.context.inventory.db],
