@@ -65,7 +65,7 @@ def measure_upgrades(lab: Lab, runs: int, *, in_place: bool) -> None:
                 paused = max(run(lab, "upgrade", *words)["waited"].values())
                 seconds = time.monotonic() - started
                 clients.check()
-                assert clients.errors == []
+                assert clients.errors == [], clients.errors
             for what, value in (("pause", paused), ("longest wait", clients.longest), ("command", seconds)):
                 results.setdefault(f"{name}, {what}", []).append(value)
             print(

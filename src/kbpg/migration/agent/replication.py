@@ -23,6 +23,8 @@ WORKER_TIMEOUT = 30.0
 MAX_WORKER_FAILURES = 30
 """A worker that fails is started again twice a second."""
 TABLES_PER_STATEMENT = 200
+LOOKUP_TIMEOUT = 2.0
+"""Seconds after which even a long statement is past its lookup of publications."""
 
 
 def run_with_short_lock(session: Session, table: str, action: str) -> None:
@@ -80,7 +82,28 @@ def unpublish(session: Session, name: str) -> None:
     if session.rows("select from pg_publication where pubname = {}", name):
         session.run("alter publication {} set (publish = '')", Identifier(name))
         restore_identities(session, changed_identities(session, name))
+        _remove_tables(session, name)
         session.run("drop publication {}", Identifier(name))
+
+
+def _remove_tables(session: Session, name: str) -> None:
+    """Empty a publication, and wait for the statements that may still consult it.
+
+    DROP PUBLICATION locks no table. An UPDATE that has just listed its table's publications would fail with "cache
+    lookup failed for publication" (`RelationBuildPublicationDesc`, relcache.c).
+    """
+    tables = sorted(published_tables(session, name))
+    for start in range(0, len(tables), TABLES_PER_STATEMENT):
+        batch = (SQL(f"only {each}") for each in tables[start : start + TABLES_PER_STATEMENT])
+        session.run("alter publication {} drop table {}", Identifier(name), SQL(", ").join(batch))
+    emptied, ends = session.value("select clock_timestamp()"), time.monotonic() + LOOKUP_TIMEOUT
+    # Ordinary users cannot see what the sessions of other roles are doing
+    earlier = (
+        "select from pg_stat_activity where datname = current_database() and"
+        " coalesce(backend_type = 'client backend' and state = 'active' and query_start < {}, true)"
+    )
+    while tables and session.rows(earlier, emptied) and time.monotonic() < ends:
+        time.sleep(POLL_INTERVAL)
 
 
 def subscription_id(session: Session, name: str) -> int | None:
