@@ -19,13 +19,16 @@ cluster:
   #app_user: kb_app
   # Directory on every host that holds kbpg's files and the data. Cannot be changed after install.
   #base_dir: /opt/keybuzz
-  # Address or name of a load balancer in front of the proxies, or of a virtual IP address that moves between them.
+  # Address or name of a load balancer in front of the proxies.
   # kbpg does not manage it, but adds it to connection strings, the certificates and the rules of prepare.firewall.
   # See docs/connecting.md for its requirements. null: none; connection strings list all proxies.
   #load_balancer: null
+  # An unused address on the proxies' network, which keepalived assigns to a proxy that can serve clients. It requires
+  # proxy_listen: any. Most cloud networks need a load balancer instead (docs/virtual-ip.md).
+  #virtual_ip: null
   # Where the proxies listen for clients (ports.primary, replicas, pgbouncer):
   #   host  on the proxy's address and 127.0.0.1
-  #   any   on all IPv4 addresses of the proxy: for a virtual IP address (keepalived) that moves between them
+  #   any   on all IPv4 addresses of the proxy: for a virtual IP address
   # A change recreates PgBouncer on one proxy at a time, and its clients have to reconnect.
   #proxy_listen: host
   # Replication mode, which decides whether acknowledged commits survive the loss of the primary:
@@ -35,6 +38,9 @@ cluster:
   #   off     asynchronous: a failover may lose acknowledged commits
   # Patroni before 4.0 has no quorum commit and uses named synchronous standbys instead (synchronous_mode: true).
   #synchronous: quorum
+  # Whether the primary keeps accepting writes without a Raft quorum, as long as it reaches Patroni on every other db
+  # host.
+  #failsafe_mode: false
 
 # File with role names and passwords. Step 00 generates them and never overwrites them.
 #credentials: credentials/postgres.env
@@ -320,7 +326,7 @@ drills:
   #power_off: null
   #power_on: null
 
-# The hosts that run PostgreSQL: three, or a larger odd number. The first is the initial primary.
+# The hosts that run PostgreSQL: three or a larger odd number, or one without failover. The first is the initial primary.
 # The address is the one at which the other hosts reach it: an IPv4 address, not a name.
 db:
   - name: db-master-01
@@ -330,7 +336,8 @@ db:
   - name: db-slave-02
     address: 10.0.0.122
 
-# The hosts that run HAProxy and PgBouncer: two for high availability.
+# The hosts that run HAProxy and PgBouncer: two for high availability. A db host may be listed here too, with the same
+# name and address; ports.postgresql must then differ from ports.primary and ports.replicas (docs/layouts.md).
 proxies:
   - name: haproxy-01
     address: 10.0.0.11

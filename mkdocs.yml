@@ -24,7 +24,9 @@ nav:
       - cdc.md
       - import.md
       - major-upgrade.md
+      - layouts.md
       - growing.md
+      - virtual-ip.md
       - adopting.md
       - backup.md
       - restore.md

@@ -71,7 +71,7 @@ class Load:
     """Twenty clients that write until `stop`."""
 
     def __init__(self, lab: Lab, clients: int = CLIENTS, proxies: Sequence[str] = PROXIES) -> None:
-        self._lab, self._ends = lab, threading.Event()
+        self._lab, self._ends, self._proxy = lab, threading.Event(), proxies[0]
         with lab.connect(proxies[0], 6432) as connection:
             connection.execute(f"drop table if exists {TABLE}")
             connection.execute(f"create table {TABLE} (client int, n int, primary key (client, n))")
@@ -118,7 +118,7 @@ class Load:
         return Seen(sum(c.acknowledged for c in self.clients), errors, longest, lost)
 
     def _counts(self) -> list[tuple[int, int]]:
-        with self._lab.connect(PROXIES[0], 6432) as connection:
+        with self._lab.connect(self._proxy, 6432) as connection:
             return connection.execute(f"select client, count(*) from {TABLE} group by 1").fetchall()  # noqa: S608
 
     def _write(self, client: Client) -> None:

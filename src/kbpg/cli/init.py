@@ -35,12 +35,18 @@ def init(
     ctx: typer.Context,
     db: Annotated[
         list[str] | None,
-        typer.Option("--db", metavar="NAME=ADDRESS", help="A PostgreSQL host; give three, five or seven."),
+        typer.Option(
+            "--db", metavar="NAME=ADDRESS", help="A PostgreSQL host; give one, three, five or seven."
+        ),
     ] = None,
     proxy: Annotated[
         list[str] | None,
         typer.Option("--proxy", metavar="NAME=ADDRESS", help="A host for HAProxy and PgBouncer; give two."),
     ] = None,
+    combined: Annotated[
+        bool,
+        typer.Option("--combined", help="Run HAProxy and PgBouncer on the db hosts, instead of --proxy."),
+    ] = False,
     name: Annotated[
         str | None,
         typer.Option(
@@ -57,6 +63,12 @@ def init(
             "--load-balancer", metavar="ADDRESS", help="The load balancer in front of the proxies, if any."
         ),
     ] = None,
+    virtual_ip: Annotated[
+        str | None,
+        typer.Option(
+            "--virtual-ip", metavar="ADDRESS", help="An unused address that moves between the proxies."
+        ),
+    ] = None,
 ) -> None:
     """Write an inventory with your hosts and a comment on every setting.
 
@@ -68,8 +80,13 @@ def init(
         _parse_host_options("db", db),
         _parse_host_options("proxies", proxy),
         user,
-        _parse_load_balancer(load_balancer),
+        _parse_optional_address(load_balancer),
+        _parse_optional_address(virtual_ip),
     )
+    if combined:
+        if proxy or not db:
+            raise UsageError("--combined requires --db, and cannot be used with --proxy")
+        answers = replace(answers, proxies=answers.combined_proxies)
     write_inventory(ctx.obj, answers)
 
 
@@ -77,8 +94,8 @@ def _parse_host_options(kind: str, words: list[str] | None) -> tuple[NamedAddres
     return parse_hosts(", ".join(words), _HOST_NAME_PREFIXES[kind]) if words else None
 
 
-def _parse_load_balancer(text: str | None) -> str | None:
-    """Return the load balancer's address, or "" for words such as "none"."""
+def _parse_optional_address(text: str | None) -> str | None:
+    """Return the address, or "" for words such as "none"."""
     return "" if text is not None and text.lower() in ("none", "null", "no", "-") else text
 
 
@@ -160,7 +177,7 @@ def _fill_in_defaults(answers: Answers) -> Answers:
     if missing:
         raise UsageError(
             f"missing {' and '.join(missing)}, and there is no terminal to prompt for hosts",
-            hint="give --db NAME=ADDRESS at least three times and --proxy NAME=ADDRESS twice",
+            hint="give --db NAME=ADDRESS once or three times, and either --proxy NAME=ADDRESS twice or --combined",
         )
     return replace(answers, name=DEFAULT_CLUSTER_NAME if answers.name is None else answers.name)
 
@@ -181,17 +198,19 @@ QUESTIONS = (
         "db",
         "db hosts",
         partial(parse_hosts, prefix=_HOST_NAME_PREFIXES["db"]),
-        "PostgreSQL runs on three hosts, or a larger odd number: db1=192.0.2.11 db2=192.0.2.12 db3=192.0.2.13",
+        "PostgreSQL runs on three hosts, or on one without failover: db1=192.0.2.11 db2=192.0.2.12 db3=192.0.2.13",
     ),
     Question(
         "proxies",
-        "proxies",
+        "proxies [on the db hosts]",
         partial(parse_hosts, prefix=_HOST_NAME_PREFIXES["proxies"]),
-        "HAProxy and PgBouncer run on two hosts of their own: proxy1=192.0.2.21 proxy2=192.0.2.22",
+        "HAProxy and PgBouncer run on the db hosts, or on two others: proxy1=192.0.2.21 proxy2=192.0.2.22",
     ),
     Question("user", "SSH user [ssh's default]", str),
     Question(
-        "load_balancer", "load balancer in front of the proxies, address or name [none]", _parse_load_balancer
+        "load_balancer",
+        "load balancer in front of the proxies, address or name [none]",
+        _parse_optional_address,
     ),
 )
 
@@ -215,6 +234,8 @@ def _prompt_until_valid(console: Console, question: Question, answers: Answers) 
             raise typer.Abort
         try:
             more: Answers = replace(answers, **{question.about: question.read(line)})
+            if more.proxies == ():
+                more = replace(more, proxies=more.combined_proxies)
             problems = validate_answers(more)
         except UsageError as error:
             problems = [error.message]

@@ -18,14 +18,18 @@ from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
 from kbpg.credentials.certificate_store import require_saved_to_disk
-from kbpg.engine.compare import ProgressListener, Report
+from kbpg.engine.compare import ProgressListener, Report, ResourceOutcome
 from kbpg.engine.context import Context
-from kbpg.engine.facts import FactsByHost
+from kbpg.engine.facts import Facts, FactsByHost, merge_facts
+from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER, Impact, Site, Stage, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, UsageError
+from kbpg.hosts.address_book import update_address_book
 from kbpg.hosts.host import Writer
+from kbpg.services.layout import PATRONI
+from kbpg.services.membership import Departure, find_departures, membership_facts
 from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN, OtherProblemsCallback, Session
 
 app = command_group()
@@ -71,7 +75,9 @@ def apply_all(
 
     _set_adopt_option(ctx, adopt)
     ctx.obj.allow_collation_change = allow_collation_change
-    raise typer.Exit(apply_steps(ctx.obj, catalogue.ALL, doing="apply-all"))
+    raise typer.Exit(
+        apply_steps(ctx.obj, catalogue.ALL, doing="apply-all", removes_hosts=not (adopt or ctx.obj.limit))
+    )
 
 
 def _set_adopt_option(ctx: typer.Context, adopt: bool) -> None:
@@ -150,10 +156,18 @@ class PrecomputedStages:
 NO_PRECOMPUTED_STAGES = PrecomputedStages(())
 
 
-def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: Sequence[Step] = ()) -> int:
+def apply_steps(
+    options: Options,
+    steps: Sequence[Step],
+    *,
+    doing: str,
+    after: Sequence[Step] = (),
+    removes_hosts: bool = False,
+) -> int:
     """Run the steps, show what they do, and return the exit code.
 
-    The requirements of the earlier steps in `after` must also be met.
+    The requirements of the earlier steps in `after` must also be met. With `removes_hosts`, the hosts that the
+    inventory no longer lists are removed first.
     """
     started = time.monotonic()
     # Only step 00 saves new passwords and certificates, and unsaved ones must never reach a cluster
@@ -168,15 +182,17 @@ def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: S
             then=READING_HOSTS_MESSAGE,
             besides=_unreachable_details_callback([*after, *steps]),
             ahead=ahead.compute,
-            first=_tls_mode_queries,
+            first=partial(_first_queries, membership=removes_hosts),
         ) as session:
             if not writing:
                 require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
             part = "--limit" if options.limit else "a single step" if after else ""
+            removed = _remove_unlisted_hosts(options, console, session, steps, ahead) if removes_hosts else []
             confirm = partial(confirm_switchover, options, console)
             report = apply_with_tls_transition(
                 session, progress, steps, after, part, ahead, before_switchover=confirm
             )
+            report.outcomes[:0] = removed
         seconds = time.monotonic() - started
         console.stop_spinner()
         if options.json:
@@ -190,10 +206,32 @@ def apply_steps(options: Options, steps: Sequence[Step], *, doing: str, after: S
     return int(Exit.FAILED if report.has_failures else Exit.OK)
 
 
-def _tls_mode_queries(context: Context) -> FactsByHost:
+def _first_queries(context: Context, *, membership: bool) -> FactsByHost:
     from kbpg.services import tls_change  # plan does not need it
 
-    return tls_change.tls_mode_facts(context)
+    return merge_facts(tls_change.tls_mode_facts(context), membership_facts(context) if membership else {})
+
+
+def _remove_unlisted_hosts(
+    options: Options, console: Console, session: Session, steps: Sequence[Step], ahead: PrecomputedStages
+) -> list[ResourceOutcome]:
+    """Nothing is removed if a requirement is not met, which the run then reports."""
+    update_address_book(options.state_directory, session.context.inventory)
+    departures = _find_departures(session)
+    if not departures or _create_run(session, None, ahead).unmet_requirements(steps):
+        return []
+    from kbpg.cli.departure import remove_hosts  # seldom needed
+    from kbpg.services import tls_change
+
+    tls_change.is_tls_mode_changing(session.context, session.hosts, session.known)  # allows both modes
+    return remove_hosts(options, console, session, departures)
+
+
+def _find_departures(session: Session) -> list[Departure]:
+    if session.context.split:  # an upgrade has already refused other db hosts
+        return []
+    gather(session.hosts, session.known, membership_facts(session.context))
+    return find_departures(session.context, Facts(session.known, CONTROLLER))
 
 
 def apply_with_tls_transition(
@@ -248,6 +286,10 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
             ahead=ahead.compute,
         ) as session:
             report = _create_run(session, None, ahead).plan(steps)
+            if not (options.limit or options.adopt) and (departures := _find_departures(session)):
+                from kbpg.cli.departure import plan_removal  # seldom needed
+
+                report.outcomes[:0] = plan_removal(options, console, session, departures)
             _add_switchover_warning(report, site_for_session(session, console))
             unmet = report.outcomes_with_status(Status.FAILED)
         if options.json:
@@ -266,7 +308,8 @@ def _add_switchover_warning(report: Report, site: Site) -> None:
     from kbpg.cluster.unlogged import switchover_warning  # not needed before the hosts are connected
 
     for index, outcome in enumerate(report.outcomes):
-        if outcome.impact is Impact.SWITCHOVER:
+        replaces_only_node = (outcome.impact, outcome.resource) == (Impact.DOWNTIME, f"container:{PATRONI}")
+        if outcome.impact is Impact.SWITCHOVER or replaces_only_node:
             report.outcomes[index] = replace(outcome, lines=(*outcome.lines, *switchover_warning(site)))
             return
 

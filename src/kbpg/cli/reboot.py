@@ -45,6 +45,8 @@ def reboot(
     outage = len(inventory.proxies) == 1 and inventory.proxies[0].name in remaining
     with Console.from_options(options) as console:
         warning = " clients cannot connect while the only proxy is down" if outage else ""
+        if not inventory.has_failover and inventory.first_db.name in remaining:
+            warning = " the database is unavailable while the only db host is down"
         require_confirmation(options, console, f"reboot {', '.join(remaining)}, one at a time?{warning}")
         try:
             while remaining:  # a reboot releases the host's lock, so each host gets a session of its own

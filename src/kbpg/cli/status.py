@@ -286,6 +286,9 @@ def _labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
         yield "raft", _describe_raft(status.raft)
     if status.endpoints:
         yield "endpoints", _describe_endpoints(status.endpoints)
+        if found := status.virtual_ip:
+            nobody = "no responding proxy" if found.unchecked else "no proxy"
+            yield "address", f"{found.address} is on {', '.join(found.holders) or nobody}"
         yield from (("reads", text) for text in _describe_read_routing(status.proxies, status.endpoints))
     if status.predicted:
         yield "predicted", _describe_predicted_rto(status.predicted)

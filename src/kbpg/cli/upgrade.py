@@ -144,6 +144,8 @@ def _announce(state: Upgrade, first: str) -> list[Line]:
             "DDL is blocked until --finish or --undo; at the cutover, PgBouncer's clients wait and all "
             "others reconnect"
         )
+    if len(state.old.hosts) == 1:
+        return [Line(how), Line("with one db host, pg_upgrade copies all data meanwhile", Style.WARNING)]
     alone = state.in_place or len(state.old.hosts) < 4
     return [
         Line(f"{first} becomes the primary of PostgreSQL {state.new.major}"),
@@ -198,10 +200,8 @@ def _run_upgrade(
         waits = cutover.cut_over(sides)
     site.say(f"PostgreSQL {to} serves clients")
     upgrade.complete_cutover(sides)
-    hint = (
-        f"kbpg upgrade --finish converts {', '.join(sides.state.old.hosts)}; --undo returns to PostgreSQL "
-        f"{state.old.major}"
-    )
+    rest = f"converts {', '.join(sides.state.old.hosts)}" if sides.state.old.hosts else "removes the old data"
+    hint = f"kbpg upgrade --finish {rest}; --undo returns to PostgreSQL {state.old.major}"
     _report(options, console, sides.state, waits, f"PostgreSQL {to} serves clients", hint)
 
 

@@ -1,4 +1,4 @@
-"""Permanently remove a stale Raft member, which counts towards the quorum but never votes."""
+"""Permanently remove a stale Raft member, which counts towards the quorum but never votes, or a departing one."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ import time
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import NotConverged, Refused
+from kbpg.local import load_host_script
+from kbpg.services.layout import PATRONI
 from kbpg.services.raft import (
     Consensus,
     raft_cluster_state,
@@ -17,6 +19,10 @@ from kbpg.services.raft import (
 
 REMOVAL_TIMEOUT = 20.0
 """Seconds for all members to drop the removed one; measured: under 1 s."""
+LEADERSHIP_TIMEOUT = 30.0
+ELECTION_SECONDS = "1.6"
+"""Longer than pysyncobj's raftMaxTimeout, and shorter than any `retry_timeout`."""
+_FREEZE = load_host_script("freeze-patroni.sh")
 POLL_INTERVAL = 0.5
 """Seconds between polls. The removal is requested again each time, because a member rejects it while another
 membership change, or the first entry of a new leader, is uncommitted (`__changeCluster`)."""
@@ -35,11 +41,17 @@ def remove_member(site: Site, address: str) -> Consensus:
 
     Raises `Refused` if it must not be removed, and `NotConverged` if a member still lists it at the timeout.
     """
-    ends, seen, said = time.monotonic() + REMOVAL_TIMEOUT, read_raft_status(site), "nothing"
+    seen = read_raft_status(site)
     if why := removal_refusal_reason(seen, address):
         raise Refused(
             f"cannot remove {address}: {why}", hint="kbpg raft status shows all members side by side"
         )
+    return request_member_removal(site, address, seen)
+
+
+def request_member_removal(site: Site, address: str, seen: Consensus | None = None) -> Consensus:
+    """Like `remove_member`, without its checks. It succeeds at once if `address` is not a member."""
+    ends, seen, said = time.monotonic() + REMOVAL_TIMEOUT, seen or read_raft_status(site), "nothing"
     while address in _hosts_listing_each_member(seen):
         if time.monotonic() > ends:
             raise NotConverged(
@@ -51,6 +63,23 @@ def remove_member(site: Site, address: str) -> Consensus:
         time.sleep(POLL_INTERVAL)
         seen = read_raft_status(site)
     return seen
+
+
+def take_leadership_from(site: Site, replica: str) -> None:
+    """Make another member the Raft leader, since a leader cannot remove itself. Raises `NotConverged`.
+
+    pysyncobj cannot transfer the leadership, so the replica's Patroni is frozen until another member stands for
+    election.
+    """
+    for _ in site.poll(LEADERSHIP_TIMEOUT, each=[replica]):
+        states = {name: status.state for name, status in read_raft_status(site).responding_members.items()}
+        if states.get(replica) == "leader":
+            site.hosts[replica].run(
+                ["docker", "exec", PATRONI, "sh", "-c", _FREEZE, "freeze", ELECTION_SECONDS]
+            )
+        elif "leader" in states.values():
+            return
+    raise NotConverged(f"{replica} is still the Raft leader", hint="run the same command again")
 
 
 def _request_removal(site: Site, seen: Consensus, address: str) -> str:

@@ -9,7 +9,7 @@ from typing import Any
 
 from kbpg.cluster.pooler_pause import MAX_PAUSE_SECONDS
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Site
 from kbpg.errors import Refused, UsageError
 from kbpg.hosts.host import Output
@@ -143,8 +143,8 @@ def list_switchover_candidates(site: Site, leaving: str) -> list[Candidate]:
     wanted: dict[str, Sequence[Fact[object]]] = {
         name: (node, fact if name == leaving else replay) for name in _connected_db_hosts(site)
     }
-    wanted |= {name: (SERVERS,) for name in site.context.proxy_names if name in site.hosts}
-    facts = site.refresh_facts(wanted)
+    routes = {name: (SERVERS,) for name in site.context.proxy_names if name in site.hosts}
+    facts = site.refresh_facts(merge_facts(wanted, routes))
     return sorted(
         _candidates_from_facts(site, facts, leaving),
         key=lambda c: (bool(c.why_not), c.lag if c.lag is not None else 1 << 62),

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from kbpg.cluster.patroni_change import OutcomeUnknown, request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients, pause_time_limit
@@ -177,11 +179,18 @@ def restart_postgresql(site: Site, pause_options: PauseOptions = LENIENT_PAUSE) 
     if status is None or not status.is_primary:
         _request_restart(site, START_TIMEOUT + _estimate_replay_seconds(site))
         return {}
+    return restart_primary_in_place(site, partial(_request_restart, site, START_TIMEOUT), pause_options)
+
+
+def restart_primary_in_place(
+    site: Site, restart: Callable[[], None], pause_options: PauseOptions = LENIENT_PAUSE
+) -> dict[str, str]:
+    """Call `restart` while clients are paused. For the result and the errors, see `restart_postgresql`."""
     checkpoint(site, site.place)
     with pause_clients(
         site, site.place, f"restart of PostgreSQL on {site.place}", pause_options, stays=True
     ) as clients:
-        _request_restart(site, START_TIMEOUT)
+        restart()
         search = ProxyWriteProbe(site, site.place, clients.resume_clients)
         late = search.wait_for_writes(list(clients.each), clients.since + pause_time_limit(site.context))
         site.say(

@@ -50,8 +50,9 @@ def switchover_warning(site: Site) -> list[str]:
         return [f"warning: could not check for unlogged tables, which a switchover empties: {error.reason}"]
     if not rows:
         return []
+    cause = "a switchover" if site.context.inventory.has_failover else "a restart of Patroni's container"
     return [
-        "warning: a switchover empties unlogged tables and resets unlogged sequences:",
+        f"warning: {cause} empties unlogged tables and resets unlogged sequences:",
         *(f"  {line}" for line in describe_unlogged_relations(rows)),
         "hint: to keep the data, first run ALTER TABLE … SET LOGGED",
     ]

@@ -124,14 +124,13 @@ def required_alt_names(inventory: Inventory) -> dict[str, SubjectAltNames]:
     certificate. A db host's certificate must therefore cover every name that a client may use. A proxy's certificate
     is seen only by clients of that proxy.
     """
-    balancer = inventory.cluster.load_balancer
-    shared = [balancer] if balancer else []
+    shared = [each for each in (inventory.cluster.load_balancer, inventory.cluster.virtual_ip) if each]
     proxies = [text for proxy in inventory.proxies for text in (proxy.name, proxy.address)]
     found = {
         host.name: SubjectAltNames.from_strings((host.name, host.address, *LOOPBACK_NAMES, *proxies, *shared))
         for host in inventory.db
     }
-    for proxy in inventory.proxies:
+    for proxy in (each for each in inventory.proxies if each.name not in found):
         found[proxy.name] = SubjectAltNames.from_strings(
             (proxy.name, proxy.address, *LOOPBACK_NAMES, *shared)
         )

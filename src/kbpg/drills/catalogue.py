@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kbpg.backup.drills import backups
 from kbpg.cluster.replicas import list_switchover_candidates
 from kbpg.cluster.switchover import switchover
-from kbpg.drills import host_faults
+from kbpg.drills import host_faults, virtual_ip
 from kbpg.drills.observer import DrillCluster, RunningDrill, wait_until_healthy
 from kbpg.drills.undo import UndoKind, UndoStep
 from kbpg.engine.context import Context
@@ -353,6 +353,18 @@ ALL_DRILLS = (
         undo_steps_for_crash,
         Fault.POOLER,
         _uniform_downtime_goals(2.0),
+    ),
+    Drill(
+        "virtual-ip",
+        "the proxy with the virtual IP address loses PgBouncer",
+        "PgBouncer is stopped for a few seconds on the proxy that has the virtual IP address, which must move",
+        virtual_ip.current_holder,
+        virtual_ip.stop_pgbouncer,
+        undo_steps_for_crash,
+        Fault.PROXY,
+        _uniform_downtime_goals(2.0),
+        mends=True,
+        meanwhile=virtual_ip.await_move,
     ),
     Drill(
         "raft-member-loss",

@@ -120,6 +120,10 @@ def _reason_drill_cannot_run(drill: Drill, inventory: Inventory, *, lab: bool) -
         return "the inventory has no `backup:`"
     if drill.name == "repository-away" and not repository_ports(inventory):
         return "the repository is a directory on the db hosts, so there is no connection to block"
+    if not inventory.has_failover:
+        return "there is only one db host, so there is no failover to test"
+    if drill.name == "virtual-ip" and not (inventory.cluster.virtual_ip and len(inventory.proxies) > 1):
+        return "it needs cluster.virtual_ip and two proxies"
     if drill.name == "proxy-poweroff" and len(inventory.proxies) < 2:
         return "there is only one proxy, so clients have no other to reconnect to"
     return ""

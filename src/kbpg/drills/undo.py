@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from kbpg.backup.drills.backups import revert_restore_drill
+from kbpg.backup.services.pgbackrest import repository_server_name
 from kbpg.cluster.replicas import find_primary
 from kbpg.drills import host_faults
 from kbpg.drills.observer import reconnecting_host_links
@@ -30,7 +31,8 @@ from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import replace_file
 from kbpg.operations.patroni_pause import CONTINUE
-from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBOUNCER, host_paths
+from kbpg.services.docker import main_containers
+from kbpg.services.layout import OWNER, PATRONI, PGBOUNCER, host_paths
 from kbpg.workflow import DRILL_STATE_FILE, OpeningSession, UnfinishedWork
 
 
@@ -118,12 +120,11 @@ def _reconnect_db_hosts(context: Context, links: ReconnectingHosts) -> None:
 
 
 def _start_containers(context: Context, host: Writer) -> None:
-    db = host.name in context.db_names
-    host.run(["docker", "start", *((PATRONI,) if db else (HAPROXY, PGBOUNCER))])
+    host.run(["docker", "start", *main_containers(context.inventory, host.name).names])
 
 
 def _start_repository_server(context: Context, host: Writer) -> None:
-    host.run(["docker", "start", PGBACKREST])
+    host.run(["docker", "start", repository_server_name(context)])
 
 
 def _unfreeze_processes(context: Context, host: Writer) -> None:

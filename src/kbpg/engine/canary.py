@@ -207,8 +207,9 @@ class WriteCanary:
         """Return the expected downtime of this route, in seconds."""
         if worst < Impact.RESTART:
             return 0.0
-        if self._announced.get(way.proxy.name, Impact.NONE) >= Impact.RESTART:
-            return float("inf")  # the rollout waits for this proxy, and fails if it does not come back
+        restarts_proxy = self._announced.get(way.proxy.name, Impact.NONE) >= Impact.RESTART
+        if restarts_proxy or not self._context.inventory.has_failover:
+            return float("inf")  # the rollout waits for this host, and fails if it does not come back
         return predict_recovery_time(self._context.inventory, Fault.SWITCHOVER).worst_case_seconds
 
     def _candidate_routes(self) -> list[list[Route]]:

@@ -89,8 +89,12 @@ class Context:
 
     @property
     def hosts(self) -> list[Host]:
-        """Return all hosts, except those of the other cluster during an upgrade."""
-        return [*self.db_hosts, *self.inventory.proxies]
+        """Return all hosts, each once, except the db hosts of the other cluster during an upgrade."""
+        return [*self.db_hosts, *(host for host in self.inventory.proxies if host.name not in self.db_names)]
+
+    @property
+    def host_names(self) -> list[str]:
+        return [host.name for host in self.hosts]
 
     @property
     def db_hosts(self) -> list[DbHost]:

@@ -127,6 +127,15 @@ FactsByHost = Mapping[str, Sequence[Fact[object]]]
 """The facts to query, by host name."""
 
 
+def merge_facts(*parts: FactsByHost) -> FactsByHost:
+    """Return the facts of all parts. A combined host is in that of the db hosts and in that of the proxies."""
+    merged: dict[str, list[Fact[object]]] = {}
+    for part in parts:
+        for name, facts in part.items():
+            merged.setdefault(name, []).extend(facts)
+    return merged
+
+
 class FactStore:
     """All results so far, by host and fact key. Only the gatherer writes to it."""
 

@@ -204,6 +204,8 @@ class Impact(IntEnum):
     RELOAD = 1
     RESTART = 2
     SWITCHOVER = 3
+    DOWNTIME = 4
+    """How a restart of the only db host is reported."""
 
     def __str__(self) -> str:
         return self.name.lower()

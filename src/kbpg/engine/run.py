@@ -420,6 +420,10 @@ class Run:
         self._record_outcome(ResourceOutcome.from_comparison(step, found, status))
 
     def _record_outcome(self, outcome: ResourceOutcome) -> None:
+        inventory = self.context.inventory
+        restarts_db = outcome.impact >= Impact.RESTART and outcome.place in (CLUSTER, inventory.first_db.name)
+        if restarts_db and not inventory.has_failover:
+            outcome = replace(outcome, impact=Impact.DOWNTIME)
         self.report.outcomes.append(outcome)
         self.listener.resource_done(outcome)
 

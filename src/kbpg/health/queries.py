@@ -25,10 +25,10 @@ from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.versions import versions_fact
 from kbpg.services import pgbouncer
-from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ImagesFact
+from kbpg.services.docker import PROXY_CONTAINERS, ContainersFact, ImagesFact, main_containers
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
-from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, POOLER_USER
+from kbpg.services.layout import HAPROXY, PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, POOLER_USER
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
@@ -506,14 +506,20 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> QueriesBy
     return found
 
 
+def checked_containers(context: Context, host: str) -> ContainersFact:
+    """Return the host's main containers, except a Patroni that belongs to the other cluster of an upgrade."""
+    is_proxy_only = host in context.proxy_names and host not in context.db_names
+    return PROXY_CONTAINERS if is_proxy_only else main_containers(context.inventory, host)
+
+
 def docker_queries(context: Context, host: str) -> list[Fact[object]]:
     """Return a host's Docker queries. They are the slowest, and can be started before the steps are loaded."""
-    containers, images, own = (
-        (DB_CONTAINERS, (patroni_image_name(context.inventory.versions.postgresql),), ())
-        if host in context.db_names
-        else (PROXY_CONTAINERS, (HAPROXY_IMAGE, PGBOUNCER_IMAGE), (OutdatedPgbouncerFact(),))
-    )
-    return [containers, ImagesFact(images), NeighboursFact(containers.names), SystemFact(), *own]
+    containers = checked_containers(context, host)
+    patroni = patroni_image_name(context.inventory.versions.postgresql)
+    names = {PATRONI: patroni, HAPROXY: HAPROXY_IMAGE, PGBOUNCER: PGBOUNCER_IMAGE}
+    images = ImagesFact(tuple(names[each] for each in containers.names))
+    own = [OutdatedPgbouncerFact()] if host in context.proxy_names else []
+    return [containers, images, NeighboursFact(containers.names), SystemFact(), *own]
 
 
 def _queries_for_any_host(context: Context, host: str, ask: HealthQueries) -> Iterable[Fact[object]]:

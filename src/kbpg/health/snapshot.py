@@ -20,12 +20,13 @@ from kbpg.health.queries import (
     LogsFact,
     StepResources,
     build_diagnosis_queries,
+    checked_containers,
     list_step_resources,
 )
 from kbpg.hosts.host import Reader, format_ssh_command
 from kbpg.local import DEFAULT_INVENTORY
 from kbpg.migration.services.state import serving_context
-from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS, ContainersFact
+from kbpg.services.docker import ContainersFact
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import host_paths
 from kbpg.services.machine import ClockFact, HardwareFact
@@ -143,7 +144,7 @@ class Snapshot:
 
     def containers_fact(self, host: str) -> ContainersFact:
         """Return the query for kbpg's containers on the host."""
-        return DB_CONTAINERS if host in self.context.db_names else PROXY_CONTAINERS
+        return checked_containers(self.context, host)
 
     def containers(self, host: str) -> Mapping[str, Mapping[str, Any]] | None:
         """Return kbpg's containers on the host by name, as `docker inspect` shows them."""

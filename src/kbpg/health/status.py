@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from kbpg.backup.services.archiver import ArchiverFact
 from kbpg.backup.services.backup_state import ArchiveGap, BackupState, BackupStateFact
 from kbpg.backup.services.wal_stream import SafeFact
-from kbpg.engine.facts import CallFact, Fact, Facts, FactTimeout, NotKnown
+from kbpg.engine.facts import CallFact, Fact, Facts, FactTimeout, NotKnown, merge_facts
 from kbpg.health.batch import query_hosts
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
@@ -33,6 +33,7 @@ from kbpg.services.patroni import (
 )
 from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
 from kbpg.services.raft import Consensus, RaftFact, raft_addresses, raft_status_fact
+from kbpg.services.virtual_ip import AddressesFact, holders
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -150,6 +151,7 @@ class StatusQueries:
     backups: BackupStateFact | None = None
     safe: SafeFact | None = None
     archiver: ArchiverFact | None = None
+    addresses: AddressesFact | None = None
 
     @classmethod
     def from_context(cls, context: Context, missing: Collection[str]) -> StatusQueries:
@@ -173,6 +175,7 @@ class StatusQueries:
             ArchiverFact(context.superuser_login())
             if archives and "POSTGRES_SUPERPASS" not in missing
             else None,
+            AddressesFact() if context.inventory.cluster.virtual_ip else None,
         )
 
     def db_host_facts(self) -> list[Fact[Any]]:
@@ -180,7 +183,9 @@ class StatusQueries:
         return [fact for fact in asked if fact]
 
     def proxy_facts(self) -> list[Fact[Any]]:
-        return [fact for fact in (self.primary, self.pgbouncer, self.haproxy, self.pooler) if fact]
+        return [
+            fact for fact in (self.primary, self.pgbouncer, self.haproxy, self.pooler, self.addresses) if fact
+        ]
 
 
 # --- Status of individual components ---
@@ -308,6 +313,15 @@ class Endpoints:
 
 
 @dataclass(frozen=True)
+class VirtualIpStatus:
+    """The virtual IP address, the proxies that have it, and those that could not be checked."""
+
+    address: str
+    holders: tuple[str, ...]
+    unchecked: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
 class DowntimePrediction:
     """The predicted write downtime after a fault: best case, worst case and typical."""
 
@@ -398,13 +412,25 @@ def find_problems(status: ClusterStatus) -> Iterable[StatusProblem]:
         yield from _find_raft_problems(
             status.raft, {member.name for member in status.members if member.problem}
         )
-    for proxy in status.proxies:
+    unreachable = {member.name for member in status.members if member.state == "unreachable"}
+    for proxy in (each for each in status.proxies if each.name not in unreachable):
         yield from _find_haproxy_problems(proxy, status.leader)
         yield from _find_pgbouncer_problems(proxy)
+    if status.virtual_ip:
+        yield from _find_virtual_ip_problems(status.virtual_ip)
     if status.archive_problem:
         yield StatusProblem("WAL archiving is stuck", status.archive_problem)
     if status.backups and (gaps := [str(gap) for gap in status.backups.gaps if not gap.covered]):
         yield StatusProblem("WAL archive has a gap", "; ".join(gaps))
+
+
+def _find_virtual_ip_problems(found: VirtualIpStatus) -> Iterable[StatusProblem]:
+    if len(found.holders) > 1:
+        yield StatusProblem(f"{found.address} is on several proxies", ", ".join(found.holders))
+    elif not found.holders and not found.unchecked:
+        yield StatusProblem(
+            f"no proxy has {found.address}", "clients cannot connect to the virtual IP address"
+        )
 
 
 def _find_member_problems(member: MemberStatus, status: ClusterStatus) -> Iterable[StatusProblem]:
@@ -532,7 +558,7 @@ class ClusterStatus:
     others; `problem` is why there is none. `rpo_zero` is whether every acknowledged commit is also on a replica, and
     `synchronous` whether the inventory requires that. `paused` is Patroni's maintenance mode, `max_lag` the allowed
     replication lag in bytes; `notes` are informational. `archive_problem` is why WAL archiving is stuck.
-    `migration` is the progress of an upgrade or an import.
+    `migration` is the progress of an upgrade or an import. `failover` is false with only one db host.
     """
 
     cluster: str
@@ -552,6 +578,8 @@ class ClusterStatus:
     backups: BackupSummary | None = None
     archive_problem: str | None = None
     migration: str | None = None
+    failover: bool = True
+    virtual_ip: VirtualIpStatus | None = None
     problems: tuple[StatusProblem, ...] = field(init=False)
 
     def __post_init__(self) -> None:
@@ -589,6 +617,8 @@ class ClusterStatus:
             return f"{leader.name} is the primary but does not accept writes, {_describe_why_not_writable(leader)}"
         streaming = sum(member.state == "streaming" for member in replicas)
         primary = f"{'reported ' if leader.problem else ''}primary {leader.name}"
+        if not self.failover:
+            return f"{primary}, no replica, no failover"
         parts = [primary, f"{streaming}/{len(replicas)} replicas streaming"]
         parts += {True: ["RPO 0"], False: ["RPO not 0"], None: []}[self.rpo_zero]
         return ", ".join(parts)
@@ -634,7 +664,7 @@ class _StatusBuilder:
 
     def build(self) -> ClusterStatus:
         inventory = self._context.inventory
-        balancer = inventory.cluster.load_balancer
+        balancer = inventory.client_address
         addresses = [balancer] if balancer else [host.address for host in inventory.proxies]
         ports = inventory.ports
         asked = self._ask.postgres and self._ask.raft and self._ask.pooler
@@ -651,7 +681,7 @@ class _StatusBuilder:
             tuple(self._build_proxy_status(host) for host in inventory.proxies),
             self._build_raft_summary(),
             self._is_rpo_zero(),
-            inventory.cluster.synchronous != "off",
+            inventory.has_synchronous_standby,
             any(node.paused for node in self._nodes.values()) if self._nodes else None,
             inventory.haproxy.replica_max_lag,
             Endpoints(
@@ -671,11 +701,20 @@ class _StatusBuilder:
                     each.typical_seconds,
                 )
                 for each in predict_recovery_times(inventory)
+                if inventory.has_failover
             ),
             notes,
             self._build_backup_summary(agent) if agent else None,
             self._describe_archive_problem(agent) or None,
+            failover=inventory.has_failover,
+            virtual_ip=self._build_virtual_ip_status(),
         )
+
+    def _build_virtual_ip_status(self) -> VirtualIpStatus | None:
+        if not (address := self._context.inventory.cluster.virtual_ip):
+            return None
+        unchecked = (name for name in self._context.proxy_names if self._fact_error(AddressesFact(), name))
+        return VirtualIpStatus(address, tuple(holders(self._context, self._facts)), tuple(unchecked))
 
     def _fact_from_primary(self, fact: Fact[T] | None) -> T | None:
         return self._facts.get_or_none(fact, self._leader) if fact and self._leader else None
@@ -908,14 +947,16 @@ def collect_status(
     wanted = {
         name: [*ask.db_host_facts(), *migration_facts(context)] for name in context.db_names if name in hosts
     }
-    wanted |= {name: ask.proxy_facts() for name in context.proxy_names if name in hosts}
+    on_proxies = {name: ask.proxy_facts() for name in context.proxy_names if name in hosts}
     inventory = context.inventory
     timeouts = [
         inventory.ssh_settings_for(h).connect_timeout
         for h in inventory.hosts
         if inventory.has_explicit_connect_timeout(h)
     ]
-    facts = query_hosts(hosts, wanted, deadline=deadline or max([QUERY_DEADLINE, *timeouts]))
+    facts = query_hosts(
+        hosts, merge_facts(wanted, on_proxies), deadline=deadline or max([QUERY_DEADLINE, *timeouts])
+    )
     if not context.split and (serving := serving_context(context, facts)).split:
         return collect_status(serving, hosts, lost, missing=missing, deadline=deadline)
     status = build_status(context, facts, ask, lost)

@@ -469,11 +469,13 @@ class Inventory(Section):
         Prepare(), description="what kbpg may change on the hosts, and what it requires of them"
     )
     drills: Drills = Field(Drills(), description="how kbpg drill powers hosts off and on")
-    db: Annotated[tuple[DbHost, ...], Field(strict=False, json_schema_extra={"minItems": 3})] = Field(
-        description="the hosts that run PostgreSQL: three, or a larger odd number; the first is the initial primary"
+    db: Annotated[tuple[DbHost, ...], Field(strict=False, json_schema_extra={"minItems": 1})] = Field(
+        description="the hosts that run PostgreSQL: three or a larger odd number, or one without failover; the first "
+        "is the initial primary"
     )
     proxies: Annotated[tuple[ProxyHost, ...], Field(strict=False, json_schema_extra={"minItems": 1})] = Field(
-        description="the hosts that run HAProxy and PgBouncer: at least one, two for high availability"
+        description="the hosts that run HAProxy and PgBouncer: at least one, two for high availability. A db host "
+        "may be listed here too, with the same name and address"
     )
 
     _path: Path = PrivateAttr(default=Path("inventory.yaml"))
@@ -520,8 +522,38 @@ class Inventory(Section):
 
     @property
     def hosts(self) -> tuple[Host, ...]:
-        """All hosts in the inventory's order: db, then proxies."""
-        return (*self.db, *self.proxies)
+        """All hosts in the inventory's order: db, then proxies. A combined host appears once, as a db host."""
+        return (*self.db, *(host for host in self.proxies if not self.is_db(host.name)))
+
+    def is_db(self, name: str) -> bool:
+        return any(host.name == name for host in self.db)
+
+    def is_proxy(self, name: str) -> bool:
+        return any(host.name == name for host in self.proxies)
+
+    def is_combined(self, name: str) -> bool:
+        """Return whether the host is both a db host and a proxy."""
+        return self.is_db(name) and self.is_proxy(name)
+
+    def host_roles(self, name: str) -> frozenset[Role]:
+        return frozenset(host.role for host in (*self.db, *self.proxies) if host.name == name)
+
+    def is_repository_host(self, name: str) -> bool:
+        return self.repository_host is not None and self.repository_host.name == name
+
+    @property
+    def has_failover(self) -> bool:
+        return len(self.db) > 1
+
+    @property
+    def has_synchronous_standby(self) -> bool:
+        """Whether commits are expected to wait for a replica."""
+        return self.has_failover and self.cluster.synchronous != "off"
+
+    @property
+    def client_address(self) -> str | None:
+        """The one address of all proxies, if there is one."""
+        return self.cluster.load_balancer or self.cluster.virtual_ip
 
     def with_metrics_role(self) -> Inventory:
         """Return the inventory with the exporters' role added to `roles`, if monitoring is enabled.
@@ -551,7 +583,8 @@ class Inventory(Section):
         """The proxy that holds the repository of type host, if any."""
         for repository in self.backup.repositories if self.backup else ():
             if repository.type == "host":
-                return self.host(repository.host) if repository.host else self.proxies[-1]
+                named = (host for host in reversed(self.proxies) if repository.host in (None, host.name))
+                return next(named, None)
         return None
 
     @property

@@ -111,8 +111,8 @@ How values are read:
 RULES = """\
 ## Validation rules
 
-- There must be three db hosts, or a larger odd number, and at least one proxy. Names and addresses must be unique
-  across both lists.
+- There must be an odd number of db hosts, and at least one proxy. Names and addresses must be unique, except that a
+  db host may also be a proxy.
 - Addresses must be IPv4 addresses, not names, because Raft compares them as strings. Loopback, multicast, link-local
   and unspecified addresses are rejected.
 - Patroni requires `loop_wait + 2 * retry_timeout <= ttl`.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
-from itertools import combinations
+from itertools import combinations, product
 
 from kbpg.inventory.backup import DAY, HOUR, REPOSITORY_KEYS, Repository
 from kbpg.inventory.cdc import member_slot_name
@@ -53,16 +53,32 @@ SSH_PORT = 22
 
 def check_db_count(inventory: Inventory) -> Iterator[Violation]:
     count = len(inventory.db)
-    if count < 3:
+    if not count:
+        yield ("db",), "expected three hosts, or one for a cluster without failover"
+    elif count == 2:
         yield (
             ("db",),
-            f"expected at least three hosts, got {count}: a quorum needs three to survive the loss of one",
+            "expected one host or three, got 2: a quorum would need both, so the loss of either would stop writes. "
+            "The third can be a proxy at the same time",
         )
     elif count % 2 == 0:
         yield (
             ("db",),
             f"expected an odd number of hosts, got {count}: {count} tolerate no more failures than {count - 1}",
         )
+
+
+def check_single_db_host(inventory: Inventory) -> Iterator[Violation]:
+    """Refuse the settings that would wait for a replica forever."""
+    if len(inventory.db) != 1:
+        return
+    if inventory.cluster.synchronous == "strict":
+        yield (
+            ("cluster", "synchronous"),
+            "strict needs a replica: with one db host, no commit would ever finish",
+        )
+    if inventory.haproxy.read_fallback == "none":
+        yield ("haproxy", "read_fallback"), "none needs a replica: with one db host, no read would be served"
 
 
 def check_proxy_count(inventory: Inventory) -> Iterator[Violation]:
@@ -76,13 +92,73 @@ def _hosts_with_paths(inventory: Inventory) -> list[tuple[Loc, str, str]]:
 
 
 def check_unique_hosts(inventory: Inventory) -> Iterator[Violation]:
+    """Names and addresses are unique, except that one proxy may repeat both of a db host."""
     names: dict[str, Loc] = {}
     addresses: dict[str, Loc] = {}
     for loc, name, address in _hosts_with_paths(inventory):
+        earlier = names.get(name)
+        if earlier and earlier[0] != loc[0] and addresses.get(address) == earlier:
+            names[name] = addresses[address] = loc
+            continue
         for seen, key, value in ((names, "name", name), (addresses, "address", address)):
             first = seen.setdefault(value, loc)
             if first != loc:
-                yield (*loc, key), f'"{value}" is also the {key} of {first[0]}[{first[1]}]'
+                both = ": a db host that is also a proxy has the same name and address in both lists"
+                yield (
+                    (*loc, key),
+                    f'"{value}" is also the {key} of {first[0]}[{first[1]}]{both * (first[0] != loc[0])}',
+                )
+
+
+def check_combined_hosts(inventory: Inventory) -> Iterator[Violation]:
+    """A combined host has one set of SSH settings, and no port twice."""
+    db = {(host.name, host.address): host for host in inventory.db}
+    combined = [(i, host) for i, host in enumerate(inventory.proxies) if (host.name, host.address) in db]
+    for index, host in combined:
+        if host.ssh.model_fields_set and host.ssh != db[host.name, host.address].ssh:
+            yield ("proxies", index, "ssh"), f"set this under db, where {host.name} is listed too"
+    if not combined:
+        return
+    ports, monitored = inventory.ports, inventory.monitoring is not None
+    on_db = (*DB_PORTS, *["postgresql_metrics"] * monitored)
+    on_proxy = (
+        *PROXY_PORTS,
+        *["backup"] * any(inventory.is_repository_host(host.name) for _, host in combined),
+        *["pgbouncer_metrics"] * monitored,
+        *(MONITORING_SERVER_PORTS if inventory.monitoring_host in [host for _, host in combined] else ()),
+    )
+    for first, second in product(on_db, on_proxy):
+        if (port := getattr(ports, first)) == getattr(ports, second):
+            yield (
+                ("ports", second),
+                f"{port} is already used by ports.{first} on {combined[0][1].name}, which is both a db host and a "
+                f"proxy: for a new cluster set ports.{first}: {_unused_port(inventory, port)}, for an installed "
+                f"one change ports.{second}",
+            )
+
+
+def _unused_port(inventory: Inventory, above: int) -> int:
+    used = set(inventory.ports.model_dump().values())
+    candidates: list[int] = [*range(above, 65536), *range(1024, above)]
+    return next(port for port in candidates if port not in used)
+
+
+def check_virtual_ip(inventory: Inventory) -> Iterator[Violation]:
+    """The virtual IP address belongs to no host, and the proxies listen on it."""
+    cluster = inventory.cluster
+    if cluster.virtual_ip is None:
+        return
+    if owner := next((host for host in inventory.hosts if host.address == cluster.virtual_ip), None):
+        yield (
+            ("cluster", "virtual_ip"),
+            f'"{cluster.virtual_ip}" is the address of {owner.name}: use an unused one',
+        )
+    elif cluster.proxy_listen != "any":
+        yield (
+            ("cluster", "virtual_ip"),
+            "requires cluster.proxy_listen: any. The proxies then listen on all their addresses, so restrict "
+            "public ones with prepare.allowed_clients",
+        )
 
 
 def check_reserved_host_names(inventory: Inventory) -> Iterator[Violation]:
@@ -91,9 +167,17 @@ def check_reserved_host_names(inventory: Inventory) -> Iterator[Violation]:
             yield (*loc, "name"), f'"{name}" is reserved: kbpg already uses {name}.crt and {name}.key'
 
 
+def _ssh_targets(inventory: Inventory) -> Iterator[tuple[Loc, str, str, Host]]:
+    """Yield the path, name, address and entry of each host that kbpg connects to."""
+    entries = (*inventory.db, *inventory.proxies)
+    for (loc, name, address), host in zip(_hosts_with_paths(inventory), entries, strict=True):
+        if host in inventory.hosts:
+            yield loc, name, address, host
+
+
 def check_unique_ssh_targets(inventory: Inventory) -> Iterator[Violation]:
     seen: dict[tuple[str, int, str | None], Host] = {}
-    for (loc, name, address), host in zip(_hosts_with_paths(inventory), inventory.hosts, strict=True):
+    for loc, name, address, host in _ssh_targets(inventory):
         ssh = inventory.ssh_settings_for(host)
         server, port = ssh.host or address, ssh.port or SSH_PORT
         first = seen.setdefault((server, port, ssh.jump), host)
@@ -170,7 +254,7 @@ def _ssh_port(inventory: Inventory, host: Host) -> int | None:
 
 
 def check_jump_host_is_not_target(inventory: Inventory) -> Iterator[Violation]:
-    for (loc, name, address), host in zip(_hosts_with_paths(inventory), inventory.hosts, strict=True):
+    for loc, name, address, host in _ssh_targets(inventory):
         ssh = inventory.ssh_settings_for(host)
         if ssh.jump:
             _, server, port = split_jump_host(ssh.jump)
@@ -619,7 +703,7 @@ def check_monitoring(inventory: Inventory) -> Iterator[Violation]:
             ("monitoring", "scrape_from"),
             f"these networks together cover every IPv{version} address: list narrower ones",
         )
-    if section.server in [host.name for host in inventory.db]:
+    if section.server and inventory.is_db(section.server) and not inventory.is_proxy(section.server):
         yield (
             ("monitoring", "server"),
             f'"{section.server}" is a db host, whose memory PostgreSQL needs: use a proxy',
@@ -1021,12 +1105,12 @@ def check_repository_locations(inventory: Inventory) -> Iterator[Violation]:
         place: Loc = ("backup", "repositories", index)
         if repository.type == "host" and repository.host:
             name = repository.host
-            if name in (host.name for host in inventory.db):
+            if inventory.is_db(name) and not inventory.is_proxy(name):
                 yield (
                     (*place, "host"),
                     f'"{name}" is a db host, and backups must survive its loss: use a proxy',
                 )
-            elif name not in (host.name for host in inventory.proxies):
+            elif not inventory.is_proxy(name):
                 yield (*place, "host"), f'no proxy "{name}" in this inventory'
         if repository.type in ("host", "directory") and repository.path:
             unfit = _base_dir_overlap_error if repository.type == "host" else _mount_path_error
@@ -1076,7 +1160,10 @@ _PARAMETERS: Loc = ("postgresql", "parameters")
 ALL_RULES: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
     ((("db",),), check_db_count),
     ((("proxies",),), check_proxy_count),
+    ((("db",), ("cluster", "synchronous"), ("haproxy", "read_fallback")), check_single_db_host),
     ((), check_unique_hosts),
+    ((("ports",),), check_combined_hosts),
+    (_key_paths("cluster", ("virtual_ip", "proxy_listen")), check_virtual_ip),
     ((), check_reserved_host_names),
     ((("ssh",),), check_unique_ssh_targets),
     ((("cluster", "load_balancer"),), check_load_balancer_is_external),

@@ -18,6 +18,7 @@ from kbpg.inventory.document import (
 )
 from kbpg.inventory.types import (
     MAX_SESSION_TIMEOUT,
+    Address,
     BaseDir,
     ClusterName,
     Duration,
@@ -202,10 +203,15 @@ class Cluster(Section):
         "it to the certificates, to the rules of prepare.firewall if it is an address, and to connection strings "
         "(null: connection strings list all proxies)",
     )
+    virtual_ip: Address | None = Field(
+        None,
+        description="an unused address on the proxies' network, which keepalived assigns to a proxy that can serve "
+        "clients; requires proxy_listen: any (docs/virtual-ip.md)",
+    )
     proxy_listen: Listen = Field(
         "host",
         description="where the proxies listen for clients: host, on the proxy's address and 127.0.0.1; any, on all "
-        "its IPv4 addresses, as a virtual IP address requires (docs/connecting.md). HAProxy's statistics stay on the "
+        "its IPv4 addresses, as a virtual IP address requires (docs/virtual-ip.md). HAProxy's statistics stay on the "
         "proxy's address",
     )
     synchronous: Synchronous = Field(
@@ -214,6 +220,11 @@ class Cluster(Section):
         "primary keeps accepting writes and kbpg reports it; strict: with no replica left, writes stop; off: "
         "asynchronous, so a failover may lose acknowledged commits. Patroni before 4.0 has no quorum commit and uses "
         "named synchronous standbys instead",
+    )
+    failsafe_mode: bool = Field(
+        False,
+        description="whether the primary keeps accepting writes without a Raft quorum, as long as it reaches Patroni "
+        "on every other db host",
     )
 
 

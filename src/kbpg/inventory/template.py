@@ -11,9 +11,12 @@ from typing import Any, NamedTuple
 from kbpg.errors import KbpgError, UsageError
 from kbpg.inventory import document
 from kbpg.inventory.document import InventoryProblem, Loc, escape_unprintable
-from kbpg.inventory.edit import remove_key, set_string_value, to_yaml_string
+from kbpg.inventory.edit import remove_key, set_string_value, set_value, to_yaml_string
 from kbpg.inventory.load import parse_and_validate
 from kbpg.local import bundled_file_path
+
+COMBINED_POSTGRESQL_PORT = 5434
+"""PostgreSQL's port on a host whose HAProxy has 5432 and 5433."""
 
 
 class NamedAddress(NamedTuple):
@@ -35,6 +38,22 @@ class Answers:
     proxies: tuple[NamedAddress, ...] | None = None
     user: str | None = None
     load_balancer: str | None = None
+    virtual_ip: str | None = None
+
+    @property
+    def implied_settings(self) -> dict[tuple[str, str], str | int]:
+        """Return the settings without which these answers would conflict, by inventory path."""
+        found: dict[tuple[str, str], str | int] = {}
+        if set(self.db or ()) & set(self.proxies or ()):
+            found["ports", "postgresql"] = COMBINED_POSTGRESQL_PORT
+        if self.virtual_ip:
+            found["cluster", "proxy_listen"] = "any"
+        return found
+
+    @property
+    def combined_proxies(self) -> tuple[NamedAddress, ...]:
+        """Return the db hosts that are also proxies in a combined layout. Each proxy adds to max_connections."""
+        return (self.db or ())[:3]
 
 
 _ANSWER_PATHS: dict[str, tuple[str, ...]] = {
@@ -43,6 +62,7 @@ _ANSWER_PATHS: dict[str, tuple[str, ...]] = {
     "proxies": ("proxies",),
     "user": ("ssh", "user"),
     "load_balancer": ("cluster", "load_balancer"),
+    "virtual_ip": ("cluster", "virtual_ip"),
 }
 """The inventory path of each answer."""
 
@@ -82,13 +102,13 @@ def parse_hosts(text: str, prefix: str) -> tuple[NamedAddress, ...]:
 # --- Validating the answers ---
 
 
-_HOST_REFERENCE = re.compile(r"(?<= of )(db|proxies)\[(\d+)\]$")
+_HOST_REFERENCE = re.compile(r"(?<= of )(db|proxies)\[(\d+)\](?=$|:)")
 
 
 def validate_answers(answers: Answers) -> list[str]:
     """Return the validation errors in the answers given so far; unanswered questions are ignored."""
     given = {name: value for name in _ANSWER_PATHS if (value := getattr(answers, name)) is not None}
-    _, problems = parse_and_validate(_answers_to_yaml(given))
+    _, problems = parse_and_validate(_answers_to_yaml(given, answers.implied_settings))
     general = [escape_unprintable(problem.text) for problem in problems if not problem.loc]
     return general + [
         _format_problem(problem, name, given)
@@ -98,8 +118,8 @@ def validate_answers(answers: Answers) -> list[str]:
     ]
 
 
-def _answers_to_yaml(said: dict[str, Any]) -> str:
-    tree: dict[str, Any] = {}
+def _answers_to_yaml(said: dict[str, Any], implied: dict[tuple[str, str], str | int]) -> str:
+    tree: dict[str, Any] = {section: {key: value} for (section, key), value in implied.items()}
     for name, value in said.items():
         *sections, key = _ANSWER_PATHS[name]
         section = tree
@@ -126,6 +146,7 @@ _ANSWER_LABELS = {
     "proxies": "proxies",
     "user": "SSH user",
     "load_balancer": "load balancer",
+    "virtual_ip": "virtual IP address",
 }
 
 
@@ -146,13 +167,15 @@ def render_inventory(answers: Answers) -> str:
             f"{path}: could not read kbpg's inventory template: {(error.strerror or str(error)).lower()}",
             hint="reinstall kbpg",
         ) from error
-    for name in ("name", "user", "load_balancer"):
+    for name in ("name", "user", "load_balancer", "virtual_ip"):
         value = getattr(answers, name)
         text = (
             set_string_value(text, _ANSWER_PATHS[name], value)
             if value
             else remove_key(text, _ANSWER_PATHS[name])
         )
+    for place, setting in answers.implied_settings.items():
+        text = set_value(text, place, str(setting))
     for key, hosts in (("db", answers.db), ("proxies", answers.proxies)):
         text = _replace_hosts(text, key, hosts or ())
     return _set_repository_host(text, answers.proxies[-1].name) if answers.proxies else text

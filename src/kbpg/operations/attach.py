@@ -7,16 +7,37 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from kbpg.backup.services import wal_stream
+from kbpg.backup.services.pgbackrest import repository_server_name
 from kbpg.engine.context import Context
 from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
 from kbpg.local import load_host_script
 from kbpg.secret import Secret
-from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, WAL_STREAM
+from kbpg.services.docker import main_containers
+from kbpg.services.layout import (
+    HAPROXY,
+    KEEPALIVED,
+    OWNER,
+    PATRONI,
+    PGBACKREST,
+    PGBACKREST_BACKUP,
+    PGBACKREST_SERVER,
+    PGBOUNCER,
+    WAL_STREAM,
+)
 from kbpg.services.saved_logs import READ_SAVED_LOGS_SCRIPT
 
-COMPONENTS = (PATRONI, HAPROXY, PGBOUNCER, PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM)
+COMPONENTS = (
+    PATRONI,
+    HAPROXY,
+    PGBOUNCER,
+    PGBACKREST,
+    PGBACKREST_BACKUP,
+    PGBACKREST_SERVER,
+    WAL_STREAM,
+    KEEPALIVED,
+)
 DEFAULT_LINES = 100
 """Number of lines shown without `--since`."""
 MAX_LINE_BYTES = 1 << 16
@@ -39,10 +60,19 @@ def container_for_component(context: Context, host: str, component: str) -> str:
             if component in _containers_on_host(context, each.name)
         ]
         lacks = "postgresql.mounts" if component == PGBACKREST_BACKUP else "backup.stream_wal"
-        lacks = lacks if context.inventory.backup else "backup:"
-        runs = (
-            f"runs on {', '.join(others)}" if others else f"is not installed: the inventory has no `{lacks}`"
+        lacks = (
+            "cluster.virtual_ip"
+            if component == KEEPALIVED
+            else lacks
+            if context.inventory.backup
+            else "backup:"
         )
+        why = (
+            "no db host holds a repository"
+            if component == PGBACKREST_SERVER
+            else f"the inventory has no `{lacks}`"
+        )
+        runs = f"runs on {', '.join(others)}" if others else f"is not installed: {why}"
         raise UsageError(
             f"{host} has no {component}", hint=f"{component} {runs}; {host} has {' and '.join(there)}"
         )
@@ -52,11 +82,16 @@ def container_for_component(context: Context, host: str, component: str) -> str:
 
 def _containers_on_host(context: Context, host: str) -> tuple[str, ...]:
     inventory = context.inventory
-    there = (PATRONI,) if inventory.host(host).role == "db" else (HAPROXY, PGBOUNCER)
-    keeper = inventory.repository_host
-    keeps = keeper is not None and keeper.name == host
-    if inventory.backup and (host in context.db_names or keeps):
+    there, keeps = (
+        main_containers(inventory, inventory.host(host).name).names,
+        inventory.is_repository_host(host),
+    )
+    if inventory.cluster.virtual_ip and inventory.is_proxy(host):
+        there = (*there, KEEPALIVED)
+    if inventory.backup and host in context.db_names:
         there = (*there, PGBACKREST)
+    if keeps:
+        there = (*there, repository_server_name(context))
     if inventory.backup and inventory.postgresql.mounts and host in context.db_names:
         there = (*there, PGBACKREST_BACKUP)
     return (*there, WAL_STREAM) if keeps and wal_stream.is_streaming_enabled(context) else there

@@ -20,7 +20,7 @@ from kbpg.credentials.model import (
     generate_password,
 )
 from kbpg.engine.context import Context
-from kbpg.engine.facts import NotKnown
+from kbpg.engine.facts import NotKnown, merge_facts
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.operations.password_adoption import (
@@ -70,10 +70,9 @@ def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
     patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
     pooler, backups = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt"), SecretsFact(paths.base)
     facts = site.refresh_facts(
-        {
-            **dict.fromkeys(context.db_names, (patroni, backups)),
-            **dict.fromkeys(context.proxy_names, (pooler,)),
-        }
+        merge_facts(
+            dict.fromkeys(context.db_names, (patroni, backups)), dict.fromkeys(context.proxy_names, (pooler,))
+        )
     )
     told: dict[str, dict[str, Secret]] = {}
     silent: dict[str, str] = {}

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from kbpg.backup.services.pgbackrest import SecretsFact
 from kbpg.credentials.file import ParsedCredentialsFile, value_problems
-from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
+from kbpg.engine.facts import Facts, FactStore, NotKnown, merge_facts
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import CredentialsError
@@ -88,10 +88,10 @@ def read_passwords_from_hosts(inventory: Inventory, hosts: Mapping[str, Reader])
     paths = Layout(inventory.cluster.base_dir)
     patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
     pooler, backups = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt"), SecretsFact(paths.base)
-    wanted: dict[str, list[Fact[object]]] = {
-        h.name: [patroni, backups] for h in inventory.db if h.name in hosts
-    }
-    wanted |= {h.name: [pooler] for h in inventory.proxies if h.name in hosts}
+    wanted = merge_facts(
+        {h.name: [patroni, backups] for h in inventory.db if h.name in hosts},
+        {h.name: [pooler] for h in inventory.proxies if h.name in hosts},
+    )
     knowledge = FactStore()
     gather(hosts, knowledge, wanted)
     facts = Facts(knowledge, CLUSTER)

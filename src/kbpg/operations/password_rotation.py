@@ -50,7 +50,7 @@ from kbpg.credentials.model import PASSWORDS, Credentials, role_password_name
 from kbpg.credentials.rotation import RESUME_COMMAND, arguments_for_variables
 from kbpg.credentials.scram import verifier_matches
 from kbpg.engine.compare import Report
-from kbpg.engine.facts import NotKnown
+from kbpg.engine.facts import NotKnown, merge_facts
 from kbpg.engine.model import POLL_INTERVAL, Site, Status, Step
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, HostError, KbpgError, LockHeld, NotConverged, Refused
@@ -583,7 +583,7 @@ def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[Lo
     pools = RowsFact(pgbouncer.console_login(context), "pools", "show pools", pooled=True, live=True)
     there = RowsFact(context.superuser_login(), "open databases", _DATABASES, live=True)
     facts = site.refresh_facts(
-        {**dict.fromkeys(context.proxy_names, (pools,)), **dict.fromkeys(context.db_names, (there,))}
+        merge_facts(dict.fromkeys(context.proxy_names, (pools,)), dict.fromkeys(context.db_names, (there,)))
     )
     existing = {row[0] for host in context.db_names for row in facts.get_or_none(there, host) or ()}
     for proxy in context.proxy_names:

@@ -229,7 +229,7 @@ def start_container(site: Site, host: str, name: str) -> str:
     """
     if name == PATRONI:
         require_no_unfinished_rebuild(site, host)
-    fact = DB_CONTAINERS if host in site.context.db_names else ContainersFact((name,))
+    fact = ContainersFact((name,))
     found = _inspect_containers(site, host, fact).get(name)
     if found is None:
         raise HostError(host, f"there is no container {name}")

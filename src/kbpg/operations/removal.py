@@ -9,18 +9,20 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 from kbpg.cluster.replicas import RoomFact
 from kbpg.engine.context import Context
-from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown
+from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown, merge_facts
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
+from kbpg.inventory.model import Role
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
 from kbpg.local import load_host_script, parallel_map
 from kbpg.resources.firewall import (
@@ -43,8 +45,10 @@ from kbpg.services.data_directory import (
 )
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
+    BACKUP_SERVER_CONTAINER,
     DB_CONTAINERS,
     DB_EXPORTERS,
+    KEEPALIVED_CONTAINER,
     LABEL_INPUTS,
     LABEL_SPEC,
     PROMETHEUS_CONTAINERS,
@@ -58,10 +62,13 @@ from kbpg.services.docker import (
 from kbpg.services.files import FileFact
 from kbpg.services.layout import (
     HOST_METRICS,
+    PATRONI,
     PATRONI_STOP_TIMEOUT,
     PGBACKREST,
     PGBACKREST_BACKUP,
+    PGBACKREST_SERVER,
     POOLER_USER,
+    POSTGRESQL_METRICS,
     REPLICATION_USER,
     SHUTDOWN_UNIT,
     host_paths,
@@ -69,7 +76,7 @@ from kbpg.services.layout import (
 from kbpg.services.patroni import NodeFact
 from kbpg.services.saved_logs import remove_retired_containers
 from kbpg.services.sql_facts import RowsFact
-from kbpg.steps.images import exporters_image, patroni_image, prometheus_image, proxy_images
+from kbpg.steps.images import exporters_image, keepalived_image, patroni_image, prometheus_image, proxy_images
 
 # --- What is on the hosts, and whether it belongs to this cluster ---
 
@@ -104,26 +111,30 @@ def read_host_footprints(site: Site) -> dict[str, HostFootprint]:
     return {name: _footprint_from_facts(site.context, facts, name) for name in names}
 
 
-def _is_db_host(context: Context, name: str) -> bool:
-    return name in context.db_names
-
-
 def _footprint_facts(context: Context, name: str) -> tuple[Fact[object], ...]:
     paths = host_paths(context)
-    if _is_db_host(context, name):
-        return (
-            *_db_host_facts(context),
-            *_optional_container_facts(context, name),
-            RoomFact(paths.data_mount, paths.data_mount),
-        )
-    return (*_proxy_host_facts(context), *_optional_container_facts(context, name))
+    db = (*_db_host_facts(context), RoomFact(paths.data_mount, paths.data_mount))
+    return (
+        *_container_facts(context, name),
+        ImagesFact(_image_names(context)),
+        *(db if name in context.db_names else ()),
+        *([_haproxy_config_fact(context)] if name in context.proxy_names else ()),
+    )
 
 
-def _optional_container_facts(context: Context, name: str) -> tuple[ContainersFact, ...]:
-    """Return the facts for optional containers, which an earlier inventory may have enabled."""
-    if _is_db_host(context, name):
-        return BACKUP_CONTAINER, ContainersFact((PGBACKREST_BACKUP,)), DB_EXPORTERS
-    return BACKUP_CONTAINER, STREAM_CONTAINER, PROXY_EXPORTERS, PROMETHEUS_CONTAINERS
+def _container_facts(context: Context, name: str) -> tuple[ContainersFact, ...]:
+    """Return the facts for the host's containers, in the order to stop them, including optional ones."""
+    proxy = (
+        KEEPALIVED_CONTAINER,
+        PROXY_CONTAINERS,
+        BACKUP_CONTAINER,
+        BACKUP_SERVER_CONTAINER,
+        STREAM_CONTAINER,
+        PROXY_EXPORTERS,
+        PROMETHEUS_CONTAINERS,
+    )
+    db = (DB_CONTAINERS, BACKUP_CONTAINER, ContainersFact((PGBACKREST_BACKUP,)), DB_EXPORTERS)
+    return proxy * (name in context.proxy_names) + db * (name in context.db_names)
 
 
 def _image_names(context: Context) -> tuple[str, ...]:
@@ -131,57 +142,45 @@ def _image_names(context: Context) -> tuple[str, ...]:
     images = (
         patroni_image(context),
         *proxy_images(context),
+        keepalived_image(context),
         exporters_image(context),
         prometheus_image(context),
     )
     return tuple(name for image in images for name in (image.name, image.previous_tag))
 
 
-def _db_host_facts(context: Context) -> tuple[ContainersFact, ImagesFact, DataFact, FileFact]:
+def _db_host_facts(context: Context) -> tuple[DataFact, FileFact]:
     paths = host_paths(context)
-    return (
-        DB_CONTAINERS,
-        ImagesFact(_image_names(context)),
-        DataFact(paths.data_mount),
-        FileFact(ownership_record_path(paths.base)),
-    )
+    return DataFact(paths.data_mount), FileFact(ownership_record_path(paths.base))
 
 
-def _proxy_host_facts(context: Context) -> tuple[ContainersFact, ImagesFact, FileFact]:
-    return (
-        PROXY_CONTAINERS,
-        ImagesFact(_image_names(context)),
-        FileFact(f"{host_paths(context).haproxy_dir}/haproxy.cfg"),
-    )
+def _haproxy_config_fact(context: Context) -> FileFact:
+    return FileFact(f"{host_paths(context).haproxy_dir}/haproxy.cfg")
 
 
 def _footprint_from_facts(context: Context, facts: Facts, name: str) -> HostFootprint:
+    def read_text(file: FileFact) -> str:
+        found = facts.get(file, name)
+        return (found.text if found else None) or ""
+
     try:
-        optional = {
-            k: v
-            for fact in _optional_container_facts(context, name)
-            for k, v in facts.get(fact, name).items()
+        containers = {
+            k: v for fact in _container_facts(context, name) for k, v in facts.get(fact, name).items()
         }
-        if not _is_db_host(context, name):
-            containers, images, config = _proxy_host_facts(context)
-            text = found.text if (found := facts.get(config, name)) else None
-            routes = frozenset(_SERVER.findall(text or ""))
-            found_containers = {**facts.get(containers, name), **optional}
-            return HostFootprint(name, found_containers, facts.get(images, name), routes=routes)
-        containers, images, data, record = _db_host_facts(context)
-        paths = host_paths(context)
-        room = facts.get_or_none(RoomFact(paths.data_mount, paths.data_mount), name)
-        text = found.text if (found := facts.get(record, name)) else None
-        return HostFootprint(
-            name,
-            {**facts.get(containers, name), **optional},
-            facts.get(images, name),
-            data=facts.get(data, name),
-            owner=Ownership.from_record(text),
-            size=room[0] if room else 0,
-        )
+        found = HostFootprint(name, containers, facts.get(ImagesFact(_image_names(context)), name))
+        if name in context.proxy_names:
+            found = replace(
+                found, routes=frozenset(_SERVER.findall(read_text(_haproxy_config_fact(context))))
+            )
+        if name in context.db_names:
+            (data, record), mount = _db_host_facts(context), host_paths(context).data_mount
+            size, _ = facts.get_or_none(RoomFact(mount, mount), name) or (0, 0)
+            found = replace(
+                found, data=facts.get(data, name), owner=Ownership.from_record(read_text(record)), size=size
+            )
     except NotKnown as reason:
         return HostFootprint(name, {}, {}, problem=reason.reason)
+    return found
 
 
 def find_ownership_problems(context: Context, stock: Mapping[str, HostFootprint]) -> list[str]:
@@ -295,12 +294,13 @@ def count_connected_clients(site: Site) -> dict[str, int]:
     pool = PoolFact(pgbouncer.console_login(context))
     sessions = RowsFact(context.superuser_login(), "sessions", _SESSIONS, live=True)
     wanted: dict[str, tuple[RowsFact | PoolFact, ...]] = dict.fromkeys(context.db_names, (sessions,))
-    facts = site.refresh_facts({**wanted, **dict.fromkeys(context.proxy_names, (pool,))})
+    facts = site.refresh_facts(merge_facts(wanted, dict.fromkeys(context.proxy_names, (pool,))))
     pools = [found for name in context.proxy_names if (found := facts.get_or_none(pool, name))]
     rows = [row for name in context.db_names for row in facts.get_or_none(sessions, name) or ()]
     proxies = {str(proxy.address) for proxy in context.inventory.proxies}
+    nodes = {str(host.address) for host in context.inventory.db}
     through = Counter(
-        int(pid) for where, _, pid in rows if where in proxies
+        int(pid) for where, ours, pid in rows if where in proxies and not (ours and where in nodes)
     )  # two hosts may use the same pid
     pooled = Counter(pid for _, servers in pools for pid in servers)
     ways = {
@@ -332,6 +332,8 @@ def remove_firewall(host: Writer, *, unit: str = FIREWALL_UNIT_PATH, guard: str 
 # --- Containers, files and images ---
 
 
+DB_ROLE_CONTAINERS = (PATRONI, PGBACKREST, PGBACKREST_BACKUP, POSTGRESQL_METRICS)
+"""On a proxy that is not a db host, `PGBACKREST` is the repository server."""
 REMOVE_TIMEOUT = 1800.0
 """Seconds to remove the files of a large database."""
 _REMOVE_DIRECTORIES_SCRIPT = load_host_script("remove-directories.sh")
@@ -348,6 +350,10 @@ _REMOVE_ALL_BUT_BACKUPS_SCRIPT = (
 _REMOVE_ALL_BUT_STATE_FILES_SCRIPT = (
     '[ -d "$1" ] || exit 0; rm -rf "$1/before-adoption"; '
     'find "$1" -xdev -mindepth 1 ! -type d ! -name "*.json" -delete'
+)
+# A proxy that was a db host keeps the record of its data
+_REMOVE_PROXY_STATE_SCRIPT = (
+    f'[ -e "$2" ] || exec rm -rf --one-file-system "$1"; {_REMOVE_ALL_BUT_STATE_FILES_SCRIPT}'
 )
 
 
@@ -432,15 +438,18 @@ def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Remove
     proxies = [name for name in site.context.proxy_names if name in site.hosts]
     leaders = [name for name in before.leaders if name in site.hosts]
     replicas = [name for name in site.context.db_names if name in site.hosts and name not in leaders]
-    for names in (proxies, replicas, leaders):
+    # The repository server is last: a stopping PostgreSQL archives its last WAL, and would wait for that server
+    phases = (
+        (proxies, {*DB_ROLE_CONTAINERS, PGBACKREST_SERVER}),
+        (replicas, {PGBACKREST_SERVER}),
+        (leaders, {PGBACKREST_SERVER}),
+    )
+    for names, later in phases:
         if names:
             site.say(f"removing the containers of {', '.join(names)}")
-        _run_on_each_host(
-            names, lambda name: _remove_containers(site, before.stock[name], removed, keeper=name in proxies)
-        )
-    # Only now the repository server: a stopping PostgreSQL archives its last WAL, and would wait for that server
-    _run_on_each_host(proxies, lambda name: _remove_containers(site, before.stock[name], removed))
-    names = [*proxies, *replicas, *leaders]
+        _run_on_each_host(names, partial(_remove_containers, site, before.stock, removed, later))
+    _run_on_each_host(proxies, partial(_remove_containers, site, before.stock, removed, ()))
+    names = list(dict.fromkeys([*proxies, *replicas, *leaders]))
     site.say(f"removing {'data and configuration' if wanted.with_data else 'configuration'}")
     _run_on_each_host(names, lambda name: _remove_files(site, name, removed, with_data=wanted.with_data))
     if not wanted.keep_images:
@@ -448,18 +457,55 @@ def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Remove
     return removed
 
 
+def remove_host(site: Site, footprint: HostFootprint) -> None:
+    """Uninstall one host, but keep its data, backups and images. Raises `HostError`."""
+    removed = RemovedItems()
+    _remove_containers(site, {footprint.host: footprint}, removed, (), footprint.host)
+    _remove_files(site, footprint.host, removed, with_data=False)
+
+
+def remove_roles(site: Site, footprint: HostFootprint, roles: Collection[Role]) -> None:
+    """Remove what a host that stays in the cluster had for these roles, except data. Raises `HostError`."""
+    paths, host = host_paths(site.context), site.hosts[footprint.host]
+    gone = [
+        name
+        for name in footprint.containers
+        if name != HOST_METRICS and ("db" if name in DB_ROLE_CONTAINERS else "proxy") in roles
+    ]
+    _remove_containers(
+        site, {footprint.host: footprint}, RemovedItems(), footprint.containers.keys() - gone, host.name
+    )
+    if "db" in roles:
+        _run_removal_script(host.run, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
+    own = {"db": (paths.patroni_dir,), "proxy": _proxy_directories(site.context)}
+    directories = [*(path for role in roles for path in own[role]), *map(paths.monitoring_service_dir, gone)]
+    _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, *directories)
+    host.run(["rm", "-f", *map(paths.loaded_config_marker, (*gone, *[PATRONI] * ("db" in roles)))])
+
+
+def _proxy_directories(context: Context) -> tuple[str, ...]:
+    paths = host_paths(context)
+    return (
+        paths.haproxy_dir,
+        paths.pgbouncer_dir,
+        paths.keepalived_dir,
+        paths.wal_receiver_dir,
+        paths.backup_server_dir,
+    )
+
+
 def _remove_containers(
-    site: Site, belongings: HostFootprint, removed: RemovedItems, *, keeper: bool = False
+    site: Site, stock: Mapping[str, HostFootprint], removed: RemovedItems, keep: Collection[str], place: str
 ) -> None:
-    """Remove a host's remaining containers. With `keeper`, the pgBackRest repository server stays for now."""
-    host, gone = site.hosts[belongings.host], removed.items.get(belongings.host, [])
-    for name in belongings.containers:
-        if (keeper and name == PGBACKREST) or f"container {name}" in gone:
+    """Remove a host's remaining containers, except those in `keep`."""
+    host, gone = site.hosts[place], removed.items.get(place, [])
+    for name in stock[place].containers:
+        if name in keep or f"container {name}" in gone:
             continue
         stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), name]
         host.run(stop, timeout=PATRONI_STOP_TIMEOUT + 60, check=False)  # it may have gone meanwhile
         host.run(["docker", "rm", "--force", "--volumes", name])
-        removed.record_removed(belongings.host, f"container {name}")
+        removed.record_removed(place, f"container {name}")
 
 
 def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bool) -> None:
@@ -474,14 +520,11 @@ def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bo
     _run_removal_script(host.run, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
     host.run(["rmdir", paths.backup_config_dir], check=False)
     _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.monitoring_dir)
+    if name in site.context.proxy_names:
+        _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, *_proxy_directories(site.context))
     if name not in site.context.db_names:
         _run_removal_script(
-            host.run,
-            _REMOVE_DIRECTORIES_SCRIPT,
-            paths.haproxy_dir,
-            paths.pgbouncer_dir,
-            paths.wal_receiver_dir,
-            paths.state_dir,
+            host.run, _REMOVE_PROXY_STATE_SCRIPT, paths.state_dir, ownership_record_path(paths.base)
         )
         removed.record_removed(name, "configuration")
     elif with_data:

@@ -56,7 +56,8 @@ def restart_nodes(
             f"cannot restart: Patroni on {' and '.join(silent)} is not responding", hint="kbpg diagnose"
         )
     chosen = [n for n in hosts if not pending or ((s := facts.get_or_none(node, n)) and s.pending_restart)]
-    if primary in chosen and not PrimarySettings(site.context).pending_limit_changes(facts).shrinks:
+    in_place = PrimarySettings(site.context).pending_limit_changes(facts).shrinks
+    if primary in chosen and site.context.inventory.has_failover and not in_place:
         before_switchover(site)
     done = RestartResult()
     for (place,) in rollout.plan_batches(dict.fromkeys(chosen, Impact.RESTART), facts):

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 def build_topology(subject: AcceptanceSubject) -> dict[str, Any]:
     """Return the snapshot's primary, its nodes (role, state, timeline, lag in bytes) and its proxies."""
     inventory, snapshot = subject.context.inventory, subject.snapshot
-    balancer, ports = inventory.cluster.load_balancer, inventory.ports
+    balancer, ports = inventory.client_address, inventory.ports
     rows = (
         subject.get_fact_or_error(snapshot.ask.views.streaming, snapshot.primary)[0]
         if snapshot.primary

@@ -21,14 +21,13 @@ from kbpg.inventory.model import Inventory
 from kbpg.resources.container import ContainerConfiguration
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
 from kbpg.services.files import FileFact, combined_digest
+from kbpg.services.haproxy import SERVER_LINE
 from kbpg.services.layout import HAPROXY, OWNER, host_paths
 
 HAPROXY_CONFIG_MODE = 0o640
 """File mode of haproxy.cfg."""
-_SERVER_LINE = re.compile(r"^( *server )'?([^\s']+)'? ([^\s:]+)(:\d+.*)$", re.MULTILINE)
-"""A `server` line: its prefix, the server's name, its address, and the rest."""
 _VERIFYHOST = re.compile(r" verifyhost '?([^\s']+)'?")
-"""Both patterns match what templates/haproxy/haproxy.cfg.j2 renders."""
+"""This matches what templates/haproxy/haproxy.cfg.j2 renders."""
 
 
 def haproxy_config_path(context: Context) -> str:
@@ -42,7 +41,7 @@ def find_old_host_names(inventory: Inventory, text: str) -> dict[str, str]:
     """
     hosts = {str(host.address): host.name for host in inventory.db}
     found: dict[str, str] = {}
-    for _, server, address, rest in _SERVER_LINE.findall(text):
+    for _, server, address, rest in SERVER_LINE.findall(text):
         host, checked = hosts.get(address), _VERIFYHOST.search(rest)
         names = {server.removesuffix(OLD_SUFFIX), *([checked[1]] if checked else [])}
         if host and names != {host}:
@@ -64,7 +63,7 @@ def replace_old_host_names(inventory: Inventory, text: str) -> str:
         suffix = OLD_SUFFIX if server.endswith(OLD_SUFFIX) else ""
         return f"{start}'{hosts[address]}{suffix}' {address}{_VERIFYHOST.sub('', rest)}"
 
-    return _SERVER_LINE.sub(rewrite_server_line, text)
+    return SERVER_LINE.sub(rewrite_server_line, text)
 
 
 class HaproxyServerNames(Resource):
@@ -107,9 +106,12 @@ class HaproxyServerNames(Resource):
         until = "until step 03, HAProxy accepts any certificate from the cluster's CA for these hosts"
         return [*named, *([until] if _VERIFYHOST.search(self._haproxy_config_text(facts)) else [])]
 
+    def _edit(self, text: str) -> str:
+        return replace_old_host_names(self._inventory, text)
+
     def fix(self, site: Site, change: Change) -> None:
-        """Remove the old names from HAProxy's configuration and reload it."""
-        text = replace_old_host_names(self._inventory, self._haproxy_config_text(site.facts)).encode()
+        """Edit HAProxy's configuration and reload it."""
+        text = self._edit(self._haproxy_config_text(site.facts)).encode()
         site.host.run(["rm", "-f", self._marker.path])
         site.host.write(self._file.path, text, owner=OWNER, mode=HAPROXY_CONFIG_MODE)
         self._reload(site)

@@ -239,6 +239,7 @@ class ContainerSpec:
     memory: int = 0
     open_files: int = 0
     cpu_shares: int = 0
+    cap_add: tuple[str, ...] = ()
 
     def docker_run_command(self, system: System | None = None) -> list[str]:
         """Return the `docker run` command for a host. No argument contains a secret.
@@ -272,6 +273,7 @@ class ContainerSpec:
         options = [f"--user={self.user}"] if self.user else []
         options += ["--read-only"] if self.read_only else []
         options += [f"--cap-drop={name}" for name in self.cap_drop]
+        options += [f"--cap-add={name}" for name in self.cap_add]
         options += [f"--pids-limit={self.pids_limit}"] if self.pids_limit else []
         options += [f"--cpu-shares={self.cpu_shares}"] if self.cpu_shares else []
         return options + (self.health.docker_run_options() if self.health else [])
@@ -303,7 +305,7 @@ class ContainerSpec:
             "user": self.user,
             "read_only": self.read_only,
             "cap_drop": " ".join(sorted(self.cap_drop)),
-            "cap_add": "",
+            "cap_add": " ".join(sorted(self.cap_add)),
             "security_opt": NO_NEW_PRIVILEGES,
             "pids_limit": self.pids_limit,
             "health": self.health.describe() if self.health else NO_HEALTH_CHECK,
@@ -355,7 +357,7 @@ def parse_container_state(container: Mapping[str, Any]) -> State:
         "user": config.get("User") or "",
         "read_only": bool(host.get("ReadonlyRootfs")),
         "cap_drop": " ".join(sorted(host.get("CapDrop") or [])),
-        "cap_add": " ".join(sorted(host.get("CapAdd") or [])),
+        "cap_add": " ".join(sorted(name.removeprefix("CAP_") for name in host.get("CapAdd") or [])),
         "security_opt": format_security_options(host),
         "pids_limit": max(host.get("PidsLimit") or 0, 0),
         "health": describe_health_check(config),
@@ -389,6 +391,7 @@ def run_command_from_inspect(container: Mapping[str, Any]) -> list[str]:
         "tmpfs": [f"{path}:{how}" for path, how in (host.get("Tmpfs") or {}).items()],
         "volume": host.get("Binds"),
         "cap-drop": host.get("CapDrop"),
+        "cap-add": host.get("CapAdd"),
         "ulimit": [f"{each['Name']}={each['Soft']}:{each['Hard']}" for each in host.get("Ulimits") or ()],
     }
     return [

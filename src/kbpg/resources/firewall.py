@@ -35,6 +35,8 @@ Network = IPv4Network | IPv6Network
 
 FIREWALL_UNIT = "kbpg-firewall.service"
 """The systemd unit that loads the rules at boot."""
+VRRP = 112
+"""keepalived's IP protocol number. It stands in for a port, all of which are 1024 or higher."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +53,11 @@ class PortRule:
     @property
     def title(self) -> str:
         return f"{self.port} {self.what}"
+
+    @property
+    def match(self) -> str:
+        """Return the nft expression for its packets."""
+        return f"meta l4proto {VRRP}" if self.port == VRRP else f"tcp dport {self.port}"
 
     @property
     def sources_by_family(self) -> list[tuple[str, list[str]]]:
@@ -89,34 +96,52 @@ def port_rules(inventory: Inventory, host: Host) -> tuple[PortRule, ...]:
     The hosts' own addresses are in every set that they need: kbpg's tunnels end on the host itself, and packets to
     its own address have that address as their source (and arrive on the loopback interface, which is always open).
     """
-    ports = inventory.ports
-    databases = [ip_network(each.address) for each in inventory.db]
     everywhere = [ip_network(each.address) for each in inventory.hosts]
-    metrics = _exporter_port_rules(inventory, host, everywhere)
-    own = [ip_network(each) for each in inventory.monitoring.scrape_from] if inventory.monitoring else []
-    if host.role == "db":
-        direct = [ip_network(each) for role in inventory.roles for each in role.direct_from]
-        return (
-            PortRule(ports.raft, "Raft", merge_networks(databases)),
-            # Scrapers read only public data; changes need more than network access (patroni.yml.j2, allowlist)
-            PortRule(ports.patroni, "Patroni's REST API", merge_networks([*everywhere, *own])),
-            PortRule(ports.postgresql, "PostgreSQL", merge_networks([*everywhere, *direct])),
-            *metrics,
-        )
-    listed = inventory.prepare.allowed_clients
+    return (
+        *(_db_port_rules(inventory, everywhere) if inventory.is_db(host.name) else ()),
+        *(_proxy_port_rules(inventory, host, everywhere) if inventory.is_proxy(host.name) else ()),
+        *_exporter_port_rules(inventory, host, everywhere),
+    )
+
+
+def _networks(hosts: Iterable[Host]) -> tuple[Network, ...]:
+    return merge_networks(ip_network(each.address) for each in hosts)
+
+
+def _scraper_networks(inventory: Inventory) -> list[Network]:
+    return [ip_network(each) for each in inventory.monitoring.scrape_from] if inventory.monitoring else []
+
+
+def _db_port_rules(inventory: Inventory, everywhere: Sequence[Network]) -> tuple[PortRule, ...]:
+    ports = inventory.ports
+    direct = [ip_network(each) for role in inventory.roles for each in role.direct_from]
+    return (
+        PortRule(ports.raft, "Raft", _networks(inventory.db)),
+        # Scrapers read only public data; changes need more than network access (patroni.yml.j2, allowlist)
+        PortRule(
+            ports.patroni, "Patroni's REST API", merge_networks([*everywhere, *_scraper_networks(inventory)])
+        ),
+        PortRule(ports.postgresql, "PostgreSQL", merge_networks([*everywhere, *direct])),
+    )
+
+
+def _proxy_port_rules(
+    inventory: Inventory, host: Host, everywhere: Sequence[Network]
+) -> tuple[PortRule, ...]:
+    ports, listed = inventory.ports, inventory.prepare.allowed_clients
     scrapers = clients = None
     if listed is not None:
         allowed = [*everywhere, *map(ip_network, listed)]
-        scrapers = merge_networks([*allowed, *own])
+        scrapers = merge_networks([*allowed, *_scraper_networks(inventory)])
         clients = merge_networks([*allowed, *_load_balancer_networks(inventory)])
-    keeps = inventory.repository_host == host
+    backup = PortRule(ports.backup, "pgBackRest's server", _networks(inventory.db))
     return (
-        *([PortRule(ports.backup, "pgBackRest's server", merge_networks(databases))] if keeps else []),
+        *([backup] if inventory.is_repository_host(host.name) else []),
         PortRule(ports.primary, "HAProxy to the leader", clients),
         PortRule(ports.replicas, "HAProxy to the replicas", clients),
         PortRule(ports.pgbouncer, "PgBouncer", clients),
         PortRule(ports.stats, "HAProxy's statistics", scrapers),
-        *metrics,
+        *([PortRule(VRRP, "VRRP", _networks(inventory.proxies))] if inventory.cluster.virtual_ip else []),
     )
 
 
@@ -128,12 +153,11 @@ def _exporter_port_rules(
         return ()
     ports = inventory.ports
     sources = merge_networks([*everywhere, *map(ip_network, inventory.monitoring.scrape_from)])
-    program = (
-        PortRule(ports.postgresql_metrics, "metrics of PostgreSQL", sources)
-        if host.role == "db"
-        else PortRule(ports.pgbouncer_metrics, "metrics of PgBouncer", sources)
+    return (
+        PortRule(ports.host_metrics, "metrics of the host", sources),
+        *[PortRule(ports.postgresql_metrics, "metrics of PostgreSQL", sources)] * inventory.is_db(host.name),
+        *[PortRule(ports.pgbouncer_metrics, "metrics of PgBouncer", sources)] * inventory.is_proxy(host.name),
     )
-    return PortRule(ports.host_metrics, "metrics of the host", sources), program
 
 
 def _load_balancer_networks(inventory: Inventory) -> list[Network]:
@@ -173,7 +197,9 @@ ACCEPT_NON_SYN = "tcp flags & ack,fin,rst,syn != syn accept"
 _TCP_FLAGS = ("fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr")
 """In bit order, lowest first (RFC 9293, 3.1); some nft versions print a mask as a number."""
 _WORD = re.compile(r"[A-Za-z0-9_./:@-]{1,64}")
-_RULE = re.compile(r"(?:ip6? saddr (?P<sources>.+) )?tcp dport (?P<port>\d+) (?P<verdict>accept|drop)")
+_RULE = re.compile(
+    r"(?:ip6? saddr (?P<sources>.+) )?(?:tcp dport|meta l4proto) (?P<port>\d+) (?P<verdict>accept|drop)"
+)
 
 
 def expected_rule_lines(guarded: Sequence[PortRule]) -> tuple[str, ...]:
@@ -182,10 +208,10 @@ def expected_rule_lines(guarded: Sequence[PortRule]) -> tuple[str, ...]:
     for each in guarded:
         if each.sources is not None:
             lines += [
-                f"{family} saddr {', '.join(sources)} tcp dport {each.port} accept"
+                f"{family} saddr {', '.join(sources)} {each.match} accept"
                 for family, sources in each.sources_by_family
             ]
-            lines.append(f"tcp dport {each.port} drop")
+            lines.append(f"{each.match} drop")
     return tuple(lines)
 
 
@@ -275,6 +301,7 @@ def _format_match(body: Mapping[str, Any]) -> str:
     try:
         if "meta" in left and equal:
             key = left["meta"]["key"]
+            right = VRRP if (key, right) == ("l4proto", "vrrp") else right  # named if /etc/protocols exists
             return f"{'' if key == 'iifname' else 'meta '}{key} {_quote_if_needed(right)}"
         if "&" in left:
             field, mask = left["&"]

@@ -214,7 +214,13 @@ def desired_configuration(
     found = ((present or {}).get("postgresql") or {}).get("parameters") or {}
     connections = _parse_int(found.get("max_connections"))
     parameters = postgres.compute_parameters(
-        memory, hardware.cores, inventory, disk, connections, managed_slot_names(present or {})
+        memory,
+        hardware.cores,
+        inventory,
+        disk,
+        connections,
+        managed_slot_names(present or {}),
+        _parse_int(found.get("max_wal_senders")),
     )
     if away:
         kept = postgres.HARDWARE_PARAMETERS & found.keys() - inventory.postgresql.parameters.keys()

@@ -35,6 +35,7 @@ from kbpg.services.data_directory import (
 )
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
+    BACKUP_SERVER_CONTAINER,
     DB_EXPORTERS,
     LABEL_SPEC,
     PROMETHEUS_CONTAINERS,
@@ -67,12 +68,16 @@ _SS_PROCESS = re.compile(r'\("((?:[^"\\]|\\.)*)",pid=(\d+)')
 
 @dataclass(frozen=True)
 class RequiredPort:
-    """A port that `container` will listen on, at each of `addresses`; `what` describes it in messages."""
+    """A port that `container` will listen on, at each of `addresses`; `what` describes it in messages.
+
+    `alias` is another name that the container may have.
+    """
 
     port: int
     what: str
     container: str
     addresses: tuple[str, ...]
+    alias: str = ""
 
 
 @dataclass(frozen=True)
@@ -168,12 +173,12 @@ def find_port_conflicts(
     """
     lines = []
     for need in needed:
-        ours = containers.get(need.container)
+        ours = [containers.get(name) for name in (need.container, need.alias)]
         for each in ports.listeners:
             if (
                 each.port == need.port
                 and _addresses_conflict(each, need)
-                and not _belongs_to_container(each, ours)
+                and not any(_belongs_to_container(each, container) for container in ours)
             ):
                 lines.append(
                     f"{need.port} ({need.what}) is in use on {each.address} by {_describe_socket_owner(each)}"
@@ -228,17 +233,25 @@ class HostRequirements:
     open_files: Mapping[str, int]
     directories: tuple[str, ...]
     mounts: tuple[str, ...] = ()
+    repository: tuple[str, ...] = ()
+    """A backup repository's directory, which kbpg creates."""
 
     @property
     def paths(self) -> tuple[str, ...]:
         """Return all directories that may be on a volume."""
-        return (*self.directories, *self.mounts)
+        return (*self.directories, *self.mounts, *self.repository)
 
     @property
     def containers_facts(self) -> tuple[ContainersFact, ...]:
         """Return the facts for all of kbpg's containers that may be using the ports."""
-        holders = {need.container for need in self.ports}
-        others = (BACKUP_CONTAINER, DB_EXPORTERS, PROXY_EXPORTERS, PROMETHEUS_CONTAINERS)
+        holders = {name for need in self.ports for name in (need.container, need.alias)}
+        others = (
+            BACKUP_CONTAINER,
+            BACKUP_SERVER_CONTAINER,
+            DB_EXPORTERS,
+            PROXY_EXPORTERS,
+            PROMETHEUS_CONTAINERS,
+        )
         return (self.containers, *(fact for fact in others if holders.issuperset(fact.names)))
 
 
@@ -845,7 +858,9 @@ class Preflight(Resource):
 
     def __init__(self, context: Context, host: Host, needs: HostRequirements) -> None:
         self._context, self._host, self._needs = context, host, needs
-        self._checks = [check for check in CHECKS if host.role in check.roles]
+        self._checks = [
+            check for check in CHECKS if context.inventory.host_roles(host.name) & set(check.roles)
+        ]
 
     def _build_subject(self, facts: Facts) -> PreflightSubject:
         return PreflightSubject(self._context.inventory, self._host, self._needs, facts, self._context)

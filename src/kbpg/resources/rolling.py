@@ -74,7 +74,7 @@ class OneNodeAtATime:
 
     def before_change(self, site: Site, impact: Impact) -> None:
         """Before a restart, require that all other nodes are healthy, and switch over. Raises `NotConverged`."""
-        if impact < Impact.RESTART:
+        if impact < Impact.RESTART or not self._context.inventory.has_failover:
             return
         began = time.monotonic()
         joining = CloneAwareTimeout(site, JOIN_DEADLINE) if self._joining else None
@@ -156,7 +156,7 @@ class OneNodeAtATime:
         A returning replica streams for some seconds before Patroni counts it (`Ha._process_quorum_replication`). If
         the other one stopped meanwhile, commits would wait for no replica, or for the one that is down.
         """
-        if self._context.inventory.cluster.synchronous == "off":
+        if not self._context.inventory.has_synchronous_standby:
             return []
         counted = {name for name, each in streaming.items() if each.sync_state in SYNCHRONOUS_STATES}
         if any(each.sync_state == "quorum" for each in streaming.values()):

@@ -81,7 +81,7 @@ class Endpoint:
         password = credentials.app_password if user == "app" else credentials.superuser_password
         if role is not None:
             name, password = role, credentials.roles[role]
-        ports, balancer = inventory.ports, inventory.cluster.load_balancer
+        ports, balancer = inventory.ports, inventory.client_address
         database = database or inventory.cluster.database
         return cls(
             hosts=(str(balancer),) if balancer else tuple(str(proxy.address) for proxy in inventory.proxies),

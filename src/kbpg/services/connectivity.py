@@ -20,12 +20,13 @@ PortState = Literal["open", "refused", "timeout"]
 def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[int, ...]:
     """Return the ports of `target` that `source` must reach; for the host itself, all that any other host must."""
     ports, own = inventory.ports, source == target
-    from_db, from_proxy = own or source.role == "db", own or source.role == "proxy"
-    if target.role == "db":
-        return (ports.postgresql, ports.patroni, *([ports.raft] if from_db else []))
+    from_db, from_proxy = own or inventory.is_db(source.name), own or inventory.is_proxy(source.name)
+    to_db, to_proxy = inventory.is_db(target.name), inventory.is_proxy(target.name)
     return (
-        *([ports.primary, ports.replicas, ports.pgbouncer] if from_proxy else []),
-        *([ports.backup] if from_db and target == inventory.repository_host else []),
+        *([ports.postgresql, ports.patroni] if to_db else []),
+        *([ports.raft] if from_db and to_db else []),
+        *([ports.primary, ports.replicas, ports.pgbouncer] if from_proxy and to_proxy else []),
+        *([ports.backup] if from_db and inventory.is_repository_host(target.name) else []),
     )
 
 

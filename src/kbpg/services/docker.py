@@ -10,12 +10,15 @@ from typing import Any, ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.hosts.host import CombinedQueries, Output, Reader
+from kbpg.inventory.model import Inventory
 from kbpg.services.layout import (
     ALERTMANAGER,
     HAPROXY,
     HOST_METRICS,
+    KEEPALIVED,
     PATRONI,
     PGBACKREST,
+    PGBACKREST_SERVER,
     PGBOUNCER,
     PGBOUNCER_METRICS,
     POSTGRESQL_METRICS,
@@ -106,11 +109,27 @@ DB_CONTAINERS = ContainersFact((PATRONI,))
 PROXY_CONTAINERS = ContainersFact((HAPROXY, PGBOUNCER))
 BACKUP_CONTAINER = ContainersFact((PGBACKREST,))
 """A separate fact: not every cluster has backups, and not every proxy has a repository."""
+BACKUP_SERVER_CONTAINER = ContainersFact((PGBACKREST_SERVER,))
+KEEPALIVED_CONTAINER = ContainersFact((KEEPALIVED,))
 STREAM_CONTAINER = ContainersFact((WAL_STREAM,))
 DB_EXPORTERS = ContainersFact((HOST_METRICS, POSTGRESQL_METRICS))
 PROXY_EXPORTERS = ContainersFact((HOST_METRICS, PGBOUNCER_METRICS))
 PROMETHEUS_CONTAINERS = ContainersFact((PROMETHEUS, ALERTMANAGER))
 """Separate facts, because monitoring is optional too."""
+
+
+def main_containers(inventory: Inventory, host: str) -> ContainersFact:
+    """Return the containers that the host's roles require: Patroni, HAProxy and PgBouncer, or all three."""
+    return _by_role(inventory, host, DB_CONTAINERS, PROXY_CONTAINERS)
+
+
+def exporter_containers(inventory: Inventory, host: str) -> ContainersFact:
+    return _by_role(inventory, host, DB_EXPORTERS, PROXY_EXPORTERS)
+
+
+def _by_role(inventory: Inventory, host: str, db: ContainersFact, proxy: ContainersFact) -> ContainersFact:
+    names = db.names * inventory.is_db(host) + proxy.names * inventory.is_proxy(host)
+    return ContainersFact(tuple(dict.fromkeys(names)))
 
 
 @dataclass(frozen=True)

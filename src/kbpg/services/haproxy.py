@@ -5,12 +5,15 @@ from __future__ import annotations
 import csv
 import io
 import re
+import shlex
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from kbpg.engine.facts import NotKnown, RestFact, ShellFact
 from kbpg.hosts.host import Output
-from kbpg.services.layout import HAPROXY
+from kbpg.hosts.trust import OLD_SUFFIX
+from kbpg.services.layout import HAPROXY, Layout
 
 _RISING = re.compile(r"DOWN [1-9]\d*/\d+")
 _DRAINING = re.compile(r"DRAIN \d+/\d+")
@@ -19,6 +22,10 @@ SHOW_SERVERS_STATE = (
     """'echo "show servers state primary" | socat -t 2 - /run/haproxy/admin.sock'"""
 )
 """Prints the state of the servers in the backend `primary` (management.txt, "show servers state")."""
+READINESS_BACKENDS = ("pooler", "network")
+"""These only serve keepalived's health check, and route no client."""
+SERVER_LINE = re.compile(r"^( *server )'?([^\s']+)'? ([^\s:]+)(:\d+.*)$", re.MULTILINE)
+"""A `server` line of haproxy.cfg: its prefix, the server's name, its address, and the rest."""
 ROUTING_MAP = "serving.map"
 """During an upgrade: a file next to the configuration, with the major version that health checks accept."""
 _NOT_CHECKED = {"0", "1", "2"}
@@ -85,8 +92,25 @@ class HaproxyFact(RestFact[tuple[Server, ...]]):
                 _format_check_result(row.get("check_status") or "", row.get("last_chk") or ""),
             )
             for row in rows
-            if row["svname"] not in ("FRONTEND", "BACKEND")
+            if row["svname"] not in ("FRONTEND", "BACKEND") and row["pxname"] not in READINESS_BACKENDS
         )
+
+
+@dataclass(frozen=True)
+class ConfiguredServersFact(ShellFact[Mapping[str, str]]):
+    """The server names in haproxy.cfg below `base`, by address."""
+
+    base: str
+
+    @property
+    def script(self) -> str:
+        return f"cat {shlex.quote(Layout(self.base).haproxy_dir)}/haproxy.cfg"
+
+    def parse(self, output: Output) -> Mapping[str, str]:
+        return {
+            address: name.removesuffix(OLD_SUFFIX)
+            for _, name, address, _ in SERVER_LINE.findall(output.stdout)
+        }
 
 
 @dataclass(frozen=True)

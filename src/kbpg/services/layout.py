@@ -15,6 +15,9 @@ PGBOUNCER = "pgbouncer"
 PGBACKREST = "pgbackrest"
 PGBACKREST_BACKUP = "pgbackrest-backup"
 """A second backup container on the db hosts, only with `postgresql.mounts`."""
+PGBACKREST_SERVER = "pgbackrest-server"
+"""The repository server on a combined host, where `PGBACKREST` is the backup agent."""
+KEEPALIVED = "keepalived"
 WAL_STREAM = "kbpg-wal-stream"
 HOST_METRICS = "kbpg-host-metrics"
 POSTGRESQL_METRICS = "kbpg-postgresql-metrics"
@@ -97,6 +100,16 @@ class Layout:
     def backup_config_dir(self) -> str:
         """pgBackRest's configuration and, on the db hosts, the backup agent."""
         return f"{self.base}/backup"
+
+    @property
+    def backup_server_dir(self) -> str:
+        """The configuration of `PGBACKREST_SERVER`."""
+        return f"{self.base}/backup-server"
+
+    @property
+    def keepalived_dir(self) -> str:
+        """keepalived's configuration and health check."""
+        return f"{self.base}/keepalived"
 
     @property
     def wal_receiver_dir(self) -> str:

@@ -39,9 +39,7 @@ def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Paramete
         else limit,
         "primary_start_timeout": timers.primary_start_timeout,
         "check_timeline": True,  # a replica on an older timeline is not promoted
-        # A primary that loses the Raft quorum is demoted, even if it still reaches every node. Failsafe mode
-        # would keep it writable, but Patroni's own tests skip that mode with Raft (features/environment.py).
-        "failsafe_mode": False,
+        "failsafe_mode": inventory.cluster.failsafe_mode,
         "synchronous_mode": synchronous_mode(inventory),
         "synchronous_mode_strict": inventory.cluster.synchronous == "strict",
         "synchronous_node_count": synchronous_node_count(len(inventory.db)),

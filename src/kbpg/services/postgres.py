@@ -118,12 +118,14 @@ def compute_parameters(
     disk: int | None = None,
     connections: int | None = None,
     slots: Collection[str] = (),
+    senders: int | None = None,
 ) -> dict[str, Parameter]:
     """Return PostgreSQL's parameters for hosts of `memory` bytes and `cores` cores, sorted by name.
 
     `disk` is the size in bytes of the smallest data file system; None if unknown. `connections` is the cluster's
     current `max_connections`; None if there is no cluster yet. `slots` are the logical slots that kbpg has created:
     PostgreSQL does not start without the settings for them, even once they are no longer in the inventory.
+    `senders` is the current `max_wal_senders`, which is kept when db hosts are removed.
 
     The parameters are the same on all nodes (a replica with a smaller max_connections than its primary does not
     start), so pass the values of the smallest host. Values are formatted as SHOW prints them: `1GB`, not `1024MB`;
@@ -138,7 +140,7 @@ def compute_parameters(
         "max_connections": max_connections(inventory, connections),
         **_memory_parameters(memory, _connections_sharing_memory(inventory, connections)),
         **_wal_parameters(memory, disk),
-        **_replication_parameters(inventory, {*inventory.slot_names, *slots}),
+        **_replication_parameters(inventory, {*inventory.slot_names, *slots}, senders),
     }
     possible = {name: value for name, (value, _) in adjusted_parameters(memory, inventory).items()}
     merged = {**computed, **_worker_parameters(cores, inventory), **own, **possible}
@@ -338,10 +340,14 @@ def _wal_parameters(memory: int, disk: int | None) -> dict[str, Parameter]:
     }
 
 
-def _replication_parameters(inventory: Inventory, slots: Collection[str]) -> dict[str, Parameter]:
+def _replication_parameters(
+    inventory: Inventory, slots: Collection[str], present: int | None
+) -> dict[str, Parameter]:
     # Per replica one stream and one more for pg_basebackup, plus four spare. Logical slots are counted in tens,
     # because a change needs a restart.
     senders = max(10, 2 * (len(inventory.db) - 1) + 4) + math.ceil(len(slots) / 10) * 10
+    if present is not None and senders < present < senders + 10:  # lowering it would restart the primary
+        senders = present
     logical = slots or any(each.publications for each in inventory.databases)
     return {
         "wal_level": "logical" if logical else "replica",

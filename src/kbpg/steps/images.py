@@ -18,6 +18,7 @@ from kbpg.services.templates import render, templates_directory
 
 HAPROXY_IMAGE = "kbpg-haproxy:latest"
 PGBOUNCER_IMAGE = "kbpg-pgbouncer:latest"
+KEEPALIVED_IMAGE = "kbpg-keepalived:latest"
 EXPORTERS_IMAGE = "kbpg-exporters:latest"
 PROMETHEUS_IMAGE = "kbpg-prometheus:latest"
 
@@ -36,6 +37,11 @@ def proxy_images(context: Context) -> tuple[ImageSpec, ImageSpec]:
     """Return the HAProxy and PgBouncer images. They share a layer, so they are built and transferred together."""
     haproxy = _image_spec(context, HAPROXY_IMAGE, "haproxy/Dockerfile.j2")
     return haproxy, _image_spec(context, PGBOUNCER_IMAGE, "pgbouncer/Dockerfile.j2")
+
+
+def keepalived_image(context: Context) -> ImageSpec:
+    """Return the image with keepalived, which adds one layer to that of the proxies."""
+    return _image_spec(context, KEEPALIVED_IMAGE, "keepalived/Dockerfile.j2")
 
 
 def exporters_image(context: Context) -> ImageSpec:

@@ -14,6 +14,7 @@ from functools import partial
 
 from kbpg.backup.services import pgbackrest, wal_stream
 from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
+from kbpg.cluster.restart import restart_primary_in_place
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
@@ -170,7 +171,7 @@ STALE_CERTIFICATE = "it still presents its previous certificate"
 
 
 class NodeContainer(Container):
-    """Patroni's container. On the primary it is replaced after a switchover."""
+    """Patroni's container. The primary's is replaced after a switchover or, without replicas, while clients wait."""
 
     def __init__(self, spec: ContainerSpec, config: ContainerConfiguration, node: NodeFact) -> None:
         super().__init__(spec, DB_CONTAINERS, config)
@@ -181,6 +182,12 @@ class NodeContainer(Container):
         """Return SWITCHOVER if the primary's container is replaced."""
         impact = super().impact(change, facts)
         return impact if impact < Impact.RESTART else restart_impact(facts, self._node)
+
+    def fix(self, site: Site, change: Change) -> None:
+        if site.context.inventory.has_failover or self.impact(change, site.facts) is not Impact.SWITCHOVER:
+            super().fix(site, change)
+        else:
+            restart_primary_in_place(site, partial(super().fix, site, change))
 
     def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         """Do not roll back: during a write outage, do not restart a node that may be needed to end it."""
@@ -312,11 +319,19 @@ def _pg_isready_command(address: str, superuser: str) -> str:
 
 
 def _startup_settings_digest(context: Context, host: Host) -> str:
-    """Return a digest of what is read only at startup: name, scope, Raft addresses and the watchdog."""
+    """Return a digest of what is read only at startup: name, scope, address and the watchdog.
+
+    Raft's partners are not part of it: a running member learns of every change from Raft's log.
+    """
     ports = context.inventory.ports
-    members = sorted(f"{each.address}:{ports.raft}" for each in context.inventory.db)
-    parts = [context.inventory.cluster.name, host.name, host.address, ports.patroni, *members]
-    parts.append(WATCHDOG.revision)
+    parts = [
+        context.inventory.cluster.name,
+        host.name,
+        host.address,
+        ports.patroni,
+        ports.raft,
+        WATCHDOG.revision,
+    ]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]
 
 

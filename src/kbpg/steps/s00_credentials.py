@@ -250,6 +250,8 @@ class CredentialsNotLost(Resource):
 class ProxyCredentialsNotLost(CredentialsNotLost):
     """The same check on a proxy: its containers show that a cluster exists, even if the db hosts are empty."""
 
+    id = "credentials:lost on proxy"
+
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self.facts = (PROXY_CONTAINERS,)

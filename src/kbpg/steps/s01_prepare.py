@@ -17,7 +17,7 @@ from kbpg.resources.firewall import FirewallRules, FirewallUnit, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
 from kbpg.resources.preflight import HostRequirements, Preflight, RequiredPort
 from kbpg.resources.system import Docker, DockerAtBoot, Nftables, TimeService
-from kbpg.services.docker import DB_CONTAINERS, PROXY_CONTAINERS
+from kbpg.services.docker import main_containers
 from kbpg.services.layout import (
     ALERTMANAGER,
     HAPROXY,
@@ -26,6 +26,7 @@ from kbpg.services.layout import (
     PATRONI,
     PATRONI_STOP_TIMEOUT,
     PGBACKREST,
+    PGBACKREST_SERVER,
     PGBOUNCER,
     PGBOUNCER_METRICS,
     POSTGRESQL_METRICS,
@@ -72,22 +73,26 @@ def stages(context: Context) -> Sequence[Stage]:
 def host_requirements(context: Context, host: Host) -> HostRequirements:
     """Return the ports, open files and directories that the host's role requires."""
     paths, inventory = host_paths(context), context.inventory
-    if host.role == "db":
+    ports, files, rooms, mounts = list[RequiredPort](), dict[str, int](), [paths.base], list[str]()
+    if inventory.is_db(host.name):
         backup = inventory.backup.repositories if inventory.backup else ()
-        shared = [each.path for each in backup if each.type == "directory" and each.path]
-        rooms, mounts = (
-            (paths.data_mount, paths.base),
-            tuple(dict.fromkeys((*inventory.postgresql.mounts, *shared))),
-        )
-        needed = (*_db_ports(context, host), *_metrics_ports(context, host))
-        return HostRequirements(DB_CONTAINERS, needed, {}, rooms, mounts)
-    files = {
-        "HAProxy": s03_haproxy.required_open_files(inventory.haproxy.max_connections),
-        "PgBouncer": s04_pgbouncer.required_open_files(inventory),
-    }
-    needed = (*_proxy_ports(context, host), *_metrics_ports(context, host))
-    repository = (pgbackrest.repository_path(context),) if inventory.repository_host == host else ()
-    return HostRequirements(PROXY_CONTAINERS, needed, files, (paths.base,), repository)
+        ports += _db_ports(context, host)
+        rooms.insert(0, paths.data_mount)
+        mounts += inventory.postgresql.mounts
+        mounts += [each.path for each in backup if each.type == "directory" and each.path]
+    if inventory.is_proxy(host.name):
+        ports += _proxy_ports(context, host)
+        files["HAProxy"] = s03_haproxy.required_open_files(inventory.haproxy.max_connections)
+        files["PgBouncer"] = s04_pgbouncer.required_open_files(inventory)
+    repository = (pgbackrest.repository_path(context),) if inventory.is_repository_host(host.name) else ()
+    return HostRequirements(
+        main_containers(inventory, host.name),
+        (*ports, *_metrics_ports(context, host)),
+        files,
+        tuple(rooms),
+        tuple(dict.fromkeys(mounts)),
+        repository,
+    )
 
 
 def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
@@ -101,9 +106,10 @@ def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
 
 def _proxy_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     ports, clients = context.inventory.ports, context.inventory.listen_addresses(host)
-    keeps = context.inventory.repository_host == host
+    # The server changes its name when its host becomes a db host too, or stops being one
+    server = RequiredPort(ports.backup, "pgBackRest's server", PGBACKREST, (host.address,), PGBACKREST_SERVER)
     return (
-        *([RequiredPort(ports.backup, "pgBackRest's server", PGBACKREST, (host.address,))] if keeps else []),
+        *([server] if context.inventory.is_repository_host(host.name) else []),
         RequiredPort(ports.primary, "HAProxy to the primary", HAPROXY, clients),
         RequiredPort(ports.replicas, "HAProxy to the replicas", HAPROXY, clients),
         RequiredPort(ports.stats, "HAProxy's statistics", HAPROXY, (host.address,)),
@@ -115,19 +121,17 @@ def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     if context.inventory.monitoring is None:
         return ()
     ports, at = context.inventory.ports, (host.address,)
-    program = (
-        RequiredPort(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
-        if host.role == "db"
-        else RequiredPort(ports.pgbouncer_metrics, "PgBouncer metrics", PGBOUNCER_METRICS, at)
-    )
+    postgresql = RequiredPort(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
+    pgbouncer = RequiredPort(ports.pgbouncer_metrics, "PgBouncer metrics", PGBOUNCER_METRICS, at)
     server = (
         RequiredPort(ports.prometheus, "Prometheus", PROMETHEUS, (LOOPBACK,)),
         RequiredPort(ports.alertmanager, "Alertmanager", ALERTMANAGER, (LOOPBACK,)),
     )
-    here = context.inventory.monitoring_host == host
+    here = context.inventory.monitoring.server == host.name
     return (
         RequiredPort(ports.host_metrics, "host metrics", HOST_METRICS, at),
-        program,
+        *[postgresql] * context.inventory.is_db(host.name),
+        *[pgbouncer] * context.inventory.is_proxy(host.name),
         *(server if here else ()),
     )
 
@@ -151,7 +155,7 @@ def _directory_resources(context: Context, host: Host) -> list[Placed]:
         ]
         if context.inventory.backup:  # PostgreSQL's container mounts it from its first start
             resources.append(Directory(paths.backup_config_dir, owner=OWNER, mode=0o700))
-    else:
+    if context.inventory.is_proxy(host.name):
         # The container user must be able to enter these; the files with passwords are 0600 themselves.
         for path in (paths.haproxy_dir, paths.pgbouncer_dir):
             resources += [Directory(path), Directory(f"{path}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700)]

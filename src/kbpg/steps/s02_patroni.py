@@ -34,6 +34,7 @@ from kbpg.resources.image import Images
 from kbpg.resources.image_rollout import ImageCheckedRollout, NoObsoleteLibraries
 from kbpg.resources.locales import ImageLocales
 from kbpg.resources.locales import required_locales as wanted_locales
+from kbpg.resources.new_servers import HaproxyNewServers
 from kbpg.resources.patroni import (
     DynamicConfig,
     NotPaused,
@@ -72,7 +73,7 @@ def stages(context: Context) -> Sequence[Stage]:
     node = NodeFact(context.inventory.ports.patroni)
     image, needed = patroni_image(context), wanted_locales(context.inventory)
     # The repository host needs the image in step 07, and it is cheaper to transfer it now
-    keepers = [host.name] if (host := context.inventory.repository_host) else []
+    keepers = [host.name] if (host := context.inventory.repository_host) and host.name not in names else []
     return (
         Stage(NOT_PAUSED, tuple(Placed(name, NotPaused(context)) for name in names), requirement=True),
         Stage(
@@ -143,6 +144,13 @@ def _managed_node_stages(context: Context) -> Sequence[Stage]:
         Stage(
             "certificate names",
             tuple(Placed(name, _certificate_names_resource(context)) for name in context.proxy_names),
+        ),
+        Stage(
+            "new servers",
+            tuple(
+                Placed(name, HaproxyNewServers(context, partial(reload_haproxy, context)))
+                for name in context.proxy_names
+            ),
         ),
         Stage("files", files),
         Stage("ownership record", tuple(Placed(host.name, HostClaim(context)) for host in hosts)),

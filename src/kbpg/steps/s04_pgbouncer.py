@@ -1,4 +1,4 @@
-"""Step 04: PgBouncer on each proxy, and its auth role and auth query in PostgreSQL."""
+"""Step 04: PgBouncer on each proxy, its auth role and auth query in PostgreSQL, and the virtual IP address."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ from kbpg.services.files import combined_digest
 from kbpg.services.layout import OWNER, PGBOUNCER, POOLER_USER, host_paths
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
+from kbpg.steps import keepalived
 from kbpg.steps.images import proxy_images
 from kbpg.steps.node import tls_file_contents, tls_file_resources
 
@@ -76,6 +77,7 @@ def stages(context: Context) -> Sequence[Stage]:
             OneProxyAtATime(partial(pgbouncer_query_probe, context)),
         ),
         Stage(TEST_QUERY, tuple(Placed(name, pgbouncer_query_probe(context, name)) for name in names)),
+        *keepalived.stages(context),
     )
 
 

@@ -12,6 +12,7 @@ from kbpg.backup.steps.backup_containers import (
     BackupServicesRemoved,
     agent_container_spec,
     agent_resources,
+    combined_server_removal,
     existing_backup_checks,
     repositories_reachable_probe,
     repository_server_resources,
@@ -35,9 +36,10 @@ def stages(context: Context) -> Sequence[Stage]:
     inventory = context.inventory
     if inventory.backup is None:
         gone = tuple(Placed(host.name, BackupServicesRemoved(context)) for host in inventory.hosts)
+        gone += _unused_combined_servers(context)
         return (*wal_stream.stages(context), Stage("remove backup services", gone))
     keeper = inventory.repository_host
-    names = [*context.db_names, *([keeper.name] if keeper else [])]
+    names = list(dict.fromkeys([*context.db_names, *([keeper.name] if keeper else [])]))
     found = [
         *existing_backup_checks(context, keeper),
         Stage("image", (Placed(CONTROLLER, Images("backup", [patroni_image(context)], names)),)),
@@ -49,14 +51,13 @@ def stages(context: Context) -> Sequence[Stage]:
                 tuple(Placed(keeper.name, each) for each in repository_server_resources(context, keeper)),
             )
         )
-        others = [host for host in inventory.proxies if host != keeper]
-        if others:
-            found.append(
-                Stage(
-                    "remove unused repository servers",
-                    tuple(Placed(host.name, BackupServicesRemoved(context)) for host in others),
-                )
-            )
+    unused = _unused_combined_servers(context) + tuple(
+        Placed(host.name, BackupServicesRemoved(context))
+        for host in inventory.proxies
+        if keeper and host != keeper and not inventory.is_db(host.name)
+    )
+    if unused:
+        found.append(Stage("remove unused repository servers", unused))
     hosts = tuple(
         Placed(host.name, each) for host in context.db_hosts for each in agent_resources(context, host)
     )
@@ -66,6 +67,16 @@ def stages(context: Context) -> Sequence[Stage]:
         Stage("repositories", (Placed(CLUSTER, repositories_reachable_probe(context)),)),
         *wal_stream.stages(context),
     )
+
+
+def _unused_combined_servers(context: Context) -> tuple[Placed, ...]:
+    inventory = context.inventory
+    names = (
+        name
+        for name in context.proxy_names
+        if inventory.is_db(name) and not inventory.is_repository_host(name)
+    )
+    return tuple(Placed(name, combined_server_removal(context)) for name in names)
 
 
 def initial_restore_stages(context: Context, initial: InitialData) -> Sequence[Stage]:

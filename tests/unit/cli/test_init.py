@@ -142,7 +142,7 @@ def test_without_a_terminal_missing_hosts_are_named_by_their_options(capsys: Cap
     ("given", "said"),
     [
         ([*HOSTS, "--proxy", "px3=192.0.2.11"], '"192.0.2.11" is also the address of db1=192.0.2.11'),
-        ([*HOSTS[2:]], "expected at least three hosts, got 2"),
+        ([*HOSTS[2:]], "expected one host or three, got 2"),
         ([*HOSTS, "--proxy", "Px#3=192.0.2.23"], 'got "Px#3"'),
         ([*HOSTS, "--proxy", "px3"], "px3 has no address: write px3=ADDRESS"),
         ([*HOSTS, "--name", "x: #"], 'got "x: #"'),
@@ -227,7 +227,6 @@ def test_prompts_repeat_until_the_answers_are_valid() -> None:
         "db1=192.0.2.11 db2=192.0.2.12 db3=192.0.2.12",
         "db1 192.0.2.11, db2 192.0.2.12, db3 192.0.2.13",
         "192.0.2.13",
-        "",
         "192.0.2.21 192.0.2.22",
         "",
         "none",
@@ -236,16 +235,31 @@ def test_prompts_repeat_until_the_answers_are_valid() -> None:
     assert code == 0, seen
     for said in (
         "  cluster name: expected 1 to 40 lower-case letters, digits, _ and -",
-        "  db hosts: expected at least three hosts, got 2",
+        "  db hosts: expected one host or three, got 2",
         '  db3=192.0.2.12: "192.0.2.12" is also the address of db2=192.0.2.12',
         '  proxy-1=192.0.2.13: "192.0.2.13" is also the address of db3=192.0.2.13',
-        "  proxies: expected at least one host",
         "inventory.yaml: written, cluster shop: 3 db hosts, 2 proxies",
     ):
         assert f"\n{said}" in seen
     inventory = load("inventory.yaml")
     assert (inventory.cluster.load_balancer, inventory.ssh.user) == (None, None)
     assert list(addresses()) == ["db1", "db2", "db3", "proxy-1", "proxy-2"]
+
+
+def test_without_proxies_the_db_hosts_get_both_roles() -> None:
+    code, seen = at_a_terminal(["", "", "", ""], *DB)
+    assert code == 0, seen
+    inventory = load("inventory.yaml")
+    assert [host.name for host in inventory.proxies] == [host.name for host in inventory.db]
+    assert (inventory.ports.postgresql, inventory.ports.primary) == (5434, 5432)
+
+
+def test_one_server_with_a_virtual_ip_address() -> None:
+    code, seen = at_a_terminal([], "--db", "pg=192.0.2.11", "--combined", "--virtual-ip", "192.0.2.9")
+    assert code == 0, seen
+    inventory = load("inventory.yaml")
+    assert (len(inventory.hosts), inventory.is_repository_host("pg")) == (1, True)
+    assert (inventory.client_address, inventory.cluster.proxy_listen) == ("192.0.2.9", "any")
 
 
 def test_only_missing_values_are_prompted_for() -> None:

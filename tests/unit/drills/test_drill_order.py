@@ -77,7 +77,15 @@ def test_lab_only_drill_is_refused_elsewhere_and_skipped_by_all() -> None:
 
 @pytest.mark.usefixtures("lab")
 def test_lab_can_run_every_drill() -> None:
-    assert select_runnable_drills(DrillRequest(("all",)), inventory(BACKUP), "") == catalogue.ALL_DRILLS
+    plain = inventory(BACKUP)
+    cluster = plain.cluster.model_copy(update={"virtual_ip": "192.0.2.9"})
+    everything = DrillRequest(("all",))
+    assert (
+        select_runnable_drills(everything, plain.model_copy(update={"cluster": cluster}), "")
+        == catalogue.ALL_DRILLS
+    )
+    with pytest.raises(UsageError, match=r"needs cluster\.virtual_ip"):
+        select_runnable_drills(DrillRequest(("virtual-ip",)), plain, "")
     with pytest.raises(UsageError, match="unknown drill: earthquake"):
         select_runnable_drills(DrillRequest(("earthquake",)), inventory(), "")
 

@@ -1494,6 +1494,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "backup-repository-space", "backup-test-failed",  # in test_backup_health.py
         "pgbouncer-vulnerable", "port-blocked", "volume-unmounted",  # in test_server_findings.py
         "slot-lost", "slot-lagging", "slot-not-replicated", "slot-unmanaged",  # in test_cdc_findings.py
+        "no-failover", "backup-same-host", "keepalived-down", "virtual-ip",  # in the lab
         "replica-identity-missing",  # in the lab
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py
     }  # fmt: skip

@@ -9,6 +9,10 @@ from kbpg.health import diagnose
 
 ELSEWHERE = {
     "archive-failing": "test_archive.py",
+    "backup-same-host": "test_single_host.py",
+    "no-failover": "test_single_host.py",
+    "keepalived-down": "test_virtual_ip.py",
+    "virtual-ip": "test_virtual_ip.py",
     "backup-stream": "test_backup.py",
     "cluster-unmanaged": "test_adoption.py",
     "collation-version": "test_collations.py",

@@ -114,7 +114,7 @@ def test_the_schema_shows_bounds_units_and_empty_sections() -> None:
         ["integer", "string"],
     )
     assert schema["properties"]["timers"]["anyOf"] == [{"$ref": "#/$defs/Timers"}, {"type": "null"}]
-    assert schema["properties"]["db"]["minItems"] == 3
+    assert schema["properties"]["db"]["minItems"] == 1
     assert schema["required"] == ["cluster", "db", "proxies"]
     optional = schema["$defs"]["HostSsh"]["properties"]["connect_timeout"]["anyOf"][0]
     assert optional == {"minimum": 1, "maximum": 600, "type": "number"}

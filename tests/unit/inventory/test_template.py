@@ -67,7 +67,7 @@ def test_incomplete_answers_are_valid() -> None:
 @pytest.mark.parametrize(
     ("answers", "said"),
     [
-        (Answers(db=NAMED[:2]), "db hosts: expected at least three hosts, got 2"),
+        (Answers(db=NAMED[:2]), "db hosts: expected one host or three, got 2"),
         (Answers(db=(*NAMED, *PROXIES)), "db hosts: expected an odd number of hosts, got 4"),
         (Answers(db=NAMED, proxies=()), "proxies: expected at least one host"),
         (

@@ -251,8 +251,8 @@ def test_failing_host_is_reported_and_does_not_block_the_others(world: World) ->
 
 
 def test_several_host_failures_are_one_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(site: Site, belongings: HostFootprint, removed: object, **more: bool) -> None:
-        raise CommandFailed(belongings.host, "docker rm", 1, "busy")
+    def fail(site: Site, stock: object, removed: object, keep: object, place: str) -> None:
+        raise CommandFailed(place, "docker rm", 1, "busy")
 
     monkeypatch.setattr(removal, "_remove_containers", fail)
     with pytest.raises(KbpgError, match="2 hosts failed") as caught:

@@ -28,7 +28,7 @@ from kbpg.operations.reinit import (
     start_container,
 )
 from kbpg.services.data_directory import DataState
-from kbpg.services.docker import DB_CONTAINERS
+from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import FileState
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeStatus, StreamingReplica
@@ -86,6 +86,7 @@ class Cluster:
             if name == self.rebuilding
             else None,
             watch._record.key: FileState("0:0", 0o600, "", self.record),
+            ContainersFact(("haproxy",)).key: dict(host.containers),
             DB_CONTAINERS.key: NotKnown("Docker is not responding") if self.silent else dict(host.containers),
         }
 

@@ -15,7 +15,7 @@ from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.queries import repository_space_queries
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources.container import Container
-from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, WAL_STREAM
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER, WAL_STREAM
 
 BACKUP_GRACE_PERIOD = timedelta(hours=6)
 """Time allowed for a scheduled backup to complete."""
@@ -39,7 +39,7 @@ def check_backup_containers(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the backup containers that are missing, stopped, or differ from the inventory."""
     for _, found in snapshot.drifted_resources(Container):
         host, name = found.placed.place, found.placed.resource.id.removeprefix("container:")
-        if found.change and name in (PGBACKREST, PGBACKREST_BACKUP):
+        if found.change and name in (PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER):
             will = f"start the container {name} on {host} as configured in the inventory"
             repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "07"})
             lines = tuple(found.change.diff_lines())

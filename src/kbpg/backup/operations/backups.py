@@ -15,13 +15,13 @@ from kbpg.backup.services.pgbackrest import (
     Stanza,
     backup_container_name,
     parse_stanzas,
+    repository_server_name,
 )
 from kbpg.backup.services.wal_stream import SafeFact
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
-from kbpg.services.layout import PGBACKREST
 
 
 @dataclass(frozen=True)
@@ -131,7 +131,9 @@ def repair_wal_archive(site: Site) -> list[str]:
         raise Refused(f"{server.name}, which holds the repository, is unreachable", hint="kbpg diagnose")
     found = agent.call_agent(primary, "repair", timeout=3600)
     if server and (paths := [f"{CONTAINER_REPOSITORY_DIR}/{path}" for path in found["on_server"]]):
-        site.hosts[server.name].run(["docker", "exec", PGBACKREST, "rm", "-f", *paths])
+        site.hosts[server.name].run(
+            ["docker", "exec", repository_server_name(site.context), "rm", "-f", *paths]
+        )
     if found["segments"]:
         await_archived(site, primary.name, found["segments"][-1])
     return list(found["segments"])

@@ -2,8 +2,8 @@
 
 The copy is made on a replica's host while the cluster is serving. Then Patroni is paused, and the copy becomes that
 host's data directory and runs without the leader lock, which a paused Patroni allows. Clients wait from when the old
-primary stops until the copy has the lock: about two seconds, whatever its size. The old primary's data is kept. See
-docs/adr/0027-restore-beside.md.
+primary stops until the copy has the lock: about two seconds, whatever its size. The old primary's data is kept.
+With only one db host, the copy is made there, and clients also wait while it starts. See docs/adr/0027-restore-beside.md.
 """
 
 from __future__ import annotations
@@ -153,10 +153,8 @@ def cut_over(site: Site, change: Cutover) -> CutoverResult:
     site.say(f"{change.to}: replacing its data directory with the restored data")
     with _run_cutover_guard(site, change) as guard:
         try:
-            _start_copy(site, change)
-            done.problems |= _apply_step_collecting_failures(
-                site, replace(site.context, future_primary=change.to), ROLES_STEP
-            )
+            if not change.is_in_place:
+                _start_copy_with_roles(site, change, done)
             if change.leaving:
                 checkpoint(site, change.leaving)
                 _switch_clients_to_copy(site, change, done)
@@ -300,6 +298,12 @@ def _read_copy_location(site: Site, change: Cutover) -> str:
     return site.hosts[change.to].run(["sh", "-c", copy_location_command(site, change)]).stdout.strip()
 
 
+def _start_copy_with_roles(site: Site, change: Cutover, done: CutoverResult) -> None:
+    _start_copy(site, change)
+    context = replace(site.context, future_primary=change.to)
+    done.problems |= _apply_step_collecting_failures(site, context, ROLES_STEP)
+
+
 def _start_copy(site: Site, change: Cutover) -> None:
     """Start the copy in place of the replica's data, without the leader lock. Raises `HostError`."""
     host = site.hosts[change.to]
@@ -364,7 +368,10 @@ def _switch_clients_to_copy(site: Site, change: Cutover, done: CutoverResult) ->
     with pause_clients(
         site, change.leaving, f"restore cutover from {change.leaving}", LENIENT_PAUSE
     ) as clients:
-        leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP_TIMEOUT + 60)
+        if change.is_in_place:
+            _start_copy_with_roles(site, change, done)
+        else:
+            leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP_TIMEOUT + 60)
 
         def resume_proxy(proxy: str) -> None:
             clients.resume_clients(proxy)
@@ -376,7 +383,7 @@ def _switch_clients_to_copy(site: Site, change: Cutover, done: CutoverResult) ->
         )
         # One releases the lock and the other takes it. The new primary's Patroni allows commits without replicas only
         # in its next HA cycle, after `loop_wait`
-        wake_patroni_while_paused(site, (change.leaving, change.to), clients, ends, pause=0.1)
+        wake_patroni_while_paused(site, {change.leaving, change.to}, clients, ends, pause=0.1)
         late = search.wait_for_writes(list(clients.each), ends)
     done.problems |= {name: search.describe_failure(name) for name in late} | clients.problems
 
@@ -447,7 +454,7 @@ def _copy_may_have_been_primary(site: Site, change: Cutover) -> bool:
     if (
         leaving is None
         or _read_copy_location(site, change) != "instead"
-        or not leaving.run(["test", "-e", aside], check=False).ok
+        or not (change.is_in_place or leaving.run(["test", "-e", aside], check=False).ok)
     ):
         return False
     try:
@@ -480,7 +487,7 @@ def finish_cutover(site: Site, change: Cutover) -> None:
     """Finish after the copy became the primary: make the other nodes follow it, and clean up. Idempotent."""
     _record_serving_stage(site, change)
     call_agent(site.hosts[change.to], "let-archive")
-    if change.leaving:
+    if change.leaving and not change.is_in_place:
         _retire_old_primary(site, change)
     else:
         _keep_old_data_for_undo(site, change, change.to)
@@ -635,7 +642,7 @@ def prepare_undo(site: Site) -> Cutover:
         )
     host = max(found, key=lambda name: found[name][-1])
     leading, timeline = current_primary(site)
-    if leading == host:
+    if leading == host and site.context.inventory.has_failover:
         raise Refused(
             f"the data from before the restore is on {host}, which is now the primary",
             hint="run kbpg switchover, then try again",

@@ -120,18 +120,21 @@ def _plan_and_reserve_host(
 ) -> tuple[Cutover, dict[str, Any]]:
     """Plan the recovery and reserve a host for it. Return its state file and the job's request."""
     job: dict[str, Any] = {"text": request.text, "target": asdict(request.target)}
-    if primary:
+    has_replica = bool(primary) and site.context.inventory.has_failover
+    if has_replica:
         rooms = read_primary_and_replica_disk_space(site, primary)
         host = max(rooms.keys() - {primary}, key=lambda name: (rooms[name].free, name))
         job["now"] = commit_and_switch_wal(site, primary)
         _await_wal_received(site, host, job["now"]["switched"])
+    elif primary:
+        host, job["now"] = primary, commit_and_switch_wal(site, primary)
     else:
         host = _most_advanced_host(site)
     job |= _plan_recovery(site, host, job)
     # Only now: a mistyped target must not cost an existing copy
     if restore.discard_pending_copy(site):
         return _plan_and_reserve_host(site, request, primary, timeline, confirm)
-    if primary:
+    if has_replica:
         ground = require_copy_placement(rooms, primary, job["size"], clients=not request.database)
     else:
         ground, free = CopyPlacement(host), read_disk_space_by_host(site, [host])[host].free

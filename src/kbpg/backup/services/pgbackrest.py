@@ -24,7 +24,7 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.backup import DAY
 from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
-from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, host_paths
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER, Layout, host_paths
 from kbpg.services.templates import render, templates_directory
 
 if TYPE_CHECKING:
@@ -58,6 +58,12 @@ def tablespace_mounts(context: Context) -> list[str]:
 def backup_container_name(context: Context) -> str:
     """Return the container that takes backups. Copies run in another one if there may be tablespaces."""
     return PGBACKREST_BACKUP if tablespace_mounts(context) else PGBACKREST
+
+
+def repository_server_name(context: Context) -> str:
+    """Return the container that serves the repository of type host."""
+    host = context.inventory.repository_host
+    return PGBACKREST_SERVER if host and context.inventory.is_db(host.name) else PGBACKREST
 
 
 def repository_mounts(context: Context) -> tuple[str, ...]:

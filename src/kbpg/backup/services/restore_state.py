@@ -35,6 +35,11 @@ class Cutover:
     stage: str = CUTTING_OVER
     new_timeline: int = 0
 
+    @property
+    def is_in_place(self) -> bool:
+        """Whether the copy is on the primary's own host, which is the only db host."""
+        return self.leaving == self.to
+
     def to_json_text(self) -> str:
         """Return the contents of the state file."""
         return json.dumps(self.__dict__) + "\n"

@@ -11,7 +11,7 @@ from kbpg.backup.resources.repository import NoBackupsElsewhere, ReadableBackups
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, NotKnown
+from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import (
     ABSENT,
     CLUSTER,
@@ -40,7 +40,14 @@ from kbpg.resources.files import Directory, File
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import BACKUP_CONTAINER, ContainersFact, signal_container_command
 from kbpg.services.files import FileFact, combined_digest
-from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PGBACKREST, PGBACKREST_BACKUP, host_paths
+from kbpg.services.layout import (
+    CONTAINER_DATA_PATH,
+    OWNER,
+    PGBACKREST,
+    PGBACKREST_BACKUP,
+    PGBACKREST_SERVER,
+    host_paths,
+)
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps.images import patroni_image
@@ -82,22 +89,28 @@ def source_client_tls_files(source: Context) -> Mapping[str, bytes]:
 def repository_server_resources(context: Context, host: Host) -> list[Resource]:
     """Return the resources of the pgBackRest server for a repository on this proxy's disk."""
     paths, image = host_paths(context), patroni_image(context)
-    path, marker = pgbackrest.repository_path(context), paths.loaded_config_marker(PGBACKREST)
+    server = pgbackrest.repository_server_name(context)
+    directory = paths.backup_config_dir if server == PGBACKREST else paths.backup_server_dir
+    path, marker, fact = (
+        pgbackrest.repository_path(context),
+        paths.loaded_config_marker(server),
+        ContainersFact((server,)),
+    )
     contents = pgbackrest.render_backup_files(context, host)
     files = [
-        *tls_file_resources(context, host, paths.backup_config_dir, marker),
-        *(_backup_file_resource(context, name, content, marker) for name, content in contents.items()),
+        *tls_file_resources(context, host, directory, marker),
+        *(_backup_file_resource(directory, name, content, marker) for name, content in contents.items()),
     ]
     config = ContainerConfiguration(
-        PGBACKREST, marker, combined_digest([*contents.values(), *tls_file_contents(context, host).values()])
+        server, marker, combined_digest([*contents.values(), *tls_file_contents(context, host).values()])
     )
     spec = ContainerSpec(
-        name=PGBACKREST,
+        name=server,
         image=image.name,
         inputs=image.inputs,
         command=("pgbackrest", "server"),
         mounts=(
-            f"{paths.backup_config_dir}:{pgbackrest.CONTAINER_CONFIG_DIR}:ro",
+            f"{directory}:{pgbackrest.CONTAINER_CONFIG_DIR}:ro",
             f"{path}:{pgbackrest.CONTAINER_REPOSITORY_DIR}:rw",
         ),
         stop_timeout=STOP_TIMEOUT,
@@ -108,17 +121,25 @@ def repository_server_resources(context: Context, host: Host) -> list[Resource]:
         pids_limit=PROXY_PIDS_LIMIT,
     )
     return [
-        Directory(paths.backup_config_dir, owner=OWNER, mode=0o700),
-        Directory(f"{paths.backup_config_dir}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700),
+        combined_server_removal(context) if server == PGBACKREST else _ProxyServerRemoved(context),
+        Directory(directory, owner=OWNER, mode=0o700),
+        Directory(f"{directory}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700),
         Directory(path, owner=OWNER, mode=0o700),
         *files,
-        BackgroundContainer(spec, BACKUP_CONTAINER, config),
-        LoadedConfiguration(config, BACKUP_CONTAINER, _reload_repository_server, files),
+        BackgroundContainer(spec, fact, config),
+        LoadedConfiguration(config, fact, partial(_reload_repository_server, server), files),
     ]
 
 
-def _reload_repository_server(site: Site) -> None:
-    site.host.run(signal_container_command(PGBACKREST, "HUP"))
+def _reload_repository_server(server: str, site: Site) -> None:
+    site.host.run(signal_container_command(server, "HUP"))
+
+
+def combined_server_removal(context: Context) -> Resource:
+    """Return the resource that removes a combined host's repository server. The backups are kept."""
+    paths = host_paths(context)
+    markers = {PGBACKREST_SERVER: paths.loaded_config_marker(PGBACKREST_SERVER)}
+    return RemovedContainers(f"container:{PGBACKREST_SERVER}", markers, (paths.backup_server_dir,))
 
 
 def agent_container_spec(context: Context, name: str, configuration: Sequence[str]) -> ContainerSpec:
@@ -182,7 +203,10 @@ def agent_resources(context: Context, host: Host) -> list[Resource]:
     unused = (f"repo{number + 1}.conf" for number in range(MAX_REPOSITORIES))
     return [
         Directory(f"{paths.backup_config_dir}/state", owner=OWNER, mode=0o700),
-        *(_backup_file_resource(context, name, content) for name, content in contents.items()),
+        *(
+            _backup_file_resource(paths.backup_config_dir, name, content)
+            for name, content in contents.items()
+        ),
         *(
             File(f"{paths.backup_config_dir}/{name}", b"", secret=True, absent=lambda facts: True)
             for name in unused
@@ -198,8 +222,8 @@ def _backup_container_removal(context: Context) -> Resource:
     return RemovedContainers(f"container:{PGBACKREST_BACKUP}", {PGBACKREST_BACKUP: marker}, ())
 
 
-def _backup_file_resource(context: Context, name: str, content: bytes, marker: str | None = None) -> File:
-    path, secret = f"{host_paths(context).backup_config_dir}/{name}", name not in pgbackrest.PUBLIC_FILES
+def _backup_file_resource(directory: str, name: str, content: bytes, marker: str | None = None) -> File:
+    path, secret = f"{directory}/{name}", name not in pgbackrest.PUBLIC_FILES
     return File(path, content, owner=OWNER, mode=0o600, secret=secret, marker=marker)
 
 
@@ -255,7 +279,7 @@ class BackupServicesRemoved(Resource):
     def __init__(self, context: Context) -> None:
         self._paths = host_paths(context)
         self._marker = FileFact(self._paths.loaded_config_marker(PGBACKREST))
-        self.facts = (self._marker,)
+        self.facts: tuple[Fact[object], ...] = (self._marker,)
 
     def want(self, facts: Facts) -> Want:
         return ABSENT
@@ -269,3 +293,17 @@ class BackupServicesRemoved(Resource):
             site.host.run(["docker", "rm", "--force", PGBACKREST_BACKUP], check=False)
             site.host.run(["sh", "-c", 'rm -f "$0"/*.conf', self._paths.backup_config_dir])
         site.host.run(["rm", "-f", self._paths.loaded_config_marker(PGBACKREST_BACKUP), self._marker.path])
+
+
+class _ProxyServerRemoved(BackupServicesRemoved):
+    """A proxy that has become a db host too no longer runs its repository server under the agent's name."""
+
+    id = "former repository server"
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self.facts = (BACKUP_CONTAINER,)
+
+    def have(self, facts: Facts) -> Want:
+        found = facts.get(BACKUP_CONTAINER).get(PGBACKREST)
+        return {"container": PGBACKREST} if found and "server" in found["Config"]["Cmd"] else ABSENT

@@ -10,11 +10,11 @@ from collections.abc import Collection
 from pathlib import Path
 
 from kbpg.backup.drills.backups import repository_ports
+from kbpg.backup.services.pgbackrest import repository_server_name
 from kbpg.drills import host_faults, undo
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.undo import BOOT_TIMEOUT, UndoKind, UndoPlan, UndoStep
 from kbpg.hosts.host import BackgroundProcess, Writer
-from kbpg.services.layout import PGBACKREST
 
 MAX_OUTAGE_SECONDS = 120.0
 """Seconds that an outage is expected to last at most; `host_faults.block_outgoing_ports` adds its own margin."""
@@ -119,7 +119,15 @@ class Faults:
                 self._ground.links.call_with_retries(act.host, BOOT_TIMEOUT, fault)
 
     def _stop_repository_server(self, host: Writer) -> None:
-        argv = ["setsid", "--wait", "sh", "-c", _SERVER_GUARD, "kbpg-drill", PGBACKREST]
+        argv = [
+            "setsid",
+            "--wait",
+            "sh",
+            "-c",
+            _SERVER_GUARD,
+            "kbpg-drill",
+            repository_server_name(self._ground.context),
+        ]
         self._server_guard = host.start_background(
             argv, shown="stop the repository server", marker=_MARKER, timeout=BOOT_TIMEOUT
         )

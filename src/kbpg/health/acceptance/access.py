@@ -587,7 +587,7 @@ def _format_host_port(place: HostPort) -> str:
 
 def check_non_tls_refused(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every port refuses a client that does not use TLS."""
-    lost = subject.unreachable_among([*subject.context.proxy_names, *subject.context.db_names])
+    lost = subject.unreachable_among(subject.context.host_names)
     user, database = subject.context.credentials.app_user, subject.context.inventory.cluster.database
     doors, webs = _postgresql_protocol_ports(subject), _http_ports(subject)
 
@@ -631,7 +631,7 @@ def _probe_http_without_tls(host: Reader, port: int) -> str:
 
 def check_server_certificates(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every server certificate verifies with the cluster's CA, and not with the system's CAs."""
-    lost = subject.unreachable_among([*subject.context.proxy_names, *subject.context.db_names])
+    lost = subject.unreachable_among(subject.context.host_names)
     doors = _postgresql_protocol_ports(subject)
     stranger = ssl.create_default_context()
 
@@ -670,23 +670,28 @@ def check_connections_encrypted(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every current connection is encrypted, according to PostgreSQL and PgBouncer."""
     context = subject.context
     login = subject.login_for_port(context.inventory.ports.postgresql, admin=True)
-    lost = subject.unreachable_among([*context.proxy_names, *context.db_names])
+    lost = subject.unreachable_among(context.host_names)
 
     def list_connections(name: str) -> list[tuple[str, str, bool, str]]:
+        found = []
         if name in context.db_names:
             with sql.connect(subject.hosts[name], login) as connection:
-                return [
+                found += [
                     (str(a), str(b), bool(c), str(d))
                     for a, b, c, d in sql.fetch_rows(connection, SSL_SESSIONS_QUERY)
                 ]
-        with sql.connect(subject.hosts[name], pgbouncer.console_login(context), pooled=True) as connection:
-            return [
-                (kind, str(row["user"]), bool(row["tls"]), str(row["tls"]).split("/")[0])
-                for what, kind in PGBOUNCER_CONNECTION_LABELS.items()
-                for row in pgbouncer.fetch_show_rows(connection, what)
-            ]
+        if name in context.proxy_names:
+            with sql.connect(
+                subject.hosts[name], pgbouncer.console_login(context), pooled=True
+            ) as connection:
+                found += [
+                    (kind, str(row["user"]), bool(row["tls"]), str(row["tls"]).split("/")[0])
+                    for what, kind in PGBOUNCER_CONNECTION_LABELS.items()
+                    for row in pgbouncer.fetch_show_rows(connection, what)
+                ]
+        return found
 
-    names = [name for name in (*context.db_names, *context.proxy_names) if name not in lost]
+    names = [name for name in context.host_names if name not in lost]
     said, reasons = run_concurrently(names, list_connections)
     problems = [f"{name}: {reason}" for name, reason in {**lost, **reasons}.items()]
     evidence = []

@@ -53,6 +53,9 @@ def skipped_verdict(reason: str) -> CheckVerdict:
     return CheckVerdict(CheckOutcome.SKIPPED, reason)
 
 
+NO_REPLICA = skipped_verdict("the inventory has one db host, so there is no replica and no failover")
+
+
 @dataclass(frozen=True)
 class AcceptanceCheck:
     """An acceptance check.

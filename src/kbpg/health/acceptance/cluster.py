@@ -6,7 +6,13 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 from kbpg.health.acceptance.attempts import ATTEMPT_TIMEOUT, run_concurrently
-from kbpg.health.acceptance.check import AcceptanceCheck, CheckVerdict, failed_verdict, verdict_from_problems
+from kbpg.health.acceptance.check import (
+    NO_REPLICA,
+    AcceptanceCheck,
+    CheckVerdict,
+    failed_verdict,
+    verdict_from_problems,
+)
 from kbpg.hosts import sql
 from kbpg.local import poll
 from kbpg.services.layout import HAPROXY, PGBOUNCER
@@ -90,6 +96,8 @@ def _describe_node_states(subject: AcceptanceSubject) -> list[str]:
 
 def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every replica is streaming and has replayed up to the primary's WAL position at the start."""
+    if not subject.context.inventory.has_failover:
+        return NO_REPLICA
     name = str(subject.snapshot.primary)
     login = subject.login_for_port(
         subject.context.inventory.ports.postgresql, admin=True, database="postgres"
@@ -124,6 +132,8 @@ def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
 
 def check_synchronous_replication(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that there is a synchronous standby, if the inventory requires one."""
+    if not subject.context.inventory.has_failover:
+        return NO_REPLICA
     mode = subject.context.inventory.cluster.synchronous
     rows, reason = subject.get_fact_or_error(
         subject.snapshot.ask.views.streaming, str(subject.snapshot.primary)

@@ -11,7 +11,13 @@ import psycopg
 from psycopg.sql import SQL, Identifier, Literal
 
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
-from kbpg.health.acceptance.check import AcceptanceCheck, CheckVerdict, skipped_verdict, verdict_from_problems
+from kbpg.health.acceptance.check import (
+    NO_REPLICA,
+    AcceptanceCheck,
+    CheckVerdict,
+    skipped_verdict,
+    verdict_from_problems,
+)
 from kbpg.health.acceptance.trial_table import VECTOR_DIMENSIONS
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
@@ -85,6 +91,8 @@ def build_insert_statement(subject: AcceptanceSubject, through: str) -> Any:
 
 def check_writes_replicated(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that a row written through either port becomes visible on every replica, and measure the delay."""
+    if not subject.context.inventory.has_failover:
+        return NO_REPLICA
     subject.trial.ensure_created()
     ports = subject.context.inventory.ports
     replicas = [name for name in subject.context.db_names if name != subject.snapshot.primary]
@@ -268,6 +276,8 @@ def check_pooled_reads(subject: AcceptanceSubject) -> CheckVerdict:
 
 def check_read_only_endpoint(subject: AcceptanceSubject, login: Login, way: str) -> CheckVerdict:
     """Check that on every proxy this login reaches a replica, which refuses a write."""
+    if not subject.context.inventory.has_failover:
+        return NO_REPLICA
     subject.trial.ensure_created()
 
     def try_write_on_replica(proxy: str) -> str:

@@ -459,7 +459,7 @@ def wrap_preflight_check(name: str) -> Callable[[Snapshot], Iterable[Observation
 
     def run_preflight_check(snapshot: Snapshot) -> Iterable[Observation]:
         for host in snapshot.connected_hosts:
-            if host.role not in chosen.roles:
+            if not snapshot.inventory.host_roles(host.name) & set(chosen.roles):
                 continue
             try:
                 problem = chosen.judge(build_preflight_subject(snapshot, host))

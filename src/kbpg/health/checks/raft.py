@@ -295,7 +295,7 @@ CHECKS = (
         "a Raft member is not in the inventory",
         Severity.WARNING,
         "a member that no longer exists still counts toward the majority, so the next node failure may lose quorum",
-        "{kbpg} raft remove-member ADDRESS:PORT",
+        "{kbpg} apply-all, or {kbpg} raft remove-member ADDRESS:PORT",
         check_members_not_in_inventory,
         explained_by=(),
     ),

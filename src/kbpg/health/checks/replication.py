@@ -67,7 +67,7 @@ def check_synchronous_standby(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that there is no synchronous standby although the inventory requires one."""
     leader, wanted = snapshot.primary, snapshot.inventory.cluster.synchronous
     node = snapshot.patroni_status(leader) if leader else None
-    if leader is None or node is None or wanted == "off":
+    if leader is None or node is None or not snapshot.inventory.has_synchronous_standby:
         return
     if any(each.sync_state in ("sync", "quorum") and each.state == "streaming" for each in node.replicas):
         return

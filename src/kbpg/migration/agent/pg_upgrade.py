@@ -1,4 +1,4 @@
-"""Convert this host's stopped data directory with `pg_upgrade --link`. Runs in a container with both versions."""
+"""Convert this host's stopped data directory with `pg_upgrade`. Runs in a container with both versions."""
 
 from __future__ import annotations
 
@@ -70,12 +70,13 @@ def _options(settings: Sequence[str]) -> str:
 
 @dataclass(frozen=True)
 class Conversion:
-    """`config` is Patroni's dynamic configuration for the new cluster."""
+    """`config` is Patroni's dynamic configuration for the new cluster. With `link`, the old data becomes unusable."""
 
     old: int
     new: int
     superuser: str
     config: Mapping[str, Any]
+    link: bool = True
 
     def program(self, major: int, name: str = "") -> Path:
         return Path(f"/usr/lib/postgresql/{major}/bin", name)
@@ -159,7 +160,7 @@ class Conversion:
         new = (*ISOLATED, *kept, f"shared_preload_libraries={libraries}", "fsync=off")
         argv: list[str | Path] = [
             self.program(self.new, "pg_upgrade"),
-            "--link",
+            "--link" if self.link else "--copy",
             f"--jobs={min(os.cpu_count() or 1, 8)}",
             f"--username={self.superuser}",
             f"--socketdir={SOCKETS}",

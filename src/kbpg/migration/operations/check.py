@@ -107,6 +107,8 @@ def _cluster_obstacles(site: Site, primary: str) -> Iterator[Obstacle]:
     space = read_disk_space(site)
     clone = disk_space_for_clone(space[primary][0])
     needed = {name: max(CONVERSION_SPACE, clone - size) for name, (size, _) in space.items()}
+    if not site.context.inventory.has_failover:  # pg_upgrade copies the data
+        needed[primary] = clone + CONVERSION_SPACE
     yield from disk_obstacles(needed, {name: free for name, (_, free) in space.items()})
 
 

@@ -47,9 +47,11 @@ directory=$1 major=$2; shift 2
 rm -rf "$directory" && install -d -m 755 "$directory" &&
 "$@" tar -C / -c "usr/lib/postgresql/$major" "usr/share/postgresql/$major/." | tar -C "$directory" -x
 """
-# The new directory has never been used unless it has replaced the old one, whose files it shares
+# The new directory has never been used unless it has replaced the old one. pg_upgrade renames the old pg_control if
+# the two share their files; otherwise the old directory is kept
 _TIDY_UP = """
-if [ -e "$1.upgraded" ]; then [ -e "$1" ] || mv -T "$1.upgrading" "$1" || exit; rm -rf "$1.upgraded"
+if [ -e "$1.upgraded" ]; then [ -e "$1" ] || mv -T "$1.upgrading" "$1" || exit
+  if [ -e "$1.upgraded/global/pg_control" ]; then mv -T "$1.upgraded" "$1.previous"; else rm -rf "$1.upgraded"; fi
 elif [ -e "$1/global/pg_control.old" ]; then mv "$1/global/pg_control.old" "$1/global/pg_control"; fi
 data=$1; shift
 rm -rf "$data.upgrading" "$@"
@@ -142,6 +144,7 @@ def prepare_conversion(
         "new": context.inventory.versions.postgresql,
         "superuser": context.credentials.superuser,
         "config": new_dynamic_config(config),
+        "link": context.inventory.has_failover,  # otherwise the old data is the only way back
     }
     agent.call_agent(host, "initialize", CONVERTER, **arguments)
     record, member = ownership_record_path(paths.base), context.inventory.host(name)
@@ -185,6 +188,27 @@ def end_conversion(site: Site, name: str) -> int:
     )
     fact = DataFact(paths.data_mount)
     return int(fact.parse(host.read([fact])[fact.key]).version or 0)
+
+
+_PUT_BACK_PREVIOUS = '{ [ ! -e "$1" ] || mv -T "$1" "$2"; } && mv -T "$1.previous" "$1"'
+
+
+def return_to_previous_data(site: Site, name: str, stamp: str) -> None:
+    """Start the only db host on its data from before the upgrade, and keep the converted data. Safe to repeat."""
+    host, pgdata = site.hosts[name], host_paths(site.context).pgdata
+    if host.run(["test", "-e", f"{pgdata}.previous"], check=False).ok:
+        stop_backup_agent(host)
+        with remove_container_keeping_log(site.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
+            claim_host(site, name)
+            host.run(["sh", "-c", _PUT_BACK_PREVIOUS, "put-back", pgdata, f"{pgdata}.undone-{stamp}"])
+        site.say(f"{name}: the converted data is kept in {pgdata}.undone-{stamp}")
+    apply_stages(site, 2, ("image", "files", s02_patroni.NODES), [name])
+
+
+def remove_previous_data(site: Site, name: str) -> None:
+    site.hosts[name].run(
+        ["rm", "-rf", f"{host_paths(site.context).pgdata}.previous"], timeout=REMOVAL_TIMEOUT
+    )
 
 
 def start_node(site: Site, name: str) -> None:

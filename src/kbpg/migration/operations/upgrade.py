@@ -47,6 +47,8 @@ def plan_upgrade(site: Site, major: int, *, in_place: bool) -> Upgrade:
     current, image = inventory.versions.postgresql, inventory.build.images.pgvector
     if major <= current:
         raise UsageError(f"--to: expected a version after {current}, which the inventory has, got {major}")
+    if not in_place and not inventory.has_failover:
+        raise Refused("a live upgrade needs a replica, but there is only one db host", hint="add --in-place")
     stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"
     old = Side(current, inventory.cluster.namespace, image, tuple(site.context.db_names))
     new = Side(major, f"pg{major}-{stamp}", base_image_for(image, current, major), ())
@@ -172,7 +174,7 @@ def start(sides: Sides, first: str) -> Waits:
         site = sides.serving
         apply_stages(site, 3)
         keepers = [host.name] if (host := site.context.inventory.repository_host) else []
-        nodes.install_image(sides.other, [*site.context.db_names, *keepers])
+        nodes.install_image(sides.other, list(dict.fromkeys([*site.context.db_names, *keepers])))
         if sides.state.in_place:
             return cutover.upgrade_in_place(sides)
         content = agent.password_file(site.context.credentials.superuser_password)
@@ -222,6 +224,8 @@ def finish(sides: Sides) -> None:
             backups.check_wal_archiving(sides.other)
     inventory_edit(sides.serving, state.new).write()
     sides.record(phase=FINISHING)
+    if not state.old.hosts:
+        nodes.remove_previous_data(sides.serving, state.new.hosts[0])
     _unite(sides)
 
 
@@ -261,10 +265,14 @@ def _abandon_new_cluster(sides: Sides) -> None:
     state = sides.state
     with suppress(Refused, HostError):  # no proxy will route to it when it comes back
         sides.call(state.new.major, "close_cluster")
-    sides.record(serving=state.old.major, phase=UNDOING, lossy=True)
+    if not state.old.hosts:
+        state = state.with_host(state.new.hosts[0], state.old.major)
+    sides.record(state, serving=state.old.major, phase=UNDOING, lossy=True)
 
 
 def _open_old_cluster(sides: Sides) -> None:
+    if not sides.serving.context.inventory.has_failover:
+        nodes.return_to_previous_data(sides.serving, sides.state.old.hosts[0], sides.state.stamp)
     if sides.state.in_place:
         cutover.resume_old_cluster(sides)
     elif not sides.call(sides.state.serving, "is_open"):

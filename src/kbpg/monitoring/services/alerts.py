@@ -293,7 +293,7 @@ def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "its consumer has stopped or cannot keep up; it will miss changes, and have to copy the data again",
             "start or repair the consumer; kbpg slots list shows its progress",
         )
-    if inventory.cluster.synchronous != "off":
+    if inventory.has_synchronous_standby:
         yield AlertRule(
             "NoSyncStandby",
             2 * MINUTE,

@@ -30,7 +30,7 @@ from kbpg.resources.container import (
 )
 from kbpg.resources.files import Directory, File
 from kbpg.resources.probe import Probe
-from kbpg.services.docker import DB_EXPORTERS, PROXY_EXPORTERS, ContainersFact
+from kbpg.services.docker import exporter_containers
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import HOST_METRICS, PGBOUNCER_METRICS, POSTGRESQL_METRICS, host_paths
 from kbpg.steps.images import exporters_image
@@ -79,7 +79,7 @@ class Exporter:
     probe_path: str = "/metrics"
 
 
-def host_exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
+def host_exporters(context: Context, host: Host) -> list[Exporter]:
     ports, password = context.inventory.ports, context.credentials.roles[METRICS_ROLE].reveal()
     system = Exporter(
         HOST_METRICS,
@@ -100,20 +100,19 @@ def host_exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
         tmpfs=("/host/run:mode=0755,size=1m",),  # hides the sockets of Docker and others
         probe_path="/metrics?collect%5B%5D=loadavg",
     )
-    if host.role == "db":
-        # pg_stat_statements is installed in this database, and covers all databases
-        uri = f"{host.address}:{ports.postgresql}/postgres?{_connection_tls_options(context)}"
-        return system, Exporter(
-            POSTGRESQL_METRICS,
-            "postgres",
-            ports.postgresql_metrics,
-            "pg_up 1",
-            ("--collector.database_wraparound", "--collector.stat_statements"),
-            files={"uri": uri.encode(), "password": password.encode()},
-        )
+    # pg_stat_statements is installed in this database, and covers all databases
+    uri = f"{host.address}:{ports.postgresql}/postgres?{_connection_tls_options(context)}"
+    postgresql = Exporter(
+        POSTGRESQL_METRICS,
+        "postgres",
+        ports.postgresql_metrics,
+        "pg_up 1",
+        ("--collector.database_wraparound", "--collector.stat_statements"),
+        files={"uri": uri.encode(), "password": password.encode()},
+    )
     escaped = password.replace("\\", "\\\\").replace(":", "\\:")
     console = f"postgres://{METRICS_ROLE}@{host.address}:{ports.pgbouncer}/pgbouncer?{_connection_tls_options(context)}"
-    return system, Exporter(
+    pgbouncer = Exporter(
         PGBOUNCER_METRICS,
         "pgbouncer",
         ports.pgbouncer_metrics,
@@ -121,6 +120,11 @@ def host_exporters(context: Context, host: Host) -> tuple[Exporter, Exporter]:
         (f"--pgBouncer.connectionString={console}", "--pgBouncer.pid-file="),
         files={"pgpass": f"*:*:*:{METRICS_ROLE}:{escaped}\n".encode()},
     )
+    return [
+        system,
+        *[postgresql] * (host.name in context.db_names),
+        *[pgbouncer] * (host.name in context.proxy_names),
+    ]
 
 
 def _connection_tls_options(context: Context) -> str:
@@ -163,7 +167,10 @@ def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list
         ),
     ]
     read = combined_digest([*contents.values(), *tls_file_contents(context, host).values()])
-    config, fact = ContainerConfiguration(exporter.container, marker, read), exporter_containers_fact(host)
+    config, fact = (
+        ContainerConfiguration(exporter.container, marker, read),
+        exporter_containers(context.inventory, host.name),
+    )
     return [
         *files,
         BackgroundContainer(_container_spec(context, host, exporter), fact, config),
@@ -212,10 +219,6 @@ def _restart_exporter(container: str, site: Site) -> None:
     site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), container], timeout=STOP_TIMEOUT + 30)
 
 
-def exporter_containers_fact(host: Host) -> ContainersFact:
-    return DB_EXPORTERS if host.role == "db" else PROXY_EXPORTERS
-
-
 @dataclass(frozen=True)
 class MetricsFact(RestFact[bool]):
     """Whether the metrics at `port` have a line that starts with `metric`."""
@@ -242,7 +245,7 @@ def metrics_probe(host: Host, exporter: Exporter) -> Probe:
 
 def exporter_removal(context: Context, host: Host) -> RemovedContainers:
     """Return the resource that removes the exporters and their files, but nothing else in the same directory."""
-    paths, names = host_paths(context), exporter_containers_fact(host).names
+    paths, names = host_paths(context), exporter_containers(context.inventory, host.name).names
     markers = {name: paths.loaded_config_marker(name) for name in names}
     directories = (paths.textfile_metrics_dir, *map(paths.monitoring_service_dir, names))
     return RemovedContainers("exporters", markers, directories, parent=paths.monitoring_dir)

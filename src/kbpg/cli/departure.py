@@ -1,0 +1,114 @@
+"""The part of `plan` and `apply-all` that removes the hosts which the inventory no longer lists."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+
+from kbpg import steps
+from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.session_setup import confirm_switchover, site_for_session
+from kbpg.engine.compare import ResourceOutcome
+from kbpg.engine.model import Impact, Site, Status
+from kbpg.engine.options import Options
+from kbpg.errors import Refused
+from kbpg.hosts.address_book import read_address_book
+from kbpg.hosts.connect import connect_all
+from kbpg.inventory.model import Host
+from kbpg.operations.departure import DepartingHost, Removal, with_departing_hosts
+from kbpg.services.haproxy import ConfiguredServersFact
+from kbpg.services.membership import Departure
+from kbpg.session import Session
+
+STEP, RESOURCE = steps.ALL[1], "removed host"
+POSTPONED = "the cluster is not running: kbpg apply-all starts it, and a second run removes this host"
+
+
+def _name_departures(options: Options, site: Site, departures: Sequence[Departure]) -> list[DepartingHost]:
+    """Give each address a unique name: from the inventory, the address book or HAProxy's configuration."""
+    context, fact = site.context, ConfiguredServersFact(site.context.inventory.cluster.base_dir)
+    facts = site.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
+    names = {
+        address: name
+        for proxy in context.proxy_names
+        for address, name in (facts.get_or_none(fact, proxy) or {}).items()
+    }
+    listed, known = {host.address: host for host in context.hosts}, read_address_book(options.state_directory)
+    found, taken = [], set(context.host_names)
+    for each in departures:
+        entry = listed.get(each.address)
+        if entry is None:
+            anonymous = f"former-{each.address.replace('.', '-')}"
+            entry = known.get(each.address) or Host.model_construct(
+                name=names.get(each.address, anonymous), address=each.address
+            )
+            entry = entry.model_copy(update={"name": anonymous}) if entry.name in taken else entry
+        taken.add(entry.name)
+        found.append(DepartingHost(entry, each))
+    return found
+
+
+@contextmanager
+def _open_removal(
+    options: Options, console: Console, session: Session, departures: Sequence[Departure]
+) -> Iterator[tuple[Removal, Site]]:
+    """Connect to the departing hosts that respond. An unknown host key is rejected without a prompt."""
+    hosts = _name_departures(options, site_for_session(session, console), departures)
+    inventory = with_departing_hosts(session.context.inventory, hosts)
+    with ExitStack() as stack:
+        names = [each.name for each in hosts if each.name not in session.hosts]
+        strict = replace(options, accept_new_host_keys=False)
+        more = connect_all(inventory, strict, session.journal, None, stack, names)[0] if names else {}
+        for host in more.values():
+            host.trust = next(iter(session.hosts.values())).trust
+        both = replace(
+            session, context=replace(session.context, inventory=inventory), hosts={**session.hosts, **more}
+        )
+        site = site_for_session(both, console)
+        yield Removal(site, session.context, hosts), site
+
+
+def _outcomes(removal: Removal, status: Status) -> list[ResourceOutcome]:
+    return [
+        ResourceOutcome(
+            STEP, each.name, RESOURCE, status, tuple(removal.describe(each)), removal.impact(each)
+        )
+        for each in removal.hosts
+    ]
+
+
+def plan_removal(
+    options: Options, console: Console, session: Session, departures: Sequence[Departure]
+) -> list[ResourceOutcome]:
+    """Return what `remove_hosts` would do, or its refusal as a failure."""
+    with _open_removal(options, console, session, departures) as (removal, _):
+        planned = _outcomes(removal, Status.DIFFERS)
+        if removal.must_wait:
+            return [replace(each, lines=(POSTPONED,), impact=Impact.NONE) for each in planned]
+        try:
+            removal.require_safe()
+        except Refused as refusal:
+            lines = (refusal.message, f"hint: {refusal.hint}")
+            return [replace(planned[0], status=Status.FAILED, lines=lines), *planned[1:]]
+        return planned
+
+
+def remove_hosts(
+    options: Options, console: Console, session: Session, departures: Sequence[Departure]
+) -> list[ResourceOutcome]:
+    """Remove the hosts, after a confirmation on a terminal, and return what was done. Raises `KbpgError`."""
+    with _open_removal(options, console, session, departures) as (removal, site):
+        if removal.must_wait:
+            console.log([Line(f"{each.name}: {POSTPONED}", Style.WARNING) for each in removal.hosts])
+            return []
+        removal.require_safe()
+        done = _outcomes(removal, Status.CHANGED)
+        console.log([Line(f"{each.place}: {line}", Style.WARNING) for each in done for line in each.lines])
+        names = ", ".join(each.place for each in done)
+        if console.prompter and not options.yes and not console.confirm(f"remove {names} from the cluster?"):
+            raise Refused("nothing was changed")
+        if any(each.impact is Impact.SWITCHOVER for each in done):
+            confirm_switchover(options, console, site)
+        removal.run()
+        return done

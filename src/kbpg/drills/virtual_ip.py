@@ -1,0 +1,41 @@
+"""The drill in which the proxy with the virtual IP address loses its PgBouncer."""
+
+from __future__ import annotations
+
+from kbpg.drills.observer import DrillCluster, RunningDrill
+from kbpg.errors import NotConverged, Refused
+from kbpg.local import poll
+from kbpg.services.layout import PGBOUNCER
+from kbpg.services.virtual_ip import AddressesFact, ReachableFact, holders
+
+MOVE_TIMEOUT = 15.0
+POLL_INTERVAL = 0.05
+
+
+def _current_holders(ground: DrillCluster) -> list[str]:
+    facts = ground.site.refresh_facts(dict.fromkeys(ground.context.proxy_names, (AddressesFact(),)))
+    return holders(ground.context, facts)
+
+
+def current_holder(ground: DrillCluster) -> str:
+    """Return the proxy that has the address. Raises `Refused` unless there is exactly one."""
+    found = _current_holders(ground)
+    if len(found) != 1:
+        raise Refused(f"{len(found)} proxies have the virtual IP address", hint="kbpg diagnose")
+    return found[0]
+
+
+def stop_pgbouncer(ground: DrillCluster, target: str) -> None:
+    """Kill PgBouncer so that Docker does not restart it."""
+    ground.links.call_on_host(target, lambda host: host.run(["docker", "kill", PGBOUNCER]))
+
+
+def await_move(scene: RunningDrill) -> None:
+    """Wait until the former holder can connect to the address on another proxy. Raises `NotConverged`."""
+    ground, inventory = scene.ground, scene.ground.context.inventory
+    fact = ReachableFact(str(inventory.cluster.virtual_ip), inventory.ports.pgbouncer)
+    for _ in poll(MOVE_TIMEOUT, POLL_INTERVAL):
+        if ground.site.refresh_facts({scene.target: (fact,)}).get_or_none(fact, scene.target):
+            scene.happened("moved", f"{fact.address} accepts connections on {current_holder(ground)}")
+            return
+    raise NotConverged(f"{fact.address} did not move from {scene.target} within {MOVE_TIMEOUT:g} s")

@@ -1,0 +1,102 @@
+"""Health checks for what the layout of the hosts implies, and for the virtual IP address."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kbpg.engine.model import CLUSTER
+from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation
+from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.snapshot import Snapshot
+from kbpg.resources.container import Container
+from kbpg.services.layout import KEEPALIVED
+from kbpg.services.virtual_ip import ReachableFact, holders
+
+
+def check_single_db_host(snapshot: Snapshot) -> Iterable[Observation]:
+    if not snapshot.inventory.has_failover:
+        yield Observation(CLUSTER, f"{snapshot.inventory.first_db.name} is the only db host")
+
+
+def check_backups_on_another_host(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the only db host if it also holds the only repository."""
+    inventory, name = snapshot.inventory, snapshot.inventory.first_db.name
+    repositories = inventory.backup.repositories if inventory.backup else ()
+    if not inventory.has_failover and len(repositories) == 1 and inventory.is_repository_host(name):
+        yield Observation(name, "the only repository is on the only db host")
+
+
+def check_keepalived(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the proxies on which keepalived is missing, stopped, or differs from the inventory."""
+    for _, found in snapshot.drifted_resources(Container):
+        if found.change and found.placed.resource.id == f"container:{KEEPALIVED}":
+            host, lines = found.placed.place, tuple(found.change.diff_lines())
+            will = f"start the container {KEEPALIVED} on {host} as configured in the inventory"
+            repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "04"})
+            yield Observation(
+                host,
+                f"the container {KEEPALIVED} is not in the expected state: {lines[0]}",
+                lines,
+                repair=repair,
+            )
+
+
+def check_virtual_ip(snapshot: Snapshot) -> Iterable[Observation]:
+    """Report unless exactly one proxy has the address, and all hosts can connect to it."""
+    context, address = snapshot.context, snapshot.inventory.cluster.virtual_ip
+    if address is None:
+        return
+    found, proxies = holders(context, snapshot.facts), tuple(context.proxy_names)
+    fact = ReachableFact(address, snapshot.inventory.ports.pgbouncer)
+    results = {name: snapshot.facts.get_or_none(fact, name) for name in context.host_names}
+    failing = [name for name, reachable in results.items() if reachable is False]
+    if len(found) > 1:
+        remedy = "allow VRRP (IP protocol 112) between the proxies, then: {kbpg} step 04"
+        yield Observation(CLUSTER, f"{address} is on {' and '.join(found)}", remedy=remedy, about=proxies)
+    elif not found and not any(results.values()):
+        yield Observation(CLUSTER, f"no responding proxy has {address}", about=proxies)
+    elif found and failing:
+        remedy = "check that the network delivers packets for this address: docs/virtual-ip.md"
+        seen = f"{found[0]} has {address}, but {', '.join(failing)} cannot connect to it"
+        yield Observation(CLUSTER, seen, remedy=remedy, about=(*found, *failing))
+
+
+CHECKS = (
+    Check(
+        "no-failover",
+        "the cluster has no failover",
+        Severity.NOTICE,
+        "a restart or the loss of this host is an outage, and its latest commits are nowhere else",
+        "add two db hosts to the inventory (docs/layouts.md), then: {kbpg} apply-all",
+        check_single_db_host,
+        explained_by=(),
+    ),
+    Check(
+        "backup-same-host",
+        "the backups would be lost with the data",
+        Severity.NOTICE,
+        "they can undo a mistake, but not the loss of this host or its disk",
+        "add a repository of type s3 or sftp under backup.repositories, then: {kbpg} apply-all",
+        check_backups_on_another_host,
+        explained_by=(),
+    ),
+    Check(
+        "keepalived-down",
+        "keepalived is not running as configured",
+        Severity.WARNING,
+        "this proxy cannot take over the virtual IP address",
+        "{kbpg} step 04 --limit {host}",
+        check_keepalived,
+        explained_by=HOST_FAULT,
+        part=KEEPALIVED,
+    ),
+    Check(
+        "virtual-ip",
+        "the virtual IP address does not work",
+        Severity.CRITICAL,
+        "clients that connect to this address get errors or timeouts",
+        "{kbpg} step 04",
+        check_virtual_ip,
+        explained_by=CONTAINER_FAULT,
+    ),
+)

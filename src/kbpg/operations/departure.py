@@ -1,0 +1,275 @@
+"""Remove the hosts that the inventory no longer lists from a running cluster. Their data is kept.
+
+This precedes the steps, which would lock those hosts out. It works on a context that has both the inventory's hosts
+and the departing ones, and every part of it can be repeated. See docs/adr/0032-changing-the-layout.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from kbpg.cluster.patroni_change import patch_dynamic_config, wake_patroni
+from kbpg.cluster.raft_members import read_raft_status, request_member_removal, take_leadership_from
+from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.cluster.switchover import switchover
+from kbpg.engine.context import Context
+from kbpg.engine.model import Impact, Site
+from kbpg.errors import KbpgError, NotConverged, Refused
+from kbpg.inventory.cdc import member_slot_name
+from kbpg.inventory.model import DbHost, Host, Inventory, ProxyHost
+from kbpg.operations import removal
+from kbpg.operations.raft import move_raft_directory_aside
+from kbpg.operations.reinit import directory_timestamp
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, PGBACKREST_SERVER, host_paths
+from kbpg.services.membership import Departure
+from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
+from kbpg.services.raft import Consensus, keeps_quorum_without
+from kbpg.services.sql_facts import RowsFact
+from kbpg.services.virtual_ip import AddressesFact
+
+SLOT_MARGIN = 40.0
+"""Seconds, on top of `ttl`, for Patroni to drop a slot. That of a dead host stays active for wal_sender_timeout."""
+_SLOTS = "select slot_name::text, active from pg_catalog.pg_replication_slots where slot_type = 'physical'"
+
+
+@dataclass(frozen=True)
+class DepartingHost:
+    """A departure, and the entry under which kbpg connects to that host."""
+
+    entry: Host
+    departure: Departure
+
+    @property
+    def name(self) -> str:
+        return self.entry.name
+
+    @property
+    def was_db(self) -> bool:
+        return "db" in self.departure.roles
+
+
+def with_departing_hosts(inventory: Inventory, hosts: Sequence[DepartingHost]) -> Inventory:
+    """Return the inventory with these hosts added in their former roles."""
+    db = [DbHost(**dict(each.entry)) for each in hosts if each.was_db]
+    proxies = [ProxyHost(**dict(each.entry)) for each in hosts if "proxy" in each.departure.roles]
+    return inventory.model_copy(
+        update={"db": (*inventory.db, *db), "proxies": (*inventory.proxies, *proxies)}
+    )
+
+
+class Removal:
+    """`site` has the departing hosts, and `target` is the context without them. Creating this changes nothing."""
+
+    def __init__(self, site: Site, target: Context, hosts: Sequence[DepartingHost]) -> None:
+        self._target = target
+        self._footprints = removal.read_host_footprints(site)
+        # Another machine may have such an address by now
+        foreign = {
+            line.partition(":")[0] for line in removal.find_ownership_problems(site.context, self._footprints)
+        }
+        ours = {
+            name: host
+            for name, host in site.hosts.items()
+            if name in target.host_names or name not in foreign
+        }
+        self._site = replace(site, hosts=ours)
+        self.hosts = [self._with_new_address(each) for each in hosts]
+        self._raft = read_raft_status(self._site)
+        self.primary = ""
+        with suppress(Refused):
+            self.primary = find_primary(self._site)
+
+    def _with_new_address(self, host: DepartingHost) -> DepartingHost:
+        """Notice that the machine at an old address is one of the inventory's."""
+        if host.name in self._target.host_names or host.name not in self._site.hosts:
+            return host
+        fact = AddressesFact()
+        own = self._site.refresh_facts({host.name: (fact,)}).get_or_none(fact, host.name) or {}
+        moved = next((each.name for each in self._target.hosts if each.address in own), host.departure.moved)
+        return replace(host, departure=replace(host.departure, moved=moved))
+
+    def _raft_address(self, host: DepartingHost) -> str:
+        return self._raft.members[host.name]
+
+    def _is_alive_in_raft(self, host: DepartingHost, seen: Consensus) -> bool:
+        address = self._raft_address(host)
+        return any(status.partners.get(address) for status in seen.responding_members.values())
+
+    def _reachable_as(self, host: DepartingHost) -> str:
+        """Return the name of the connection to that machine, or "" without one."""
+        return next((name for name in (host.departure.moved, host.name) if name in self._site.hosts), "")
+
+    # --- Planning ---
+
+    @property
+    def must_wait(self) -> bool:
+        """Whether the steps have to start the cluster first, because not all of its nodes are running."""
+        running = set(self._target.db_names) <= self._raft.responding_members.keys()
+        return (
+            not running and not (self.primary and self._raft.hosts_with_quorum_and_leader) and not self._alive
+        )
+
+    @property
+    def _alive(self) -> list[DepartingHost]:
+        return [each for each in self.hosts if each.was_db and self._is_alive_in_raft(each, self._raft)]
+
+    def require_safe(self) -> None:
+        """Raise `Refused` unless the inventory's hosts can take over."""
+        names = ", ".join(each.name for each in self.hosts if each.was_db)
+        if not names:
+            return
+        for host in (each for each in self._alive if not self._reachable_as(each)):
+            raise Refused(
+                f"cannot remove {host.name}: Patroni is running there, but kbpg cannot log in",
+                hint="list it in the inventory again for one kbpg apply-all, or power it off",
+            )
+        if not self._raft.hosts_with_quorum_and_leader:
+            raise Refused(
+                f"cannot remove {names}: Raft has no quorum",
+                hint="bring the hosts back or, if they are lost and powered off, run kbpg raft rebuild",
+            )
+        if not self.primary:
+            raise Refused(f"cannot remove {names}: there is no primary", hint="kbpg diagnose")
+        current, wanted = self._nodes_with_data(), self._target.db_names
+        if self._alive and 2 * len(current) <= len(wanted):
+            raise Refused(
+                f"cannot remove {names}: only {len(current)} of the {len(wanted)} db hosts in the inventory are "
+                "the primary or stream from it",
+                hint="repair the others, or add the new hosts in one kbpg apply-all and remove these in the next",
+            )
+
+    def _nodes_with_data(self) -> list[str]:
+        node, names = NodeFact(self._target.inventory.ports.patroni), self._site.context.db_names
+        streaming = streaming_replicas(self._site.facts, node, self.primary, names)
+        return [name for name in self._target.db_names if name == self.primary or name in streaming]
+
+    def impact(self, host: DepartingHost) -> Impact:
+        if host.name == self.primary and host.was_db:
+            return Impact.SWITCHOVER
+        return Impact.RESTART if self._reachable_as(host) else Impact.NONE
+
+    def describe(self, host: DepartingHost) -> list[str]:
+        """Return what the removal of this host does."""
+        paths, roles = host_paths(self._target), host.departure.roles
+        if host.departure.moved:
+            return [f"{host.departure.moved} no longer has the address {host.entry.address}"]
+        lines = [
+            f"{host.entry.address} is no longer listed under {' or '.join(_LISTS[r] for r in sorted(roles))}"
+        ]
+        if self.impact(host) is Impact.SWITCHOVER:
+            lines.append("it is the primary: switch over first")
+        if host.was_db:
+            lines.append(
+                f"remove its Raft member and its replication slot; its data stays in {paths.data_mount}"
+            )
+        if not self._reachable_as(host):
+            return [
+                *lines,
+                "it is unreachable, and stays as it is; if it comes back, run kbpg apply-all again",
+            ]
+        lines.append(
+            "remove its containers and configuration; clients that are connected to it must reconnect"
+        )
+        server = PGBACKREST_SERVER if self._site.context.inventory.is_db(host.name) else PGBACKREST
+        if "proxy" in roles and server in self._footprints[host.name].containers:
+            lines.append("warning: its backups stay on its disk, but kbpg restore no longer finds them")
+        return lines
+
+    # --- Execution ---
+
+    def run(self) -> None:
+        """Remove the hosts; dead ones first, because they count towards the quorum. Raises `KbpgError`."""
+        self.require_safe()
+        nodes = [each for each in self.hosts if each.was_db]
+        alive = self._alive
+        for host in (each for each in nodes if each not in alive):
+            self._remove_node(host)
+        if any(each.name == self.primary for each in nodes):
+            self._hand_over()
+        if alive and not self._target.inventory.has_failover:
+            patch_dynamic_config(self._site, self.primary, {"synchronous_mode_strict": False})
+        for host in sorted(alive, key=lambda each: each.name in self._raft_leaders(self._raft), reverse=True):
+            self._remove_node(host)
+        for host in self.hosts:
+            self._uninstall(host)
+        if nodes:
+            self._drop_slots()
+
+    def _hand_over(self) -> None:
+        candidates = list_switchover_candidates(self._site, self.primary)
+        best = next(each for each in candidates if each.name in self._target.db_names)
+        self.primary = switchover(self._site, leaving=self.primary, to=best.name).leader
+        if self.primary not in self._target.db_names:
+            raise NotConverged(
+                f"{self.primary} became the primary instead", hint="run the same command again"
+            )
+
+    @staticmethod
+    def _raft_leaders(seen: Consensus) -> list[str]:
+        return [name for name, status in seen.responding_members.items() if status.state == "leader"]
+
+    def _remove_node(self, host: DepartingHost) -> None:
+        """Stop Patroni, and remove its Raft member. The last but one member must leave while it can still vote."""
+        site, address, reachable = self._site, self._raft_address(host), self._reachable_as(host)
+        if find_primary(site) == host.name:
+            raise NotConverged(f"{host.name} has become the primary", hint="run the same command again")
+        site.say(f"{host.name}: removing it from the cluster")
+        status = read_raft_status(site).responding_members.get(self.primary)
+        if reachable and status and address in status.partners and not keeps_quorum_without(status, address):
+            take_leadership_from(site, host.name)
+            request_member_removal(site, address)
+        if reachable:
+            stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
+            site.hosts[reachable].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60, check=False)
+            site.hosts[reachable].run(["docker", "rm", "--force", "--volumes", PATRONI])
+            with suppress(KbpgError):  # commits may be waiting for that node
+                wake_patroni(site.context, site.hosts[self.primary])
+        request_member_removal(site, address)
+
+    def _uninstall(self, host: DepartingHost) -> None:
+        if host.departure.moved or host.name not in self._site.hosts:
+            return
+        site, footprint = self._site, self._footprints[host.name]
+        site.say(f"{host.name}: removing its containers and configuration")
+        if host.was_db:  # it would remember the former members if it were added again
+            move_raft_directory_aside(
+                site.hosts[host.name], host_paths(site.context).raft_dir, directory_timestamp()
+            )
+        if host.name in self._target.host_names:
+            removal.remove_roles(site, footprint, host.departure.roles)
+        else:
+            removal.remove_host(site, footprint)
+
+    def _drop_slots(self) -> None:
+        """Let Patroni drop the slots now. It would recreate them until `member_slots_ttl` has passed."""
+        site, timers = self._site, self._target.inventory.timers
+        slots = RowsFact(site.context.superuser_login(), "physical slots", _SLOTS, live=True)
+        config = ConfigFact(site.context.inventory.ports.patroni)
+        facts = site.refresh_facts({self.primary: (slots, config)})
+        settings, found = (
+            facts.get_or_none(config, self.primary) or {},
+            dict(facts.get_or_none(slots, self.primary) or ()),
+        )
+        kept = {member_slot_name(name) for name in self._target.db_names}
+        unused = {member_slot_name(each.name) for each in self.hosts if each.was_db} & found.keys() - kept
+        if not unused or not settings.get("member_slots_ttl"):
+            return
+        if not all(active for name, active in found.items() if name in kept):
+            site.say(
+                f"keeping slot {', '.join(sorted(unused))} for now: a replica that is down would lose its own"
+            )
+            return
+        patch_dynamic_config(site, self.primary, {"member_slots_ttl": 3 * timers.loop_wait})
+        try:
+            for _ in site.poll(timers.ttl + 3 * timers.loop_wait + SLOT_MARGIN, each=[self.primary]):
+                rows = site.refresh_facts({self.primary: (slots,)}).get_or_none(slots, self.primary)
+                if rows is not None and not unused & dict(rows).keys():
+                    return
+        finally:
+            patch_dynamic_config(site, self.primary, {"member_slots_ttl": timers.member_slots_ttl})
+        raise NotConverged(f"Patroni has not dropped slot {', '.join(sorted(unused))}", hint="kbpg diagnose")
+
+
+_LISTS = {"db": "db", "proxy": "proxies"}

@@ -1,0 +1,185 @@
+"""Part of step 04: keepalived on the proxies, which assigns `cluster.virtual_ip` to one that can serve clients."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, NotKnown
+from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Site, Stage, State
+from kbpg.inventory.model import Host
+from kbpg.resources.container import (
+    ALL_CAPABILITIES,
+    PROXY_PIDS_LIMIT,
+    Container,
+    ContainerConfiguration,
+    ContainerSpec,
+    LoadedConfiguration,
+    RemovedContainers,
+    read_log_tail,
+)
+from kbpg.resources.files import Directory, File
+from kbpg.resources.image import Images
+from kbpg.resources.probe import Probe
+from kbpg.resources.rolling import OneProxyAtATime
+from kbpg.services.docker import KEEPALIVED_CONTAINER, is_container_running, signal_container_command
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import KEEPALIVED, host_paths
+from kbpg.services.templates import render, templates_directory
+from kbpg.services.virtual_ip import AddressesFact, ReachableFact, holders
+from kbpg.steps.images import keepalived_image
+
+SCRIPT, SCRIPT_REVISION = "supervise.sh", "1"
+"""A new revision restarts keepalived, which moves the address."""
+STOP_TIMEOUT = 10
+ELECTION_DEADLINE = 15.0
+"""Seconds until one proxy has the address."""
+MEMORY = 64 << 20
+NO_PEER = "127.0.0.1"
+"""The only proxy advertises to itself, because keepalived would use multicast without a peer."""
+
+
+def stages(context: Context) -> Sequence[Stage]:
+    """Return the stages. Without `cluster.virtual_ip`, they remove what was installed earlier."""
+    names, address = context.proxy_names, context.inventory.cluster.virtual_ip
+    if address is None:
+        return (
+            Stage("remove keepalived", tuple(Placed(name, KeepalivedRemoved(context)) for name in names)),
+        )
+    each = [_resources(context, host, address) for host in context.inventory.proxies]
+    probe = _one_holder_probe(context, address)
+    return (
+        Stage(
+            "keepalived image", (Placed(CONTROLLER, Images(KEEPALIVED, [keepalived_image(context)], names)),)
+        ),
+        # The proxy with the address must advertise to a new one before that starts, or both would take it
+        Stage("keepalived peers", tuple(item for configuration, _ in each for item in configuration)),
+        Stage(KEEPALIVED, tuple(container for _, container in each), OneProxyAtATime(lambda name: probe)),
+        Stage(
+            "virtual IP address",
+            (Placed(CLUSTER, probe), Placed(CLUSTER, _reachable_probe(context, address))),
+        ),
+    )
+
+
+def render_config(context: Context, host: Host, interface: str) -> bytes:
+    address = str(context.inventory.cluster.virtual_ip)
+    return render(
+        "keepalived/keepalived.conf.j2",
+        host=host,
+        interface=interface,
+        address=address,
+        router_id=int(address.rpartition(".")[2]) or 255,
+        peers=[each.address for each in context.inventory.proxies if each.name != host.name] or [NO_PEER],
+    ).encode()
+
+
+def _resources(context: Context, host: Host, address: str) -> tuple[list[Placed], Placed]:
+    """Return the files and their reload, and the container."""
+    paths, image, addresses = host_paths(context), keepalived_image(context), AddressesFact()
+    directory, marker = paths.keepalived_dir, paths.loaded_config_marker(KEEPALIVED)
+
+    def render_for_interface(facts: Facts) -> bytes:
+        if (interface := facts.get(addresses, host.name).get(host.address)) is None:
+            raise NotKnown(f"{host.address} is not assigned to any interface")
+        return render_config(context, host, interface)
+
+    file = File(
+        f"{directory}/keepalived.conf",
+        render_for_interface,
+        marker=marker,
+        sources=[(host.name, addresses)],
+        impact=Impact.RELOAD,
+    )
+    script = File(f"{directory}/{SCRIPT}", (templates_directory() / KEEPALIVED / SCRIPT).read_bytes())
+    config = ContainerConfiguration(KEEPALIVED, marker, combined_digest([render_config(context, host, "")]))
+    spec = ContainerSpec(
+        name=KEEPALIVED,
+        image=image.name,
+        inputs=image.inputs,
+        command=("bash", f"/etc/kbpg/{SCRIPT}", address),
+        mounts=(f"{directory}:/etc/kbpg:ro",),
+        stop_timeout=STOP_TIMEOUT,
+        restart_for=SCRIPT_REVISION,
+        tmpfs=("/run:mode=0700,size=1m",),
+        user="0:0",  # Docker gives other users no capabilities
+        read_only=True,
+        cap_drop=ALL_CAPABILITIES,
+        cap_add=("NET_ADMIN", "NET_RAW"),
+        pids_limit=PROXY_PIDS_LIMIT,
+        memory=MEMORY,
+    )
+    loaded = LoadedConfiguration(config, KEEPALIVED_CONTAINER, _reload, [file])
+    return (
+        [Placed(host.name, each) for each in (Directory(directory), script, file, loaded)],
+        Placed(host.name, Container(spec, KEEPALIVED_CONTAINER, config)),
+    )
+
+
+def _reload(site: Site) -> None:
+    """Reload; the address stays where it is. A stopped keepalived is started by the next stage."""
+    if is_container_running(site.facts.get_or_none(KEEPALIVED_CONTAINER), KEEPALIVED):
+        site.host.run(signal_container_command(KEEPALIVED, "HUP"))
+
+
+class KeepalivedRemoved(RemovedContainers):
+    """keepalived is not installed."""
+
+    def __init__(self, context: Context) -> None:
+        paths = host_paths(context)
+        markers = {KEEPALIVED: paths.loaded_config_marker(KEEPALIVED)}
+        super().__init__(f"container:{KEEPALIVED}", markers, (paths.keepalived_dir,))
+
+    def impact(self, change: Change, facts: Facts) -> Impact:
+        return Impact.RESTART
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        return ["remove: clients can no longer connect to the virtual IP address"]
+
+    def fix(self, site: Site, change: Change) -> None:
+        """Stop it first: a killed keepalived would leave the address on the interface."""
+        site.host.run(["docker", "stop", KEEPALIVED], timeout=STOP_TIMEOUT + 30, check=False)
+        super().fix(site, change)
+
+
+def _one_holder_probe(context: Context, address: str) -> Probe:
+    names = context.proxy_names
+
+    def read_state(facts: Facts) -> State:
+        found = holders(context, facts)
+        if not found:  # it may be on a proxy that --limit excludes
+            for name in names:
+                facts.get(AddressesFact(), name)
+        return {"proxies with the address": len(found)}
+
+    def collect_logs(site: Site) -> list[str]:
+        hint = "every proxy takes the address if a firewall blocks VRRP (IP protocol 112) between them"
+        logs = [f"{name}: {line}" for name in names for line in read_log_tail(site, KEEPALIVED, name)]
+        return [*logs, *[hint] * (len(holders(context, site.facts)) > 1)]
+
+    return Probe(
+        f"one proxy has {address}",
+        {"proxies with the address": 1},
+        read_state,
+        [(name, AddressesFact()) for name in names],
+        deadline=ELECTION_DEADLINE,
+        evidence_of=collect_logs,
+    )
+
+
+def _reachable_probe(context: Context, address: str) -> Probe:
+    """Return the probe that the network delivers packets for the address, which many cloud networks do not."""
+    fact = ReachableFact(address, context.inventory.ports.pgbouncer)
+    names = [name for name in context.host_names if not context.limit or name in context.limit]
+
+    def read_state(facts: Facts) -> State:
+        return {"cannot connect": ", ".join(name for name in names if not facts.get(fact, name)) or "none"}
+
+    return Probe(
+        f"every host reaches {address}",
+        {"cannot connect": "none"},
+        read_state,
+        [(name, fact) for name in names],
+        deadline=ELECTION_DEADLINE,
+        evidence_of=lambda site: ["most cloud networks need a load balancer instead: see docs/virtual-ip.md"],
+    )

@@ -1,0 +1,58 @@
+#!/bin/bash
+# Written by kbpg. Runs keepalived, and tells it whether this proxy can serve clients: supervise.sh VIRTUAL_IP
+#
+# During a failover no proxy has a primary, and moving the address would only disconnect the waiting clients. The
+# proxies do not notice at the same moment, so the one with the address reports a missing primary late, and the others
+# report its return late.
+set -u
+address=$1
+run=/run/keepalived
+patience=12 # checks, about three seconds
+
+declare -A reported
+report() {
+    [ "${reported[$1]:-}" = "$2" ] && return
+    reported[$1]=$2
+    echo "$2" > "$run/$1"
+}
+
+# HAProxy's status (haproxy.cfg): 200 ready, 502 no db host is reachable, 503 PgBouncer is down, 504 no primary
+readiness() {
+    local reply
+    reply=$(socat -T 1 -t 1 - ABSTRACT-CONNECT:kbpg-readiness,unix-tightsocklen=0,shut-none 2> /dev/null <<< $'GET / HTTP/1.0\r\n\r')
+    status=${reply:9:3}
+}
+
+mkdir -p "$run"
+report down 1
+report no-route 1
+keepalived --use-file /etc/kbpg/keepalived.conf --dont-fork --log-console --no-syslog --vrrp &
+keepalived=$!
+trap 'kill -HUP "$keepalived"' HUP
+trap 'kill -TERM "$keepalived"; wait "$keepalived"; exit 0' TERM INT
+
+previous='' same=0
+while kill -0 "$keepalived" 2> /dev/null; do
+    readiness
+    if [ "$status" = "$previous" ]; then same=$((same + 1)); else previous=$status same=0; fi
+    [[ $(< /proc/net/fib_trie) == *"-- $address"$'\n'* ]] && holds=1 || holds=0
+    case $status in
+        200)
+            report down 0
+            ((holds || same >= patience)) && report no-route 0
+            ;;
+        502)
+            report down 0
+            report no-route 1
+            ;;
+        504)
+            report down 0
+            ((!holds || same >= patience)) && report no-route 1
+            ;;
+        503) report down 1 ;;
+        *) ((same >= 1)) && report down 1 ;; # one request may fail while HAProxy reloads
+    esac
+    sleep 0.25
+done
+echo "keepalived has exited" >&2
+exit 1
