@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 from pytest_socket import socket_allow_hosts
 from tests.conftest import LOOPBACK
-from tests.lab.conftest import HOSTS, Lab
+from tests.lab.conftest import HOSTS, REST, Lab
 from tests.lab.load import Load
 
 VIRTUAL = "virtual"
@@ -46,6 +46,10 @@ class Cluster(Lab):
     def holders(self, hosts=None):
         script = f"ip -o -4 addr show | grep -F ' {self.addresses[VIRTUAL]}/' || true"
         return [name for name, found in self.everywhere(script, hosts or self.proxies).items() if found]
+
+    def rest(self, host, path="/patroni"):
+        """Ask from the host itself, which the firewall admits. Raises `ValueError` without a response."""
+        return json.loads(self.sh(host, f"curl -s -m 3 {self.curl(host, REST, path)}", check=False))
 
     def leader(self):
         (found,) = (name for name in self.db if self.rest(name)["role"] == "primary")
