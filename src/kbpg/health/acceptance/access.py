@@ -28,7 +28,7 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import AUTHENTICATION_FAILED, Login
 from kbpg.hosts.tunnel import PortForward, wrap_with_tls
-from kbpg.inventory.types import read_only_database_name
+from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
 from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer
@@ -353,6 +353,8 @@ def _check_password_verifiers(subject: AcceptanceSubject) -> tuple[list[str], li
     if roles is None:
         return [f"could not check the roles: {reason}"], []
     able = {name: str(role["verifier"] or "") for name, role in roles.items() if role["login"]}
+    if not able.get(STREAM_ROLE):  # it logs in with a certificate
+        able.pop(STREAM_ROLE, None)
     weak = [name for name, verifier in able.items() if not verifier.startswith("SCRAM-SHA-256$")]
     problems = [f"role {name} has no SCRAM password" for name in weak]
     return problems, [f"{len(able) - len(weak)} of {len(able)} login roles have a SCRAM verifier"]
