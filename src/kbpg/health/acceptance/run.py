@@ -17,6 +17,7 @@ from kbpg.errors import Exit, HostError
 from kbpg.health.acceptance import access, cluster, live
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.check import (
+    NO_REPLICA,
     AcceptanceCheck,
     CheckOutcome,
     CheckResult,
@@ -63,8 +64,10 @@ class ValidationResult:
 
     @property
     def all_passed(self) -> bool:
-        """Return whether every check passed; a skipped check does not count as passed."""
-        return self.count_checks(CheckOutcome.PASSED) == len(self.results)
+        """Return whether every check passed. A skipped check counts only if it needs a replica and there is none."""
+        return all(
+            each.outcome is CheckOutcome.PASSED or each.summary == NO_REPLICA.summary for each in self.results
+        )
 
     @property
     def exit_code(self) -> Exit:
