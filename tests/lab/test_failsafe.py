@@ -25,7 +25,7 @@ def cluster(lab):
     with empty_hosts(lab, roles=[{"name": "kb_app", "direct_from": [gateway]}]) as found:
         found.set("cluster", failsafe_mode=True)
         found.apply(timeout=900)
-        found.one(PROXIES[0], 5432, "create table attempts (node text); select 1")
+        found.one(PROXIES[0], 5432, "select 1; create table attempts (node text)")
         yield found
 
 

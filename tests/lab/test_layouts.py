@@ -70,7 +70,7 @@ def test_restore_and_upgrade_on_combined_hosts(cluster):
     assert load.result.errors == ()
     cluster.await_streaming(60)
     target = cluster.one(VIRTUAL, 6432, "select clock_timestamp()").isoformat()
-    cluster.one(VIRTUAL, 6432, "create table later (); select 1")
+    cluster.one(VIRTUAL, 6432, "select 1; create table later ()")
     assert cluster.json("restore", "--to", target)["problems"] == {}
     assert cluster.one(VIRTUAL, 6432, "select to_regclass('later')") is None
     cluster.json("restore", "--discard")

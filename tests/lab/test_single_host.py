@@ -62,7 +62,7 @@ def test_a_restart_is_announced_as_downtime_and_pooled_clients_only_wait(single,
 
 
 def test_restore_undo_and_discard(single):
-    single.one(ONLY, 6432, "create table public.notes (n int); select 1")
+    single.one(ONLY, 6432, "select 1; create table public.notes (n int)")
     insert(single, 1)
     target = single.one(ONLY, 6432, "select clock_timestamp()").isoformat()
     insert(single, 2)
