@@ -9,7 +9,7 @@
 cluster:
   # Patroni's scope: lower-case letters, digits, _ and -. Cannot be changed after install.
   name: keybuzz
-  # Patroni's namespace in Raft. kbpg upgrade --finish sets it; it cannot be changed by hand.
+  # Patroni's namespace in the consensus store. kbpg upgrade --finish sets it; it cannot be changed by hand.
   #namespace: null
   # The application database.
   #database: keybuzz
@@ -38,8 +38,8 @@ cluster:
   #   off     asynchronous: a failover may lose acknowledged commits
   # Patroni before 4.0 has no quorum commit and uses named synchronous standbys instead (synchronous_mode: true).
   #synchronous: quorum
-  # Whether the primary keeps accepting writes without a Raft quorum, as long as it reaches Patroni on every other db
-  # host.
+  # Whether the primary keeps accepting writes without a quorum in the consensus store, as long as it reaches Patroni
+  # on every other db host.
   #failsafe_mode: false
 
 # File with role names and passwords. Step 00 generates them and never overwrites them.
@@ -58,6 +58,10 @@ versions:
   # Python in the Patroni image. Quote it, because YAML reads 3.10 as 3.1.
   #python: "3.12"
 
+# Where Patroni keeps the leader lock: raft, inside Patroni, or etcd, in a container on each db host. apply-all migrates
+# a running cluster (docs/etcd.md).
+#consensus: raft
+
 # How quickly a failure leads to a failover: a preset for the timers of Patroni, HAProxy and PgBouncer.
 #   instant   after the primary is unresponsive for 10 s; health checks every 0.5 s
 #   fast      20 s; checks every 0.5 s; the default if this key is omitted
@@ -74,7 +78,7 @@ timers:
   #ttl: 10
   # Seconds between runs of Patroni's HA loop; at least 1.
   #loop_wait: 1
-  # Seconds for which Patroni retries PostgreSQL and Raft operations before it demotes the primary; at least 3.
+  # Seconds for which Patroni retries PostgreSQL and the consensus store before it demotes the primary; at least 3.
   #retry_timeout: 4
   # Seconds a crashed primary may take to restart before a failover; 0: fail over immediately.
   #primary_start_timeout: 0
@@ -89,6 +93,8 @@ ports:
   #postgresql: 5432
   #patroni: 8008
   #raft: 7000
+  #etcd: 2379
+  #etcd_peer: 2380
   # On the proxies: HAProxy to the primary, HAProxy to the replicas (read-only, unless haproxy.read_fallback sends the
   # session to the primary and it does not request read-only mode), HAProxy's statistics and metrics, PgBouncer.
   #primary: 5432

@@ -23,7 +23,7 @@ from typing import Any
 
 from kbpg.cli.console import Console
 from kbpg.cli.drill import run_drill_series
-from kbpg.cluster import raft_members
+from kbpg.cluster import consensus_members
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import catalogue, host_faults
 from kbpg.drills.catalogue import Drill
@@ -206,7 +206,7 @@ def compaction(ground: DrillCluster, target: str) -> None:
 def raft_leader(ground: DrillCluster) -> str:
     """Return the replica that leads Raft; where the leader does, another node leads first."""
     for _ in range(3):
-        answering = raft_members.read_raft_status(ground.site).responding_members
+        answering = consensus_members.read_consensus(ground.site).responding_members
         found = next(name for name, status in answering.items() if status.state == "leader")
         if found != ground.current_primary():
             return found

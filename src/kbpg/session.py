@@ -29,7 +29,7 @@ from kbpg.credentials.file import (
 from kbpg.credentials.file import load as load_credentials
 from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactsByHost, FactStore
+from kbpg.engine.facts import Facts, FactsByHost, FactStore, merge_facts
 from kbpg.engine.gather import gather
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.lock import underlying_connection_error
@@ -42,6 +42,7 @@ from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load
 from kbpg.local import YesNoPrompt, current_username
 from kbpg.migration.services.state import read_state_files, serving_context
+from kbpg.services.consensus_record import describe_migration, find_record, record_facts, with_installed_store
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.workflow import (
     OpeningSession,
@@ -83,7 +84,8 @@ class SessionRequirements:
     controller that other users can read is not an error, and is listed in `context.pki.exposed`. `pauses`: it pauses
     clients, so an interrupted pause or Raft rebuild is dealt with first. `salvaging`: it recovers from the hosts
     those entries of a lost credentials file that only the user could otherwise supply. `during_upgrade`: it may
-    run during a major version upgrade, and then sees only the cluster that serves clients.
+    run during a major version upgrade, and then sees only the cluster that serves clients. `migrates`: it makes
+    the consensus store match the inventory, which must happen before any other change.
     """
 
     lock: bool = False
@@ -94,6 +96,7 @@ class SessionRequirements:
     pauses: bool = False
     salvaging: bool = False
     during_upgrade: bool = True
+    migrates: bool = False
     unfinished_rotation: UnfinishedRotation = UnfinishedRotation.REFUSE
 
 
@@ -375,12 +378,16 @@ def open_session(
             others = functools.partial(besides, context, hosts, LocalHost(recorder))
             raise_if_unreachable(unreachable, options.limit, others)
         opening, interrupted, known = replace(opening, hosts=hosts), list[Workflow](), FactStore()
+        records = dict.fromkeys(context.db_names, record_facts(context))
         if needs.lock:
             stack.enter_context(_acquire_cluster_lock(hosts.values(), doing))
-            interrupted = find_interrupted_on_hosts(opening, known, first(context), pauses=needs.pauses)
+            interrupted = find_interrupted_on_hosts(
+                opening, known, merge_facts(first(context), records), pauses=needs.pauses
+            )
         elif not (needs.lenient or needs.salvaging):
-            gather(hosts, known, UPGRADE_STATE.facts_by_host(context))
+            gather(hosts, known, merge_facts(UPGRADE_STATE.facts_by_host(context), records))
         getting_ready.join()
+        context = _with_installed_store(context, Facts(known, CONTROLLER), needs)
         whole, context = context, serving_context(context, Facts(known, CONTROLLER))
         if context.split and not needs.during_upgrade:
             raise Refused(
@@ -409,6 +416,16 @@ def open_session(
             if ended is None:
                 raise
             raise ended from error
+
+
+def _with_installed_store(context: Context, facts: Facts, needs: SessionRequirements) -> Context:
+    """Raises `Refused` if this command could start a node on the wrong consensus store."""
+    installed = with_installed_store(context, facts)
+    if installed.next_consensus and needs.lock and not needs.migrates:
+        record = find_record(context, facts)
+        revert = "" if record.leaving else f", or set consensus: {record.store} again"
+        raise Refused(describe_migration(record), hint=f"run kbpg apply-all first{revert}")
+    return installed
 
 
 def _start_preload_thread(ahead: Callable[[], object]) -> threading.Thread:

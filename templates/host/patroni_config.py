@@ -33,7 +33,7 @@ roles = (config.get("postgresql") or {}).get("authentication") or {}
 in_use = {
     "scope": config.get("scope"),
     "name": config.get("name"),
-    "raft": (config.get("raft") or {}).get("password"),
+    "raft": (config.get("raft") or config.get("etcd3") or {}).get("password"),
     "rest": [rest.get("username"), rest.get("password")],
     "roles": {kind: [each.get("username"), each.get("password")] for kind, each in roles.items()},
 }

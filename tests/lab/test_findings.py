@@ -627,9 +627,9 @@ def test_two_damaged_raft_logs_require_raft_rebuild(healthy: Lab, row: str) -> N
 
     def named() -> bool:
         found = [each for each in diagnose(lab)[1]["findings"] if each["id"] == "raft-log-damaged"]
-        return {each["host"]: each["remedy"].endswith("raft rebuild") for each in found} == dict.fromkeys(
-            both, True
-        )
+        return {
+            each["host"]: each["remedy"].endswith("consensus rebuild") for each in found
+        } == dict.fromkeys(both, True)
 
     try:
         lab.until(named, NOTICED, "two damaged logs, and no quorum")

@@ -302,7 +302,7 @@ def test_failover_without_a_quorum_suggests_raft_rebuild(paused: Lab) -> None:
     ran = paused.kbpg("failover", "--to", target, "--yes")
     assert ran.code == 1, ran.output
     assert "Raft has no quorum" in ran.err
-    assert "kbpg raft rebuild" in ran.err
+    assert "kbpg consensus rebuild" in ran.err
     assert old in gone
 
 

@@ -159,7 +159,7 @@ def test_killed_rebuild_is_finished_by_the_next_run(cluster: Lab, there: str) ->
     diagnosed = cluster.kbpg("diagnose", "--json")
     found = [each for each in json.loads(diagnosed.out)["findings"] if each["severity"] == "critical"]
     remedies = {each["id"]: each["remedy"] for each in found}
-    assert remedies["raft-rebuild-unfinished"].endswith("raft rebuild"), diagnosed.out
+    assert remedies["raft-rebuild-unfinished"].endswith("consensus rebuild"), diagnosed.out
     # Patroni reports this while it is still running; everything else follows from the rebuild
     assert set(remedies) <= {"raft-rebuild-unfinished", "postgres-down"}, diagnosed.out
     assert cluster.kbpg("apply-all").code == 1

@@ -84,7 +84,7 @@ from kbpg.services.machine import (
 )
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
 from kbpg.services.pgbouncer import PgBouncerStatus
-from kbpg.services.raft import RaftStatus
+from kbpg.services.quorum import ConsensusMember
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
@@ -246,7 +246,7 @@ class World:
         address = self.context.inventory.host(host).address
         for other in self.context.db_names:
             status = self.get(other, self.ask.raft)
-            if other != host and isinstance(status, RaftStatus):
+            if other != host and isinstance(status, ConsensusMember):
                 partners = {**status.partners, f"{address}:7000": False}
                 alone = not any(partners.values())
                 self.change(other, self.ask.raft, partners=partners, has_quorum=not alone)
@@ -430,7 +430,7 @@ class World:
             host,
         )
         own = f"{addresses.get(host)}:7000"
-        raft = RaftStatus(
+        raft = ConsensusMember(
             f"{addresses[names[0]]}:7000", True, 3, 99, 9, {f"{addresses[n]}:7000": True for n in others}, own
         )
         checked = [(proxy, name) for proxy in ("primary", "replicas") for name in names]

@@ -66,7 +66,8 @@ HELP_SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
         "restore": CommandEntry("restore", "point-in-time recovery, disaster recovery and clones"),
         "reinit": CommandEntry("operate", "reinitialize a replica from the primary"),
         "failover": CommandEntry("operate", "promote a node when there is no primary"),
-        "raft": CommandEntry("raft", "inspect and repair Patroni's Raft cluster"),
+        "consensus": CommandEntry("consensus", "inspect and repair the consensus store, Raft or etcd"),
+        "raft": CommandEntry("consensus", "another name for consensus"),
     },
     "Try": {
         "drill": CommandEntry("drill", "inject faults and measure what clients see"),

@@ -139,7 +139,7 @@ def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
         left = [f"kept: {credentials}; a new cluster would reuse its passwords"]
     else:
         left = [
-            f"kept: the data in {paths.data_mount} and the Raft state, on the db hosts",
+            f"kept: the data in {paths.data_mount} and that of the consensus store, on the db hosts",
             f"kept: {credentials}, now the only copy of the passwords: do not delete it",
             "kbpg apply-all brings the same cluster back",
         ]

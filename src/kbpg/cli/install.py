@@ -76,7 +76,13 @@ def apply_all(
     _set_adopt_option(ctx, adopt)
     ctx.obj.allow_collation_change = allow_collation_change
     raise typer.Exit(
-        apply_steps(ctx.obj, catalogue.ALL, doing="apply-all", removes_hosts=not (adopt or ctx.obj.limit))
+        apply_steps(
+            ctx.obj,
+            catalogue.ALL,
+            doing="apply-all",
+            removes_hosts=not (adopt or ctx.obj.limit),
+            migrates=not adopt,
+        )
     )
 
 
@@ -163,11 +169,12 @@ def apply_steps(
     doing: str,
     after: Sequence[Step] = (),
     removes_hosts: bool = False,
+    migrates: bool = False,
 ) -> int:
     """Run the steps, show what they do, and return the exit code.
 
     The requirements of the earlier steps in `after` must also be met. With `removes_hosts`, the hosts that the
-    inventory no longer lists are removed first.
+    inventory no longer lists are removed first. With `migrates`, the cluster may move to another consensus store.
     """
     started = time.monotonic()
     # Only step 00 saves new passwords and certificates, and unsaved ones must never reach a cluster
@@ -178,7 +185,7 @@ def apply_steps(
             options,
             console,
             doing,
-            INSTALL if writing else CHANGE_ALL_HOSTS,
+            replace(INSTALL if writing else CHANGE_ALL_HOSTS, migrates=migrates),
             then=READING_HOSTS_MESSAGE,
             besides=_unreachable_details_callback([*after, *steps]),
             ahead=ahead.compute,
@@ -187,12 +194,24 @@ def apply_steps(
             if not writing:
                 require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
             part = "--limit" if options.limit else "a single step" if after else ""
-            removed = _remove_unlisted_hosts(options, console, session, steps, ahead) if removes_hosts else []
             confirm = partial(confirm_switchover, options, console)
-            report = apply_with_tls_transition(
-                session, progress, steps, after, part, ahead, before_switchover=confirm
-            )
-            report.outcomes[:0] = removed
+
+            def apply(session: Session) -> Report:
+                removed = (
+                    _remove_unlisted_hosts(options, console, session, steps, ahead) if removes_hosts else []
+                )
+                done = apply_with_tls_transition(
+                    session, progress, steps, after, part, ahead, before_switchover=confirm
+                )
+                done.outcomes[:0] = removed
+                return done
+
+            if session.context.next_consensus:
+                from kbpg.cli.consensus_migration import apply_with_migration  # seldom needed
+
+                report = apply_with_migration(options, console, session, apply)
+            else:
+                report = apply(session)
         seconds = time.monotonic() - started
         console.stop_spinner()
         if options.json:
@@ -285,7 +304,7 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
             besides=_unreachable_details_callback(steps),
             ahead=ahead.compute,
         ) as session:
-            report = _create_run(session, None, ahead).plan(steps)
+            report = _plan_steps_and_migration(session, steps, ahead)
             if not (options.limit or options.adopt) and (departures := _find_departures(session)):
                 from kbpg.cli.departure import plan_removal  # seldom needed
 
@@ -301,6 +320,20 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
     if unmet:
         return int(Exit.FAILED)
     return int(Exit.DIFFERS if report.outcomes_with_status(*output.CHANGE_STATUSES) else Exit.OK)
+
+
+def _plan_steps_and_migration(session: Session, steps: Sequence[Step], ahead: PrecomputedStages) -> Report:
+    run = _create_run(session, None, ahead)
+    if not session.context.next_consensus:
+        return run.plan(steps)
+    from kbpg.cli.consensus_migration import migration_outcome, session_record  # seldom needed
+
+    record = session_record(session)
+    report = (
+        Report() if record.leaving else run.plan(steps)
+    )  # its nodes differ from either store's configuration
+    report.outcomes.append(migration_outcome(session, record, Status.DIFFERS))
+    return report
 
 
 def _add_switchover_warning(report: Report, site: Site) -> None:

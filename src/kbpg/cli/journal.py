@@ -19,7 +19,7 @@ from kbpg.errors import Exit, KbpgError, UsageError
 
 MAX_COMMAND_LENGTH = 160
 """Characters of a command that are shown without -v."""
-SERVICE_REQUEST_PREFIXES = frozenset(("SQL", "PgBouncer", "Raft", "POST", "PUT", "PATCH", "DELETE"))
+SERVICE_REQUEST_PREFIXES = frozenset(("SQL", "PgBouncer", "Raft", "etcd", "POST", "PUT", "PATCH", "DELETE"))
 """First words of entries that are requests to a service rather than shell commands."""
 MAX_COMMAND_LINE_WIDTH = 60
 """Maximum width of a command line in the list of runs."""

@@ -58,7 +58,9 @@ _LIMIT_ERRORS = {
 }
 """Error message and hint by command. Other commands use their group's message, or the generic one."""
 _GROUP_LIMIT_ERRORS = {
-    "raft": "{} does not accept --limit: Raft spans all db hosts",
+    **dict.fromkeys(
+        ("consensus", "raft"), "{} does not accept --limit: the consensus store spans all db hosts"
+    ),
     "credentials": "{} does not accept --limit: credentials apply to the whole cluster",
     "inventory": "{} does not accept --limit: it applies to the whole inventory",
     "lab": "{} does not accept --limit: it applies to the whole lab",

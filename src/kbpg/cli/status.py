@@ -283,7 +283,7 @@ def _labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
         kind, _, progress = status.migration.partition(" ")
         yield kind, progress
     if status.raft:
-        yield "raft", _describe_raft(status.raft)
+        yield status.raft.store, _describe_raft(status.raft)
     if status.endpoints:
         yield "endpoints", _describe_endpoints(status.endpoints)
         if found := status.virtual_ip:

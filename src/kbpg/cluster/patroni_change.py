@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kbpg.cluster.raft_members import read_raft_status
+from kbpg.cluster.consensus_members import read_consensus
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Site
@@ -20,13 +20,14 @@ from kbpg.hosts.host import Reader
 from kbpg.hosts.rest import Response
 from kbpg.local import poll
 from kbpg.secret import Secret
+from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import REST_USER, ConfigFact
 from kbpg.services.running_config import PatroniInUseFact
 from kbpg.services.tls_change import is_plaintext_allowed
 
 if TYPE_CHECKING:
-    from kbpg.services.raft import Consensus
+    from kbpg.services.quorum import Consensus
 
 
 UNAUTHORIZED = 401
@@ -133,7 +134,7 @@ def request_patroni_change(
         return
     said = response_message(answer)
     if answer.status in UNCERTAIN_STATUSES and not DEFINITE_REJECTION.search(said):
-        why = said or "Raft did not confirm it in time"
+        why = said or f"{consensus_store(context).title} did not confirm it in time"
         raise OutcomeUnknown(
             host.name, f"Patroni has not completed {asked}, which may take effect later: {why}"
         )
@@ -201,11 +202,14 @@ def patch_dynamic_config(
             else:
                 return
         if unknown and (not insist or time.monotonic() >= ends):
-            unknown.detail = (*unknown.detail, "Raft will apply the change once it has a quorum again")
-            unknown.hint = unknown.hint or "kbpg raft status"
+            unknown.detail = (
+                *unknown.detail,
+                f"{seen.title} will apply the change once it has a quorum again",
+            )
+            unknown.hint = unknown.hint or "kbpg consensus status"
             raise unknown
         time.sleep(POLL_INTERVAL)
-        seen = read_raft_status(site)
+        seen = read_consensus(site)
 
 
 def await_config_refresh(site: Site, host: str, before: Mapping[str, Any] | None) -> None:
@@ -225,20 +229,22 @@ def _send_config_patch(site: Site, host: str, body: Mapping[str, Any]) -> None:
     try:
         request_patroni_change(site.context, site.hosts[host], "PATCH", "/config", dict(body), seconds)
     except HostError as error:
-        error.hint = error.hint or "kbpg raft status"
+        error.hint = error.hint or "kbpg consensus status"
         raise
 
 
 def require_quorum(site: Site, patience: float | None = None) -> Consensus:
-    """Return the current status of the Raft members.
+    """Return the current status of the consensus store's members.
 
     Raises `NotConverged` if those that respond have no quorum for `patience` seconds (`ELECTION_TIMEOUT`). If none
     responds, the decision is left to Patroni.
     """
     for _ in poll(ELECTION_TIMEOUT if patience is None else patience, POLL_INTERVAL):
-        seen = read_raft_status(site)
+        seen = read_consensus(site)
         if seen.hosts_with_quorum_and_leader or not seen.responding_members:
             return seen
     raise NotConverged(
-        "nothing was changed: Raft has no quorum", detail=seen.connectivity_problems, hint="kbpg raft status"
+        f"nothing was changed: {seen.title} has no quorum",
+        detail=seen.connectivity_problems,
+        hint="kbpg consensus status",
     )

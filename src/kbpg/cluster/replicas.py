@@ -13,6 +13,7 @@ from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Site
 from kbpg.errors import Refused, UsageError
 from kbpg.hosts.host import Output
+from kbpg.services.consensus import member_status_fact
 from kbpg.services.data_directory import DataFact, Ownership, check_data_ownership, ownership_record_path
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import SHOW_SERVERS_STATE, parse_server_state_column
@@ -24,7 +25,7 @@ from kbpg.services.patroni import (
     primary_from_facts,
     synchronous_mode,
 )
-from kbpg.services.raft import RaftStatus, keeps_quorum_without, raft_status_fact
+from kbpg.services.quorum import ConsensusMember, keeps_quorum_without
 from kbpg.services.sql_facts import RowsFact
 
 MIN_CLONE_RATE = 10 << 20
@@ -363,7 +364,7 @@ def _check_clone_source(seen: ReplicaState) -> str | None:
     if not seen.writable:
         return f"{seen.single_primary} claims to be the primary, but its PostgreSQL does not accept writes"
     if not seen.quorum:
-        return f"the primary {seen.single_primary} has no Raft quorum and may be demoted at any time"
+        return f"the primary {seen.single_primary} has no quorum and may be demoted at any time"
     return None
 
 
@@ -405,7 +406,11 @@ def check_disk_space_for_clone(seen: ReplicaState, *, keep: bool) -> str | None:
 
 
 def why_not_stop_patroni(
-    host: str, address: str, leaders: tuple[str, ...], raft: Mapping[str, RaftStatus]
+    host: str,
+    address: str,
+    leaders: tuple[str, ...],
+    raft: Mapping[str, ConsensusMember],
+    store: str = "Raft",
 ) -> str | None:
     """Return why Patroni on `host`, whose Raft address is `address`, must not be stopped now, or None.
 
@@ -415,12 +420,12 @@ def why_not_stop_patroni(
     if host in leaders:
         return f"{host} is the primary: switch over first"
     if not leaders:
-        return "there is no primary, and Raft may need every remaining member"
+        return f"there is no primary, and {store} may need every remaining member"
     for name, status in raft.items():
         if name in leaders and not keeps_quorum_without(status, address):
-            return f"Raft would lose its quorum without {host}, according to {name}"
+            return f"{store} would lose its quorum without {host}, according to {name}"
     if not any(name in raft for name in leaders):
-        return f"Raft on {leaders[0]} is not responding"
+        return f"{store} on {leaders[0]} is not responding"
     return None
 
 
@@ -470,7 +475,7 @@ class ReplicaInspector:
         paths, ports = host_paths(context), context.inventory.ports
         self._context, self._host = context, host
         self.node = NodeFact(ports.patroni)
-        self.raft = raft_status_fact(context)
+        self.raft = member_status_fact(context)
         self._data = DataFact(paths.data_mount)
         self._record = FileFact(ownership_record_path(context.inventory.cluster.base_dir))
         self._room = RoomFact(paths.data_mount, paths.pgdata)
@@ -516,7 +521,7 @@ class ReplicaInspector:
             foreign=foreign if data.readable else None,
         )
 
-    def raft_statuses(self, site: Site) -> dict[str, RaftStatus]:
+    def raft_statuses(self, site: Site) -> dict[str, ConsensusMember]:
         """Return the status of the Raft members that responded to the last `read_state`."""
         found = {name: site.facts.get_or_none(self.raft, name) for name in self._context.db_names}
         return {name: status for name, status in found.items() if status}

@@ -11,7 +11,7 @@ from functools import partial
 
 import psycopg
 
-from kbpg.cluster import raft_members
+from kbpg.cluster import consensus_members
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.drills.workload import Workload, connect_as_application
 from kbpg.engine.context import Context
@@ -218,7 +218,7 @@ def wait_until_healthy(
         with Observer(ground.context, ground.links, time.monotonic) as own:
             return wait_until_healthy(ground, own, seconds)
     for _ in poll(seconds, WAIT_INTERVAL):
-        missing = observer.replication_problem() or routing_problem(ground) or raft_problem(ground)
+        missing = observer.replication_problem() or routing_problem(ground) or consensus_problem(ground)
         if not missing:
             return observer.current_primary
     raise NotConverged(
@@ -239,9 +239,9 @@ def routing_problem(ground: DrillCluster) -> str:
     return ""
 
 
-def raft_problem(ground: DrillCluster) -> str:
-    """Return which Raft members are disconnected, or "". Members that are not connected cannot elect a leader."""
+def consensus_problem(ground: DrillCluster) -> str:
+    """Return which members are disconnected, or "". Members that are not connected cannot elect a leader."""
     try:
-        return "; ".join(raft_members.read_raft_status(ground.site).connectivity_problems)
+        return "; ".join(consensus_members.read_consensus(ground.site).connectivity_problems)
     except HostError as error:
         return error.message

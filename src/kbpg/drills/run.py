@@ -124,6 +124,8 @@ def _reason_drill_cannot_run(drill: Drill, inventory: Inventory, *, lab: bool) -
         return "there is only one db host, so there is no failover to test"
     if drill.name == "virtual-ip" and not (inventory.cluster.virtual_ip and len(inventory.proxies) > 1):
         return "it needs cluster.virtual_ip and two proxies"
+    if drill.name == "raft-member-loss" and inventory.consensus != "raft":
+        return "the consensus store is not Raft"
     if drill.name == "proxy-poweroff" and len(inventory.proxies) < 2:
         return "there is only one proxy, so clients have no other to reconnect to"
     return ""
@@ -276,7 +278,7 @@ def _run_drill_phases(
         leader = wait_until_healthy(ground, observer)
         found.whole = True
         record_event(
-            "redundant", f"healthy: {leader} is the primary, replicas stream, Raft and all proxies are up"
+            "redundant", f"healthy: {leader} is the primary, replicas stream, all members and proxies are up"
         )
         workload.wait_for_clients_to_succeed(
             clock() + COOL_DOWN_SECONDS, clock() + COOL_DOWN_SECONDS + FIRST_SUCCESS_TIMEOUT

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from kbpg.backup.agent.planner import Target
     from kbpg.credentials.certificate_store import Pki
     from kbpg.credentials.model import Credentials
-    from kbpg.inventory.model import DbHost, Host, Inventory
+    from kbpg.inventory.model import ConsensusName, DbHost, Host, Inventory
 
 
 @dataclass(frozen=True)
@@ -51,7 +51,8 @@ class Context:
     `allow_collation_change`: roll out an image even if it changes the version of a collation in use.
     `initial_data`: a new cluster starts from this backup. `former`: the previous credentials during an unfinished
     rotation. `limit`: the hosts named by `--limit`; empty means all. `future_primary`: roles and databases are
-    applied on this host, which runs a restored copy, instead of on the primary.
+    applied on this host, which runs a restored copy, instead of on the primary. `next_consensus`: the store in
+    the inventory file while a migration is due or unfinished; `inventory` then has the one in use.
     """
 
     inventory: Inventory
@@ -64,6 +65,7 @@ class Context:
     initial_data: InitialData | None = None
     future_primary: str = ""
     split: Split | None = None
+    next_consensus: ConsensusName | None = None
     pki: Pki = field(kw_only=True)
 
     @property
@@ -98,7 +100,7 @@ class Context:
 
     @property
     def db_hosts(self) -> list[DbHost]:
-        """Return the nodes of this cluster. The other db hosts of an upgrade are still members of its Raft."""
+        """Return the nodes of this cluster. The other db hosts of an upgrade are still in its consensus store."""
         return [host for host in self.inventory.db if not (self.split and host.name in self.split.excluded)]
 
     @property

@@ -12,7 +12,7 @@ from kbpg.engine.model import CLUSTER, CONTROLLER
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.services.patroni import NodeFact
-from kbpg.services.raft import RaftFact, RaftStatus
+from kbpg.services.quorum import ConsensusMember, MemberFact
 
 QUERY_TIMEOUT = 5.0
 """Seconds for one round of queries, based on measurements of a healthy five-host cluster on 2 cores (bench/)."""
@@ -91,7 +91,7 @@ def query_hosts(
     going.discard_stale_queries()
     going.start_queries(readers, wanted)
     ends = time.monotonic() + deadline
-    raft = {name: fact for name, facts in wanted.items() for fact in facts if isinstance(fact, RaftFact)}
+    raft = {name: fact for name, facts in wanted.items() for fact in facts if isinstance(fact, MemberFact)}
     elected = _wait_for_raft_election(readers, raft, going, ends, deadline)
     knowledge = going.collect_results(ends, deadline)
     for name, status in elected.items():
@@ -112,11 +112,11 @@ def query_hosts(
 
 def _wait_for_raft_election(
     readers: Mapping[str, Reader],
-    raft: Mapping[str, RaftFact],
+    raft: Mapping[str, MemberFact],
     going: QueryBatch,
     ends: float,
     deadline: float,
-) -> Mapping[str, RaftStatus]:
+) -> Mapping[str, ConsensusMember]:
     """If Raft members are holding an election, poll until they agree and return their status; otherwise return {}.
 
     Polling lasts at most `ELECTION_TIMEOUT` seconds while the other queries continue. It goes beyond `ends` only if
@@ -124,7 +124,7 @@ def _wait_for_raft_election(
     stops responding keeps its previous status.
     """
 
-    def collect_raft_status(asked: QueryBatch, until: float) -> dict[str, RaftStatus]:
+    def collect_raft_status(asked: QueryBatch, until: float) -> dict[str, ConsensusMember]:
         facts = Facts(asked.collect_results(until, deadline, raft), CLUSTER)
         return {name: status for name, fact in raft.items() if (status := facts.get_or_none(fact, name))}
 
@@ -143,7 +143,7 @@ def _wait_for_raft_election(
     return found
 
 
-def _is_electing(members: Mapping[str, RaftStatus]) -> bool:
+def _is_electing(members: Mapping[str, ConsensusMember]) -> bool:
     """Return whether the members report different leaders, or have a quorum but no leader."""
     leaders = {status.leader for status in members.values()}
     return len(leaders) > 1 or (None in leaders and any(status.has_quorum for status in members.values()))

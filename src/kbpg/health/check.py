@@ -46,7 +46,13 @@ NODE_FAULT = (
 """Findings that explain why a db host is not working."""
 UNFINISHED_OPERATION = ("raft-rebuild-unfinished", "cluster-unmanaged")
 """Findings that explain widespread differences from the inventory."""
-NO_SINGLE_PRIMARY = ("raft-rebuild-unfinished", "raft-no-quorum", "no-leader", "two-leaders")
+NO_SINGLE_PRIMARY = (
+    "raft-rebuild-unfinished",
+    "raft-no-quorum",
+    "etcd-no-quorum",
+    "no-leader",
+    "two-leaders",
+)
 """Findings that explain why clients cannot reach a primary."""
 POOLED_LOGIN_FAULT = (
     "pgbouncer-target",

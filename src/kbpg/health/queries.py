@@ -25,6 +25,7 @@ from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.versions import versions_fact
 from kbpg.services import pgbouncer
+from kbpg.services.consensus import member_status_fact
 from kbpg.services.docker import PROXY_CONTAINERS, ContainersFact, ImagesFact, main_containers
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
@@ -32,7 +33,7 @@ from kbpg.services.layout import HAPROXY, PATRONI, PGBACKREST, PGBACKREST_BACKUP
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
-from kbpg.services.raft import RaftFact, raft_status_fact
+from kbpg.services.quorum import MemberFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import IMPORT_STATE, RAFT_REBUILD_STATE, RESTORE_STATE, UPGRADE_STATE
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE, patroni_image_name
@@ -431,7 +432,7 @@ class HealthQueries:
     node: NodeFact
     cluster: ClusterFact
     config: ConfigFact
-    raft: RaftFact
+    raft: MemberFact
     haproxy: HaproxyFact
     pooler: PoolerFact
     roles: RolesFact
@@ -449,7 +450,7 @@ class HealthQueries:
             NodeFact(ports.patroni),
             ClusterFact(ports.patroni),
             ConfigFact(ports.patroni),
-            raft_status_fact(context),
+            member_status_fact(context),
             HaproxyFact(ports.stats),
             PoolerFact(pgbouncer.console_login(context)),
             RolesFact(context.superuser_login()),

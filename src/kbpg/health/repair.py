@@ -9,8 +9,8 @@ from enum import StrEnum
 from typing import Any, Protocol
 
 from kbpg.cluster import pooler_reconnect
+from kbpg.cluster.consensus_members import remove_member
 from kbpg.cluster.patroni_change import request_patroni_change
-from kbpg.cluster.raft_members import remove_member
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ProgressListener
 from kbpg.engine.facts import NotKnown
@@ -28,6 +28,7 @@ from kbpg.operations.patroni_pause import resume
 from kbpg.operations.raft import reset_raft_log
 from kbpg.operations.reinit import await_streaming, reinitialize, restart_patroni, start_container
 from kbpg.services import pgbouncer
+from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact, primary_from_facts
@@ -265,7 +266,7 @@ def _create_replication_slot(bench: RepairContext, repair: Repair) -> str:
 def _remove_raft_member(bench: RepairContext, repair: Repair) -> str:
     member = repair.parameters["member"]
     remove_member(bench.site, member)
-    return f"removed {member} from the Raft cluster"
+    return f"removed {member} from the {consensus_store(bench.site.context).title} cluster"
 
 
 def _reset_raft_log(bench: RepairContext, repair: Repair) -> str:

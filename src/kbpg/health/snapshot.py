@@ -26,13 +26,14 @@ from kbpg.health.queries import (
 from kbpg.hosts.host import Reader, format_ssh_command
 from kbpg.local import DEFAULT_INVENTORY
 from kbpg.migration.services.state import serving_context
+from kbpg.services.consensus_record import with_installed_store
 from kbpg.services.docker import ContainersFact
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import host_paths
 from kbpg.services.machine import ClockFact, HardwareFact
 from kbpg.services.patroni import Member, NodeStatus, streaming_replicas
 from kbpg.services.pgbouncer import PgBouncerStatus
-from kbpg.services.raft import RaftStatus
+from kbpg.services.quorum import ConsensusMember
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -126,7 +127,7 @@ class Snapshot:
         found, names = self.facts.get_or_none(self.ask.cluster, host), self.host_names_by_address
         return found and tuple(replace(each, name=names.get(each.host, each.name)) for each in found)
 
-    def raft_status(self, host: str) -> RaftStatus | None:
+    def raft_status(self, host: str) -> ConsensusMember | None:
         return self.facts.get_or_none(self.ask.raft, host)
 
     def haproxy_servers(self, proxy: str) -> tuple[Server, ...] | None:
@@ -268,6 +269,8 @@ def take_snapshot(
     """
     items = list_step_resources(context)
     facts = query_hosts(hosts, build_diagnosis_queries(context, items), begun=begun)
+    if (installed := with_installed_store(context, facts)) is not context:
+        return take_snapshot(installed, hosts, unreachable)
     if not context.split and (serving := serving_context(context, facts)).split:
         return take_snapshot(serving, hosts, unreachable)
     return Snapshot(context, facts, items, unreachable, time.time())

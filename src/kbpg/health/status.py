@@ -22,6 +22,8 @@ from kbpg.inventory.types import read_only_database_name
 from kbpg.migration.health.progress import describe_migration, migration_facts
 from kbpg.migration.services.state import serving_context
 from kbpg.services import pgbouncer as pooler
+from kbpg.services.consensus import STORES, member_addresses, member_status_fact
+from kbpg.services.consensus_record import record_facts, with_installed_store
 from kbpg.services.haproxy import HaproxyFact, Server
 from kbpg.services.patroni import (
     LEADER_ROLES,
@@ -32,7 +34,7 @@ from kbpg.services.patroni import (
     streaming_replicas,
 )
 from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
-from kbpg.services.raft import Consensus, RaftFact, raft_addresses, raft_status_fact
+from kbpg.services.quorum import Consensus, MemberFact
 from kbpg.services.virtual_ip import AddressesFact, holders
 
 if TYPE_CHECKING:
@@ -143,7 +145,7 @@ class StatusQueries:
     node: NodeFact
     cluster: ClusterFact
     postgres: PostgresFact | None
-    raft: RaftFact | None
+    raft: MemberFact | None
     primary: PortFact
     pgbouncer: PortFact
     haproxy: HaproxyFact
@@ -157,7 +159,7 @@ class StatusQueries:
     def from_context(cls, context: Context, missing: Collection[str]) -> StatusQueries:
         """Return the queries for this inventory, except those that need a `missing` credentials file entry."""
         ports = context.inventory.ports
-        postgres, raft = PostgresFact(context.superuser_login()), raft_status_fact(context)
+        postgres, raft = PostgresFact(context.superuser_login()), member_status_fact(context)
         archives = context.inventory.backup or "archive_mode" in context.inventory.postgresql.parameters
         return cls(
             NodeFact(ports.patroni),
@@ -281,7 +283,7 @@ class ProxyStatus:
 
 @dataclass(frozen=True)
 class RaftSummary:
-    """The Raft cluster as seen by its leader, or else by the member with the highest term.
+    """The consensus `store` as seen by its leader, or else by the member with the highest term.
 
     `members` counts all members, `connected` that member and those it is connected to. `missing` names the rest, by
     host name, or by "address:port" if not in the inventory. `isolated` are the hosts that report having no quorum.
@@ -294,6 +296,7 @@ class RaftSummary:
     connected: int
     missing: tuple[str, ...] = ()
     isolated: tuple[str, ...] = ()
+    store: str = "raft"
 
 
 @dataclass(frozen=True)
@@ -481,16 +484,19 @@ def _find_sync_replication_problems(status: ClusterStatus) -> Iterable[StatusPro
 
 
 def _find_raft_problems(raft: RaftSummary, silent: set[str]) -> Iterable[StatusProblem]:
-    """Yield Raft problems. The `silent` hosts are already reported as down, so their absence is not repeated."""
+    """Yield the store's problems. The `silent` hosts are already reported as down, and are not repeated."""
     missing = [name for name in raft.missing if name not in silent]
+    title = STORES[raft.store].title
     if not raft.quorum:
-        yield StatusProblem("Raft has no quorum", f"{raft.connected} of {raft.members} members are connected")
+        yield StatusProblem(
+            f"{title} has no quorum", f"{raft.connected} of {raft.members} members are connected"
+        )
     elif missing:
         text = f"{', '.join(missing)} not connected to {raft.leader or 'the others'}"
-        yield StatusProblem(f"Raft has {raft.connected} of {raft.members} members", text)
+        yield StatusProblem(f"{title} has {raft.connected} of {raft.members} members", text)
     elif raft.isolated:
         yield StatusProblem(
-            f"Raft on {', '.join(raft.isolated)} has no quorum", "it is cut off from the other members"
+            f"{title} on {', '.join(raft.isolated)} has no quorum", "it is cut off from the other members"
         )
 
 
@@ -832,13 +838,14 @@ class _StatusBuilder:
 
     def _build_raft_summary(self) -> RaftSummary | None:
         statuses = self._values_by_db_host(self._ask.raft) if self._ask.raft else {}
-        if not statuses:
-            return None
-        members = raft_addresses(self._context)
-        names = {address: name for name, address in members.items()}
+        if not statuses:  # Raft is down only with Patroni, which is reported anyway
+            names, down = self._context.db_names, self._nodes and self._context.inventory.consensus == "etcd"
+            return RaftSummary(None, False, 0, len(names), 0, tuple(names), store="etcd") if down else None
+        members = member_addresses(self._context)
+        hosts = {address: name for name, address in members.items()}
         quorate = Consensus(members, statuses).hosts_with_quorum
         newest = max(statuses.items(), key=lambda each: (each[0] in quorate, each[1].term))[1]
-        leader = names.get(newest.leader or "", newest.leader)
+        leader = hosts.get(newest.leader or "", newest.leader)
         view = statuses.get(leader or "", newest)
         return RaftSummary(
             leader,
@@ -846,8 +853,9 @@ class _StatusBuilder:
             newest.term,
             1 + len(view.partners),
             1 + sum(view.partners.values()),
-            tuple(names.get(each, each) for each in view.disconnected_partners),
+            tuple(hosts.get(each, each) for each in view.disconnected_partners),
             tuple(name for name in statuses if name not in quorate),
+            self._context.inventory.consensus,
         )
 
     # --- Proxies ---
@@ -945,7 +953,9 @@ def collect_status(
     """
     ask = StatusQueries.from_context(context, missing)
     wanted = {
-        name: [*ask.db_host_facts(), *migration_facts(context)] for name in context.db_names if name in hosts
+        name: [*ask.db_host_facts(), *migration_facts(context), *record_facts(context)]
+        for name in context.db_names
+        if name in hosts
     }
     on_proxies = {name: ask.proxy_facts() for name in context.proxy_names if name in hosts}
     inventory = context.inventory
@@ -957,6 +967,8 @@ def collect_status(
     facts = query_hosts(
         hosts, merge_facts(wanted, on_proxies), deadline=deadline or max([QUERY_DEADLINE, *timeouts])
     )
+    if (installed := with_installed_store(context, facts)) is not context:
+        return collect_status(installed, hosts, lost, missing=missing, deadline=deadline)
     if not context.split and (serving := serving_context(context, facts)).split:
         return collect_status(serving, hosts, lost, missing=missing, deadline=deadline)
     status = build_status(context, facts, ask, lost)

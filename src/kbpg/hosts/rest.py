@@ -61,6 +61,13 @@ class _TunnelledConnection(http.client.HTTPConnection):
         self.sock = stream
 
 
+def open_tls_connection(reader: Reader, port: int, timeout: float) -> http.client.HTTPConnection:
+    """Return a connection to a service that always requires TLS and a client certificate. Raises `OSError`."""
+    if reader.trust is None:
+        raise OSError("kbpg has no certificates")
+    return _TunnelledConnection(reader, port, timeout, reader.trust.ssl_context_with_client_cert)
+
+
 def request(
     reader: Reader,
     method: str,

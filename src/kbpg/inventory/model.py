@@ -412,6 +412,7 @@ def apply_preset_defaults(value: Any) -> Any:
 # --- The inventory ---
 
 
+ConsensusName = Literal["raft", "etcd"]
 Failover = Annotated[Literal["instant", "fast", "balanced", "tolerant"], BeforeValidator(yaml_boolean_to_str)]
 
 
@@ -427,6 +428,11 @@ class Inventory(Section):
         "credentials/postgres.env", description="the credentials file, relative to the inventory"
     )
     versions: Versions = Field(Versions(), description="the versions to install")
+    consensus: Annotated[ConsensusName, BeforeValidator(yaml_boolean_to_str)] = Field(
+        "raft",
+        description="where Patroni keeps the leader lock: raft, inside Patroni; etcd, in a container on each db "
+        "host. apply-all migrates a running cluster (docs/etcd.md)",
+    )
     failover: Failover = Field(
         DEFAULT_PRESET,
         description="preset for the timers of Patroni, HAProxy and PgBouncer; it sets the defaults of the keys "
@@ -549,6 +555,13 @@ class Inventory(Section):
     def has_synchronous_standby(self) -> bool:
         """Whether commits are expected to wait for a replica."""
         return self.has_failover and self.cluster.synchronous != "off"
+
+    @property
+    def consensus_ports(self) -> Mapping[int, str]:
+        """The consensus store's ports on the db hosts, with their purpose."""
+        if self.consensus == "etcd":
+            return {self.ports.etcd: "etcd", self.ports.etcd_peer: "etcd's peers"}
+        return {self.ports.raft: "Raft"}
 
     @property
     def client_address(self) -> str | None:

@@ -40,6 +40,7 @@ Violation = tuple[Loc, str]
 """The path at which a rule is violated, and the error message."""
 
 DB_PORTS = ("postgresql", "patroni", "raft")
+ETCD_PORTS = ("etcd", "etcd_peer")
 PROXY_PORTS = ("primary", "replicas", "stats", "pgbouncer")
 DB_METRICS = ("host_metrics", "postgresql_metrics")
 PROXY_METRICS = ("host_metrics", "pgbouncer_metrics")
@@ -201,6 +202,7 @@ def _port_keys_by_host_group(inventory: Inventory) -> tuple[tuple[tuple[Host, ..
     monitored = inventory.monitoring is not None
     return (
         (inventory.db, DB_PORTS),
+        (inventory.db if inventory.consensus == "etcd" else (), ETCD_PORTS),
         (inventory.proxies, PROXY_PORTS),
         ((repository_host,) if repository_host else (), ("backup",)),
         (inventory.hosts if monitored else (), ("host_metrics",)),
@@ -236,6 +238,18 @@ def check_metrics_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
             if second in METRICS_PORTS and second not in reported and port == getattr(inventory.ports, first):
                 reported.add(second)
                 yield ("ports", second), f"{port} is already used by ports.{first} on {where}"
+
+
+def check_etcd_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
+    if inventory.consensus != "etcd":
+        return
+    ports = dict(inventory.ports)
+    combined = any(inventory.is_proxy(host.name) for host in inventory.db)
+    others = [*ports] if combined else [*DB_PORTS, *DB_METRICS, *ETCD_PORTS]
+    for key in ETCD_PORTS:
+        others.remove(key)
+        if same := [other for other in others if ports[other] == ports[key]]:
+            yield ("ports", key), f"{ports[key]} is already used by ports.{same[0]} on the db hosts"
 
 
 def check_ssh_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
@@ -1198,6 +1212,7 @@ ALL_RULES: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
     (_key_paths("ports", ("backup", *PROXY_PORTS)), check_backup_port_conflict),
     ((("ports",), ("monitoring", "server")), check_metrics_port_conflicts),
     ((("monitoring",), ("prepare", "firewall"), ("db",), ("proxies",)), check_monitoring),
+    ((("ports",), ("consensus",)), check_etcd_port_conflicts),
     ((("ssh", "port"),), check_ssh_port_conflicts),
     ((("ssh", "port"), ("prepare", "firewall")), check_firewall_does_not_block_ssh),
     ((("prepare", "allowed_clients"),), check_allowed_clients_not_all_addresses),

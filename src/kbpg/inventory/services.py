@@ -187,8 +187,8 @@ class Cluster(Section):
     )
     namespace: ClusterName | None = Field(
         None,
-        description="Patroni's namespace in Raft; kbpg upgrade --finish sets it, and it cannot be changed by hand "
-        "(null: Patroni's default)",
+        description="Patroni's namespace in the consensus store; kbpg upgrade --finish sets it, and it cannot be "
+        "changed by hand (null: Patroni's default)",
     )
     database: Identifier = Field("keybuzz", description="the application database")
     superuser: Identifier = Field("kb_admin", description="the superuser, used by administrators and by kbpg")
@@ -223,8 +223,8 @@ class Cluster(Section):
     )
     failsafe_mode: bool = Field(
         False,
-        description="whether the primary keeps accepting writes without a Raft quorum, as long as it reaches Patroni "
-        "on every other db host",
+        description="whether the primary keeps accepting writes without a quorum in the consensus store, as long as "
+        "it reaches Patroni on every other db host",
     )
 
 
@@ -267,8 +267,8 @@ class Timers(Section):
         5,
         ge=3,
         le=600,
-        description="seconds for which Patroni retries PostgreSQL and Raft operations before it demotes the primary; "
-        "at least 3",
+        description="seconds for which Patroni retries PostgreSQL and the consensus store before it demotes the "
+        "primary; at least 3",
     )
     primary_start_timeout: Duration = Field(
         0,
@@ -297,9 +297,9 @@ class Ports(Section):
     patroni: Port = Field(
         8008, description="Patroni's REST API on the db hosts; cannot be changed after install"
     )
-    raft: Port = Field(
-        7000, description="Raft, the consensus store, on the db hosts; cannot be changed after install"
-    )
+    raft: Port = Field(7000, description="Raft on the db hosts; cannot be changed after install")
+    etcd: Port = Field(2379, description="etcd for Patroni, on the db hosts; cannot be changed while in use")
+    etcd_peer: Port = Field(2380, description="etcd for its other members; cannot be changed while in use")
     primary: Port = Field(5432, description="HAProxy's route to the primary, on the proxies")
     replicas: Port = Field(5433, description="HAProxy's read-only route to the replicas, on the proxies")
     stats: Port = Field(8404, description="HAProxy's statistics and metrics, on the proxies")

@@ -16,6 +16,7 @@ from kbpg.local import load_host_script
 from kbpg.secret import Secret
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import (
+    ETCD,
     HAPROXY,
     KEEPALIVED,
     OWNER,
@@ -37,6 +38,7 @@ COMPONENTS = (
     PGBACKREST_SERVER,
     WAL_STREAM,
     KEEPALIVED,
+    ETCD,
 )
 DEFAULT_LINES = 100
 """Number of lines shown without `--since`."""
@@ -60,13 +62,8 @@ def container_for_component(context: Context, host: str, component: str) -> str:
             if component in _containers_on_host(context, each.name)
         ]
         lacks = "postgresql.mounts" if component == PGBACKREST_BACKUP else "backup.stream_wal"
-        lacks = (
-            "cluster.virtual_ip"
-            if component == KEEPALIVED
-            else lacks
-            if context.inventory.backup
-            else "backup:"
-        )
+        lacks = lacks if context.inventory.backup else "backup:"
+        lacks = {KEEPALIVED: "cluster.virtual_ip", ETCD: "consensus: etcd"}.get(component, lacks)
         why = (
             "no db host holds a repository"
             if component == PGBACKREST_SERVER
@@ -86,6 +83,8 @@ def _containers_on_host(context: Context, host: str) -> tuple[str, ...]:
         main_containers(inventory, inventory.host(host).name).names,
         inventory.is_repository_host(host),
     )
+    if inventory.consensus == "etcd" and inventory.is_db(host):
+        there = (*there, ETCD)
     if inventory.cluster.virtual_ip and inventory.is_proxy(host):
         there = (*there, KEEPALIVED)
     if inventory.backup and host in context.db_names:

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from kbpg.cluster.consensus_members import read_consensus, request_member_removal, take_leadership_from
 from kbpg.cluster.patroni_change import patch_dynamic_config, wake_patroni
-from kbpg.cluster.raft_members import read_raft_status, request_member_removal, take_leadership_from
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import switchover
 from kbpg.engine.context import Context
@@ -22,10 +22,12 @@ from kbpg.inventory.model import DbHost, Host, Inventory, ProxyHost
 from kbpg.operations import removal
 from kbpg.operations.raft import move_raft_directory_aside
 from kbpg.operations.reinit import directory_timestamp
+from kbpg.resources.etcd import discard_member
+from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, PGBACKREST_SERVER, host_paths
 from kbpg.services.membership import Departure
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
-from kbpg.services.raft import Consensus, keeps_quorum_without
+from kbpg.services.quorum import Consensus, keeps_quorum_without
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.virtual_ip import AddressesFact
 
@@ -76,7 +78,7 @@ class Removal:
         }
         self._site = replace(site, hosts=ours)
         self.hosts = [self._with_new_address(each) for each in hosts]
-        self._raft = read_raft_status(self._site)
+        self._consensus = read_consensus(self._site)
         self.primary = ""
         with suppress(Refused):
             self.primary = find_primary(self._site)
@@ -90,11 +92,11 @@ class Removal:
         moved = next((each.name for each in self._target.hosts if each.address in own), host.departure.moved)
         return replace(host, departure=replace(host.departure, moved=moved))
 
-    def _raft_address(self, host: DepartingHost) -> str:
-        return self._raft.members[host.name]
+    def _member_address(self, host: DepartingHost) -> str:
+        return self._consensus.members[host.name]
 
-    def _is_alive_in_raft(self, host: DepartingHost, seen: Consensus) -> bool:
-        address = self._raft_address(host)
+    def _is_connected_member(self, host: DepartingHost, seen: Consensus) -> bool:
+        address = self._member_address(host)
         return any(status.partners.get(address) for status in seen.responding_members.values())
 
     def _reachable_as(self, host: DepartingHost) -> str:
@@ -106,14 +108,18 @@ class Removal:
     @property
     def must_wait(self) -> bool:
         """Whether the steps have to start the cluster first, because not all of its nodes are running."""
-        running = set(self._target.db_names) <= self._raft.responding_members.keys()
+        running = set(self._target.db_names) <= self._consensus.responding_members.keys()
         return (
-            not running and not (self.primary and self._raft.hosts_with_quorum_and_leader) and not self._alive
+            not running
+            and not (self.primary and self._consensus.hosts_with_quorum_and_leader)
+            and not self._alive
         )
 
     @property
     def _alive(self) -> list[DepartingHost]:
-        return [each for each in self.hosts if each.was_db and self._is_alive_in_raft(each, self._raft)]
+        return [
+            each for each in self.hosts if each.was_db and self._is_connected_member(each, self._consensus)
+        ]
 
     def require_safe(self) -> None:
         """Raise `Refused` unless the inventory's hosts can take over."""
@@ -125,10 +131,10 @@ class Removal:
                 f"cannot remove {host.name}: Patroni is running there, but kbpg cannot log in",
                 hint="list it in the inventory again for one kbpg apply-all, or power it off",
             )
-        if not self._raft.hosts_with_quorum_and_leader:
+        if not self._consensus.hosts_with_quorum_and_leader:
             raise Refused(
-                f"cannot remove {names}: Raft has no quorum",
-                hint="bring the hosts back or, if they are lost and powered off, run kbpg raft rebuild",
+                f"cannot remove {names}: {self._consensus.title} has no quorum",
+                hint="bring the hosts back or, if they are lost and powered off, run kbpg consensus rebuild",
             )
         if not self.primary:
             raise Refused(f"cannot remove {names}: there is no primary", hint="kbpg diagnose")
@@ -162,7 +168,8 @@ class Removal:
             lines.append("it is the primary: switch over first")
         if host.was_db:
             lines.append(
-                f"remove its Raft member and its replication slot; its data stays in {paths.data_mount}"
+                f"remove its {self._consensus.title} member and its replication slot; "
+                f"its data stays in {paths.data_mount}"
             )
         if not self._reachable_as(host):
             return [
@@ -190,7 +197,9 @@ class Removal:
             self._hand_over()
         if alive and not self._target.inventory.has_failover:
             patch_dynamic_config(self._site, self.primary, {"synchronous_mode_strict": False})
-        for host in sorted(alive, key=lambda each: each.name in self._raft_leaders(self._raft), reverse=True):
+        for host in sorted(
+            alive, key=lambda each: each.name in self._member_leaders(self._consensus), reverse=True
+        ):
             self._remove_node(host)
         for host in self.hosts:
             self._uninstall(host)
@@ -207,17 +216,18 @@ class Removal:
             )
 
     @staticmethod
-    def _raft_leaders(seen: Consensus) -> list[str]:
+    def _member_leaders(seen: Consensus) -> list[str]:
         return [name for name, status in seen.responding_members.items() if status.state == "leader"]
 
     def _remove_node(self, host: DepartingHost) -> None:
         """Stop Patroni, and remove its Raft member. The last but one member must leave while it can still vote."""
-        site, address, reachable = self._site, self._raft_address(host), self._reachable_as(host)
+        site, address, reachable = self._site, self._member_address(host), self._reachable_as(host)
         if find_primary(site) == host.name:
             raise NotConverged(f"{host.name} has become the primary", hint="run the same command again")
         site.say(f"{host.name}: removing it from the cluster")
-        status = read_raft_status(site).responding_members.get(self.primary)
-        if reachable and status and address in status.partners and not keeps_quorum_without(status, address):
+        status = read_consensus(site).responding_members.get(self.primary)
+        needed = status and address in status.partners and not keeps_quorum_without(status, address)
+        if reachable and needed and consensus_store(site.context).embedded:
             take_leadership_from(site, host.name)
             request_member_removal(site, address)
         if reachable:
@@ -237,6 +247,7 @@ class Removal:
             move_raft_directory_aside(
                 site.hosts[host.name], host_paths(site.context).raft_dir, directory_timestamp()
             )
+            discard_member(site.for_place(host.name))
         if host.name in self._target.host_names:
             removal.remove_roles(site, footprint, host.departure.roles)
         else:

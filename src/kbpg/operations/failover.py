@@ -6,8 +6,8 @@ import http.client
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.patroni_change import response_message, send_patroni_request
-from kbpg.cluster.raft_members import read_raft_status as look_at_raft
 from kbpg.cluster.replicas import recovery_state_fact
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Site
@@ -18,7 +18,7 @@ from kbpg.resources.container import read_log_tail
 from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus
-from kbpg.services.raft import Consensus
+from kbpg.services.quorum import Consensus
 
 # --- Safety checks (pure functions) ---
 
@@ -101,10 +101,10 @@ def _check_quorum(seen: FailoverState) -> Refused | None:
     if seen.consensus.hosts_with_quorum_and_leader:
         return None
     return Refused(
-        "cannot fail over: Raft has no quorum, so no node can take the leader lock",
+        f"cannot fail over: {seen.consensus.title} has no quorum, so no node can take the leader lock",
         detail=[f"{name}: {status}" for name, status in seen.nodes.items() if isinstance(status, str)],
         hint="bring a second db host back, and a primary is elected automatically; "
-        "if those hosts are permanently lost, power them off and run kbpg raft rebuild",
+        "if those hosts are permanently lost, power them off and run kbpg consensus rebuild",
     )
 
 
@@ -203,7 +203,7 @@ def _read_node_roles(site: Site) -> tuple[Consensus, dict[str, NodeStatus | str]
         NodeFact(context.inventory.ports.patroni),
         recovery_state_fact(context),
     )
-    consensus = look_at_raft(site)
+    consensus = read_consensus(site)
     facts = site.refresh_facts(dict.fromkeys(names, (node, self_)))
     nodes = {name: _node_status_or_error(facts, node, name) for name in names}
     rows = {name: facts.get_or_none(self_, name) for name in names}

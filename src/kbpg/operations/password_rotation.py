@@ -34,7 +34,7 @@ from functools import partial
 from threading import Event
 from typing import TYPE_CHECKING, Any, Protocol
 
-from kbpg.cluster import raft_members
+from kbpg.cluster import consensus_members
 from kbpg.cluster.patroni_change import UNAUTHORIZED, wake_patroni
 from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES, find_primary
@@ -64,6 +64,7 @@ from kbpg.resources.container import read_log_tail
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer
+from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import (
     REST_USER,
@@ -72,13 +73,8 @@ from kbpg.services.patroni import (
     primary_from_facts,
     streaming_replicas,
 )
-from kbpg.services.raft import (
-    RaftPasswordMismatch,
-    RaftStatus,
-    fetch_raft_status,
-    keeps_quorum_without,
-    raft_addresses,
-)
+from kbpg.services.quorum import ConsensusMember, keeps_quorum_without
+from kbpg.services.raft import RaftPasswordMismatch, fetch_raft_status
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.tls_change import is_plaintext_allowed
 from kbpg.steps import rotation as steps
@@ -97,8 +93,8 @@ if TYPE_CHECKING:
 class RaftPasswordState:
     """The status of the members with the `new` and the `old` password, and the errors of the others, by host."""
 
-    new: Mapping[str, RaftStatus]
-    old: Mapping[str, RaftStatus]
+    new: Mapping[str, ConsensusMember]
+    old: Mapping[str, ConsensusMember]
     silent: Mapping[str, str]
 
     @property
@@ -114,7 +110,7 @@ class RaftPasswordState:
         """Return whether one side has enough members for a quorum, so that there is or soon will be a primary."""
         return max(len(self.new), len(self.old)) >= self.quorum_size
 
-    def member_status(self, host: str) -> RaftStatus | None:
+    def member_status(self, host: str) -> ConsensusMember | None:
         return self.new.get(host) or self.old.get(host)
 
 
@@ -123,7 +119,7 @@ def read_raft_password_state(site: Site) -> RaftPasswordState:
     context = site.context
     port, own = context.inventory.ports.raft, context.credentials.raft_password
     before = (context.former or context.credentials).raft_password
-    new, old, silent = dict[str, RaftStatus](), dict[str, RaftStatus](), dict[str, str]()
+    new, old, silent = dict[str, ConsensusMember](), dict[str, ConsensusMember](), dict[str, str]()
 
     def query_with_either_password(name: str) -> None:
         try:
@@ -224,10 +220,12 @@ WritePatroniFiles = Callable[[str], None]
 
 def raft_rotation_blockers(site: Site) -> list[str]:
     """Return why the rotation cannot start: all members must be connected, and all replicas streaming."""
-    seen = raft_members.read_raft_status(site)
+    seen = consensus_members.read_consensus(site)
     lines = seen.connectivity_problems
     if not seen.is_healthy and not lines:
-        lines.append("the Raft members do not match the inventory, or have no quorum (kbpg raft status)")
+        lines.append(
+            f"the {seen.title} members do not match the inventory, or have no quorum (kbpg consensus status)"
+        )
     return lines or _describe_non_streaming_replicas(site)
 
 
@@ -252,7 +250,7 @@ def rotate_raft_password(site: Site, write: WritePatroniFiles, pause_options: Pa
             )
         _require_unpaused(site)
         leader = _await_primary_if_quorum(site, seen)
-        host = next_host_to_restart(seen, leader, raft_addresses(site.context))
+        host = next_host_to_restart(seen, leader, member_addresses(site.context))
         if host == leader:
             lines.append(_restart_primary_with_new_password(site, seen, leader, write, pause_options))
         else:
@@ -320,8 +318,8 @@ def _restart_replica_with_new_password(
 ) -> None:
     """Restart the Patroni of a replica with the new password, and wait until it streams again."""
     if leader:
-        if why := why_not_restart_replica(seen, host, leader, raft_addresses(site.context)):
-            raise NotConverged(f"cannot restart {host}: {why}", hint="kbpg raft status")
+        if why := why_not_restart_replica(seen, host, leader, member_addresses(site.context)):
+            raise NotConverged(f"cannot restart {host}: {why}", hint="kbpg consensus status")
         _await_safe_to_restart(site, seen, host)
         if host not in _read_primary_and_replicas(site)[1]:
             await_rewind(site, host)
@@ -378,7 +376,7 @@ def _restart_primary_with_new_password(
 ) -> str:
     """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
     if why := why_not_restart_primary(seen):
-        raise NotConverged(f"cannot restart the primary {leader}: {why}", hint="kbpg raft status")
+        raise NotConverged(f"cannot restart the primary {leader}: {why}", hint="kbpg consensus status")
     _await_condition(
         site,
         f"{' and '.join(seen.new)} to start streaming",
@@ -549,7 +547,9 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
     elif name == "RAFT_PASS":
         for host in context.db_names:
             yield LoginEndpoint(
-                name, f"{host}: Raft", partial(_raft_accepts_password, ports.raft, site.hosts[host])
+                name,
+                f"{host}: {consensus_store(context).title}",
+                partial(_store_accepts_password, context, site.hosts[host]),
             )
     elif name == "PGBOUNCER_AUTH_PASS":
         for proxy in context.proxy_names:
@@ -637,15 +637,11 @@ def _sql_endpoint(
     return LoginEndpoint(name, where, accepts_password)
 
 
-def _raft_accepts_password(port: int, host: Reader, password: Secret) -> bool:
-    """Request a Raft member's status with only this password."""
+def _store_accepts_password(context: Context, host: Reader, password: Secret) -> bool:
     try:
-        fetch_raft_status(host, port, password)
-    except RaftPasswordMismatch:
-        return False
+        return consensus_store(context).accepts_password(host, password)
     except (NotKnown, HostError) as silence:
         raise LoginInconclusive(silence.reason) from silence
-    return True
 
 
 def _rest_api_accepts_password(context: Context, host: Reader, password: Secret) -> bool:
@@ -726,9 +722,9 @@ def rotate(site: Site, names: Collection[str], apply: ApplySteps, pause_options:
     """
     cost: list[str] = []
     if rotation.ROTATED_SEPARATELY in names:
-        write = partial(_write_patroni_files, apply)
-        cost = rotate_raft_password(site, write, pause_options)
-        # All nodes have loaded the new files by now; this records any that an interrupted run did not record
+        if consensus_store(site.context).embedded:
+            cost = rotate_raft_password(site, partial(_write_patroni_files, apply), pause_options)
+        # This is all that etcd needs. With Raft it records the files that an interrupted run did not record
         _raise_if_failed(apply([steps.DB_HOST_PASSWORDS_STEP]))
     if DB_HOST_PASSWORD_KEYS & set(names):
         _raise_if_failed(apply([steps.DB_HOST_PASSWORDS_STEP]))

@@ -94,7 +94,7 @@ def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
         error = NotConverged(
             f"{doubt} that Patroni is {wanted}",
             detail=() if odd else tuple(silent.values()),
-            hint="kbpg raft status",
+            hint="kbpg consensus status",
         )
         if changed and paused:
             _roll_back_pause(site, answering[0], error)
@@ -129,7 +129,7 @@ def _roll_back_pause(site: Site, host: str, cause: KbpgError) -> NoReturn:
         patch_dynamic_config(site, host, CLEAR_PAUSE_PATCH)
     except KbpgError as error:
         cause.detail = (f"could not roll the pause back: {error.message}", *error.detail)
-        cause.hint = "once Raft has a quorum again, run kbpg resume"
+        cause.hint = "once there is a quorum again, run kbpg resume"
         raise cause from error
     raise NotConverged(
         "could not pause Patroni: not every node confirmed the pause, so it was rolled back",

@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 
 import yaml
 
+from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.patroni_change import request_patroni_change
-from kbpg.cluster.raft_members import read_raft_status
 from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
@@ -40,13 +40,15 @@ from kbpg.operations.reinit import (
     patroni_stopped,
 )
 from kbpg.resources.container import read_log_tail
+from kbpg.services.consensus import Raft, member_addresses
 from kbpg.services.data_directory import DataFact, ownership_record_path, parse_json_object
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, make_directory
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
-from kbpg.services.raft import Consensus, raft_addresses, rebuild_start_time, run_command_on_member
+from kbpg.services.quorum import Consensus
+from kbpg.services.raft import rebuild_start_time, run_raft_command
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
@@ -100,21 +102,22 @@ def _require_log_resettable(site: Site, watch: ReplicaInspector, host: str) -> N
     statuses = watch.raft_statuses(site)
     if host in statuses:
         raise Refused(
-            f"refusing to reset the Raft log on {host}: the member is responding", hint="kbpg raft status"
+            f"refusing to reset the Raft log on {host}: the member is responding",
+            hint="kbpg consensus status",
         )
-    if why := why_not_stop_patroni(host, raft_addresses(site.context)[host], seen.leaders, statuses):
-        raise Refused(f"refusing to reset the Raft log on {host}: {why}", hint="kbpg raft status")
+    if why := why_not_stop_patroni(host, member_addresses(site.context)[host], seen.leaders, statuses):
+        raise Refused(f"refusing to reset the Raft log on {host}: {why}", hint="kbpg consensus status")
 
 
 def _await_member_rejoined(site: Site, host: str) -> None:
     """Raises `NotConverged` with the container's log, or `HostError` if the connection to `host` is lost."""
     for _ in site.poll(MEMBER_REJOIN_TIMEOUT, each=(host,)):
-        if _is_connected_member(read_raft_status(site), host):
+        if _is_connected_member(read_consensus(site), host):
             return
     raise NotConverged(
         f"timed out after {MEMBER_REJOIN_TIMEOUT:g} s waiting for {host} to rejoin Raft",
         detail=read_log_tail(site, PATRONI, host),
-        hint="kbpg raft status",
+        hint="kbpg consensus status",
     )
 
 
@@ -295,8 +298,9 @@ def config_without_partners(text: str) -> str:
     """Return the given Patroni configuration without Raft partners."""
     settings = yaml.safe_load(text)
     settings["raft"]["partner_addrs"] = []
-    return "# Written by kbpg raft rebuild, for the time in which this node is alone.\n" + yaml.safe_dump(
-        settings
+    return (
+        "# Written by kbpg consensus rebuild, for the time in which this node is alone.\n"
+        + yaml.safe_dump(settings)
     )
 
 
@@ -334,7 +338,7 @@ class Rebuild:
         """Read the current state, waiting a few seconds for a quorum that is about to form. Changes nothing."""
         site = self.site
         for _ in poll(ELECTION_TIMEOUT, POLL_INTERVAL):
-            consensus = read_raft_status(site)
+            consensus = read_consensus(site)
             if consensus.hosts_with_quorum_and_leader:
                 break
         note = RAFT_REBUILD_STATE.fact(site.context)
@@ -472,7 +476,7 @@ class Rebuild:
         return Refused(f"cannot rebuild Raft: {why}", detail=left)
 
     def _write_state_file(self, name: str, started: str) -> None:
-        text = json.dumps({"id": started, "doing": "kbpg raft rebuild"}) + "\n"
+        text = json.dumps({"id": started, "doing": "kbpg consensus rebuild"}) + "\n"
         RAFT_REBUILD_STATE.write(self._context, self.site.hosts[name], text)
 
     def _stop_patroni(self, name: str) -> None:
@@ -491,7 +495,7 @@ class Rebuild:
     def _is_primary_with_quorum(self, name: str) -> bool:
         node, status = (
             self._read_node_statuses().get(name),
-            read_raft_status(self.site).responding_members.get(name),
+            read_consensus(self.site).responding_members.get(name),
         )
         return bool(node and node.is_primary and status and status.has_quorum)
 
@@ -526,8 +530,8 @@ class Rebuild:
 
     def _has_joined(self, name: str, leader: str, *, add: bool) -> bool:
         address, status = (
-            raft_addresses(self._context)[name],
-            read_raft_status(self.site).responding_members.get(leader),
+            member_addresses(self._context)[name],
+            read_consensus(self.site).responding_members.get(leader),
         )
         if status is None:
             return False
@@ -541,8 +545,12 @@ class Rebuild:
         return streams and status.partners.get(address, False)
 
     def _add_raft_member(self, leader: str, address: str) -> None:
+        store = Raft(self._context)
+        password, former = store.passwords
         try:
-            run_command_on_member(self._context, self.site.hosts[leader], ["add", address])
+            run_raft_command(
+                self.site.hosts[leader], store.member_port, password, ["add", address], former=former
+            )
         except NotKnown as silence:
             self.site.say(f"could not add {address} to Raft yet: {silence.reason}")
 
@@ -563,13 +571,13 @@ class Rebuild:
 
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork:
-    """Only warn: `kbpg raft rebuild` resumes it, and operations that are unsafe until then check for themselves."""
+    """Only warn: `kbpg consensus rebuild` resumes it, and operations that are unsafe until then check again."""
 
     def warn(opening: OpeningSession) -> None:
         if left := RAFT_REBUILD_STATE.hosts_having(context, RAFT_REBUILD_STATE.read_all(opening.make_site())):
             where = ", ".join(left)
             opening.say(
-                f"a Raft rebuild was interrupted (state file on {where}); finish it with kbpg raft rebuild"
+                f"a Raft rebuild was interrupted (state file on {where}); finish it with kbpg consensus rebuild"
             )
 
     return UnfinishedWork(finish=warn)

@@ -23,10 +23,11 @@ from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.host import format_ssh_command
 from kbpg.resources.container import read_log_tail
+from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, streaming_replicas
-from kbpg.services.raft import raft_addresses, require_no_unfinished_rebuild
+from kbpg.services.raft import require_no_unfinished_rebuild
 
 CLONE_BASE_TIMEOUT = 180.0
 """Seconds for Patroni to start, clone and catch up, in addition to the time that depends on the data size."""
@@ -157,10 +158,11 @@ def _require_disk_space(seen: ReplicaState, *, keep: bool) -> None:
 
 def require_safe_to_stop_patroni(site: Site, watch: ReplicaInspector, seen: ReplicaState) -> None:
     """Raise `Refused` if Patroni on the replica's host must not be stopped."""
-    member = raft_addresses(site.context)[seen.host]
+    member = member_addresses(site.context)[seen.host]
     require_no_unfinished_rebuild(site, seen.host)
-    if why := why_not_stop_patroni(seen.host, member, seen.leaders, watch.raft_statuses(site)):
-        raise Refused(f"refusing to stop Patroni on {seen.host}: {why}", hint="kbpg raft status")
+    store = consensus_store(site.context).title
+    if why := why_not_stop_patroni(seen.host, member, seen.leaders, watch.raft_statuses(site), store):
+        raise Refused(f"refusing to stop Patroni on {seen.host}: {why}", hint="kbpg consensus status")
 
 
 def _inspect_containers(site: Site, host: str, fact: ContainersFact) -> Mapping[str, Mapping[str, Any]]:

@@ -46,8 +46,10 @@ from kbpg.services.data_directory import (
 from kbpg.services.docker import (
     BACKUP_CONTAINER,
     BACKUP_SERVER_CONTAINER,
+    BRIDGE_CONTAINERS,
     DB_CONTAINERS,
     DB_EXPORTERS,
+    ETCD_CONTAINER,
     KEEPALIVED_CONTAINER,
     LABEL_INPUTS,
     LABEL_SPEC,
@@ -61,6 +63,7 @@ from kbpg.services.docker import (
 )
 from kbpg.services.files import FileFact
 from kbpg.services.layout import (
+    ETCD,
     HOST_METRICS,
     PATRONI,
     PATRONI_STOP_TIMEOUT,
@@ -76,7 +79,14 @@ from kbpg.services.layout import (
 from kbpg.services.patroni import NodeFact
 from kbpg.services.saved_logs import remove_retired_containers
 from kbpg.services.sql_facts import RowsFact
-from kbpg.steps.images import exporters_image, keepalived_image, patroni_image, prometheus_image, proxy_images
+from kbpg.steps.images import (
+    etcd_image,
+    exporters_image,
+    keepalived_image,
+    patroni_image,
+    prometheus_image,
+    proxy_images,
+)
 
 # --- What is on the hosts, and whether it belongs to this cluster ---
 
@@ -133,7 +143,14 @@ def _container_facts(context: Context, name: str) -> tuple[ContainersFact, ...]:
         PROXY_EXPORTERS,
         PROMETHEUS_CONTAINERS,
     )
-    db = (DB_CONTAINERS, BACKUP_CONTAINER, ContainersFact((PGBACKREST_BACKUP,)), DB_EXPORTERS)
+    db = (
+        DB_CONTAINERS,
+        BACKUP_CONTAINER,
+        ContainersFact((PGBACKREST_BACKUP,)),
+        DB_EXPORTERS,
+        BRIDGE_CONTAINERS,
+        ETCD_CONTAINER,
+    )
     return proxy * (name in context.proxy_names) + db * (name in context.db_names)
 
 
@@ -143,6 +160,7 @@ def _image_names(context: Context) -> tuple[str, ...]:
         patroni_image(context),
         *proxy_images(context),
         keepalived_image(context),
+        etcd_image(context),
         exporters_image(context),
         prometheus_image(context),
     )
@@ -332,7 +350,14 @@ def remove_firewall(host: Writer, *, unit: str = FIREWALL_UNIT_PATH, guard: str 
 # --- Containers, files and images ---
 
 
-DB_ROLE_CONTAINERS = (PATRONI, PGBACKREST, PGBACKREST_BACKUP, POSTGRESQL_METRICS)
+DB_ROLE_CONTAINERS = (
+    PATRONI,
+    ETCD,
+    *BRIDGE_CONTAINERS.names,
+    PGBACKREST,
+    PGBACKREST_BACKUP,
+    POSTGRESQL_METRICS,
+)
 """On a proxy that is not a db host, `PGBACKREST` is the repository server."""
 REMOVE_TIMEOUT = 1800.0
 """Seconds to remove the files of a large database."""
@@ -438,18 +463,18 @@ def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Remove
     proxies = [name for name in site.context.proxy_names if name in site.hosts]
     leaders = [name for name in before.leaders if name in site.hosts]
     replicas = [name for name in site.context.db_names if name in site.hosts and name not in leaders]
-    # The repository server is last: a stopping PostgreSQL archives its last WAL, and would wait for that server
+    # etcd and the repository server are last: a stopping node releases its lock and archives its last WAL
     phases = (
         (proxies, {*DB_ROLE_CONTAINERS, PGBACKREST_SERVER}),
-        (replicas, {PGBACKREST_SERVER}),
-        (leaders, {PGBACKREST_SERVER}),
+        (replicas, {PGBACKREST_SERVER, ETCD}),
+        (leaders, {PGBACKREST_SERVER, ETCD}),
     )
     for names, later in phases:
         if names:
             site.say(f"removing the containers of {', '.join(names)}")
         _run_on_each_host(names, partial(_remove_containers, site, before.stock, removed, later))
-    _run_on_each_host(proxies, partial(_remove_containers, site, before.stock, removed, ()))
     names = list(dict.fromkeys([*proxies, *replicas, *leaders]))
+    _run_on_each_host(names, partial(_remove_containers, site, before.stock, removed, ()))
     site.say(f"removing {'data and configuration' if wanted.with_data else 'configuration'}")
     _run_on_each_host(names, lambda name: _remove_files(site, name, removed, with_data=wanted.with_data))
     if not wanted.keep_images:
@@ -477,10 +502,10 @@ def remove_roles(site: Site, footprint: HostFootprint, roles: Collection[Role]) 
     )
     if "db" in roles:
         _run_removal_script(host.run, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
-    own = {"db": (paths.patroni_dir,), "proxy": _proxy_directories(site.context)}
+    own = {"db": (paths.patroni_dir, paths.etcd_dir), "proxy": _proxy_directories(site.context)}
     directories = [*(path for role in roles for path in own[role]), *map(paths.monitoring_service_dir, gone)]
     _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, *directories)
-    host.run(["rm", "-f", *map(paths.loaded_config_marker, (*gone, *[PATRONI] * ("db" in roles)))])
+    host.run(["rm", "-f", *map(paths.loaded_config_marker, (*gone, *[PATRONI, ETCD] * ("db" in roles)))])
 
 
 def _proxy_directories(context: Context) -> tuple[str, ...]:
@@ -509,7 +534,7 @@ def _remove_containers(
 
 
 def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bool) -> None:
-    """Remove the files that kbpg wrote. The ownership record and the Raft state are removed only with the data."""
+    """Remove the files that kbpg wrote. The ownership record and the consensus data go only with the data."""
     paths, host = host_paths(site.context), site.hosts[name]
     remove_retired_containers(host)
     if revert_live_restore(site.for_place(name), paths.live_restore_state_file):
@@ -519,7 +544,9 @@ def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bo
     )
     _run_removal_script(host.run, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
     host.run(["rmdir", paths.backup_config_dir], check=False)
-    _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.monitoring_dir)
+    _run_removal_script(
+        host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.monitoring_dir, paths.etcd_dir, paths.bridge_dir
+    )
     if name in site.context.proxy_names:
         _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, *_proxy_directories(site.context))
     if name not in site.context.db_names:

@@ -236,7 +236,7 @@ class AdoptionCheck:
             listed = " ".join(sorted(found))
             yield f"{name}: the Raft members are {listed}, expected {' '.join(sorted(members))}"
         elif not status.has_quorum or status.disconnected_partners:
-            yield f"{name}: Raft has no quorum or a member is unreachable; see kbpg raft status"
+            yield f"{name}: Raft has no quorum or a member is unreachable; see kbpg consensus status"
 
 
 def mount_sources(container: Mapping[str, Any]) -> list[str]:

@@ -114,9 +114,10 @@ def _scraper_networks(inventory: Inventory) -> list[Network]:
 
 def _db_port_rules(inventory: Inventory, everywhere: Sequence[Network]) -> tuple[PortRule, ...]:
     ports = inventory.ports
+    consensus = {ports.raft: "Raft", **inventory.consensus_ports}  # a migration uses both stores
     direct = [ip_network(each) for role in inventory.roles for each in role.direct_from]
     return (
-        PortRule(ports.raft, "Raft", _networks(inventory.db)),
+        *(PortRule(port, what, _networks(inventory.db)) for port, what in consensus.items()),
         # Scrapers read only public data; changes need more than network access (patroni.yml.j2, allowlist)
         PortRule(
             ports.patroni, "Patroni's REST API", merge_networks([*everywhere, *_scraper_networks(inventory)])

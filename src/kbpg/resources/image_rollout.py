@@ -32,11 +32,11 @@ class ImageCheckedRollout(OneNodeAtATime):
     def before_change(self, site: Site, impact: Impact) -> None:
         """Raises `Refused` if the image does not fit, or if that cannot be determined."""
         if not self._checked:
-            self._check_image(site)
+            self.check_image(site)
             self._checked = True
         super().before_change(site, impact)
 
-    def _check_image(self, site: Site) -> None:
+    def check_image(self, site: Site) -> None:
         try:
             primary = find_primary(site)
         except Refused:

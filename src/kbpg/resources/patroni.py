@@ -112,7 +112,7 @@ class PrimarySettings:
 
 
 class NoUnfinishedRaftRebuild(Resource):
-    """This host has no state file of an unfinished `kbpg raft rebuild`. Nothing else may start or stop nodes then.
+    """This host has no state file of an unfinished Raft rebuild. Nothing else may start or stop nodes then.
 
     Some nodes then have an empty Raft directory, one may have no partners, and others still have the old Raft state:
     starting them as they are could split the cluster in two.
@@ -136,11 +136,11 @@ class NoUnfinishedRaftRebuild(Resource):
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return [
             f"a Raft rebuild has not finished: {'; '.join(change.diff_lines())}",
-            "hint: run kbpg raft rebuild to finish it",
+            "hint: run kbpg consensus rebuild to finish it",
         ]
 
     def fix(self, site: Site, change: Change) -> None:
-        raise Refused("a Raft rebuild has not finished", hint="kbpg raft rebuild")
+        raise Refused("a Raft rebuild has not finished", hint="kbpg consensus rebuild")
 
 
 class SameRaftPassword(Resource):

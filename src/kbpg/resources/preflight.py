@@ -37,6 +37,7 @@ from kbpg.services.docker import (
     BACKUP_CONTAINER,
     BACKUP_SERVER_CONTAINER,
     DB_EXPORTERS,
+    ETCD_CONTAINER,
     LABEL_SPEC,
     PROMETHEUS_CONTAINERS,
     PROXY_EXPORTERS,
@@ -248,6 +249,7 @@ class HostRequirements:
         others = (
             BACKUP_CONTAINER,
             BACKUP_SERVER_CONTAINER,
+            ETCD_CONTAINER,
             DB_EXPORTERS,
             PROXY_EXPORTERS,
             PROMETHEUS_CONTAINERS,
@@ -439,8 +441,8 @@ def check_majority_has_data(subject: PreflightSubject) -> PreflightProblem | Non
     return PreflightProblem(
         f"there is no primary, and {', '.join(without)} {'has' if len(without) == 1 else 'have'} no data of the "
         f"recorded cluster (system identifier {'/'.join(sorted(recorded))}): a majority of the db hosts must have it",
-        f"bring back the hosts with the data, or run `kbpg raft rebuild {options}` and then kbpg again to clone the "
-        "empty hosts"
+        f"bring back the hosts with the data, or run `kbpg consensus rebuild {options}` and then kbpg again to "
+        "clone the empty hosts"
         if holding
         else f"bring back the hosts with the data; to create a new, empty cluster, remove {path} on every db host",
     )

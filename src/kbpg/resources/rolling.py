@@ -17,8 +17,8 @@ from kbpg.engine.model import POLL_INTERVAL, Impact, Site
 from kbpg.errors import NotConverged
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.probe import Probe
+from kbpg.services.consensus import consensus_store, member_addresses, member_status_fact
 from kbpg.services.patroni import NodeFact, StreamingReplica, primary_from_facts, streaming_replicas
-from kbpg.services.raft import raft_status_fact
 
 JOIN_DEADLINE = 180.0
 """Seconds, excluding cloning time, for newly started nodes to stream before a serving node is restarted."""
@@ -33,9 +33,9 @@ NOT_SYNCHRONOUS_SUFFIX = "synchronous yet"
 class OneNodeAtATime:
     """Changes db hosts one at a time: first those that need no restart, then the replicas, the primary last.
 
-    Before a serving node is restarted, all others must be healthy: every replica is streaming, and every Raft member
-    has a quorum. The primary is restarted only after a switchover. Replicas that are not streaming, for example
-    after an address change, come first, since no other node could be restarted before them.
+    Before a serving node is restarted, all others must be healthy: every replica is streaming, and every member of
+    the consensus store has a quorum. The primary is restarted only after a switchover. Replicas that are not
+    streaming come first, since no other node could be restarted before them.
 
     Nodes that are down are started in the order of their Raft addresses, each once the previous one is listening: a
     member connects to those whose address sorts before its own, as text, and retries only after a second
@@ -47,12 +47,13 @@ class OneNodeAtATime:
         ports = context.inventory.ports
         self._context, self._manner = context, pause_options
         self._node = NodeFact(ports.patroni)
-        self._raft = raft_status_fact(context)
-        self._members = {host.name: f"{host.address}:{ports.raft}" for host in context.inventory.db}
+        self._store = consensus_store(context)
+        self._status = member_status_fact(context)
+        self._members = member_addresses(context)
         self._joining = False
         self.problems: dict[str, str] = {}
         """By proxy: problems during switchovers that may keep clients waiting longer."""
-        self.facts: tuple[Fact[object], ...] = (self._node, self._raft)
+        self.facts: tuple[Fact[object], ...] = (self._node, self._status)
 
     def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         def sort_key(place: str) -> tuple[bool, bool, bool, str]:
@@ -109,7 +110,7 @@ class OneNodeAtATime:
     def after_change(self, site: Site, impact: Impact) -> None:
         """After a restart, wait for a healthy cluster; after a start, for the node's Raft port."""
         if impact < Impact.RESTART:
-            self._wait_for_raft_port(site)
+            self._wait_for_member_port(site)
             return
         self._wait_until_healthy(site)
 
@@ -124,12 +125,12 @@ class OneNodeAtATime:
             f"timed out after {REJOIN_TIMEOUT:g} s waiting for the cluster to be healthy: {'; '.join(problems)}"
         )
 
-    def _wait_for_raft_port(self, site: Site) -> None:
+    def _wait_for_member_port(self, site: Site) -> None:
         """A timeout is not an error: the probe that follows reports it, with the node's log."""
         ends = time.monotonic() + LISTEN_DEADLINE
         while time.monotonic() < ends:
             with suppress(ConnectionError, TimeoutError):
-                site.host.open_tcp(self._context.inventory.ports.raft).close()
+                site.host.open_tcp(self._store.member_port).close()
                 return
             time.sleep(0.05)
 
@@ -146,7 +147,7 @@ class OneNodeAtATime:
             return [reason.reason]
         problems = [f"{n} is not streaming" for n in names if n != leader and n not in streaming]
         problems += self._synchronous_standby_problems(streaming, without)
-        return problems + [text for name in names for text in self._raft_problems(facts, name, without)]
+        return problems + [text for name in names for text in self._quorum_problems(facts, name, without)]
 
     def _synchronous_standby_problems(
         self, streaming: Mapping[str, StreamingReplica], without: str | None
@@ -163,25 +164,26 @@ class OneNodeAtATime:
             return [f"{n} is not {NOT_SYNCHRONOUS_SUFFIX}" for n in streaming if n not in {*counted, without}]
         return [] if counted else [f"no replica is {NOT_SYNCHRONOUS_SUFFIX}"]
 
-    def _raft_problems(self, facts: Facts, name: str, without: str | None) -> Iterable[str]:
+    def _quorum_problems(self, facts: Facts, name: str, without: str | None) -> Iterable[str]:
         """Return whether this member lacks a quorum, or cannot reach a member other than `without`."""
         try:
-            status = facts.get(self._raft, name)
+            status = facts.get(self._status, name)
         except NotKnown as reason:
             return [f"{name}: {reason.reason}"]
         if not status.has_quorum:
-            return [f"{name} has no Raft quorum"]
+            return [f"{name} has no {self._store.title} quorum"]
         spared = self._members.get(without or "")
         away = [partner for partner in status.disconnected_partners if partner != spared]
         return [
-            f"{name} cannot reach Raft member {partner}{self._stale_member_hint(partner)}" for partner in away
+            f"{name} cannot reach {self._store.title} member {partner}{self._stale_member_hint(partner)}"
+            for partner in away
         ]
 
     def _stale_member_hint(self, partner: str) -> str:
-        """Return a hint for a Raft member that is no longer in the inventory, such as a host's old address."""
+        """Return a hint for a member that is no longer in the inventory, such as a host's old address."""
         if partner in self._members.values():
             return ""
-        return f", which is not in the inventory (kbpg raft remove-member {shlex.quote(partner)})"
+        return f", which is not in the inventory (kbpg consensus remove-member {shlex.quote(partner)})"
 
 
 class OneProxyAtATime:

@@ -13,6 +13,8 @@ from kbpg.hosts.host import CombinedQueries, Output, Reader
 from kbpg.inventory.model import Inventory
 from kbpg.services.layout import (
     ALERTMANAGER,
+    BRIDGE,
+    ETCD,
     HAPROXY,
     HOST_METRICS,
     KEEPALIVED,
@@ -23,6 +25,7 @@ from kbpg.services.layout import (
     PGBOUNCER_METRICS,
     POSTGRESQL_METRICS,
     PROMETHEUS,
+    RAFT_VOTER,
     WAL_STREAM,
 )
 
@@ -111,6 +114,8 @@ BACKUP_CONTAINER = ContainersFact((PGBACKREST,))
 """A separate fact: not every cluster has backups, and not every proxy has a repository."""
 BACKUP_SERVER_CONTAINER = ContainersFact((PGBACKREST_SERVER,))
 KEEPALIVED_CONTAINER = ContainersFact((KEEPALIVED,))
+ETCD_CONTAINER = ContainersFact((ETCD,))
+BRIDGE_CONTAINERS = ContainersFact((BRIDGE, RAFT_VOTER))
 STREAM_CONTAINER = ContainersFact((WAL_STREAM,))
 DB_EXPORTERS = ContainersFact((HOST_METRICS, POSTGRESQL_METRICS))
 PROXY_EXPORTERS = ContainersFact((HOST_METRICS, PGBOUNCER_METRICS))

@@ -18,6 +18,9 @@ PGBACKREST_BACKUP = "pgbackrest-backup"
 PGBACKREST_SERVER = "pgbackrest-server"
 """The repository server on a combined host, where `PGBACKREST` is the backup agent."""
 KEEPALIVED = "keepalived"
+ETCD = "etcd"
+BRIDGE, RAFT_VOTER = "kbpg-consensus-bridge", "kbpg-raft-voter"
+"""On the db hosts, only during a migration between Raft and etcd."""
 WAL_STREAM = "kbpg-wal-stream"
 HOST_METRICS = "kbpg-host-metrics"
 POSTGRESQL_METRICS = "kbpg-postgresql-metrics"
@@ -58,7 +61,7 @@ class Layout:
 
     @property
     def postgres_dir(self) -> str:
-        """The parent of PostgreSQL's and Raft's data directories."""
+        """The parent of the data directories of PostgreSQL and the consensus store."""
         return f"{self.base}/postgres"
 
     @property
@@ -80,6 +83,21 @@ class Layout:
     def raft_dir(self) -> str:
         """Raft's log and snapshots."""
         return f"{self.base}/postgres/raft"
+
+    @property
+    def etcd_data_dir(self) -> str:
+        """etcd's data, and its root password."""
+        return f"{self.base}/postgres/etcd"
+
+    @property
+    def etcd_dir(self) -> str:
+        """etcd's certificates and scripts."""
+        return f"{self.base}/etcd"
+
+    @property
+    def bridge_dir(self) -> str:
+        """The script and the settings of `BRIDGE` and `RAFT_VOTER`."""
+        return f"{self.base}/consensus-bridge"
 
     @property
     def patroni_dir(self) -> str:

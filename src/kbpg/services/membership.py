@@ -1,7 +1,7 @@
 """Find the hosts that the installed cluster still has, but the inventory no longer lists.
 
 Patroni's configuration on each host names all db hosts and proxies until step 02 rewrites it, so an interrupted
-removal is found again. A db host that returns later is found as a Raft member.
+removal is found again. A db host that returns later is found as a member of the consensus store.
 """
 
 from __future__ import annotations
@@ -12,12 +12,13 @@ from dataclasses import dataclass, replace
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
 from kbpg.inventory.model import Role
+from kbpg.services.consensus import member_status_fact
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
-from kbpg.services.raft import RaftFact, raft_status_fact
+from kbpg.services.quorum import MemberFact
 
 # These match what templates/patroni/patroni.yml.j2 renders
-_OWN_ADDRESS = re.compile(r"^  self_addr: \W?([0-9.]+):", re.MULTILINE)
+_OWN_ADDRESS = re.compile(r"^  connect_address: \W?([0-9.]+):", re.MULTILINE)
 _DB_ADDRESS = re.compile(r" replication replicator (?!127\.0\.0\.1/)([0-9.]+)/32 ")
 _PROXY_ADDRESS = re.compile(r" all replicator,rewind_user ([0-9.]+)/32 reject")
 
@@ -35,14 +36,14 @@ def _config_fact(context: Context) -> FileFact:
     return FileFact(f"{host_paths(context).patroni_dir}/patroni.yml")
 
 
-def _raft_fact(context: Context) -> RaftFact:
-    return replace(raft_status_fact(context), settling=0.0)
+def _member_fact(context: Context) -> MemberFact:
+    return replace(member_status_fact(context), settling=0.0)
 
 
 def membership_facts(context: Context) -> FactsByHost:
     return merge_facts(
         dict.fromkeys(context.host_names, (_config_fact(context),)),
-        dict.fromkeys(context.db_names, (_raft_fact(context),)),
+        dict.fromkeys(context.db_names, (_member_fact(context),)),
     )
 
 
@@ -58,7 +59,7 @@ def find_departures(context: Context, facts: Facts) -> list[Departure]:
             proxies.update(_PROXY_ADDRESS.findall(text))
             moved |= {own: host.name for own in _OWN_ADDRESS.findall(text) if own != host.address}
     for name in context.db_names:
-        if status := facts.get_or_none(_raft_fact(context), name):
+        if status := facts.get_or_none(_member_fact(context), name):
             db.update(partner.rpartition(":")[0] for partner in status.partners)
     left: dict[Role, set[str]] = {
         "db": db - {host.address for host in inventory.db},

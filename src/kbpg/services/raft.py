@@ -1,4 +1,4 @@
-"""Query the Raft members with the utility commands of pysyncobj's wire protocol, and assess the Raft cluster.
+"""Query the Raft members with the utility commands of pysyncobj's wire protocol.
 
 Messages are zlib-compressed pickles, encrypted with a key derived from the Raft password (`encryptor.py` and
 `tcp_connection.py` of pysyncobj 0.3.17). Unpickling would let anyone with that password execute code, so this client
@@ -16,7 +16,6 @@ import struct
 import threading
 import time
 import zlib
-from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import lru_cache
@@ -26,14 +25,14 @@ from cryptography.fernet import Fernet, InvalidToken
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 
-from kbpg.engine.context import Context
-from kbpg.engine.facts import CallFact, Facts, NotKnown
+from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Reader, journaled_change
 from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.files import FileState
+from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 
 if TYPE_CHECKING:
@@ -58,7 +57,7 @@ def require_no_unfinished_rebuild(site: Site, host: str) -> None:
     if left := RAFT_REBUILD_STATE.hosts_having(site.context, facts):
         raise Refused(
             f"cannot start Patroni on {host}: a Raft rebuild is unfinished (state file on {', '.join(left)})",
-            hint="kbpg raft rebuild",
+            hint="kbpg consensus rebuild",
         )
     try:
         facts.get(RAFT_REBUILD_STATE.fact(site.context), host)
@@ -87,55 +86,23 @@ MALFORMED_RESPONSE_ERRORS = (ArithmeticError, AttributeError, ImportError, Looku
 """What parsing a malformed response may raise. pickle's manual ("Exceptions") names some and rules out none."""
 
 
-@dataclass(frozen=True)
-class RaftStatus:
-    """One member's view of the Raft cluster.
-
-    `address`, `leader` and the keys of `partners` are "address:port" as the member reports them; `partners` maps
-    each to whether it is connected. `state` is follower, candidate or leader.
-    """
-
-    leader: str | None
-    has_quorum: bool
-    term: int
-    commit_index: int
-    log_length: int
-    partners: dict[str, bool]
-    address: str = ""
-    state: str = ""
-
-    @property
-    def member_count(self) -> int:
-        """Return the number of Raft members, according to this one."""
-        return len(self.partners) + 1
-
-    @property
-    def disconnected_partners(self) -> tuple[str, ...]:
-        return tuple(partner for partner, connected in self.partners.items() if not connected)
-
-
 class RaftPasswordMismatch(NotKnown):
     """The member uses a different password, or closed the connection as it would in that case."""
 
 
 @dataclass(frozen=True)
-class RaftFact(CallFact[RaftStatus]):
-    """The Raft status of the host's own member. `former` is the previous password during a rotation.
-
-    `settling` overrides `RECONNECT_GRACE`, for callers that only display the status and do not act on it.
-    """
+class RaftFact(MemberFact):
+    """The Raft status of the host's own member. `former` is the previous password during a rotation."""
 
     port: int
     password: Secret
     former: Secret | None = None
-    settling: float | None = None
-    live = True
 
     @property
     def key(self) -> str:
         return f"raft:{self.port}"
 
-    def fetch(self, reader: Reader) -> RaftStatus:
+    def fetch(self, reader: Reader) -> ConsensusMember:
         """Return the status. Raises `NotKnown` if the member is not responding or the password differs.
 
         A partner is reported as disconnected only after `RECONNECT_GRACE` or `settling` seconds.
@@ -149,7 +116,7 @@ class RaftFact(CallFact[RaftStatus]):
 
 def fetch_raft_status(
     reader: Reader, port: int, password: Secret, *, former: Secret | None = None
-) -> RaftStatus:
+) -> ConsensusMember:
     """Return the current status of the host's member. Raises the same errors as `run_raft_command`."""
     return _parse_status(run_raft_command(reader, port, password, ["status"], former=former))
 
@@ -200,7 +167,7 @@ def _describe_bad_response(error: Exception) -> str:
     return f"unexpected response ({type(error).__name__}: {error})"
 
 
-def _parse_status(answer: Any) -> RaftStatus:
+def _parse_status(answer: Any) -> ConsensusMember:
     """Parse a member's response to `status`. Raises `NotKnown` if it is malformed."""
     if not isinstance(answer, dict):
         raise NotKnown(f"Raft returned {type(answer).__name__} instead of its status")
@@ -210,10 +177,10 @@ def _parse_status(answer: Any) -> RaftStatus:
         raise NotKnown(_describe_bad_response(error)) from None
 
 
-def _status_from_dict(answer: dict[str, Any]) -> RaftStatus:
+def _status_from_dict(answer: dict[str, Any]) -> ConsensusMember:
     prefix = "partner_node_status_server_"
     leader = answer.get("leader")
-    return RaftStatus(
+    return ConsensusMember(
         leader=str(leader) if leader is not None else None,
         has_quorum=bool(answer["has_quorum"]),
         term=int(answer["raft_term"]),
@@ -307,154 +274,3 @@ class _RaftConnection:
                 raise EOFError
             data += piece
         return data
-
-
-# --- The whole Raft cluster ---
-
-
-@dataclass(frozen=True)
-class Consensus:
-    """The views of all members.
-
-    `members` has the inventory's addresses ("address:port") by host name. `seen` has the status of each host's
-    member, or the reason why it is unknown.
-    """
-
-    members: Mapping[str, str]
-    seen: Mapping[str, RaftStatus | str]
-
-    @property
-    def responding_members(self) -> dict[str, RaftStatus]:
-        """Return the statuses of the members that responded, by host name."""
-        return {name: status for name, status in self.seen.items() if isinstance(status, RaftStatus)}
-
-    @property
-    def hosts_with_quorum(self) -> list[str]:
-        """Return the hosts whose member reports a quorum, unless its leader reports none.
-
-        A member that lost its log counts only its configured partners until a leader tells it about the others. With
-        ghost members, it may therefore report a quorum for a few seconds while the leader knows that there is none.
-        """
-        answering = self.responding_members
-        without = {self.members[name] for name, status in answering.items() if not status.has_quorum}
-        return [n for n, status in answering.items() if status.has_quorum and status.leader not in without]
-
-    @property
-    def hosts_with_quorum_and_leader(self) -> list[str]:
-        """Return the `hosts_with_quorum` whose member knows a leader."""
-        return [name for name in self.hosts_with_quorum if self.responding_members[name].leader]
-
-    @property
-    def members_not_in_inventory(self) -> dict[str, list[str]]:
-        """Return the members that are not in the inventory, each with the hosts that still count it."""
-        known, found = set(self.members.values()), dict[str, list[str]]()
-        for name, status in self.responding_members.items():
-            for partner in status.partners:
-                if partner not in known:
-                    found.setdefault(partner, []).append(name)
-        return found
-
-    @property
-    def connectivity_problems(self) -> list[str]:
-        """Return one line for each unresponsive member, and for each partner that a member cannot reach."""
-        silent = [f"{name}: {why}" for name, why in self.seen.items() if isinstance(why, str)]
-        found = self.responding_members.items()
-        return silent + [
-            f"{name} cannot reach {partner}"
-            for name, status in found
-            for partner in status.disconnected_partners
-        ]
-
-    @property
-    def is_healthy(self) -> bool:
-        """Return whether all members respond, reach each other, agree on the leader, and count no ghost member."""
-        statuses = list(self.responding_members.values())
-        whole = len(statuses) == len(self.members) and not any(s.disconnected_partners for s in statuses)
-        sizes = {s.member_count for s in statuses} == {len(self.members)}
-        return (
-            whole
-            and sizes
-            and len({s.leader for s in statuses}) == 1
-            and len(self.hosts_with_quorum_and_leader) == len(statuses)
-        )
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "healthy": self.is_healthy,
-            "quorum": bool(self.hosts_with_quorum_and_leader),
-            "ghosts": self.members_not_in_inventory,
-            "members": [self._member_json(name, address) for name, address in self.members.items()],
-        }
-
-    def _member_json(self, name: str, address: str) -> dict[str, Any]:
-        status = self.seen.get(name, "was not asked")
-        if isinstance(status, str):
-            return {"host": name, "address": address, "error": status}
-        return {
-            "host": name,
-            "address": address,
-            "state": status.state,
-            "leader": status.leader,
-            "quorum": status.has_quorum,
-            "term": status.term,
-            "commit_index": status.commit_index,
-            "log_length": status.log_length,
-            "partners": status.partners,
-        }
-
-
-def raft_addresses(context: Context) -> dict[str, str]:
-    """Return the inventory's Raft addresses by host name."""
-    return {host.name: f"{host.address}:{context.inventory.ports.raft}" for host in context.inventory.db}
-
-
-def raft_status_fact(context: Context) -> RaftFact:
-    """Return the fact for a member's status. During an unfinished rotation it also tries the previous password."""
-    own = context.credentials.raft_password
-    before = context.former.raft_password if context.former else own
-    return RaftFact(context.inventory.ports.raft, own, before if before != own else None)
-
-
-def run_command_on_member(context: Context, host: Reader, words: list[str]) -> Any:
-    """Call `run_raft_command` with the cluster's port and passwords. Raises `NotKnown`."""
-    fact = raft_status_fact(context)
-    return run_raft_command(host, fact.port, fact.password, words, former=fact.former)
-
-
-def raft_cluster_state(facts: Facts, context: Context) -> Consensus:
-    """Return the views of all members, from facts that were already gathered."""
-    fact = raft_status_fact(context)
-    seen: dict[str, RaftStatus | str] = {}
-    for name in context.db_names:
-        try:
-            seen[name] = facts.get(fact, name)
-        except NotKnown as reason:
-            seen[name] = reason.reason
-    return Consensus(raft_addresses(context), seen)
-
-
-def keeps_quorum_without(status: RaftStatus, address: str) -> bool:
-    """Return whether, in this member's view, Raft keeps its quorum while `address` is down.
-
-    Raft needs more than half of all members that it counts, including ghosts (`__onTick` in pysyncobj/syncobj.py).
-    """
-    connected = [partner for partner, up in status.partners.items() if up and partner != address]
-    present = len(connected) + (status.address != address)
-    return present > status.member_count / 2
-
-
-def removal_refusal_reason(seen: Consensus, address: str) -> str | None:
-    """Return why `address` must not be removed from Raft, or None.
-
-    A responding member that is in the inventory would add itself again at once. An unresponsive one that is in the
-    inventory counts towards the quorum on purpose.
-    """
-    if not seen.hosts_with_quorum_and_leader:
-        return "Raft has no quorum, which is required to change its members"
-    host = next((name for name, wanted in seen.members.items() if wanted == address), None)
-    if host and host in seen.responding_members:
-        return f"{address} is {host}, which is in the inventory and is responding"
-    counted = [name for name, status in seen.responding_members.items() if address in status.partners]
-    if not counted:
-        return f"{address} is not a Raft member"
-    return None

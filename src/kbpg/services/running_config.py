@@ -122,7 +122,7 @@ def _parse_secrets_file(text: str) -> RunningPatroniConfig:
         {
             "scope": "",
             "name": "",
-            "raft": found["raft"]["password"],
+            "raft": (found.get("etcd3") or found["raft"])["password"],
             "rest": [rest["username"], rest["password"]],
             "roles": {kind: [each["username"], each["password"]] for kind, each in roles.items()},
         }

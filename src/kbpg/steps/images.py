@@ -19,6 +19,7 @@ from kbpg.services.templates import render, templates_directory
 HAPROXY_IMAGE = "kbpg-haproxy:latest"
 PGBOUNCER_IMAGE = "kbpg-pgbouncer:latest"
 KEEPALIVED_IMAGE = "kbpg-keepalived:latest"
+ETCD_IMAGE = "kbpg-etcd:latest"
 EXPORTERS_IMAGE = "kbpg-exporters:latest"
 PROMETHEUS_IMAGE = "kbpg-prometheus:latest"
 
@@ -42,6 +43,10 @@ def proxy_images(context: Context) -> tuple[ImageSpec, ImageSpec]:
 def keepalived_image(context: Context) -> ImageSpec:
     """Return the image with keepalived, which adds one layer to that of the proxies."""
     return _image_spec(context, KEEPALIVED_IMAGE, "keepalived/Dockerfile.j2")
+
+
+def etcd_image(context: Context) -> ImageSpec:
+    return _image_spec(context, ETCD_IMAGE, "etcd/Dockerfile.j2")
 
 
 def exporters_image(context: Context) -> ImageSpec:

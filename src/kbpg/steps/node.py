@@ -38,7 +38,7 @@ from kbpg.resources.container import (
 from kbpg.resources.files import File
 from kbpg.resources.patroni import restart_impact
 from kbpg.resources.probe import Probe
-from kbpg.services import patroni
+from kbpg.services import etcd, patroni
 from kbpg.services.docker import DB_CONTAINERS, signal_container_command
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
@@ -72,7 +72,7 @@ def tls_file_resources(
     context: Context,
     host: Host,
     directory: str,
-    marker: str,
+    marker: str | None,
     *,
     bundle: bool = False,
     owner: str = OWNER,
@@ -260,6 +260,7 @@ def render_patroni_secrets(context: Context, host: Host) -> str:
         host=host,
         credentials=context.credentials,
         rest_user=REST_USER,
+        etcd_user=etcd.patroni_user,
         tls=context.tls,
     )
 
@@ -321,7 +322,7 @@ def _pg_isready_command(address: str, superuser: str) -> str:
 def _startup_settings_digest(context: Context, host: Host) -> str:
     """Return a digest of what is read only at startup: name, scope, address and the watchdog.
 
-    Raft's partners are not part of it: a running member learns of every change from Raft's log.
+    The other members of the consensus store are not part of it: Patroni learns of changes from the store.
     """
     ports = context.inventory.ports
     parts = [
@@ -329,7 +330,7 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
         host.name,
         host.address,
         ports.patroni,
-        ports.raft,
+        *context.inventory.consensus_ports,
         WATCHDOG.revision,
     ]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]
@@ -338,7 +339,7 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
 def _reload_patroni(context: Context, site: Site) -> None:
     """Make Patroni reload its files. Raises `HostError`, with its log if it is not responding.
 
-    A starting Patroni does not respond until Raft has a quorum, which may need the other nodes. It has already read
+    A starting Patroni does not respond until it has a quorum, which may need the other nodes. It has already read
     the files if its container started after they were written, as when an earlier run was killed in between. A
     Patroni that does not know the new password yet, or whose certificate has expired, gets SIGHUP instead, which
     tini, the container's PID 1, forwards.

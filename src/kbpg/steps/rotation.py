@@ -13,7 +13,7 @@ from kbpg.resources.files import File
 from kbpg.resources.probe import Probe
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
-from kbpg.steps import ALL, s02_patroni, s04_pgbouncer, s05_pgvector
+from kbpg.steps import ALL, consensus, s02_patroni, s04_pgbouncer, s05_pgvector
 from kbpg.steps.node import CertificateFile, patroni_file_resources
 from kbpg.steps.settings import select_stages
 
@@ -43,8 +43,9 @@ def db_host_password_stages(context: Context) -> Sequence[Stage]:
     )
     return [
         *select_stages(every, (*REQUIREMENT_TITLES, *ROLE_TITLES)),
+        *select_stages(every, (), (consensus.USER,)),
         Stage("files", files),
-        *select_stages(every, RELOAD_TITLES),
+        *select_stages(every, RELOAD_TITLES, (consensus.FORMER_USERS,)),
     ]
 
 

@@ -17,9 +17,11 @@ from kbpg.resources.firewall import FirewallRules, FirewallUnit, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
 from kbpg.resources.preflight import HostRequirements, Preflight, RequiredPort
 from kbpg.resources.system import Docker, DockerAtBoot, Nftables, TimeService
+from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import (
     ALERTMANAGER,
+    ETCD,
     HAPROXY,
     HOST_METRICS,
     OWNER,
@@ -97,10 +99,14 @@ def host_requirements(context: Context, host: Host) -> HostRequirements:
 
 def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     ports, at = context.inventory.ports, host.address
+    holder = PATRONI if consensus_store(context).embedded else ETCD
     return (
         RequiredPort(ports.postgresql, "PostgreSQL", PATRONI, (at, LOOPBACK)),
         RequiredPort(ports.patroni, "Patroni's REST API", PATRONI, (at,)),
-        RequiredPort(ports.raft, "Raft", PATRONI, (at,)),
+        *(
+            RequiredPort(port, what, holder, (at,))
+            for port, what in context.inventory.consensus_ports.items()
+        ),
     )
 
 

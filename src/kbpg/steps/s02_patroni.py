@@ -50,7 +50,7 @@ from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpda
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
-from kbpg.steps import s07_backup
+from kbpg.steps import consensus, s07_backup
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import (
     cluster_healthy_probe,
@@ -94,6 +94,7 @@ def stages(context: Context) -> Sequence[Stage]:
             if needed
             else ()
         ),
+        *consensus.stages_before_nodes(context),
         *(s07_backup.initial_restore_stages(context, context.initial_data) if context.initial_data else ()),
         *(_adoption_stages(context) if context.adopting else _managed_node_stages(context)),
         Stage(CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
@@ -102,6 +103,7 @@ def stages(context: Context) -> Sequence[Stage]:
             "finish bootstrap",
             (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap_file(context).path)),),
         ),
+        *consensus.stages_after_nodes(context),
         *leftover_stages(context),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),
         Stage(CONFIGURATION, (Placed(CLUSTER, DynamicConfig(context)),)),

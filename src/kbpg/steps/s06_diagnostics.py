@@ -13,9 +13,9 @@ from kbpg.inventory.rules import FIXED_HNSW
 from kbpg.inventory.types import read_only_database_name
 from kbpg.resources.probe import Probe
 from kbpg.services import patroni
+from kbpg.services.consensus import consensus_store, member_addresses, member_status_fact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import ClusterFact, NodeFact
-from kbpg.services.raft import raft_status_fact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.s03_haproxy import primary_route_probe
 from kbpg.steps.s05_pgvector import pgvector_version_probe, vector_query_probe
@@ -35,7 +35,7 @@ def stages(context: Context) -> Sequence[Stage]:
     nodes = [
         Placed(name, check(context, name))
         for name in context.db_names
-        for check in (_raft_quorum_probe, pgvector_version_probe)
+        for check in (_quorum_probe, pgvector_version_probe)
     ]
     proxies = [
         Placed(name, check(context, name))
@@ -104,13 +104,11 @@ def _replication_probe(context: Context) -> Probe:
     )
 
 
-def _raft_quorum_probe(context: Context, host: str) -> Probe:
-    """This Raft member has a quorum and reaches all its partners, except those excluded by `--limit`."""
+def _quorum_probe(context: Context, host: str) -> Probe:
+    """This member of the consensus store has a quorum, and reaches all partners within `--limit`."""
     inventory = context.inventory
-    fact = raft_status_fact(context)
-    spared = {
-        f"{inventory.host(name).address}:{inventory.ports.raft}" for name in context.db_names_outside_limit
-    }
+    fact = member_status_fact(context)
+    spared = {member_addresses(context)[name] for name in context.db_names_outside_limit}
 
     def read_state(facts: Facts) -> State:
         status = facts.get(fact, host)
@@ -122,7 +120,13 @@ def _raft_quorum_probe(context: Context, host: str) -> Probe:
         }
 
     wanted: State = {"quorum": True, "partners": len(inventory.db) - 1, "unreachable": "none"}
-    return Probe("Raft quorum, all partners", wanted, read_state, [(host, fact)], deadline=SETTLE_DEADLINE)
+    return Probe(
+        f"{consensus_store(context).title} quorum, all partners",
+        wanted,
+        read_state,
+        [(host, fact)],
+        deadline=SETTLE_DEADLINE,
+    )
 
 
 def _read_only_query_probe(context: Context, proxy: str) -> Probe:

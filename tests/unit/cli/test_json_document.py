@@ -26,14 +26,14 @@ from kbpg.health.repair import RepairAttempt, RepairVerdict
 from kbpg.health.status import ClusterStatus, MemberStatus, ProxyStatus
 from kbpg.inventory.load import load
 from kbpg.operations.config import ConfigComparison
-from kbpg.services.raft import Consensus, RaftStatus
+from kbpg.services.quorum import Consensus, ConsensusMember
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "json.md"
 WITHOUT = {"psql", "logs", "lab up", "lab down", "lab ssh", "inventory schema"}
 """The commands that ignore --json, as docs/json.md states."""
 REPAIR = Repair(Action.REINITIALIZE, "db-2", "clone db-2 anew from db-1")
 FINDING = Finding("replica-lag", Severity.WARNING, "db-2", "title", "seen", "why", "remedy", repair=REPAIR)
-STATUS = RaftStatus("192.0.2.1:7000", True, 3, 100, 10, {"192.0.2.1:7000": True}, state="follower")
+STATUS = ConsensusMember("192.0.2.1:7000", True, 3, 100, 10, {"192.0.2.1:7000": True}, state="follower")
 CONSENSUS = Consensus(
     {"db-1": "192.0.2.1:7000", "db-2": "192.0.2.2:7000"}, {"db-1": "no answer", "db-2": STATUS}
 ).to_json()
@@ -85,8 +85,8 @@ def test_every_command_has_a_section() -> None:
         ("kbpg diagnose --json", 0, {*diagnosed(Diagnosis((), 0), {}), "repairs"}),
         ("kbpg diagnose --json", 1, set(RepairAttempt(FINDING, RepairVerdict.MENDED).to_json())),
         ("kbpg diagnose --json", 2, set(FINDING.to_json())),
-        ("kbpg raft status --json", 0, set(CONSENSUS)),
-        ("kbpg raft status --json", 1, {key for member in CONSENSUS["members"] for key in member}),
+        ("kbpg consensus status --json", 0, set(CONSENSUS)),
+        ("kbpg consensus status --json", 1, {key for member in CONSENSUS["members"] for key in member}),
         ("kbpg status --json", 0, set(status(STANDING))),
         ("kbpg status --json", 1, names(MemberStatus)),
         ("kbpg status --json", 2, names(ProxyStatus)),

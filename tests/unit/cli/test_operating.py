@@ -121,7 +121,7 @@ def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         (
             ["raft", "status", "--limit", "db-1"],
-            ["error: raft status does not accept --limit: Raft spans all db hosts"],
+            ["error: consensus status does not accept --limit: Raft spans all db hosts"],
         ),
         (
             ["raft", "rebuild", "--without", "db-4"],

@@ -15,7 +15,7 @@ from kbpg.cluster.replicas import (
     why_not_replace_data,
     why_not_stop_patroni,
 )
-from kbpg.services.raft import RaftStatus
+from kbpg.services.quorum import ConsensusMember
 
 GB = 1 << 30
 FIT = ReplicaState(
@@ -85,9 +85,9 @@ def test_clone_needs_more_disk_space_than_the_primary_uses() -> None:
     assert disk_space_for_clone(10 * GB) == 11 * GB + CLONE_WAL_RESERVE
 
 
-def raft(name: str, **connected: bool) -> RaftStatus:
+def raft(name: str, **connected: bool) -> ConsensusMember:
     partners = {f"192.0.2.{number[-1]}:7000": up for number, up in connected.items()}
-    return RaftStatus("192.0.2.1:7000", True, 1, 1, 1, partners, f"192.0.2.{name[-1]}:7000", "follower")
+    return ConsensusMember("192.0.2.1:7000", True, 1, 1, 1, partners, f"192.0.2.{name[-1]}:7000", "follower")
 
 
 AWAY = ("db-2", "192.0.2.2:7000", ("db-1",))
@@ -117,6 +117,6 @@ def test_two_of_five_members_may_be_down() -> None:
     ],
 )
 def test_node_that_the_cluster_needs_is_not_stopped(
-    leaders: tuple[str, ...], statuses: dict[str, RaftStatus], reason: str
+    leaders: tuple[str, ...], statuses: dict[str, ConsensusMember], reason: str
 ) -> None:
     assert reason in (why_not_stop_patroni("db-2", "192.0.2.2:7000", leaders, statuses) or "")

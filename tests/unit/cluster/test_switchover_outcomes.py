@@ -21,7 +21,8 @@ from kbpg.cluster.replicas import Candidate
 from kbpg.cluster.switchover import ProxyWriteProbe, SwitchoverResult, switchover
 from kbpg.engine.model import Site
 from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
-from kbpg.services.raft import RaftStatus, raft_status_fact
+from kbpg.services.consensus import member_status_fact
+from kbpg.services.quorum import ConsensusMember
 
 Ask = Callable[..., None]
 
@@ -136,7 +137,7 @@ def test_candidate_is_named_if_requested_or_the_only_eligible_one(to: str, fit: 
 def test_clients_are_not_paused_without_a_quorum(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft would keep the request, and the primary would step down later without warning."""
     monkeypatch.setattr("kbpg.cluster.patroni_change.ELECTION_TIMEOUT", 0.0, raising=False)
-    alone = {raft_status_fact(context()).key: RaftStatus(None, False, 1, 9, 9, {})}
+    alone = {member_status_fact(context()).key: ConsensusMember(None, False, 1, 9, 9, {})}
     hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
     with pytest.raises(NotConverged, match="nothing was changed: Raft has no quorum"):
         switchover(site("cluster", hosts, dict.fromkeys(DATABASES, alone)), leaving="db-1")

@@ -22,7 +22,8 @@ from kbpg.hosts.sql import Login
 from kbpg.secret import Secret
 from kbpg.services.docker import ContainersFact
 from kbpg.services.patroni import NodeFact, NodeStatus
-from kbpg.services.raft import RECONNECT_GRACE, RaftFact, RaftStatus
+from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import RECONNECT_GRACE, RaftFact
 from kbpg.services.sql_facts import RowsFact
 
 pytestmark = pytest.mark.usefixtures("clock")
@@ -106,8 +107,8 @@ def test_journal_write_error_is_raised_and_not_blamed_on_the_host(monkeypatch: p
     assert printed == []
 
 
-def status(leader: str | None) -> RaftStatus:
-    return RaftStatus(leader, True, 1, 1, 1, {})
+def status(leader: str | None) -> ConsensusMember:
+    return ConsensusMember(leader, True, 1, 1, 1, {})
 
 
 class Members:
@@ -119,14 +120,14 @@ class Members:
         for name, host in self.hosts.items():
             host.name = name
 
-        def ask(fact: RaftFact, reader: Reader) -> RaftStatus:
+        def ask(fact: RaftFact, reader: Reader) -> ConsensusMember:
             said = words[reader.name][min(self.asked[reader.name], len(words[reader.name]) - 1)]
             self.asked[reader.name] += 1
             if said is ...:
                 clock.block()
             if said is ... or isinstance(said, NotKnown):
                 raise NotKnown("says nothing")
-            if isinstance(said, RaftStatus):
+            if isinstance(said, ConsensusMember):
                 return said
             return status(said if isinstance(said, str) else None)
 
@@ -150,9 +151,9 @@ def test_raft_members_are_polled_during_an_election_until_they_agree(
     assert members.asked == {"a": 3, "b": 3}
 
 
-@pytest.mark.parametrize("answer", [status("a"), RaftStatus(None, False, 1, 1, 1, {})])
+@pytest.mark.parametrize("answer", [status("a"), ConsensusMember(None, False, 1, 1, 1, {})])
 def test_raft_members_that_agree_are_queried_once(
-    clock: Clock, monkeypatch: pytest.MonkeyPatch, answer: RaftStatus
+    clock: Clock, monkeypatch: pytest.MonkeyPatch, answer: ConsensusMember
 ) -> None:
     """Without a quorum there is no leader, and no election to wait for."""
     members = Members(clock, monkeypatch, a=[answer], b=[answer])

@@ -49,7 +49,7 @@ from kbpg.services.layout import REPLICATION_USER
 from kbpg.services.machine import ClockFact, ClockOffset, DockerDaemon, Hardware, HardwareFact, SystemFact
 from kbpg.services.patroni import LEADER_ROLES
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
-from kbpg.services.raft import RaftStatus
+from kbpg.services.quorum import ConsensusMember
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
 from kbpg.steps.s00_credentials import CredentialsFact
 
@@ -479,7 +479,7 @@ def ghost(world: World) -> None:
 def no_quorum(world: World) -> None:
     for name in world.context.db_names:
         partners = dict.fromkeys(world.get(name, world.ask.raft).partners, False)
-        world.say(name, world.ask.raft, RaftStatus(None, False, 4, 99, 9, partners))
+        world.say(name, world.ask.raft, ConsensusMember(None, False, 4, 99, 9, partners))
         world.change(name, world.ask.node, role="replica", replicas=())
     for proxy in world.context.proxy_names:
         world.deaf(proxy, "haproxy")
@@ -574,7 +574,7 @@ def test_two_corrupt_raft_logs_need_a_rebuild() -> None:
     world.change("db-1", world.ask.node, role="replica", replicas=())
     found = world.diagnose().findings_with_ids("raft-log-damaged")
     assert [(f.host, f.remedy, f.repair) for f in found] == [
-        (host, "kbpg raft rebuild", None) for host in ("db-2", "db-3")
+        (host, "kbpg consensus rebuild", None) for host in ("db-2", "db-3")
     ]
 
 
@@ -584,7 +584,7 @@ def test_corrupt_raft_log_does_not_suggest_a_rebuild_while_a_host_is_down() -> N
     raft_log(*EMPTY_LOG)(world)
     world.change("db-1", world.ask.node, role="replica", replicas=())
     (found,) = world.diagnose().findings_with_ids("raft-log-damaged")
-    assert (found.remedy, found.repair) == ("kbpg raft status", None)
+    assert (found.remedy, found.repair) == ("kbpg consensus status", None)
 
 
 def archive_fails(world: World) -> None:
@@ -944,7 +944,7 @@ def restore_left(world: World, stage: str = CUTTING_OVER) -> None:
 
 
 def rebuild_left(world: World) -> None:
-    note = FileState("0:0", 0o600, "", '{"id": "20261123T154501Z", "doing": "kbpg raft rebuild"}\n')
+    note = FileState("0:0", 0o600, "", '{"id": "20261123T154501Z", "doing": "kbpg consensus rebuild"}\n')
     for name in ("db-2", "db-3"):
         world.say(name, RAFT_REBUILD_STATE.fact(world.context), note)
         world.stop(name, "patroni")
@@ -1901,7 +1901,7 @@ def test_empty_hosts_that_are_a_majority_are_not_built() -> None:
     world.change("db-1", world.ask.node, role="replica")
     found = world.diagnose().findings_with_ids("host-empty")
     assert {f.repair for f in found} == {None}
-    assert all("kbpg raft rebuild --without db-2 --without db-3" in f.remedy for f in found)
+    assert all("kbpg consensus rebuild --without db-2 --without db-3" in f.remedy for f in found)
 
 
 @pytest.mark.parametrize(

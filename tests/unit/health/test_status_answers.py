@@ -26,7 +26,8 @@ from kbpg.hosts.host import Reader
 from kbpg.services.haproxy import Server
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
 from kbpg.services.pgbouncer import PgBouncerStatus
-from kbpg.services.raft import POLL_INTERVAL, RaftStatus
+from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import POLL_INTERVAL
 
 SILENT = FactTimeout("no response within 2 s")
 REFUSED = NotKnown("no response from port 8008 (connection refused)")
@@ -56,9 +57,9 @@ def followers(*lags: tuple[int | None, float | None]) -> tuple[ReplicationConnec
     )
 
 
-def raft(term: int = 7, leader: str | None = RAFT[0], quorum: bool = True, **apart: bool) -> RaftStatus:
+def raft(term: int = 7, leader: str | None = RAFT[0], quorum: bool = True, **apart: bool) -> ConsensusMember:
     partners = {RAFT[1]: apart.get("second", True), RAFT[2]: apart.get("third", True)}
-    return RaftStatus(leader, quorum, term, 100, 10, partners)
+    return ConsensusMember(leader, quorum, term, 100, 10, partners)
 
 
 POOLER = PgBouncerStatus(

@@ -18,7 +18,7 @@ from kbpg.operations import failover
 
 @pytest.fixture(autouse=True)
 def quorum(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "look_at_raft", lambda site: raft())
+    monkeypatch.setattr(failover, "read_consensus", lambda site: raft())
 
 
 def site(hosts: dict[str, FakeHost]) -> Any:
@@ -48,7 +48,7 @@ def test_primary_elected_since_the_first_check_is_not_replaced() -> None:
 
 
 def test_quorum_lost_since_the_first_check_refuses_the_failover(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "look_at_raft", lambda site: raft(quorum=False))
+    monkeypatch.setattr(failover, "read_consensus", lambda site: raft(quorum=False))
     world = Served({name: replica() for name in DATABASES})
     with served(world) as hosts, pytest.raises(Refused, match="Raft has no quorum"):
         failover.fail_over(site(hosts), SEEN, accept_loss=False)

@@ -15,7 +15,7 @@ from kbpg.operations.failover import (
 )
 from kbpg.operations.position import NO_DATA, WalPosition
 from kbpg.services.patroni import NodeStatus
-from kbpg.services.raft import Consensus, RaftStatus
+from kbpg.services.quorum import Consensus, ConsensusMember
 
 MEMBERS = {f"db-{n}": f"192.0.2.{n}:7000" for n in (1, 2, 3)}
 REPLICA = NodeStatus("running", "replica", 4, "4.1.5", "7", False, False, False, ())
@@ -23,7 +23,7 @@ GONE = "Patroni is not responding: refused"
 
 
 def raft(*, quorum: bool = True) -> Consensus:
-    status = RaftStatus(
+    status = ConsensusMember(
         "192.0.2.2:7000", quorum, 1, 9, 9, {"192.0.2.3:7000": True}, "192.0.2.2:7000", "leader"
     )
     return Consensus(MEMBERS, {"db-1": "refused", "db-2": status, "db-3": status})
@@ -73,7 +73,7 @@ def test_refused_while_a_replica_streams_from_an_unreachable_primary() -> None:
 def test_lost_quorum_suggests_a_raft_rebuild() -> None:
     message, hint = refused(replace(SEEN, consensus=raft(quorum=False)))
     assert "no quorum" in message
-    assert "kbpg raft rebuild" in hint
+    assert "kbpg consensus rebuild" in hint
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,8 @@ from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.operations import password_rotation, patroni_pause
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
-from kbpg.services.raft import RaftFact, RaftStatus
+from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import RaftFact
 
 
 def obeying(world: Served, deaf: str = "") -> None:
@@ -170,7 +171,7 @@ def test_rejected_pause_suggests_raft_status() -> None:
         pytest.raises(HostError, match="rejected PATCH /config with HTTP 502") as caught,
     ):
         patroni_pause.pause(site(hosts))
-    assert caught.value.hint == "kbpg raft status"
+    assert caught.value.hint == "kbpg consensus status"
 
 
 # --- without a quorum ------------------------------------------------------------------------------------
@@ -189,8 +190,8 @@ class Consensus:
         monkeypatch.setattr(patroni_change, "ELECTION_TIMEOUT", 0.0, raising=False)
         monkeypatch.setattr(RaftFact, "fetch", lambda *_: self.status())
 
-    def status(self) -> RaftStatus:
-        return RaftStatus("192.0.2.3:7000" if self.seen else None, self.seen, 1, 9, 9, {})
+    def status(self) -> ConsensusMember:
+        return ConsensusMember("192.0.2.3:7000" if self.seen else None, self.seen, 1, 9, 9, {})
 
     def take(self, host: str, method: str, path: str, body: Any) -> int:
         self.log.append(body)
@@ -227,7 +228,7 @@ def test_no_request_is_sent_without_a_quorum(
         raft.comes_back()
     assert raft.paused is before
     assert caught.value.message == "nothing was changed: Raft has no quorum"
-    assert caught.value.hint == "kbpg raft status"
+    assert caught.value.hint == "kbpg consensus status"
 
 
 def test_an_election_is_waited_for(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -286,7 +287,7 @@ def test_pause_applied_after_its_command_failed_is_marked_unconfirmed(
 def test_request_is_not_sent_to_an_isolated_member(monkeypatch: pytest.MonkeyPatch) -> None:
     """db-1 is cut off, and the others have a quorum."""
     raft = Consensus(monkeypatch, quorum=True, seen=True)
-    alone = RaftStatus(None, False, 1, 9, 9, {})
+    alone = ConsensusMember(None, False, 1, 9, 9, {})
     monkeypatch.setattr(RaftFact, "fetch", lambda _, host: alone if host.name == "db-1" else raft.status())
     with served(raft.world) as hosts:
         patroni_pause.pause(site(hosts))

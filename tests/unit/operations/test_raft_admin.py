@@ -16,24 +16,21 @@ from kbpg.operations.raft import (
     render_full_patroni_config,
     why_not_rebuild,
 )
-from kbpg.services.raft import (
-    Consensus,
-    RaftStatus,
-    keeps_quorum_without,
-    raft_addresses,
-    removal_refusal_reason,
-)
+from kbpg.services.consensus import member_addresses
+from kbpg.services.quorum import Consensus, ConsensusMember, keeps_quorum_without, removal_refusal_reason
 
 CONTEXT = context()
-MEMBERS = raft_addresses(CONTEXT)
+MEMBERS = member_addresses(CONTEXT)
 GHOST = "192.0.2.99:7000"
 
 
-def member(name: str, *, quorum: bool = True, ghosts: tuple[str, ...] = (), away: str = "") -> RaftStatus:
+def member(
+    name: str, *, quorum: bool = True, ghosts: tuple[str, ...] = (), away: str = ""
+) -> ConsensusMember:
     partners = {address: other != away for other, address in MEMBERS.items() if other != name}
     partners |= dict.fromkeys(ghosts, False)
     leader = MEMBERS["db-1"] if quorum else None
-    return RaftStatus(leader, quorum, 3, 100, 10, partners, MEMBERS[name], "follower")
+    return ConsensusMember(leader, quorum, 3, 100, 10, partners, MEMBERS[name], "follower")
 
 
 def consensus(**how: Any) -> Consensus:

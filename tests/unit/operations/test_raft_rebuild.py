@@ -24,19 +24,21 @@ from kbpg.hosts.host import Output
 from kbpg.operations import raft
 from kbpg.operations.position import NO_DATA, WalPosition
 from kbpg.operations.raft import BeforeRebuild, Rebuild, render_full_patroni_config, why_not_rebuild
+from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.haproxy import HaproxyFact, Server
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
-from kbpg.services.raft import Consensus, RaftFact, RaftStatus, raft_addresses
+from kbpg.services.quorum import Consensus, ConsensusMember
+from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.session import Session
 
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
-MEMBERS = raft_addresses(CONTEXT)
+MEMBERS = member_addresses(CONTEXT)
 CONFIG = f"{PATHS.patroni_dir}/patroni.yml"
 NOTE = f"{PATHS.base}/kbpg/raft-rebuild.json"
 POSITIONS = {
@@ -148,9 +150,9 @@ class Cluster:
         role = "primary" if leads else "replica"
         return NodeStatus("running", role, 3, "4.1.5", "7", False, False, not leads, replicas)
 
-    def _raft(self, name: str) -> RaftStatus:
+    def _raft(self, name: str) -> ConsensusMember:
         partners = {MEMBERS[each]: True for each in (self.leader, *self.joined) if each != name}
-        return RaftStatus(MEMBERS[self.leader], True, 1, 9, 9, partners, MEMBERS[name], "follower")
+        return ConsensusMember(MEMBERS[self.leader], True, 1, 9, 9, partners, MEMBERS[name], "follower")
 
 
 LOST = BeforeRebuild(Consensus(MEMBERS, {}), (), POSITIONS, dict.fromkeys(DATABASES, "running"), {})

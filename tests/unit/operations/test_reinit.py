@@ -32,7 +32,7 @@ from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import FileState
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeStatus, StreamingReplica
-from kbpg.services.raft import RaftStatus
+from kbpg.services.quorum import ConsensusMember
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps import ALL
 
@@ -75,7 +75,9 @@ class Cluster:
             node = replace(node, started=self.started[0])
             self.started = self.started[1:] or self.started
         partners = {f"192.0.2.{n}:7000": True for n in (1, 2, 3) if f"db-{n}" != name}
-        raft = RaftStatus("192.0.2.1:7000", True, 1, 9, 9, partners, f"192.0.2.{name[-1]}:7000", "follower")
+        raft = ConsensusMember(
+            "192.0.2.1:7000", True, 1, 9, 9, partners, f"192.0.2.{name[-1]}:7000", "follower"
+        )
         return {
             watch.node.key: node if up else NotKnown("no answer"),
             watch.raft.key: raft,
@@ -293,7 +295,7 @@ def test_patroni_is_not_started_during_an_unfinished_raft_rebuild(
     cluster.hosts["db-2"].containers["patroni"] = {"State": {"Status": "exited"}}
     with pytest.raises(Refused, match=f"a Raft rebuild is unfinished .state file on {noted}") as refused:
         act(cluster.site(), "db-2")
-    assert refused.value.hint == "kbpg raft rebuild"
+    assert refused.value.hint == "kbpg consensus rebuild"
     assert cluster.did() == []
 
 

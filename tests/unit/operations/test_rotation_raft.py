@@ -23,7 +23,8 @@ from kbpg.hosts.controller import LocalHost
 from kbpg.operations import password_rotation
 from kbpg.operations.password_rotation import RaftPasswordState, next_host_to_restart, verify_passwords
 from kbpg.services import raft
-from kbpg.services.raft import RaftStatus, raft_status_fact
+from kbpg.services.consensus import member_status_fact
+from kbpg.services.quorum import ConsensusMember
 from kbpg.session import read_context
 
 ACTS = 19
@@ -31,7 +32,7 @@ ACTS = 19
 IN_THREADS = (6, 7)
 """The changes that resume clients. They run in threads, where a simulated kill would stop only the thread."""
 FIVE = {f"n{number}": f"192.0.2.{number}:7000" for number in range(1, 6)}
-STATUS = RaftStatus(leader=None, has_quorum=True, term=1, commit_index=1, log_length=1, partners={})
+STATUS = ConsensusMember(leader=None, has_quorum=True, term=1, commit_index=1, log_length=1, partners={})
 
 
 @pytest.fixture
@@ -205,7 +206,7 @@ def test_members_are_queried_with_both_passwords_during_a_rotation(world: World)
         rotate(world, "raft")
     context: Context
     context, _ = read_context(world.options, credentials_exist=True)
-    assert [raft_status_fact(context).fetch(world.hosts[name]).has_quorum for name in DATABASES] == [
+    assert [member_status_fact(context).fetch(world.hosts[name]).has_quorum for name in DATABASES] == [
         True,
         False,
         True,

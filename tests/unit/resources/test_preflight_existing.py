@@ -49,7 +49,7 @@ def test_two_empty_hosts_of_three_without_a_primary_are_refused(node: object) ->
         assert all_at(host, db_3=BORN, db_1={NODE: node}) == [
             "survivors: there is no primary, and db-1, db-2 have no data of the recorded cluster "
             "(system identifier 111): a majority of the db hosts must have it",
-            "hint: bring back the hosts with the data, or run `kbpg raft rebuild --without db-1 --without db-2` "
+            "hint: bring back the hosts with the data, or run `kbpg consensus rebuild --without db-1 --without db-2` "
             "and then kbpg again to clone the empty hosts",
         ]
 

@@ -20,15 +20,16 @@ from kbpg.health.finding import Action, Repair
 from kbpg.hosts.host import Output
 from kbpg.operations import raft
 from kbpg.operations.raft import reset_raft_log
+from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataState
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeStatus, StreamingReplica
-from kbpg.services.raft import RaftStatus, raft_addresses
+from kbpg.services.quorum import ConsensusMember
 
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
-MEMBERS = raft_addresses(CONTEXT)
+MEMBERS = member_addresses(CONTEXT)
 START, STOP = ["docker", "start", "patroni"], ["docker", "stop", "--time", "120", "patroni"]
 
 
@@ -78,10 +79,10 @@ class Cluster:
     def _started(self) -> bool:
         return START in self.hosts["db-2"].journal and self.joins
 
-    def _raft(self, name: str) -> RaftStatus:
+    def _raft(self, name: str) -> ConsensusMember:
         gone = {self.away} if self.answers or self._started() else {self.away, "db-2"}
         partners = {MEMBERS[n]: n not in gone for n in DATABASES if n != name}
-        return RaftStatus(MEMBERS[self.leader], True, 1, 9, 9, partners, MEMBERS[name], "follower")
+        return ConsensusMember(MEMBERS[self.leader], True, 1, 9, 9, partners, MEMBERS[name], "follower")
 
     def done(self) -> list[list[str]]:
         """Return the commands that changed something on db-2."""

@@ -23,7 +23,8 @@ from kbpg.resources import rolling
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus, StreamingReplica
-from kbpg.services.raft import RaftFact, RaftStatus
+from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import RaftFact
 
 CONTEXT = context()
 NODE = NodeFact(8008)
@@ -66,7 +67,7 @@ class Cluster:
         plain = NodeStatus("running", "replica", 1, "4.1.5", "7", False, False, True, ())
         return replace(plain, role="primary", replicas=replicas) if leads else plain
 
-    def _raft(self, name: str) -> RaftStatus | NotKnown:
+    def _raft(self, name: str) -> ConsensusMember | NotKnown:
         if name in self.no_raft:
             return NotKnown("does not answer")
         partners = {
@@ -74,7 +75,7 @@ class Cluster:
             for other, address in MEMBERS.items()
             if other != name
         }
-        return RaftStatus(None, name not in self.no_quorum, 1, 1, 1, partners)
+        return ConsensusMember(None, name not in self.no_quorum, 1, 1, 1, partners)
 
 
 def waves(impacts: Mapping[str, Impact], cluster: Cluster | None = None, settings: str = "") -> list[str]:
@@ -263,7 +264,8 @@ def test_raft_member_outside_the_inventory_is_reported_with_a_hint(
     monkeypatch.setattr(f"{__name__}.MEMBERS", ghostly)
     cut = Cluster(cut={(name, "gone") for name in DATABASES})
     with pytest.raises(
-        NotConverged, match=r"192\.0\.2\.9:7000, which is not in the inventory .*kbpg raft remove-member 192"
+        NotConverged,
+        match=r"192\.0\.2\.9:7000, which is not in the inventory .*kbpg consensus remove-member 192",
     ):
         before(cut, "db-2")
 

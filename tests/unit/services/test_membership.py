@@ -13,7 +13,7 @@ from kbpg.inventory.model import HostSsh
 from kbpg.resources.new_servers import add_new_hosts, find_new_hosts
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.membership import Departure, find_departures, membership_facts
-from kbpg.services.raft import RaftStatus
+from kbpg.services.quorum import ConsensusMember
 from kbpg.services.templates import render
 from kbpg.steps.node import render_patroni_config
 
@@ -24,7 +24,9 @@ def departures(before, after, partners=()):
     for name, facts in membership_facts(new).items():
         for fact in facts:
             if not isinstance(fact, FileFact):
-                store.put(name, {fact.key: RaftStatus(None, True, 1, 1, 1, dict.fromkeys(partners, False))})
+                store.put(
+                    name, {fact.key: ConsensusMember(None, True, 1, 1, 1, dict.fromkeys(partners, False))}
+                )
             elif before.is_db(name):
                 text = render_patroni_config(old, before.host(name))
                 store.put(name, {fact.key: FileState("0:0", 0o600, "", text)})

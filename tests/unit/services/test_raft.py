@@ -31,7 +31,8 @@ from kbpg.engine.facts import FactStore, NotKnown
 from kbpg.engine.gather import gather
 from kbpg.secret import Secret
 from kbpg.services import raft
-from kbpg.services.raft import RaftFact, RaftStatus
+from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import RaftFact
 
 RECORDED = json.loads((Path(__file__).parent / "recorded" / "raft-pysyncobj-0.3.17.json").read_text())
 PASSWORD = RECORDED["password"]
@@ -123,7 +124,7 @@ def member(*behaviours: Behaviour) -> Iterator[FakeHost]:
     assert raised == []
 
 
-def ask(*behaviours: Behaviour, password: str = PASSWORD, settling: float | None = None) -> RaftStatus:
+def ask(*behaviours: Behaviour, password: str = PASSWORD, settling: float | None = None) -> ConsensusMember:
     with member(*behaviours) as host:
         return RaftFact(PORT, Secret(password), settling=settling).fetch(host)
 
@@ -148,7 +149,7 @@ def answering(answer: object) -> Behaviour:
     return behaviour
 
 
-def figures(status: RaftStatus) -> tuple[object, ...]:
+def figures(status: ConsensusMember) -> tuple[object, ...]:
     return (status.leader, status.has_quorum, status.term, status.commit_index, status.log_length)
 
 

@@ -139,7 +139,7 @@ def test_pausing_command_reports_an_interrupted_raft_rebuild(cluster: Cluster) -
     cluster.hosts["db-3"].files[RAFT_REBUILD_STATE.path(context)] = FakeFile(b'{"id": "20261123T154501Z"}')
     cluster.open(CHANGE_WITH_CLIENT_PAUSE)
     assert cluster.said == [
-        "a Raft rebuild was interrupted (state file on db-3); finish it with kbpg raft rebuild"
+        "a Raft rebuild was interrupted (state file on db-3); finish it with kbpg consensus rebuild"
     ]
 
 

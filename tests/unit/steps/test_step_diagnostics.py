@@ -18,7 +18,8 @@ from kbpg.resources import probe
 from kbpg.resources.probe import Probe
 from kbpg.secret import Secret
 from kbpg.services.patroni import ClusterFact, Member, NodeFact, NodeStatus, StreamingReplica
-from kbpg.services.raft import RaftFact, RaftStatus
+from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps import ALL
 
@@ -78,7 +79,7 @@ def well() -> Answers:
         found[name] = {
             NODE.key: node(name),
             CLUSTER.key: members(),
-            RAFT.key: RaftStatus("192.0.2.1:7000", True, 1, 1, 1, others),
+            RAFT.key: ConsensusMember("192.0.2.1:7000", True, 1, 1, 1, others),
             ROLES.key: {each: dict(role) for each in names},
         }
     for step in ALL:

@@ -8,7 +8,7 @@ import psycopg
 from psycopg.sql import SQL, Composed, Identifier
 
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
-from kbpg.drills.observer import DrillCluster, raft_problem, routing_problem
+from kbpg.drills.observer import DrillCluster, consensus_problem, routing_problem
 from kbpg.drills.soak.ledger import Row
 from kbpg.drills.workload import TABLE
 from kbpg.engine.facts import NotKnown
@@ -74,7 +74,7 @@ def health_problem(ground: DrillCluster) -> str:
         _, lost = ground.links.connected_and_lost_hosts()
         for name in lost:
             ground.links.call_on_host(name, lambda host: None)
-        return _replication_problem(ground) or raft_problem(ground) or routing_problem(ground)
+        return _replication_problem(ground) or consensus_problem(ground) or routing_problem(ground)
     except (HostError, NotKnown) as error:
         return str(error)
 

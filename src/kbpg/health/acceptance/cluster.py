@@ -174,7 +174,7 @@ def check_patroni_rest_api(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_raft_quorum(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check that every Raft member has a quorum, is connected to all its peers, and reports the same leader."""
+    """Check that every member has a quorum, is connected to all its peers, and reports the same leader."""
     snapshot, names = subject.snapshot, subject.context.db_names
     problems, evidence, leaders, whole = [], [], set(), 0
     peers = len(subject.context.inventory.db) - 1
@@ -198,7 +198,7 @@ def check_raft_quorum(subject: AcceptanceSubject) -> CheckVerdict:
             problems.append(f"{name} has {len(status.partners)} peers, expected {peers}")
         whole += status.has_quorum and not away
     if len(leaders) > 1:
-        problems.append(f"members report different Raft leaders: {', '.join(map(str, leaders))}")
+        problems.append(f"members report different leaders: {', '.join(map(str, leaders))}")
     return verdict_from_problems(
         problems, f"{whole}/{len(names)} members are connected to all others", evidence
     )
@@ -272,7 +272,7 @@ NODE_CHECKS = (
     AcceptanceCheck(
         "rest", "Patroni REST API reachable on port {ports.patroni}", "Cluster", check_patroni_rest_api
     ),
-    AcceptanceCheck("raft", "Raft quorum {nodes}/{nodes}", "Cluster", check_raft_quorum),
+    AcceptanceCheck("raft", "{store} quorum {nodes}/{nodes}", "Cluster", check_raft_quorum),
     AcceptanceCheck("database", "database {cluster.database}", "Database", check_application_database),
     AcceptanceCheck(
         "extension",

@@ -26,6 +26,8 @@ from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
 from kbpg.migration.services.state import serving_context
 from kbpg.services import pgbouncer
+from kbpg.services.consensus import consensus_store
+from kbpg.services.consensus_record import with_installed_store
 from kbpg.services.layout import HAPROXY
 
 T = TypeVar("T")
@@ -82,6 +84,7 @@ class AcceptanceSubject:
         inventory = self.context.inventory
         return {
             "nodes": len(self.context.db_names),
+            "store": consensus_store(self.context).title,
             "proxies": len(inventory.proxies),
             "ports": inventory.ports,
             "cluster": inventory.cluster,
@@ -143,6 +146,8 @@ def collect_check_inputs(
         questions[name] += [make_pgbouncer_config_fact(context), HaproxyVersionFact()]
     taken = time.time()
     facts = query_hosts(hosts, questions)
+    if (installed := with_installed_store(context, facts)) is not context:
+        return collect_check_inputs(installed, found, hosts, unreachable)
     if not context.split and (serving := serving_context(context, facts)).split:
         return collect_check_inputs(serving, found, hosts, unreachable)
     snapshot = Snapshot(context, facts, items, unreachable, taken)

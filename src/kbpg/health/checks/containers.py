@@ -446,9 +446,7 @@ def check_unfinished_raft_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
             f"{host}: container {PATRONI} {snapshot.container_state(host, PATRONI)}"
             for host in snapshot.connected_db_hosts
         )
-        seen = (
-            f"`kbpg raft rebuild` started at {since} and has not finished (state file on {', '.join(found)})"
-        )
+        seen = f"`kbpg consensus rebuild` started at {since} and has not finished (state file on {', '.join(found)})"
         yield Observation(CLUSTER, seen, containers)
 
 
@@ -523,7 +521,7 @@ UNFINISHED_CHECKS = (
         "a Raft rebuild has not finished",
         Severity.CRITICAL,
         "some nodes still have the old Raft state and others do not; do not start them until the rebuild finishes",
-        "{kbpg} raft rebuild",
+        "{kbpg} consensus rebuild",
         check_unfinished_raft_rebuild,
         explained_by=(),
     ),

@@ -117,12 +117,12 @@ def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
         lines = [f"{leader} reports itself as the primary, but {host} sees {seen or 'no primary'}"]
         if raft:
             lines.append(
-                f"Raft on {host}: quorum {raft.has_quorum}, term {raft.term}, commit {raft.commit_index}"
+                f"consensus on {host}: quorum {raft.has_quorum}, term {raft.term}, commit {raft.commit_index}"
             )
         repair = Repair(
             Action.RESTART_PATRONI,
             host,
-            f"restart the container {PATRONI} on the replica {host}, so that it rereads the state from Raft",
+            f"restart the container {PATRONI} on the replica {host}, so that it reads the cluster's state again",
             "this replica is unavailable for a few seconds",
         )
         yield Observation(
@@ -212,9 +212,9 @@ PATRONI_CHECKS = (
         "there is no primary",
         Severity.CRITICAL,
         "the cluster cannot accept writes",
-        "{kbpg} raft status",
+        "{kbpg} consensus status",
         check_no_primary,
-        explained_by=(*NODE_FAULT, "raft-rebuild-unfinished", "raft-no-quorum"),
+        explained_by=(*NODE_FAULT, "raft-rebuild-unfinished", "raft-no-quorum", "etcd-no-quorum"),
     ),
     Check(
         "postgres-down",

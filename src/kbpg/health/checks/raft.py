@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
+from dataclasses import replace
+from functools import partial
 
 from kbpg.cluster.replicas import why_not_stop_patroni
 from kbpg.engine.model import CLUSTER
@@ -12,8 +14,9 @@ from kbpg.health.checks.containers import last_log_lines
 from kbpg.health.checks.remedies import find_raft_log_error
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
+from kbpg.inventory.model import ConsensusName
+from kbpg.services.consensus import consensus_state, consensus_store, member_addresses
 from kbpg.services.layout import PATRONI
-from kbpg.services.raft import raft_addresses, raft_cluster_state
 
 MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "raft-silent", "patroni-silent")
 """Findings that explain why a member is disconnected from its peers."""
@@ -21,7 +24,7 @@ MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "r
 
 def hosts_by_raft_address(snapshot: Snapshot) -> dict[str, str]:
     """Map each Raft address ("address:port") in the inventory to its host name."""
-    return {address: name for name, address in raft_addresses(snapshot.context).items()}
+    return {address: name for name, address in member_addresses(snapshot.context).items()}
 
 
 def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
@@ -87,10 +90,13 @@ def check_corrupt_raft_log(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair | None, str]:
     """Return the repair and remedy for a corrupt log. There is no repair unless the other members have a quorum."""
-    seen = raft_cluster_state(snapshot.facts, snapshot.context)
+    seen = consensus_state(snapshot.facts, snapshot.context)
     if why_not_stop_patroni(host, seen.members[host], tuple(snapshot.primaries), seen.responding_members):
         whole = not snapshot.unreachable.keys() & set(snapshot.context.db_names)
-        return None, "{kbpg} raft rebuild" if whole and not seen.hosts_with_quorum else "{kbpg} raft status"
+        return (
+            None,
+            "{kbpg} consensus rebuild" if whole and not seen.hosts_with_quorum else "{kbpg} consensus status",
+        )
     will = (
         f"stop {PATRONI} on {host}, move its Raft log aside, and restart it with an empty log that its peers "
         "refill; the PostgreSQL data is not changed"
@@ -115,7 +121,7 @@ def check_raft_responding(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that no reachable member is connected to a majority."""
-    seen = raft_cluster_state(snapshot.facts, snapshot.context)
+    seen = consensus_state(snapshot.facts, snapshot.context)
     found = seen.responding_members
     if not found or seen.hosts_with_quorum:
         return
@@ -139,7 +145,7 @@ def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_isolated_members(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that have no quorum while other members do."""
-    seen = raft_cluster_state(snapshot.facts, snapshot.context)
+    seen = consensus_state(snapshot.facts, snapshot.context)
     others = ", ".join(seen.hosts_with_quorum)
     for host, status in seen.responding_members.items():
         if others and not status.has_quorum:
@@ -163,7 +169,7 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
     names = hosts_by_raft_address(snapshot)
     missed = {names[partner]: hosts for partner, hosts in seers.items() if partner in names}
     addresses = {name: address for address, name in names.items()}
-    order = snapshot.context.db_names
+    order, store = snapshot.context.db_names, consensus_store(snapshot.context).title
     for name in order:
         mutual = [host for host in missed.get(name, ()) if name in missed.get(host, ())]
         later = order[order.index(name) :]
@@ -174,7 +180,7 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
         partner = addresses[name]
         yield Observation(
             name,
-            f"{', '.join(hosts)} cannot reach this Raft member at {partner}{others}",
+            f"{', '.join(hosts)} cannot reach this {store} member at {partner}{others}",
             remedy=snapshot.format_ssh_command(
                 hosts[0], f"timeout 3 bash -c '</dev/tcp/{partner.replace(':', '/')}'"
             ),
@@ -192,19 +198,19 @@ def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
             if partner not in names:
                 seers.setdefault(partner, []).append(host)
     for partner, hosts in seers.items():
-        total = len(names) + len(seers)
+        total, store = len(names) + len(seers), consensus_store(snapshot.context).title
         yield Observation(
             CLUSTER,
-            f"{partner} is a Raft member, but is not in the inventory",
+            f"{partner} is a member of {store}, but is not in the inventory",
             (
                 f"seen by {', '.join(hosts)}",
                 f"a quorum needs {total // 2 + 1} of {total} members, but the inventory has {len(names)} db hosts",
             ),
-            f"{{kbpg}} raft remove-member {shlex.quote(partner)}",
+            f"{{kbpg}} consensus remove-member {shlex.quote(partner)}",
             repair=Repair(
                 Action.REMOVE_RAFT_MEMBER,
                 CLUSTER,
-                f"remove {partner} from the Raft cluster",
+                f"remove {partner} from the {store} cluster",
                 "none, if that host is permanently gone",
                 {"member": partner},
             ),
@@ -231,7 +237,17 @@ def report_raft_deprecation(snapshot: Snapshot) -> Iterable[Observation]:
     )
 
 
-CHECKS = (
+def only_for_store(store: ConsensusName, *checks: Check) -> tuple[Check, ...]:
+    """Return the checks, changed to find nothing in a cluster that uses the other consensus store."""
+
+    def examine(check: Check, snapshot: Snapshot) -> Iterable[Observation]:
+        return check.examine(snapshot) if snapshot.inventory.consensus == store else ()
+
+    return tuple(replace(check, examine=partial(examine, check)) for check in checks)
+
+
+CHECKS = only_for_store(
+    "raft",
     Check(
         "raft-password",
         "wrong Raft password",
@@ -267,8 +283,9 @@ CHECKS = (
         Severity.CRITICAL,
         "without a majority there is no primary and writes fail; a primary is elected automatically once a majority "
         "of members is connected again",
-        "{kbpg} raft status; restart or reconnect the unreachable hosts. As a last resort, if they are permanently "
-        "gone and powered off (a primary there would keep running beside the new one): {kbpg} raft rebuild",
+        "{kbpg} consensus status; restart or reconnect the unreachable hosts. As a last resort, if they are "
+        "permanently gone and powered off (a primary there would keep running beside the new one): "
+        "{kbpg} consensus rebuild",
         check_quorum,
         explained_by=MEMBER_FAULT,
     ),
@@ -277,7 +294,7 @@ CHECKS = (
         "a Raft member is cut off from the quorum",
         Severity.CRITICAL,
         "this node is isolated from the others: its view of the cluster is stale, and it cannot be promoted",
-        "{kbpg} raft status",
+        "{kbpg} consensus status",
         check_isolated_members,
         explained_by=MEMBER_FAULT,
     ),
@@ -286,7 +303,7 @@ CHECKS = (
         "a Raft member is unreachable from its peers",
         Severity.WARNING,
         "quorum is lost if another member fails",
-        "{kbpg} raft status",
+        "{kbpg} consensus status",
         check_unreachable_members,
         explained_by=(*MEMBER_FAULT, "raft-isolated", "raft-no-quorum"),
     ),
@@ -295,7 +312,7 @@ CHECKS = (
         "a Raft member is not in the inventory",
         Severity.WARNING,
         "a member that no longer exists still counts toward the majority, so the next node failure may lose quorum",
-        "{kbpg} apply-all, or {kbpg} raft remove-member ADDRESS:PORT",
+        "{kbpg} apply-all, or {kbpg} consensus remove-member ADDRESS:PORT",
         check_members_not_in_inventory,
         explained_by=(),
     ),
@@ -304,7 +321,7 @@ CHECKS = (
         "a Raft member's peer list is incomplete",
         Severity.WARNING,
         "the members disagree about the membership, and therefore about what a quorum is",
-        "{kbpg} raft status",
+        "{kbpg} consensus status",
         check_missing_members,
         explained_by=(*MEMBER_FAULT, "raft-no-quorum"),
     ),
@@ -313,7 +330,7 @@ CHECKS = (
         "Raft in Patroni is deprecated",
         Severity.NOTICE,
         "Patroni's authors deprecated it in 3.0 and no longer maintain it; kbpg pins the versions it was tested with",
-        "none needed; {kbpg} raft status shows the state of the members",
+        "set consensus: etcd in the inventory (docs/etcd.md), then: {kbpg} apply-all",
         report_raft_deprecation,
         explained_by=(),
     ),

@@ -19,6 +19,7 @@ from kbpg.resources.container import ONE_OFF_OPTIONS, tmpfs_mount
 from kbpg.resources.identity import claim_record
 from kbpg.resources.image import Images
 from kbpg.resources.patroni import UNMANAGED_KEYS
+from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataFact, ownership_record_path
 from kbpg.services.layout import (
     CONTAINER_DATA_PATH,
@@ -31,7 +32,7 @@ from kbpg.services.layout import (
 )
 from kbpg.services.machine import read_system_info
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
-from kbpg.services.raft import keeps_quorum_without, raft_addresses
+from kbpg.services.quorum import keeps_quorum_without
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps import s02_patroni
 from kbpg.steps.images import patroni_image
@@ -236,9 +237,9 @@ def require_quorum_without(site: Site, name: str) -> None:
     primary = await_primary(site)
     for _ in site.poll(20.0):
         status = require_quorum(site).responding_members.get(primary)
-        if status and keeps_quorum_without(status, raft_addresses(site.context)[name]):
+        if status and keeps_quorum_without(status, member_addresses(site.context)[name]):
             return
-    raise Refused(f"Raft would lose its quorum without {name}", hint="bring the other db hosts back first")
+    raise Refused(f"the quorum would be lost without {name}", hint="bring the other db hosts back first")
 
 
 def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -> None:

@@ -258,6 +258,7 @@ def alert_rules(inventory: Inventory) -> Iterator[AlertRule]:
         [
             *COMMON_ALERTS,
             *_replication_alerts(inventory),
+            *_consensus_alerts(inventory),
             *_backup_alerts(inventory),
             _finding_alert(inventory),
         ],
@@ -303,6 +304,30 @@ def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "all replicas are down or lagging: new commits exist only on the primary, or block (with "
             "cluster.synchronous: strict)",
             "kbpg diagnose",
+        )
+
+
+def _consensus_alerts(inventory: Inventory) -> Iterator[AlertRule]:
+    if inventory.cluster.failsafe_mode:
+        yield AlertRule(
+            "FailsafeActive",
+            MINUTE,
+            CRITICAL,
+            "max(patroni_failsafe_mode_is_active{$here}) == 1",
+            "The primary is running without the consensus store",
+            "it has no quorum or is unreachable; there is no failover, and writes stop if any db host fails",
+            "kbpg consensus status",
+        )
+    if inventory.consensus == "etcd":
+        yield AlertRule(
+            "EtcdUnreachable",
+            MINUTE,
+            WARNING,
+            "max by (host) (timestamp(patroni_dcs_last_seen{$here}) - patroni_dcs_last_seen{$here}) > $ttl",
+            "Patroni on {{ $labels.host }} has not reached etcd for {{ $value | humanizeDuration }}",
+            "etcd has no quorum, rejects the login, or is unreachable from this host, which cannot be promoted",
+            "kbpg consensus status",
+            {"ttl": inventory.timers.ttl},
         )
 
 

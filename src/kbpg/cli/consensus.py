@@ -1,4 +1,4 @@
-"""`kbpg raft`: show the members of Patroni's Raft cluster, remove one, or rebuild it."""
+"""`kbpg consensus`: show the members of the consensus store, remove one, or rebuild it."""
 
 from __future__ import annotations
 
@@ -14,21 +14,23 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
-from kbpg.cluster import raft_members
+from kbpg.cluster import consensus_members
+from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.load import load
+from kbpg.operations import etcd
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
 from kbpg.services.layout import host_paths
-from kbpg.services.raft import Consensus, RaftStatus
+from kbpg.services.quorum import Consensus, ConsensusMember
 from kbpg.session import READ_REACHABLE_HOSTS, REPAIR, Session
 
-app = command_group("Inspect and repair Patroni's Raft cluster.")
+app = command_group("Inspect and repair Patroni's consensus store: Raft or etcd.")
 
 
 @app.command()
 def status(ctx: typer.Context) -> None:
-    """Show the state of every Raft member.
+    """Show the state of every member.
 
     Exit code 0: all agree; 1: they differ, or a member is unreachable or no longer in the inventory.
     """
@@ -40,7 +42,7 @@ def status(ctx: typer.Context) -> None:
 def remove_member(
     ctx: typer.Context,
     address: Annotated[
-        str, typer.Argument(metavar="ADDRESS:PORT", help="The member, as raft status shows it.")
+        str, typer.Argument(metavar="ADDRESS:PORT", help="The member, as consensus status shows it.")
     ],
 ) -> None:
     """Remove a permanently lost member, so that it no longer counts towards the quorum."""
@@ -61,13 +63,14 @@ def rebuild(
         ),
     ] = None,
 ) -> None:
-    """Rebuild Raft from the node with the most WAL, after a permanent loss of quorum.
+    """Rebuild the consensus store after a permanent loss of quorum.
 
-    Stops PostgreSQL on all nodes, but does not touch data directories. If interrupted, run it again. An
-    unreachable host may still be running as a primary: power it off first, or you risk split brain.
+    Raft is rebuilt on the node with the most WAL, which stops PostgreSQL on all nodes; etcd from its newest member.
+    PostgreSQL's data is not touched. If interrupted, run it again. An unreachable host may still be running as a
+    primary: power it off first, or you risk split brain.
     """
 
-    raise typer.Exit(rebuild_raft_cluster(ctx.obj, tuple(without or ())))
+    raise typer.Exit(rebuild_store(ctx.obj, tuple(without or ())))
 
 
 # --- Implementation ---
@@ -79,14 +82,14 @@ CONFIRMATION_WORD = "rebuild"
 
 
 def show_members(options: Options) -> int:
-    """Show all members and return the exit code: 0 if Raft is healthy, otherwise 1."""
+    """Show all members and return the exit code: 0 if the store is healthy, otherwise 1."""
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "raft status", READ_REACHABLE_HOSTS) as session:
-            found = raft_members.read_raft_status(site_for_session(session, console))
+        with open_session_with_spinner(options, console, "consensus status", READ_REACHABLE_HOSTS) as session:
+            found = consensus_members.read_consensus(site_for_session(session, console))
         if options.json:
             console.print_json(found.to_json())
         else:
-            console.print_result(format_raft_status(found))
+            console.print_result(format_members(found))
     return int(Exit.OK if found.is_healthy else Exit.FAILED)
 
 
@@ -96,38 +99,40 @@ def remove_stale_member(options: Options, address: str) -> int:
         raise UsageError(f"expected ADDRESS:PORT, got {address}", hint="such as 10.0.0.123:7000")
     with Console.from_options(options) as console:
         with open_session_with_spinner(
-            options, console, "raft remove-member", replace(REPAIR, during_upgrade=False)
+            options, console, "consensus remove-member", replace(REPAIR, during_upgrade=False)
         ) as session:
             question = (
-                f"remove {address} from the Raft cluster? if that host comes back, it has to join again"
+                f"remove {address} from the consensus store? if that host comes back, it has to join again"
             )
             require_confirmation(options, console, question, "nothing was removed")
-            found = raft_members.remove_member(site_for_session(session, console), address)
+            found = consensus_members.remove_member(site_for_session(session, console), address)
         if options.json:
             console.print_json({"removed": address, **found.to_json()})
         else:
             console.print_result(
                 [
-                    Line(f"removed {address} from the Raft cluster", Style.GOOD),
+                    Line(f"removed {address} from the {found.title} cluster", Style.GOOD),
                     Line(),
-                    *format_raft_status(found),
+                    *format_members(found),
                 ]
             )
     return int(Exit.OK)
 
 
-def rebuild_raft_cluster(options: Options, without: tuple[str, ...]) -> int:
-    """Show the current state and the plan, ask for confirmation, rebuild Raft and return the exit code."""
+def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
+    """Show the current state and the plan, ask for confirmation, rebuild, and return the exit code."""
     inventory = load(options.inventory_path)
     names = [host.name for host in inventory.db]
     for name in without:
         if inventory.host(name).role != "db":
-            raise UsageError(f"{name} is not a Raft member", hint=f"members: {', '.join(names)}")
+            raise UsageError(f"{name} is not a db host", hint=f"members: {', '.join(names)}")
     with Console.from_options(options) as console:
         with open_session_with_spinner(
-            options, console, "raft rebuild", replace(REPAIR, during_upgrade=False)
+            options, console, "consensus rebuild", replace(REPAIR, during_upgrade=False)
         ) as session:
             site = site_for_session(session, console)
+            if session.context.inventory.consensus == "etcd":
+                return _rebuild_etcd(options, console, site, without)
             work = Rebuild(site, without)
             before = work.read_state()
             console.stop_spinner()
@@ -135,9 +140,9 @@ def rebuild_raft_cluster(options: Options, without: tuple[str, ...]) -> int:
             _refuse_rebuild_if(why_not_rebuild(before))
             if not options.yes and not _prompt_for_confirmation_word():
                 raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
-            console.show_spinner("raft rebuild")
+            console.show_spinner("consensus rebuild")
             leader = work.run(_recheck_after_confirmation(work, before))
-            found = raft_members.read_raft_status(site)
+            found = consensus_members.read_consensus(site)
         if options.json:
             console.print_json({"leader": leader, **found.to_json()})
         else:
@@ -145,17 +150,40 @@ def rebuild_raft_cluster(options: Options, without: tuple[str, ...]) -> int:
                 [
                     Line(f"{leader} is the primary, and the other nodes have joined it", Style.GOOD),
                     Line(),
-                    *format_raft_status(found),
+                    *format_members(found),
                 ]
             )
             console.log(_format_cleanup_hints(session, without))
     return int(Exit.OK)
 
 
+def _rebuild_etcd(options: Options, console: Console, site: Site, without: tuple[str, ...]) -> int:
+    survivor = etcd.choose_survivor(site, without)
+    console.stop_spinner()
+    lines = [*format_members(consensus_members.read_consensus(site)), Line()]
+    lines.append(Line(f"etcd is rebuilt from the data on {survivor}; that of the other members is removed"))
+    if without:
+        risk = f"{', '.join(without)} must stay powered off: a primary there would cause split brain"
+        lines.append(Line(risk, Style.WARNING))
+    console.log(lines)
+    if not options.yes and not _prompt_for_confirmation_word():
+        raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
+    etcd.rebuild(site, etcd.choose_survivor(site, without))  # a host may have come back meanwhile
+    found = consensus_members.read_consensus(site)
+    if options.json:
+        console.print_json({"leader": None, **found.to_json()})
+    else:
+        advice = "if kbpg status shows no primary after a minute, promote a node with kbpg failover"
+        console.print_result([*format_members(found), Line(advice, Style.HINT)])
+    return int(Exit.OK)
+
+
 def _refuse_rebuild_if(why: str | None) -> None:
     """Raise `Refused` if there is a reason not to rebuild."""
     if why:
-        raise Refused(f"cannot rebuild Raft: {why}", hint="kbpg raft status shows the state of all members")
+        raise Refused(
+            f"cannot rebuild Raft: {why}", hint="kbpg consensus status shows the state of all members"
+        )
 
 
 def _recheck_after_confirmation(work: Rebuild, shown: BeforeRebuild) -> BeforeRebuild:
@@ -179,7 +207,7 @@ def _prompt_for_confirmation_word() -> bool:
     return sys.stdin.readline().strip() == CONFIRMATION_WORD
 
 
-def format_raft_status(found: Consensus) -> list[Line]:
+def format_members(found: Consensus) -> list[Line]:
     """Return a table of the members and their partners, followed by any problems."""
     rows: list[tuple[str, ...]] = [HEADINGS]
     rows += [_member_table_row(found, name, address) for name, address in found.members.items()]
@@ -215,19 +243,19 @@ def _describe_member_problems(found: Consensus) -> str:
 
 def _member_table_row(found: Consensus, name: str, address: str) -> tuple[str, ...]:
     status = found.seen.get(name, "not queried")
-    if not isinstance(status, RaftStatus):
+    if not isinstance(status, ConsensusMember):
         return (name, address, "no response", *["-"] * 5, status)
     partners = " ".join(
         f"{partner}{'' if up else ' (disconnected)'}" for partner, up in sorted(status.partners.items())
     )
     quorum = "yes" if status.has_quorum else "no"
-    numbers = (str(status.term), str(status.commit_index), str(status.log_length))
+    numbers = (str(status.term), str(status.commit_index), str(status.log_length or "-"))
     return (name, address, status.state, status.leader or "none", quorum, *numbers, partners or "none")
 
 
 def format_rebuild_plan(before: BeforeRebuild) -> list[Line]:
     """Return the state before a rebuild, and the steps that it will take."""
-    lines = [*format_raft_status(before.consensus), Line()]
+    lines = [*format_members(before.consensus), Line()]
     lines += [
         Line(f"{name}: container {state}, {before.positions[name]}") for name, state in before.states.items()
     ]

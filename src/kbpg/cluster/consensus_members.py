@@ -1,4 +1,4 @@
-"""Permanently remove a stale Raft member, which counts towards the quorum but never votes, or a departing one."""
+"""Permanently remove a stale member of the consensus store, or a departing one."""
 
 from __future__ import annotations
 
@@ -8,14 +8,9 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import NotConverged, Refused
 from kbpg.local import load_host_script
+from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
 from kbpg.services.layout import PATRONI
-from kbpg.services.raft import (
-    Consensus,
-    raft_cluster_state,
-    raft_status_fact,
-    removal_refusal_reason,
-    run_command_on_member,
-)
+from kbpg.services.quorum import Consensus, removal_refusal_reason
 
 REMOVAL_TIMEOUT = 20.0
 """Seconds for all members to drop the removed one; measured: under 1 s."""
@@ -28,11 +23,11 @@ POLL_INTERVAL = 0.5
 membership change, or the first entry of a new leader, is uncommitted (`__changeCluster`)."""
 
 
-def read_raft_status(site: Site) -> Consensus:
-    """Query the Raft member on every connected db host."""
+def read_consensus(site: Site) -> Consensus:
+    """Query the member on every connected db host."""
     context = site.context
-    return raft_cluster_state(
-        site.refresh_facts(dict.fromkeys(context.db_names, (raft_status_fact(context),))), context
+    return consensus_state(
+        site.refresh_facts(dict.fromkeys(context.db_names, (member_status_fact(context),))), context
     )
 
 
@@ -41,27 +36,27 @@ def remove_member(site: Site, address: str) -> Consensus:
 
     Raises `Refused` if it must not be removed, and `NotConverged` if a member still lists it at the timeout.
     """
-    seen = read_raft_status(site)
+    seen = read_consensus(site)
     if why := removal_refusal_reason(seen, address):
         raise Refused(
-            f"cannot remove {address}: {why}", hint="kbpg raft status shows all members side by side"
+            f"cannot remove {address}: {why}", hint="kbpg consensus status shows all members side by side"
         )
     return request_member_removal(site, address, seen)
 
 
 def request_member_removal(site: Site, address: str, seen: Consensus | None = None) -> Consensus:
     """Like `remove_member`, without its checks. It succeeds at once if `address` is not a member."""
-    ends, seen, said = time.monotonic() + REMOVAL_TIMEOUT, seen or read_raft_status(site), "nothing"
+    ends, seen, said = time.monotonic() + REMOVAL_TIMEOUT, seen or read_consensus(site), "nothing"
     while address in _hosts_listing_each_member(seen):
         if time.monotonic() > ends:
             raise NotConverged(
-                f"{address} is still listed as a Raft member by "
+                f"{address} is still listed as a member of {seen.title} by "
                 f"{', '.join(seen.members_not_in_inventory.get(address, _hosts_listing_each_member(seen)[address]))}",
                 detail=[f"last response to the removal request: {said}"],
             )
         said = _request_removal(site, seen, address)
         time.sleep(POLL_INTERVAL)
-        seen = read_raft_status(site)
+        seen = read_consensus(site)
     return seen
 
 
@@ -72,7 +67,7 @@ def take_leadership_from(site: Site, replica: str) -> None:
     election.
     """
     for _ in site.poll(LEADERSHIP_TIMEOUT, each=[replica]):
-        states = {name: status.state for name, status in read_raft_status(site).responding_members.items()}
+        states = {name: status.state for name, status in read_consensus(site).responding_members.items()}
         if states.get(replica) == "leader":
             site.hosts[replica].run(
                 ["docker", "exec", PATRONI, "sh", "-c", _FREEZE, "freeze", ELECTION_SECONDS]
@@ -83,7 +78,7 @@ def take_leadership_from(site: Site, replica: str) -> None:
 
 
 def _request_removal(site: Site, seen: Consensus, address: str) -> str:
-    """Send the removal to a member with a quorum, preferably the Raft leader, and return its response."""
+    """Send the removal to a member with a quorum, preferably the leader, and return its response."""
     leaders = [
         name for name in seen.hosts_with_quorum_and_leader if seen.responding_members[name].state == "leader"
     ]
@@ -91,7 +86,7 @@ def _request_removal(site: Site, seen: Consensus, address: str) -> str:
     if not names:
         return "no member has a quorum"
     try:
-        return str(run_command_on_member(site.context, site.hosts[names[0]], ["remove", address]))
+        return consensus_store(site.context).request_removal(site.hosts[names[0]], address)
     except NotKnown as silence:
         return silence.reason
 

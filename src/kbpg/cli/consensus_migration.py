@@ -1,0 +1,79 @@
+"""The part of `plan` and `apply-all` that migrates a cluster to the inventory's consensus store."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+
+from kbpg import steps
+from kbpg.cli.console import Console
+from kbpg.cli.output import Progress
+from kbpg.cli.session_setup import confirm_switchover, site_for_session
+from kbpg.engine.compare import Report, ResourceOutcome
+from kbpg.engine.facts import Facts, FactStore
+from kbpg.engine.model import CLUSTER, Impact, Status
+from kbpg.engine.options import Options
+from kbpg.engine.run import Run
+from kbpg.errors import Refused
+from kbpg.operations.consensus_migration import PREPARATION, Migration
+from kbpg.services.consensus_record import (
+    ConsensusRecord,
+    describe_migration,
+    find_record,
+    other_store,
+    with_store,
+)
+from kbpg.session import Session
+
+
+def session_record(session: Session) -> ConsensusRecord:
+    return find_record(session.context, Facts(session.known, CLUSTER))
+
+
+def migration_outcome(session: Session, record: ConsensusRecord, status: Status) -> ResourceOutcome:
+    new, single = other_store(record.store), not session.context.inventory.has_failover
+    lines = (
+        *[describe_migration(record)] * record.leaving,
+        f"consensus: {record.store} → {new}",
+        f"replace the Patroni image, restart each node on {new}, then remove {record.store}",
+    )
+    impact = Impact.DOWNTIME if single else Impact.SWITCHOVER
+    return ResourceOutcome(steps.ALL[2], CLUSTER, "consensus store", status, lines, impact)
+
+
+def apply_with_migration(
+    options: Options, console: Console, session: Session, apply: Callable[[Session], Report]
+) -> Report:
+    """Apply all other changes on the store in use, migrate, and `apply` again on the new store.
+
+    An interrupted migration is finished first, even if the inventory names the old store again.
+    """
+    wanted, record, outcomes = (
+        session.context.next_consensus,
+        session_record(session),
+        list[ResourceOutcome](),
+    )
+    context = replace(session.context, next_consensus=None)
+    while True:
+        current = replace(session, context=with_store(context, record.store))
+        if not record.leaving:
+            if record.store != wanted and (options.limit or context.split):
+                why = "with --limit" if options.limit else "during a major version upgrade"
+                raise Refused(
+                    f"cannot migrate to {wanted} {why}", hint=f"set consensus: {record.store} for now"
+                )
+            report = apply(current)
+            if not report.has_failures and record.store != wanted:
+                outcomes += [each for each in report.outcomes if each.status is Status.CHANGED]
+                confirm_switchover(options, console, site_for_session(current, console))
+                target = with_store(context, other_store(record.store))
+                report = Run(target, session.hosts, session.controller, Progress(console)).apply(PREPARATION)
+            if report.has_failures or record.store == wanted:
+                report.outcomes[:0] = outcomes
+                return report
+            outcomes += [each for each in report.outcomes if each.status is Status.CHANGED]
+        started, done = time.monotonic(), migration_outcome(session, record, Status.CHANGED)
+        record = Migration(site_for_session(current, console), record).run()
+        outcomes.append(replace(done, seconds=time.monotonic() - started))
+        session = replace(session, known=FactStore())

@@ -1,0 +1,105 @@
+"""Health checks for etcd, and for a migration between the consensus stores."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kbpg.engine.model import CLUSTER
+from kbpg.health.check import HOST_FAULT, Check, Observation
+from kbpg.health.checks import raft
+from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.snapshot import Snapshot
+from kbpg.resources.etcd import EtcdContainer
+from kbpg.services.consensus_record import describe_migration, find_record
+from kbpg.services.layout import ETCD
+
+MEMBER_FAULT = (*HOST_FAULT, "etcd-down", "certificate-expires")
+
+
+def check_migration(snapshot: Snapshot) -> Iterable[Observation]:
+    if snapshot.context.next_consensus:
+        yield Observation(CLUSTER, describe_migration(find_record(snapshot.context, snapshot.facts)))
+
+
+def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the hosts whose member is not responding, or differs from the inventory."""
+    drifted = {found.placed.place: found.lines for _, found in snapshot.drifted_resources(EtcdContainer)}
+    for host in snapshot.connected_db_hosts:
+        error, lines = snapshot.query_error(snapshot.ask.raft, host), drifted.get(host, ())
+        will = f"start {ETCD} on {host} as configured, and add it to the other members if necessary"
+        repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "02"}) if lines else None
+        if error or lines:
+            remedy = "" if lines else f"{{kbpg}} logs {host} {ETCD}"
+            seen = error or f"the container {ETCD} is not in the expected state: {lines[0]}"
+            yield Observation(
+                host, seen, lines, remedy, repair=repair, severity=None if error else Severity.WARNING
+            )
+
+
+def check_alarms(snapshot: Snapshot) -> Iterable[Observation]:
+    statuses = (snapshot.raft_status(host) for host in snapshot.connected_db_hosts)
+    if alarms := sorted({alarm for status in statuses if status for alarm in status.alarms}):
+        yield Observation(CLUSTER, f"etcd has raised the alarm {', '.join(alarms)}")
+
+
+MIGRATION_CHECKS = (
+    Check(
+        "consensus-migration",
+        "the migration of the consensus store is due or unfinished",
+        Severity.WARNING,
+        "until it has finished, kbpg refuses all other changes",
+        "{kbpg} apply-all",
+        check_migration,
+        explained_by=(),
+    ),
+)
+CHECKS = raft.only_for_store(
+    "etcd",
+    Check(
+        "etcd-down",
+        "etcd is not running as configured",
+        Severity.CRITICAL,
+        "a member that is down does not count toward the quorum",
+        "{kbpg} step 02 --limit {host}",
+        check_members_running,
+        explained_by=(*HOST_FAULT, "certificate-expires"),
+        part=ETCD,
+    ),
+    Check(
+        "etcd-no-quorum",
+        "etcd has no quorum",
+        Severity.CRITICAL,
+        "there is no failover, and without failsafe_mode no primary, until a majority of the members is connected",
+        "{kbpg} consensus status; restart or reconnect the unreachable hosts. As a last resort, if they are "
+        "permanently gone and powered off: {kbpg} consensus rebuild",
+        raft.check_quorum,
+        explained_by=HOST_FAULT,
+    ),
+    Check(
+        "etcd-unreachable",
+        "an etcd member is unreachable from its peers",
+        Severity.WARNING,
+        "quorum is lost if another member fails",
+        "{kbpg} consensus status",
+        raft.check_unreachable_members,
+        explained_by=(*MEMBER_FAULT, "etcd-no-quorum"),
+    ),
+    Check(
+        "etcd-ghost",
+        "an etcd member is not in the inventory",
+        Severity.WARNING,
+        "a member that no longer exists still counts toward the majority, so the next node failure may lose quorum",
+        "{kbpg} apply-all, or {kbpg} consensus remove-member ADDRESS:PORT",
+        raft.check_members_not_in_inventory,
+        explained_by=(),
+    ),
+    Check(
+        "etcd-alarm",
+        "etcd rejects writes",
+        Severity.CRITICAL,
+        "the primary keeps its lock, but no other node can take it, so there is no failover",
+        "see docs/etcd.md#etcd-has-raised-an-alarm",
+        check_alarms,
+        explained_by=(),
+    ),
+)

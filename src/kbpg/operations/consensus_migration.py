@@ -1,0 +1,231 @@
+"""Move a running cluster from Raft to etcd, or back. For clients that is one switchover.
+
+The nodes are restarted on the new store one at a time, as in any rolling restart. A bridge on each db host
+(`templates/consensus/bridge.py`) keeps the cluster working, and able to fail over, while it is split between the two.
+Progress is read from the containers, so the same call resumes an interrupted migration.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import nullcontext, suppress
+from dataclasses import replace
+from functools import partial
+
+from kbpg.cluster.consensus_members import read_consensus
+from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.restart import REJOIN_TIMEOUT, restart_primary_in_place
+from kbpg.engine.context import Context
+from kbpg.engine.model import ABSENT, CONTROLLER, Change, Impact, Placed, Site, Stage
+from kbpg.errors import NotConverged, Refused
+from kbpg.inventory.model import Host
+from kbpg.operations.raft import move_raft_directory_aside
+from kbpg.operations.reinit import directory_timestamp
+from kbpg.resources.container import (
+    ALL_CAPABILITIES,
+    PROXY_PIDS_LIMIT,
+    Container,
+    ContainerConfiguration,
+    ContainerSpec,
+    read_log_tail,
+)
+from kbpg.resources.image import Images
+from kbpg.resources.image_rollout import ImageCheckedRollout
+from kbpg.resources.rolling import OneNodeAtATime
+from kbpg.services import etcd
+from kbpg.services.consensus import member_addresses
+from kbpg.services.consensus_record import ConsensusRecord, other_store, with_store
+from kbpg.services.docker import BRIDGE_CONTAINERS, DB_CONTAINERS, LABEL_SPEC
+from kbpg.services.files import make_directory
+from kbpg.services.layout import BRIDGE, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER, host_paths
+from kbpg.services.patroni import NodeFact
+from kbpg.services.saved_logs import remove_container_keeping_log
+from kbpg.services.state_file import CONSENSUS_STATE
+from kbpg.services.templates import templates_directory
+from kbpg.steps import ALL, consensus
+from kbpg.steps.images import patroni_image
+from kbpg.steps.node import patroni_container_resources, patroni_file_resources
+
+SCRIPT = "/etc/bridge/bridge.py"
+SEED_TIMEOUT = 60.0
+
+
+def _preparation_stages(context: Context) -> list[Stage]:
+    image = Images(PATRONI, [patroni_image(context)], context.db_names)
+    return [Stage("image", (Placed(CONTROLLER, image),)), *consensus.etcd_stages(context)]
+
+
+PREPARATION = (ALL[1], replace(ALL[2], stages=_preparation_stages))
+"""What precedes a migration, in the context of the new store. It does not touch the running nodes."""
+
+
+class Migration:
+    """`site` has the context of the store that `record` names, and the cluster otherwise matches it."""
+
+    def __init__(self, site: Site, record: ConsensusRecord) -> None:
+        self._site, self._record = site, record
+        self._old, self._new = site.context, with_store(site.context, other_store(record.store))
+        self._hosts = [name for name in site.context.db_names if name in site.hosts]
+        self._node = NodeFact(site.context.inventory.ports.patroni)
+
+    def run(self) -> ConsensusRecord:
+        """Return the new record. Raises `KbpgError`."""
+        rollout = OneNodeAtATime(self._old)
+        if self._record.leaving:
+            self._recover()
+        else:
+            ImageCheckedRollout(self._old, patroni_image(self._new)).check_image(self._at(self._hosts[0]))
+            rollout.after_change(self._site, Impact.RESTART)
+            self._begin()
+        while unmoved := self._unmoved_hosts():
+            facts = self._site.refresh_facts(dict.fromkeys(self._hosts, rollout.facts))
+            (name,) = rollout.plan_batches(dict.fromkeys(unmoved, Impact.RESTART), facts)[0]
+            site = self._at(name)
+            rollout.before_change(site, Impact.RESTART)
+            if self._old.inventory.has_failover:
+                self._move(site)
+            else:
+                restart_primary_in_place(site, partial(self._move, site))
+            rollout.after_change(site, Impact.RESTART)
+        self._write_record(ConsensusRecord(self._new.inventory.consensus, serial=self._record.serial + 1))
+        return self._record
+
+    def _at(self, host: str) -> Site:
+        return self._site.for_place(host)
+
+    def _write_record(self, record: ConsensusRecord) -> None:
+        self._record = record
+        for name in self._hosts:
+            CONSENSUS_STATE.write(self._old, self._site.hosts[name], record.to_text())
+
+    def _begin(self) -> None:
+        """Start the bridges and make the reservation. Until the record is written, this can start over."""
+        self._site.say(f"copying Patroni's keys to {self._new.inventory.consensus}")
+        for site in map(self._at, self._hosts):
+            site.host.run(["docker", "rm", "--force", BRIDGE, RAFT_VOTER], check=False)
+            self._write_bridge_files(site)
+            if self._new.inventory.consensus == "raft":
+                move_raft_directory_aside(site.host, host_paths(self._old).raft_dir, directory_timestamp())
+                self._start(site, RAFT_VOTER, "vote")
+        for site in map(self._at, self._hosts):
+            self._start(site, BRIDGE, "run")
+        first = self._at(self._hosts[0])
+        first.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, "seed"], timeout=SEED_TIMEOUT)
+        if problems := read_consensus(replace(self._site, context=self._new)).connectivity_problems:
+            raise NotConverged("the members of the new store are not all connected", detail=problems)
+        self._write_record(replace(self._record, leaving=True, serial=self._record.serial + 1))
+
+    def _recover(self) -> None:
+        """Get a primary again, if the interrupted run has left none, and let the moved nodes follow it."""
+        self._site.say("resuming the migration of the consensus store")
+        for site in map(self._at, self._hosts):
+            site.host.run(["docker", "start", BRIDGE])
+            if PATRONI not in site.refresh_facts({site.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS):
+                self._move(site)
+        if not self._await_primary(2.0 * self._old.inventory.timers.ttl):
+            # A replica on the old store cannot be promoted if one on the new store has more WAL
+            for name in self._unmoved_hosts():
+                self._move(self._at(name))
+            if not self._await_primary(REJOIN_TIMEOUT):
+                detail = read_log_tail(self._site, BRIDGE, self._hosts[0])
+                raise NotConverged("there is no primary", detail=detail, hint="kbpg diagnose")
+        if away := [name for name in self._old.db_names if name not in self._hosts]:
+            raise NotConverged(
+                f"the cluster has a primary, but the migration cannot finish without {', '.join(away)}",
+                hint="bring it back, and run kbpg apply-all",
+            )
+        moved = set(self._hosts) - set(self._unmoved_hosts())
+        for _ in self._site.poll(REJOIN_TIMEOUT, each=moved):
+            facts = self._site.refresh_facts(dict.fromkeys(moved, (self._node,)))
+            if all(
+                (n := facts.get_or_none(self._node, each)) and (n.receiving or n.is_primary) for each in moved
+            ):
+                break
+
+    def _await_primary(self, seconds: float) -> bool:
+        for _ in self._site.poll(seconds, some=self._hosts):
+            with suppress(Refused):
+                return bool(find_primary(self._site))
+        return False
+
+    def _patroni_container(self, name: str) -> Container:
+        found = patroni_container_resources(self._new, self._new.inventory.host(name))[0].resource
+        assert isinstance(found, Container)  # noqa: S101
+        return found
+
+    def _unmoved_hosts(self) -> list[str]:
+        """Return the hosts whose Patroni does not run with the options for the new store."""
+        facts = self._site.refresh_facts(dict.fromkeys(self._hosts, (DB_CONTAINERS,)))
+
+        def has_moved(name: str) -> bool:
+            found = facts.get(DB_CONTAINERS, name).get(PATRONI)
+            return (
+                found is not None
+                and found["Config"]["Labels"].get(LABEL_SPEC) == self._patroni_container(name).spec.digest()
+            )
+
+        return [name for name in self._hosts if not has_moved(name)]
+
+    def _move(self, site: Site) -> None:
+        """Restart a node on the new store. A voter has its place in Raft whenever its Patroni does not."""
+        site.say(f"{site.place}: restarting Patroni on {self._new.inventory.consensus}")
+        exists = PATRONI in site.refresh_facts({site.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS)
+        with remove_container_keeping_log(site, PATRONI, PATRONI_STOP_TIMEOUT) if exists else nullcontext():
+            site.host.run(["docker", "rm", "--force", RAFT_VOTER], check=False)
+            if self._old.inventory.consensus == "raft":
+                self._start(site, RAFT_VOTER, "vote")
+            for file in patroni_file_resources(self._new, self._new.inventory.host(site.place)):
+                if file.path.endswith(".yml"):
+                    site.host.write(
+                        file.path, file.desired_content(site.facts), owner=file.owner, mode=file.mode
+                    )
+            self._patroni_container(site.place).fix(site, Change(ABSENT, {}))
+
+    def _write_bridge_files(self, site: Site) -> None:
+        directory = host_paths(self._old).bridge_dir
+        make_directory(site.host, directory, OWNER, 0o700)
+        files = {
+            "bridge.py": (templates_directory() / "consensus/bridge.py").read_bytes(),
+            "bridge.json": json.dumps(self._bridge_settings(self._old.inventory.host(site.place))).encode(),
+        }
+        for name, content in files.items():
+            site.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
+
+    def _bridge_settings(self, host: Host) -> dict[str, object]:
+        inventory, password = self._old.inventory, self._old.credentials.raft_password
+        raft = member_addresses(with_store(self._old, "raft"))
+        own = raft.pop(host.name)
+        nearest_first = sorted(inventory.db, key=lambda each: each.name != host.name)
+        return {
+            "name": host.name,
+            "prefix": f"/{inventory.cluster.namespace or 'service'}/{inventory.cluster.name}/",
+            "stores": [inventory.consensus, self._new.inventory.consensus],
+            "raft": {"self_addr": own, "partner_addrs": [*raft.values()], "password": password.reveal()},
+            "etcd": {
+                "hosts": [f"{each.address}:{inventory.ports.etcd}" for each in nearest_first],
+                "username": etcd.patroni_user(password),
+                "password": password.reveal(),
+            },
+        }
+
+    def _start(self, site: Site, name: str, command: str) -> None:
+        paths, image = host_paths(self._old), patroni_image(self._new)
+        own = (
+            f"{paths.raft_dir}:/var/lib/raft:rw"
+            if name == RAFT_VOTER
+            else f"{paths.patroni_dir}/tls:/etc/patroni/tls:ro"
+        )
+        spec = ContainerSpec(
+            name=name,
+            image=image.name,
+            inputs=image.inputs,
+            command=("python3", SCRIPT, command),
+            mounts=(f"{paths.bridge_dir}:/etc/bridge:ro", own),
+            stop_timeout=5,
+            user=OWNER,
+            read_only=True,
+            cap_drop=ALL_CAPABILITIES,
+            pids_limit=PROXY_PIDS_LIMIT,
+        )
+        config = ContainerConfiguration(name, paths.loaded_config_marker(name), "")
+        Container(spec, BRIDGE_CONTAINERS, config).fix(site, Change(ABSENT, {}))

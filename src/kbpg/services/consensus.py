@@ -1,0 +1,125 @@
+"""One interface to the consensus store: Raft inside Patroni, or etcd in a container next to it.
+
+Both have one member on each db host. A store also has a section in `templates/patroni`, and ports in
+`Inventory.consensus_ports`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+from typing import ClassVar
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, NotKnown
+from kbpg.hosts.host import Reader, Writer
+from kbpg.secret import Secret
+from kbpg.services import etcd, raft
+from kbpg.services.quorum import Consensus, ConsensusMember, MemberFact
+
+
+@dataclass(frozen=True)
+class ConsensusStore(ABC):
+    """The methods that contact a host raise `NotKnown` if its member does not respond."""
+
+    context: Context
+
+    title: ClassVar[str]
+    embedded: ClassVar[bool]
+    """Whether a member is part of Patroni's process: it stops with it, and reads the password only at startup."""
+
+    @property
+    @abstractmethod
+    def member_port(self) -> int:
+        """The port on which the members talk to each other."""
+
+    @abstractmethod
+    def status_fact(self) -> MemberFact: ...
+
+    @abstractmethod
+    def request_removal(self, host: Writer, address: str) -> str:
+        """Ask the host's member to remove the one at `address`, and return its response."""
+
+    @abstractmethod
+    def accepts_password(self, host: Reader, password: Secret) -> bool:
+        """Return whether Patroni could use the host's member with this password."""
+
+    @property
+    def passwords(self) -> tuple[Secret, Secret | None]:
+        """Patroni's password and, during an unfinished rotation, the previous one."""
+        own = self.context.credentials.raft_password
+        before = self.context.former.raft_password if self.context.former else own
+        return own, before if before != own else None
+
+
+class Raft(ConsensusStore):
+    title, embedded = "Raft", True
+
+    @property
+    def member_port(self) -> int:
+        return self.context.inventory.ports.raft
+
+    def status_fact(self) -> MemberFact:
+        return raft.RaftFact(self.member_port, *self.passwords)
+
+    def request_removal(self, host: Writer, address: str) -> str:
+        password, former = self.passwords
+        return str(
+            raft.run_raft_command(host, self.member_port, password, ["remove", address], former=former)
+        )
+
+    def accepts_password(self, host: Reader, password: Secret) -> bool:
+        try:
+            raft.fetch_raft_status(host, self.member_port, password)
+        except raft.RaftPasswordMismatch:
+            return False
+        return True
+
+
+class Etcd(ConsensusStore):
+    title, embedded = "etcd", False
+
+    @property
+    def member_port(self) -> int:
+        return self.context.inventory.ports.etcd_peer
+
+    def status_fact(self) -> MemberFact:
+        return etcd.EtcdFact(self.context.inventory.ports.etcd, self.passwords[0])
+
+    def request_removal(self, host: Writer, address: str) -> str:
+        with etcd.connect_as_root(self.context, host) as client:
+            for member in (each for each in client.members() if each.address == address):
+                client.change("cluster/member/remove", {"ID": member.id})
+        return "removed"
+
+    def accepts_password(self, host: Reader, password: Secret) -> bool:
+        return etcd.PatroniLoginFact(self.context.inventory.ports.etcd, password).fetch(host)
+
+
+STORES: dict[str, type[ConsensusStore]] = {"raft": Raft, "etcd": Etcd}
+
+
+def consensus_store(context: Context) -> ConsensusStore:
+    return STORES[context.inventory.consensus](context)
+
+
+def member_status_fact(context: Context) -> MemberFact:
+    return consensus_store(context).status_fact()
+
+
+def member_addresses(context: Context) -> dict[str, str]:
+    """Return the "address:port" of the inventory's members by host name."""
+    port = consensus_store(context).member_port
+    return {host.name: f"{host.address}:{port}" for host in context.inventory.db}
+
+
+def consensus_state(facts: Facts, context: Context) -> Consensus:
+    """Return the views of all members, from facts that were already gathered."""
+    fact = member_status_fact(context)
+    seen: dict[str, ConsensusMember | str] = {}
+    for name in context.db_names:
+        try:
+            seen[name] = facts.get(fact, name)
+        except NotKnown as reason:
+            seen[name] = reason.reason
+    return Consensus(member_addresses(context), seen, consensus_store(context).title)

@@ -1,0 +1,185 @@
+"""A client for the JSON API of the etcd member on a host. It always uses TLS, with kbpg's client certificate."""
+
+from __future__ import annotations
+
+import hashlib
+import http.client
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import CallFact, NotKnown
+from kbpg.hosts import rest
+from kbpg.hosts.host import Reader, Writer, journaled_change
+from kbpg.local import poll
+from kbpg.secret import Secret
+from kbpg.services.layout import host_paths
+from kbpg.services.quorum import ConsensusMember, MemberFact
+
+TIMEOUT = 3.0
+CHANGE_TIMEOUT = 10.0
+"""Seconds for a change; etcd itself gives up after 7."""
+RECONNECT_GRACE, POLL_INTERVAL = 1.0, 0.25
+ROOT, PATRONI_ROLE = "root", "patroni"
+ROOT_PASSWORD_FILE = "root-password"  # noqa: S105
+"""In `Layout.etcd_data_dir`, where Patroni cannot read it."""
+_ACTIVE_PEER = re.compile(r'^etcd_network_active_peers\{.*Remote="([0-9a-f]+)"\} [1-9]', re.MULTILINE)
+
+
+@lru_cache(maxsize=4)
+def patroni_user(password: Secret) -> str:
+    """Return Patroni's user name. Each password has its own, so that two can be valid during a rotation."""
+    digest = hashlib.pbkdf2_hmac("sha256", password.reveal().encode(), b"kbpg etcd user", 100_000)
+    return f"{PATRONI_ROLE}-{digest.hex()[:8]}"
+
+
+class EtcdError(NotKnown):
+    """etcd responded with an error."""
+
+
+@dataclass(frozen=True)
+class EtcdMember:
+    """`address` is the "address:port" for its peers. A learner does not count towards the quorum."""
+
+    id: str
+    address: str
+    learner: bool
+
+
+def parse_members(response: Mapping[str, Any]) -> list[EtcdMember]:
+    return [
+        EtcdMember(each["ID"], each["peerURLs"][0].removeprefix("https://"), bool(each.get("isLearner")))
+        for each in response["members"]
+    ]
+
+
+class EtcdClient:
+    """One connection. It logs in when etcd first requires that."""
+
+    def __init__(
+        self, host: Reader, connection: http.client.HTTPConnection, user: str, password: Secret
+    ) -> None:
+        self._host, self._connection, self._user, self._password = host, connection, user, password
+        self._headers: dict[str, str] = {}
+
+    def log_in(self) -> None:
+        body = {"name": self._user, "password": self._password.reveal()}
+        self._headers = {"Authorization": self._post("auth/authenticate", body)["token"]}
+
+    def query(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
+        try:
+            return self._post(path, body or {})
+        except EtcdError as error:
+            if not re.search("user name is empty|invalid auth token|revision of auth store", error.reason):
+                raise
+        self._headers = {}
+        self.log_in()
+        return self._post(path, body or {})
+
+    def change(self, path: str, body: Mapping[str, Any]) -> Any:
+        """Like `query`, but recorded in the journal, without a password."""
+        shown = json.dumps({key: value for key, value in body.items() if key != "password"})
+        with journaled_change(self._host, ("etcd", path, shown)):
+            return self.query(path, body)
+
+    def members(self) -> list[EtcdMember]:
+        return parse_members(self.query("cluster/member/list"))
+
+    def metrics(self) -> str:
+        self._connection.request("GET", "/metrics")
+        return self._connection.getresponse().read().decode("utf-8", "replace")
+
+    def _post(self, path: str, body: Mapping[str, Any]) -> Any:
+        self._connection.request("POST", f"/v3/{path}", json.dumps(body), self._headers)
+        response = self._connection.getresponse()
+        found = json.loads(response.read())
+        if response.status != http.client.OK:
+            raise EtcdError(str(found.get("message") or found))
+        return found
+
+
+@contextmanager
+def connect(host: Reader, port: int, user: str, password: Secret, timeout: float) -> Iterator[EtcdClient]:
+    """Within the block, a failed connection or an unexpected response raises `NotKnown`."""
+    try:
+        with closing(rest.open_tls_connection(host, port, timeout)) as connection:
+            yield EtcdClient(host, connection, user, password)
+    except (OSError, http.client.HTTPException) as error:
+        raise NotKnown(f"etcd on port {port}: {error or type(error).__name__}") from None
+    except (AttributeError, LookupError, TypeError, ValueError) as error:
+        raise NotKnown(f"etcd on port {port}: unexpected response ({type(error).__name__})") from None
+
+
+def read_root_password(context: Context, host: Writer) -> Secret:
+    return Secret(host.run(["cat", f"{host_paths(context).etcd_data_dir}/{ROOT_PASSWORD_FILE}"]).stdout)
+
+
+@contextmanager
+def connect_as_root(context: Context, host: Writer) -> Iterator[EtcdClient]:
+    password = read_root_password(context, host)
+    with connect(host, context.inventory.ports.etcd, ROOT, password, CHANGE_TIMEOUT) as client:
+        yield client
+
+
+def parse_status(status: Mapping[str, Any], members: Sequence[EtcdMember], metrics: str) -> ConsensusMember:
+    """Combine a member's status, its member list, and its metrics, which alone show the connected peers."""
+    own, leader = status["header"]["member_id"], status.get("leader")
+    addresses = {each.id: each.address for each in members}
+    active = {str(int(each, 16)) for each in _ACTIVE_PEER.findall(metrics)}
+    learner = bool(status.get("isLearner"))
+    return ConsensusMember(
+        leader=addresses.get(leader or ""),
+        has_quorum=bool(leader) and not learner,  # a leader without a quorum steps down within two seconds
+        term=int(status.get("raftTerm", 0)),
+        commit_index=int(status.get("raftIndex", 0)),
+        log_length=0,
+        partners={each.address: each.id in active for each in members if each.id != own and not each.learner},
+        address=addresses.get(own, ""),
+        state="learner" if learner else "leader" if leader == own else "follower" if leader else "candidate",
+        alarms=tuple(dict.fromkeys(re.findall(r"alarm:(\w+)", " ".join(status.get("errors", ()))))),
+    )
+
+
+@dataclass(frozen=True)
+class EtcdFact(MemberFact):
+    port: int
+    password: Secret
+    key = "etcd:status"
+
+    def fetch(self, reader: Reader) -> ConsensusMember:
+        with connect(reader, self.port, patroni_user(self.password), self.password, TIMEOUT) as client:
+            for _ in poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
+                status = parse_status(client.query("maintenance/status"), client.members(), client.metrics())
+                if not status.disconnected_partners:
+                    break
+            return status
+
+
+@dataclass(frozen=True)
+class PatroniLoginFact(CallFact[bool]):
+    """Whether etcd requires a login, and lets Patroni's user read with this password."""
+
+    port: int
+    password: Secret
+    key = "etcd:login"
+    live = True
+
+    def fetch(self, reader: Reader) -> bool:
+        with connect(reader, self.port, patroni_user(self.password), self.password, TIMEOUT) as client:
+            try:
+                client.log_in()
+                client.query("kv/range", {"key": ROOT_KEY})
+            except EtcdError as error:
+                if re.search("authentication (failed|is not enabled)|permission denied", error.reason):
+                    return False
+                raise
+        return True
+
+
+ROOT_KEY, ROOT_KEY_END = "Lw==", "MA=="
+"""The range of all keys that begin with a slash, in base64. An upgrade changes the next part, the namespace."""

@@ -1,0 +1,140 @@
+"""Part of step 02: the record of the consensus store, and etcd if that is the store. Raft is part of Patroni."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
+from kbpg.errors import UsageError
+from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.inventory.model import Host
+from kbpg.resources.container import (
+    ALL_CAPABILITIES,
+    PROXY_PIDS_LIMIT,
+    ContainerConfiguration,
+    ContainerSpec,
+    RemovedContainers,
+)
+from kbpg.resources.etcd import EtcdContainer, EtcdUser, NoFormerEtcdUsers, OneMemberAtATime
+from kbpg.resources.files import Directory, File
+from kbpg.resources.image import Images
+from kbpg.services.consensus_record import ConsensusRecord, find_record, record_facts
+from kbpg.services.files import combined_digest
+from kbpg.services.layout import BRIDGE, ETCD, OWNER, RAFT_VOTER, host_paths
+from kbpg.services.state_file import CONSENSUS_STATE
+from kbpg.services.templates import render, templates_directory
+from kbpg.steps.images import etcd_image
+from kbpg.steps.node import tls_file_resources
+
+MEMBERS, USER, FORMER_USERS = "etcd members", "etcd user", "former etcd users"
+"""Titles of the stages that other operations select."""
+STOP_TIMEOUT = 15
+QUOTA = 256 << 20
+"""Bytes. An hour of Patroni's changes, which is what compaction leaves, takes a few megabytes."""
+
+
+def stages_before_nodes(context: Context) -> Sequence[Stage]:
+    record = Stage(
+        "consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)
+    )
+    return (record, *etcd_stages(context))
+
+
+def etcd_stages(context: Context) -> Sequence[Stage]:
+    """Return the stages after which Patroni can use etcd; none for Raft."""
+    if context.inventory.consensus != "etcd":
+        return ()
+    if context.adopting:
+        raise UsageError(
+            "only a cluster that uses Raft can be adopted", hint="set consensus: etcd afterwards"
+        )
+    hosts = context.db_hosts
+    return (
+        Stage("etcd image", (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.db_names)),)),
+        Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
+        Stage(
+            MEMBERS, tuple(Placed(h.name, _container(context, h)) for h in hosts), OneMemberAtATime(context)
+        ),
+        Stage(USER, (Placed(CLUSTER, EtcdUser(context)),)),
+    )
+
+
+def stages_after_nodes(context: Context) -> Sequence[Stage]:
+    """Return the stages that remove what a migration or a password rotation has left behind."""
+    paths, uses_etcd = host_paths(context), context.inventory.consensus == "etcd"
+    names = (BRIDGE, RAFT_VOTER, *(() if uses_etcd else (ETCD,)))
+    directories = (paths.bridge_dir, *(() if uses_etcd else (paths.etcd_dir, paths.etcd_data_dir)))
+    unused = RemovedContainers(
+        "consensus:unused", {n: paths.loaded_config_marker(n) for n in names}, directories
+    )
+    return (
+        Stage("unused consensus store", tuple(Placed(name, unused) for name in context.db_names)),
+        *([Stage(FORMER_USERS, (Placed(CLUSTER, NoFormerEtcdUsers(context)),))] if uses_etcd else ()),
+    )
+
+
+def _record_file(context: Context) -> File:
+    def is_unnecessary(facts: Facts) -> bool:
+        return find_record(context, facts) == ConsensusRecord("raft")
+
+    return File(
+        CONSENSUS_STATE.path(context),
+        lambda facts: find_record(context, facts).to_text().encode(),
+        mode=0o600,
+        sources=[(host.name, fact) for host in context.inventory.db for fact in record_facts(context)],
+        absent=is_unnecessary,
+    )
+
+
+def _files(context: Context, host: Host) -> list[Resource]:
+    """etcd reads its certificate for each new connection, so a renewed one needs no reload."""
+    paths = host_paths(context)
+    directories = (paths.etcd_data_dir, paths.etcd_dir, f"{paths.etcd_dir}/{TLS_DIRECTORY}")
+    client = render("etcd/etcdctl.j2", host=host, port=context.inventory.ports.etcd)
+    return [
+        *(Directory(path, owner=OWNER, mode=0o700) for path in directories),
+        *tls_file_resources(context, host, paths.etcd_dir, None),
+        File(f"{paths.etcd_dir}/start.sh", (templates_directory() / "etcd/start.sh").read_bytes()),
+        File(f"{paths.etcd_dir}/etcdctl", client.encode(), mode=0o755),
+    ]
+
+
+def _container(context: Context, host: Host) -> EtcdContainer:
+    paths, ports, image = host_paths(context), context.inventory.ports, etcd_image(context)
+    clients, peers = f"{host.address}:{ports.etcd}", f"{host.address}:{ports.etcd_peer}"
+    tls = {"cert-file": "server.crt", "key-file": "server.key", "trusted-ca-file": "ca.crt"}
+    options = {
+        "name": peers,
+        "initial-cluster-token": context.inventory.cluster.name,
+        "listen-client-urls": f"https://{clients}",
+        "advertise-client-urls": f"https://{clients}",
+        "listen-peer-urls": f"https://{peers}",
+        "initial-advertise-peer-urls": f"https://{peers}",
+        # A trusted CA makes a client certificate mandatory. With --client-cert-auth too, the JSON API that Patroni
+        # uses would reject every certificate that has a common name.
+        **{f"{kind}{key}": f"/etc/etcd/tls/{file}" for kind in ("", "peer-") for key, file in tls.items()},
+        "peer-client-cert-auth": "true",
+        "strict-reconfig-check": "false",  # it delays each join by 5 s, and a learner cannot cost the quorum
+        "bcrypt-cost": 4,  # the passwords are random, and Patroni logs in again whenever it changes members
+        "quota-backend-bytes": QUOTA,
+        "auto-compaction-retention": "1h",
+        "snapshot-count": 10_000,
+        "max-snapshots": 2,
+        "max-wals": 2,
+    }
+    spec = ContainerSpec(
+        name=ETCD,
+        image=image.name,
+        inputs=image.inputs,
+        command=("sh", "/etc/etcd/start.sh", *(f"--{key}={value}" for key, value in options.items())),
+        mounts=(f"{paths.etcd_dir}:/etc/etcd:ro", f"{paths.etcd_data_dir}:/var/lib/etcd:rw"),
+        stop_timeout=STOP_TIMEOUT,
+        restart_for=combined_digest([context.pki.ca]),
+        user=OWNER,
+        read_only=True,
+        cap_drop=ALL_CAPABILITIES,
+        pids_limit=PROXY_PIDS_LIMIT,
+    )
+    return EtcdContainer(context, spec, ContainerConfiguration(ETCD, paths.loaded_config_marker(ETCD), ""))

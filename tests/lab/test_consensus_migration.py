@@ -1,0 +1,112 @@
+"""A cluster that an earlier version installed moves to etcd and back, while clients write through PgBouncer."""
+
+from __future__ import annotations
+
+import statistics
+
+import pytest
+from tests.lab.conftest import DB, PROXIES, install_earlier_version, killed_on_exit
+from tests.lab.layouts import empty_hosts, power, writing
+
+pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(1200)]
+
+RUNS = 5
+OTHER = {"raft": "etcd", "etcd": "raft"}
+
+
+@pytest.fixture(scope="module")
+def cluster(lab, tmp_path_factory):
+    with empty_hosts(lab) as found:
+        install_earlier_version(found.inventory, tmp_path_factory.mktemp("earlier"))
+        yield found
+
+
+def store_in_use(cluster):
+    return "etcd" if "etcd3:" in cluster.sh(DB[0], "cat /opt/keybuzz/patroni/patroni.yml") else "raft"
+
+
+def assert_migrated(cluster, store):
+    members = cluster.json("consensus", "status")
+    assert (members["store"], members["healthy"], store_in_use(cluster)) == (store, True, store)
+    for host in DB:
+        assert cluster.containers(host) == {"patroni", *["etcd"] * (store == "etcd")}
+
+
+def interrupt_at(cluster, message, count=1):
+    """Start a migration to the other store, kill kbpg when it has printed `message`, and return that store."""
+    store = OTHER[store_in_use(cluster)]
+    cluster.edit(consensus=store)
+    with killed_on_exit(cluster.start("apply-all")) as process:
+        for _ in range(count):
+            assert any(message in line for line in process.stderr), f"kbpg exited before: {message}"
+    return store
+
+
+def resume(cluster):
+    """The hosts release the lock of a killed kbpg a moment later."""
+    cluster.until(lambda: cluster.kbpg("pause").code == 1, 30, "the lock is free")
+    cluster.apply(timeout=600)
+
+
+def test_other_changes_are_refused_until_the_migration(cluster):
+    cluster.edit(consensus="etcd")
+    for words in (("step", "02"), ("switchover", "--yes"), ("apply-all", "--limit", DB[1])):
+        refused = cluster.kbpg(*words)
+        assert (refused.code, "set consensus: raft" in refused.err) == (1, True), refused.output
+    assert "consensus-migration" in cluster.findings()
+    assert cluster.json("status")["raft"]["store"] == "raft"
+    planned = {each["resource"]: each["impact"] for each in cluster.json("plan", code=3)["changes"]}
+    assert planned["consensus store"] == "switchover"
+
+
+def test_to_etcd_and_back(cluster, speed_limit):
+    waits = {"etcd": [], "raft": []}
+    for store in [*waits] * RUNS:
+        cluster.edit(consensus=store)
+        with writing(cluster, PROXIES, 4) as load:
+            seconds = cluster.apply(timeout=900).seconds
+        print(f"\nto {store}: {load.result}; {seconds:.0f} s")
+        assert load.result.errors == ()
+        assert_migrated(cluster, store)
+        waits[store].append(load.result.worst)
+    for store, each in waits.items():
+        print(f"to {store}: median {statistics.median(each):.2f} s, worst {max(each):.2f} s")
+        speed_limit(statistics.median(each), 2.0)
+
+
+@pytest.mark.parametrize(
+    ("message", "count"),
+    [("restarting Patroni", 1), ("restarting Patroni", 2), ("switchover from", 1), ("restarting Patroni", 3)],
+    ids=["first replica", "second replica", "switchover", "former primary"],
+)
+def test_a_killed_migration_is_resumed(cluster, message, count):
+    with writing(cluster, PROXIES, 4) as load:
+        store = interrupt_at(cluster, message, count)
+        resume(cluster)
+    print(f"\nto {store}: {load.result}")
+    assert load.result.errors == ()
+    assert_migrated(cluster, store)
+
+
+def test_a_migration_that_is_killed_before_a_node_has_moved_can_be_abandoned(cluster):
+    store = OTHER[interrupt_at(cluster, "copying Patroni's keys")]
+    cluster.edit(consensus=store)
+    cluster.apply()
+    assert_migrated(cluster, store)
+
+
+def test_a_replica_takes_over_if_the_primary_loses_power_while_kbpg_is_not_running(cluster):
+    primary = cluster.leader()
+    with writing(cluster, PROXIES, 4) as load:
+        store = interrupt_at(cluster, "switchover from")
+        power("kill", primary)
+        try:
+            load.keep_writing_for(2, deadline=90)
+        finally:
+            power("start", primary)
+        cluster.until(lambda: cluster.kbpg("plan").code == 3, 90, "the host is back")
+        resume(cluster)
+    print(f"\nto {store}: {load.result}")
+    assert cluster.leader() != primary
+    assert_migrated(cluster, store)
+    cluster.assert_healthy()

@@ -1,0 +1,101 @@
+"""A cluster that is installed on etcd: its privileges, repairs and changes of members."""
+
+from __future__ import annotations
+
+import pytest
+from tests.lab.conftest import DB, HOSTS, PROXIES
+from tests.lab.layouts import empty_hosts, power, writing
+
+pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(900)]
+
+AS_PATRONI = r"""
+login=$(sed -n '/^etcd3:/,/^$/s/.*: "\(.*\)"/\1/p' /opt/keybuzz/patroni/secrets.yml | paste -sd:)
+docker exec etcd /usr/bin/etcdctl --endpoints=https://{address}:2379 --cacert=/etc/etcd/tls/ca.crt {options} 2>&1
+"""
+CERTIFICATE = "--cert=/etc/etcd/tls/server.crt --key=/etc/etcd/tls/server.key"
+
+
+@pytest.fixture(scope="module")
+def cluster(lab):
+    with empty_hosts(lab, consensus="etcd", ports={"postgresql": 5434}) as found:
+        found.set("prepare", firewall="managed")
+        found.apply(timeout=900)
+        yield found
+
+
+def etcdctl(cluster, words):
+    return cluster.sh(cluster.db[0], f"docker exec etcd etcdctl {words}")
+
+
+def test_it_is_healthy(cluster):
+    cluster.assert_healthy()
+    assert "raft-deprecated" not in cluster.findings()
+    assert "3 of 3 members connected" in cluster.kbpg("status").out
+    assert "2379" in cluster.sh(DB[0], "nft list table inet kbpg")
+    root = cluster.sh(DB[0], "cat /opt/keybuzz/postgres/etcd/root-password")
+    assert root not in cluster.sh(DB[0], "docker inspect etcd; docker logs etcd 2>&1; ps axww")
+
+
+def test_patroni_needs_a_certificate_and_a_password_and_cannot_administer(cluster):
+    def run(options):
+        return cluster.sh(
+            DB[0], AS_PATRONI.format(address=cluster.addresses[DB[0]], options=options), check=False
+        )
+
+    read = "get --prefix /service --keys-only"
+    assert "/leader" in run(f'{CERTIFICATE} --user="$login" {read}')
+    assert "deadline exceeded" in run(f'--dial-timeout=1s --user="$login" {read}')
+    assert "user name is empty" in run(f"{CERTIFICATE} {read}")
+    assert "permission denied" in run(f'{CERTIFICATE} --user="$login" user list')
+
+
+def test_the_password_and_the_certificates_are_rotated_without_a_restart(cluster):
+    started, users = cluster.started(), etcdctl(cluster, "user list").split()
+    with writing(cluster, PROXIES, 4) as load:
+        cluster.json("credentials", "rotate", "raft")
+        cluster.json("credentials", "renew-tls")
+    assert (load.result.errors, cluster.started()) == ((), started)
+    now = etcdctl(cluster, "user list").split()
+    assert (len(now), set(now) & set(users)) == (2, {"root"})
+
+
+def test_a_member_that_lost_its_data_is_replaced(cluster):
+    with writing(cluster, PROXIES, 4) as load:
+        cluster.sh(DB[0], "docker kill etcd; rm -r /opt/keybuzz/postgres/etcd/data; docker start etcd")
+        assert cluster.findings()["etcd-down"]["host"] == DB[0]
+        cluster.apply()
+    assert load.result.errors == ()
+    assert cluster.json("consensus", "status")["healthy"]
+
+
+def test_a_live_primary_and_a_dead_host_are_removed_again(cluster):
+    cluster.list_hosts(HOSTS, PROXIES)
+    with writing(cluster, PROXIES, 4) as load:
+        cluster.apply(timeout=600)
+        cluster.await_streaming(60)
+        cluster.json("switchover", "--to", DB[1])
+        power("kill", DB[2])
+        cluster.list_hosts([DB[0], *PROXIES], PROXIES)
+        cluster.apply(timeout=600)
+    assert load.result.errors == ()
+    assert len(etcdctl(cluster, "member list").splitlines()) == 3
+    assert cluster.containers(DB[1]) == set()
+
+
+def test_a_lost_quorum_is_rebuilt_from_one_member(cluster):
+    with writing(cluster, PROXIES, 4) as load:
+        cluster.everywhere("docker rm -f etcd; rm -r /opt/keybuzz/postgres/etcd/data", PROXIES)
+        cluster.until(lambda: "etcd-no-quorum" in cluster.findings(), 30, "the lost quorum is reported")
+        assert cluster.json("consensus", "rebuild")["healthy"]
+        load.keep_writing_for(1, deadline=90)
+    cluster.assert_healthy()
+
+
+def test_destroy_keeps_the_data_of_etcd(cluster):
+    history = etcdctl(cluster, "get --prefix /service --keys-only")
+    assert "/initialize" in history
+    identifier = etcdctl(cluster, "member list")
+    cluster.json("destroy", "--keep-images")
+    assert not any(map(cluster.containers, cluster.db))
+    cluster.apply(timeout=600)
+    assert etcdctl(cluster, "member list") == identifier
