@@ -14,7 +14,7 @@ from tests.worlds.fake_docker import with_docker
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context
 
-from kbpg.cli import raft as raft_commands
+from kbpg.cli import consensus as raft_commands
 from kbpg.cli.console import to_plain_text
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
 from kbpg.engine.model import Site
