@@ -27,6 +27,7 @@ nav:
       - layouts.md
       - growing.md
       - virtual-ip.md
+      - etcd.md
       - adopting.md
       - backup.md
       - restore.md

@@ -200,7 +200,12 @@ class Migration:
             "name": host.name,
             "prefix": f"/{inventory.cluster.namespace or 'service'}/{inventory.cluster.name}/",
             "stores": [inventory.consensus, self._new.inventory.consensus],
-            "raft": {"self_addr": own, "partner_addrs": [*raft.values()], "password": password.reveal()},
+            "raft": {
+                "self_addr": own,
+                "bind_addr": own,
+                "partner_addrs": [*raft.values()],
+                "password": password.reveal(),
+            },
             "etcd": {
                 "hosts": [f"{each.address}:{inventory.ports.etcd}" for each in nearest_first],
                 "username": etcd.patroni_user(password),

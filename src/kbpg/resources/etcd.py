@@ -53,11 +53,14 @@ class EtcdMembership:
         return not self.has_data(facts, host) or (bool(views) and not counted)
 
     def await_quorum(self, site: Site, hosts: Sequence[str] = ()) -> str:
-        """Return a host that has a quorum, one of `hosts` if given. Raises `NotConverged`."""
+        """Return a host that has a quorum, one of `hosts` if given. Raises `NotConverged`.
+
+        The leader is preferred, because a follower forwards the promotion of a learner without the login.
+        """
         for _ in site.poll(DEADLINE):
             found = self.with_quorum(site.refresh_facts(self.everywhere))
             if names := [name for name in found if not hosts or name in hosts]:
-                return names[0]
+                return max(names, key=lambda name: found[name].state == "leader")
         where = f" on {', '.join(hosts)}" if hosts else ""
         raise NotConverged(f"etcd has no quorum{where} after {DEADLINE:g} s", hint=NO_QUORUM_HINT)
 

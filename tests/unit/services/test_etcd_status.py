@@ -1,0 +1,60 @@
+"""What etcd's responses mean for the quorum, and which consensus store a cluster is found to use."""
+
+from dataclasses import replace
+
+import pytest
+from tests.worlds.small_cluster import context
+
+from kbpg.engine.facts import Facts, FactStore
+from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_installed_store, with_store
+from kbpg.services.etcd import EtcdMember, parse_status
+from kbpg.services.files import FileState
+
+CONTEXT = context()
+MEMBERS = [EtcdMember(str(id_), f"192.0.2.{id_}:2380", learner=id_ == 13) for id_ in (10, 11, 12, 13)]
+METRICS = (
+    'etcd_network_active_peers{Local="a",Remote="b"} 1\netcd_network_active_peers{Local="a",Remote="c"} 0\n'
+)
+STATUS = {"header": {"member_id": "10"}, "leader": "11", "raftTerm": "3", "raftIndex": "70"}
+
+
+def test_a_follower_counts_its_voting_partners():
+    found = parse_status(STATUS, MEMBERS, METRICS)
+    assert (found.state, found.leader, found.has_quorum) == ("follower", "192.0.2.11:2380", True)
+    assert found.partners == {"192.0.2.11:2380": True, "192.0.2.12:2380": False}
+
+
+@pytest.mark.parametrize("more", [{"leader": None}, {"isLearner": True}])
+def test_a_learner_or_a_member_without_a_leader_has_no_quorum(more):
+    assert not parse_status(STATUS | more, MEMBERS, METRICS).has_quorum
+
+
+def test_only_alarms_are_taken_from_the_errors():
+    errors = ["etcdserver: no leader", "memberID:10 alarm:NOSPACE ", "memberID:11 alarm:NOSPACE "]
+    assert parse_status(STATUS | {"errors": errors}, MEMBERS, METRICS).alarms == ("NOSPACE",)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "installed", "records", "expected"),
+    [
+        ("etcd", False, [], ("etcd", None)),
+        ("etcd", True, [], ("raft", "etcd")),
+        ("raft", True, [], ("raft", None)),
+        ("raft", True, [ConsensusRecord("etcd")], ("etcd", "raft")),
+        ("raft", True, [ConsensusRecord("raft", leaving=True, serial=1)], ("raft", "raft")),
+        (
+            "etcd",
+            True,
+            [ConsensusRecord("raft", leaving=True, serial=1), ConsensusRecord("etcd", serial=2)],
+            ("etcd", None),
+        ),
+    ],
+)
+def test_the_newest_record_names_the_store_in_use(wanted, installed, records, expected):
+    store, (record, ownership) = FactStore(), record_facts(CONTEXT)
+    file = FileState(owner="0:0", mode=0o600, digest="", text="{}")
+    for name, each in zip(CONTEXT.db_names, records, strict=False):
+        store.put(name, {record.key: replace(file, text=each.to_text())})
+    store.put(CONTEXT.db_names[0], {ownership.key: file if installed else None})
+    found = with_installed_store(with_store(CONTEXT, wanted), Facts(store, "cluster"))
+    assert (found.inventory.consensus, found.next_consensus) == expected
