@@ -36,6 +36,12 @@ QUOTA = 256 << 20
 
 
 def stages_before_nodes(context: Context) -> Sequence[Stage]:
+    if context.adopting and context.inventory.consensus != "raft":
+        raise UsageError(
+            "only a cluster that uses Raft can be adopted", hint="set consensus: etcd afterwards"
+        )
+    if context.adopting:
+        return ()
     record = Stage(
         "consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)
     )
@@ -46,10 +52,6 @@ def etcd_stages(context: Context) -> Sequence[Stage]:
     """Return the stages after which Patroni can use etcd; none for Raft."""
     if context.inventory.consensus != "etcd":
         return ()
-    if context.adopting:
-        raise UsageError(
-            "only a cluster that uses Raft can be adopted", hint="set consensus: etcd afterwards"
-        )
     hosts = context.db_hosts
     return (
         Stage("etcd image", (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.db_names)),)),

@@ -37,7 +37,7 @@ def test_first_apply_creates_everything(world: Any, capsys: Capture, snapshot: S
     assert run_command_line(["apply-all"]) == 0
     assert said(capsys) == snapshot
     assert world.states["db-3", "container:patroni"] == {"state": "running"}
-    assert world.opened == [("apply-all", INSTALL)]
+    assert world.opened == [("apply-all", replace(INSTALL, migrates=True))]
 
 
 def test_a_second_apply_changes_nothing(whole: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:

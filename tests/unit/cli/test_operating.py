@@ -121,7 +121,7 @@ def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         (
             ["raft", "status", "--limit", "db-1"],
-            ["error: consensus status does not accept --limit: Raft spans all db hosts"],
+            ["error: raft status does not accept --limit: the consensus store spans all db hosts"],
         ),
         (
             ["raft", "rebuild", "--without", "db-4"],
@@ -132,7 +132,7 @@ def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         (
             ["raft", "rebuild", "--without", "proxy-1"],
-            ["error: proxy-1 is not a Raft member", "hint: members: db-1, db-2, db-3"],
+            ["error: proxy-1 is not a db host", "hint: members: db-1, db-2, db-3"],
         ),
         (
             ["credentials", "recover"],

@@ -49,7 +49,7 @@ def test_unreadable_data_is_identified_by_the_ownership_record() -> None:
         ({"leaders": ("db-2",)}, "is the primary, whose data is never replaced"),
         ({"leads": True}, "is the primary, whose data is never replaced"),
         ({"writable": False}, "does not accept writes"),
-        ({"quorum": False}, "has no Raft quorum"),
+        ({"quorum": False}, "has no quorum"),
         ({"leader_identifier": ""}, "could not read the system identifier of db-1"),
         ({"recorded": ""}, "no record"),
         (

@@ -52,6 +52,8 @@ LEFT_OUT = {
     "PatroniInUseFact": {"secrets"},
     "PoolerInUseFact": {"path"},
     "WrittenSecretsFact": {"path"},
+    "EtcdFact": {"port", "password", "settling"},
+    "PatroniLoginFact": {"port", "password"},
     "RaftFact": {"password", "former", "settling"},
     "RoomFact": {"mount"},
     "RowsFact": {"sql", "pooled", "live"},

@@ -28,6 +28,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.errors import AccessDenied, Exit
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
+from kbpg.health.checks import etcd
 from kbpg.health.checks.contents import CONTENT_CHECKS
 from kbpg.health.diagnose import run_checks
 from kbpg.health.finding import Action, Finding, Severity
@@ -1469,6 +1470,7 @@ def test_memory_limit_is_repaired_without_risk() -> None:
 def test_every_finding_is_covered_by_a_test() -> None:
     tried = {id_ for _, expected, _, _ in CASES for _, id_ in expected}
     here = {
+        *(check.id for check in (*etcd.CHECKS, *etcd.MIGRATION_CHECKS)),  # test_etcd_findings.py
         "host-unreachable",
         "backup-none",
         "backup-first",

@@ -16,6 +16,8 @@ ELSEWHERE = {
     "backup-stream": "test_backup.py",
     "cluster-unmanaged": "test_adoption.py",
     "collation-version": "test_collations.py",
+    "consensus-migration": "test_consensus_migration.py",
+    **dict.fromkeys(("etcd-down", "etcd-no-quorum"), "test_etcd.py"),
     "data-unreadable": "test_repair.py",
     "docker-restart": "test_docker_settings.py",
     "docker-settings": "test_docker_settings.py",
@@ -51,6 +53,9 @@ ELSEWHERE = {
 """Findings that are not in `FAULTS`, and the lab test that causes each."""
 UNITS = (
     "address-missing",
+    "etcd-alarm",
+    "etcd-ghost",
+    "etcd-unreachable",
     "archive-conflict",
     "archive-discarded",
     "backup-container",

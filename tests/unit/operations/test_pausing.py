@@ -275,7 +275,7 @@ def test_pause_applied_after_its_command_failed_is_marked_unconfirmed(
         assert caught.value.detail == (
             "could not roll the pause back: nothing was changed: Raft has no quorum",
         )
-        assert caught.value.hint == "once Raft has a quorum again, run kbpg resume"
+        assert caught.value.hint == "once there is a quorum again, run kbpg resume"
         raft.comes_back()
         assert UNCONFIRMED_PAUSE_KEY in raft.world.nodes["db-3"]
         # An explicit pause request now confirms it

@@ -67,7 +67,7 @@ def test_stale_members_are_listed_with_the_hosts_that_know_them() -> None:
     [
         (consensus(ghosts=(GHOST,)), GHOST, None),
         (consensus(), MEMBERS["db-2"], "which is in the inventory and is responding"),
-        (consensus(), GHOST, "is not a Raft member"),
+        (consensus(), GHOST, "is not a member of Raft"),
         (
             consensus(ghosts=(GHOST,), quorum=False),
             GHOST,

@@ -309,7 +309,7 @@ def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callab
     monkeypatch.setattr(raft_commands, "open_session_with_spinner", working)
     monkeypatch.setattr(raft_commands, "site_for_session", lambda *_: cluster.site())
     monkeypatch.setattr(raft_commands, "_prompt_for_confirmation_word", typed)
-    raft_commands.rebuild_raft_cluster(Options(), ())
+    raft_commands.rebuild_store(Options(), ())
 
 
 def test_quorum_restored_before_confirmation_refuses_the_rebuild(

@@ -507,8 +507,13 @@ def test_a_plan_of_bare_hosts_raises_nothing_and_shows_no_password(cluster: Cont
 def test_a_bare_hosts_files_are_created_without_any_impact(cluster: Context) -> None:
     outcomes = plan(cluster, bare).report.outcomes
     never = f"file:{rules_path(cluster.inventory)}" if cluster.inventory.prepare.firewall == "off" else ""
+    no_record = f"file:{cluster.inventory.cluster.base_dir}/kbpg/consensus.json"  # Raft needs none
     files = [o for o in outcomes if o.resource.startswith("file:") and o.place != CONTROLLER]
-    created = [o for o in files if o.resource != never and not o.resource.endswith(unused_files(cluster))]
+    created = [
+        o
+        for o in files
+        if o.resource not in (never, no_record) and not o.resource.endswith(unused_files(cluster))
+    ]
     assert created
     assert {(o.status, o.lines, int(o.impact)) for o in created} == {(Status.DIFFERS, ("create",), 0)}
 
