@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 from tests.lab.conftest import HOSTS
-from tests.lab.faults import psql
 from tests.lab.layouts import BACKUP, VIRTUAL, empty_hosts, power, writing
 
 from kbpg.lab.images import ensure_base_images
@@ -38,7 +37,7 @@ def change_layout(cluster, db, proxies):
     cluster.assert_healthy()
     members = cluster.json("raft", "status")
     assert (members["healthy"], members["ghosts"]) == (True, {})
-    slots = psql(cluster, cluster.leader(), "select slot_name from pg_replication_slots").split()
+    slots = cluster.one(VIRTUAL, 5432, "select array(select slot_name::text from pg_replication_slots)")
     assert set(slots) <= {name.replace("-", "_") for name in db}
     return plan, load.result
 

@@ -1,5 +1,5 @@
 # Written by kbpg on the first db host only, so that this host initializes the cluster and is its first primary. It is
-# read once; afterwards Patroni's dynamic configuration is stored in Raft.
+# read once; afterwards Patroni's dynamic configuration is in the consensus store.
 bootstrap:
   dcs:
     ttl: 30
