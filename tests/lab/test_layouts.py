@@ -29,7 +29,7 @@ def change_layout(cluster, db, proxies):
     """Apply the layout under load, and return the plan and what the clients saw."""
     cluster.list_hosts(db, proxies)
     plan = cluster.json("plan", code=3)
-    with writing(cluster, [VIRTUAL]) as load:
+    with writing(cluster, [VIRTUAL], 2) as load:  # five nodes and three proxies leave little CPU time
         seconds = cluster.apply(timeout=900).seconds
     print(
         f"\n{len(db)} db hosts, {len(proxies)} proxies: plan {plan['impact']}; {load.result}; {seconds:.0f} s"

@@ -131,7 +131,7 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
             options, console, "consensus rebuild", replace(REPAIR, during_upgrade=False)
         ) as session:
             site = site_for_session(session, console)
-            if session.context.inventory.consensus == "etcd":
+            if inventory.consensus == "etcd":
                 return _rebuild_etcd(options, console, site, without)
             work = Rebuild(site, without)
             before = work.read_state()

@@ -110,7 +110,7 @@ def connect(host: Reader, port: int, user: str, password: Secret, timeout: float
         with closing(rest.open_tls_connection(host, port, timeout)) as connection:
             yield EtcdClient(host, connection, user, password)
     except (OSError, http.client.HTTPException) as error:
-        raise NotKnown(f"etcd on port {port}: {error or type(error).__name__}") from None
+        raise NotKnown(f"etcd on port {port}: {str(error) or type(error).__name__}") from None
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         raise NotKnown(f"etcd on port {port}: unexpected response ({type(error).__name__})") from None
 

@@ -156,7 +156,7 @@ def _send_command(reader: Reader, port: int, password: Secret, words: list[str],
             f"Raft on port {port} closed the connection; it may use another password"
         ) from None
     except OSError as error:
-        raise NotKnown(f"Raft on port {port}: {error}") from None
+        raise NotKnown(f"Raft on port {port}: {str(error) or type(error).__name__}") from None
     except (InvalidToken, zlib.error, pickle.UnpicklingError, struct.error):
         raise RaftPasswordMismatch(f"Raft on port {port} uses another password") from None
     except MALFORMED_RESPONSE_ERRORS as error:
