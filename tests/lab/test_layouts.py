@@ -16,7 +16,9 @@ DATA = "/opt/keybuzz/postgres/data/pgdata/PG_VERSION"
 
 @pytest.fixture(scope="module")
 def cluster(lab):
-    with empty_hosts(lab, ports={"postgresql": 5434}, backup=BACKUP) as found:
+    """Health checks every second: at twice that rate, those of three proxies on five nodes take two cores."""
+    sections = {"ports": {"postgresql": 5434}, "backup": BACKUP, "failover": "balanced"}
+    with empty_hosts(lab, **sections) as found:
         found.list_hosts([A], [A])
         found.use_virtual_ip()
         found.set("prepare", firewall="managed")
