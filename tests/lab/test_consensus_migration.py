@@ -42,12 +42,6 @@ def interrupt_at(cluster, message, count=1):
     return store
 
 
-def resume(cluster):
-    """The hosts release the lock of a killed kbpg a moment later."""
-    cluster.until(lambda: cluster.kbpg("pause").code == 1, 30, "the lock is free")
-    cluster.apply(timeout=600)
-
-
 def test_other_changes_are_refused_until_the_migration(cluster):
     cluster.edit(consensus="etcd")
     for words in (("step", "02"), ("switchover", "--yes"), ("apply-all", "--limit", DB[1])):
@@ -59,19 +53,21 @@ def test_other_changes_are_refused_until_the_migration(cluster):
     assert planned["consensus store"] == "switchover"
 
 
-def test_to_etcd_and_back(cluster, speed_limit):
-    waits = {"etcd": [], "raft": []}
-    for store in [*waits] * RUNS:
-        cluster.edit(consensus=store)
-        with writing(cluster, PROXIES, 4) as load:
-            seconds = cluster.apply(timeout=900).seconds
-        print(f"\nto {store}: {load.result}; {seconds:.0f} s")
-        assert load.result.errors == ()
-        assert_migrated(cluster, store)
-        waits[store].append(load.result.worst)
-    for store, each in waits.items():
-        print(f"to {store}: median {statistics.median(each):.2f} s, worst {max(each):.2f} s")
-        speed_limit(statistics.median(each), 2.0)
+def migrate(cluster):
+    """Move to the other store under load, and return it with the longest wait."""
+    store = OTHER[store_in_use(cluster)]
+    cluster.edit(consensus=store)
+    with writing(cluster, PROXIES, 4) as load:
+        seconds = cluster.apply(timeout=900).seconds
+    print(f"\nto {store}: {load.result}; {seconds:.0f} s")
+    assert load.result.errors == ()
+    assert_migrated(cluster, store)
+    return store, load.result.worst
+
+
+@pytest.mark.parametrize("store", ["etcd", "raft"])
+def test_to_etcd_and_back(cluster, store):
+    assert migrate(cluster)[0] == store
 
 
 @pytest.mark.parametrize(
@@ -82,7 +78,7 @@ def test_to_etcd_and_back(cluster, speed_limit):
 def test_a_killed_migration_is_resumed(cluster, message, count):
     with writing(cluster, PROXIES, 4) as load:
         store = interrupt_at(cluster, message, count)
-        resume(cluster)
+        cluster.apply(timeout=600)
     print(f"\nto {store}: {load.result}")
     assert load.result.errors == ()
     assert_migrated(cluster, store)
@@ -105,8 +101,16 @@ def test_a_replica_takes_over_if_the_primary_loses_power_while_kbpg_is_not_runni
         finally:
             power("start", primary)
         cluster.until(lambda: cluster.kbpg("plan").code == 3, 90, "the host is back")
-        resume(cluster)
+        cluster.apply(timeout=600)
     print(f"\nto {store}: {load.result}")
     assert cluster.leader() != primary
     assert_migrated(cluster, store)
     cluster.assert_healthy()
+
+
+def test_clients_wait_as_for_a_switchover(cluster, speed_limit):
+    runs = [migrate(cluster) for _ in range(2 * RUNS)]
+    for store in OTHER:
+        waits = [wait for each, wait in runs if each == store]
+        print(f"to {store}: median {statistics.median(waits):.2f} s, worst {max(waits):.2f} s")
+        speed_limit(statistics.median(waits), 2.0)
