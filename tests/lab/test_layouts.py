@@ -108,6 +108,7 @@ def test_a_live_majority_is_not_replaced_at_once(cluster):
     before = cluster.started()
     cluster.list_hosts([A, D, E], [A])
     refused = cluster.kbpg("apply-all")
+    cluster.list_hosts([A, B, C], [A, B, C])
     assert refused.code == 1, refused.output
     assert "only 1 of the 3 db hosts" in refused.err
     assert cluster.started() == before
