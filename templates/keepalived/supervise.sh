@@ -1,4 +1,5 @@
 #!/bin/bash
+# shellcheck shell=bash
 # Written by kbpg. Runs keepalived, and tells it whether this proxy can serve clients: supervise.sh VIRTUAL_IP
 #
 # During a failover no proxy has a primary, and moving the address would only disconnect the waiting clients. The
