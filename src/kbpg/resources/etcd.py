@@ -112,9 +112,12 @@ class EtcdContainer(Container):
         return Impact.NONE
 
     def fix(self, site: Site, change: Change) -> None:
-        facts = site.refresh_facts({**self._members.everywhere})
+        facts = site.refresh_facts(self._members.everywhere)
         if self._members.must_join(facts, site.place):
-            self._join(site) if self._cluster_exists(facts) else self._create_cluster(site)
+            if self._cluster_exists(facts):
+                self._join(site)
+            else:
+                self._create_cluster(site)
         elif site.place in self._members.with_quorum(facts):
             self._require_quorum_without_this_member(site)
             super().fix(site, change)
