@@ -39,8 +39,8 @@ cluster:
   # Patroni before 4.0 has no quorum commit and uses named synchronous standbys instead (synchronous_mode: true).
   #synchronous: quorum
   # Whether the primary keeps accepting writes without a quorum in the consensus store, as long as it reaches Patroni
-  # on every other db host.
-  #failsafe_mode: false
+  # on every other db host. Without this key, it does not.
+  failsafe_mode: true
 
 # File with role names and passwords. Step 00 generates them and never overwrites them.
 #credentials: credentials/postgres.env

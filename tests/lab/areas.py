@@ -18,7 +18,7 @@ AREAS = {
     "cdc": "cdc",
     "import": "import",
     "drills": "drills",
-    "backup": "backup* restore* archive soak clone",
+    "backup": "backup* restore* archive soak* clone",
     "monitoring": "monitoring alarms dashboards",
     "health": "status validate findings repair",
     "security": "tls certificate_expiry rotate secrets firewall keys containers",

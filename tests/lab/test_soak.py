@@ -1,11 +1,11 @@
 """`kbpg drill soak` on lab hosts."""
 
-import json
 import signal
 from itertools import count
 
 import pytest
 from tests.lab.conftest import DB, killed_on_exit
+from tests.lab.soak import soak_one_round
 
 from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.schedule import schedule
@@ -68,14 +68,5 @@ def test_injected_outage_is_undone_when_kbpg_is_interrupted_or_killed(lab, empty
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_restores_match_the_ledger(lab, empty, seed):
-    events = str(sum(event.count for event in EVENTS))
-    ran = lab.kbpg(
-        "drill", "soak", "--seed", str(seed), "--events", events, "--json", inventory=empty, timeout=1500
-    )
-    print(ran.err)
-    assert ran.code == 0, ran.output
-    result = json.loads(ran.out)
-    assert {each["name"] for each in result["events"]} == {event.name for event in EVENTS}
-    assert [each["outcome"] for each in result["restores"]] == ["ok"] * 5
-    assert result["acknowledged"] > 0
+    soak_one_round(lab, seed, empty)
     assert_clean(lab)

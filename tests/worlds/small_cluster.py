@@ -41,8 +41,8 @@ CREDENTIALS = Credentials(
 )
 
 
-def context(settings: str = "") -> Context:
-    inventory = parse(f"cluster: {{name: kb}}\n{settings}{HOSTS}", "i.yaml")
+def context(settings: str = "", cluster: str = "name: kb") -> Context:
+    inventory = parse(f"cluster: {{{cluster}}}\n{settings}{HOSTS}", "i.yaml")
     return Context(inventory, CREDENTIALS, pki=placeholders(inventory))
 
 

@@ -10,7 +10,7 @@ from psycopg.sql import SQL
 
 from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import host_faults
-from kbpg.drills.soak import checks, cluster
+from kbpg.drills.soak import checks, cluster, inventory_changes
 from kbpg.drills.soak.ledger import Cutover, format_timestamp
 from kbpg.drills.soak.state import Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
@@ -232,5 +232,19 @@ EVENTS = (
         needs_healthy=True,
         needs_repository=True,
         unavailable=_skip_reason_without_upgrade,
+    ),
+    Event(
+        "consensus-migration",
+        inventory_changes.migrate_consensus_and_back,
+        needs_healthy=True,
+        needs_repository=True,
+        unavailable=inventory_changes.skip_reason_for_migration,
+    ),
+    Event(
+        "shrink-and-grow",
+        inventory_changes.shrink_and_grow,
+        needs_healthy=True,
+        needs_repository=True,
+        unavailable=inventory_changes.skip_reason_for_shrinking,
     ),
 )

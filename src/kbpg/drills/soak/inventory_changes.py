@@ -1,0 +1,56 @@
+"""Soak events that apply a changed copy of the inventory, and then the inventory again."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+from kbpg.drills.soak import checks
+from kbpg.drills.soak.state import Soak
+from kbpg.inventory.document import parse_yaml
+from kbpg.inventory.load import read_inventory_bytes
+from kbpg.inventory.model import Inventory
+from kbpg.services.consensus_record import other_store
+
+COPY_NAME = ".soak-inventory.yaml"
+"""It is in the inventory's directory, so that relative paths and the state directory are the same."""
+
+
+def migrate_consensus_and_back(soak: Soak, random: Random) -> str:
+    store = other_store(soak.ground.context.inventory.consensus)
+    _apply_and_revert(soak, lambda settings: {**settings, "consensus": store})
+    return f"to {store}, and back"
+
+
+def shrink_and_grow(soak: Soak, random: Random) -> str:
+    names = soak.ground.context.db_names
+    index = random.randrange(len(names))
+    _apply_and_revert(soak, lambda settings: {**settings, "db": [settings["db"][index]]})
+    return f"to {names[index]} alone, and back"
+
+
+def skip_reason_for_migration(inventory: Inventory, lab: bool) -> str:
+    return "" if lab else "it would need the ports and images of the other consensus store"
+
+
+def skip_reason_for_shrinking(inventory: Inventory, lab: bool) -> str:
+    if inventory.cluster.synchronous == "strict":
+        return "cluster.synchronous: strict needs a replica"
+    return "" if lab else "it would leave the cluster without replicas"
+
+
+def _apply_and_revert(soak: Soak, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    inventory = soak.ground.context.inventory
+    root, _ = parse_yaml(read_inventory_bytes(inventory.path))
+    copy = inventory.directory / COPY_NAME
+    copy.write_text(json.dumps(change(root.value)), encoding="utf-8")
+    try:
+        soak.kbpg("--inventory", str(copy), "apply-all")
+    finally:
+        copy.unlink()
+    soak.clients.await_commits()
+    soak.kbpg("apply-all")
+    soak.reload_credentials()
+    checks.check_live_rows(soak)
