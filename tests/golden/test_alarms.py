@@ -14,7 +14,10 @@ from kbpg.monitoring.services.alerts import alert_rules
 from kbpg.monitoring.services.prometheus import RULES, render_prometheus_files
 from kbpg.monitoring.services.scrape_targets import list_scrape_targets
 
-CONTEXT = context("backup: {repositories: [{type: host}]}\nmonitoring: {}\n")
+CONTEXT = context(
+    "backup: {repositories: [{type: host}]}\nmonitoring: {}\nconsensus: etcd\n",
+    "name: kb, failsafe_mode: true",
+)
 LOOK, LOOKS = 30, 150
 """Seconds between scrapes, and the number of scrapes."""
 DAY = 86400
@@ -68,6 +71,8 @@ def healthy() -> dict[str, str]:
         found |= series("up", target.host.name, 1, job=target.job)
     for name in DATABASES:
         found |= member(name, ("L" if name == "db-1" else "R") * LOOKS)
+        found |= series("patroni_dcs_last_seen", name, f"0+{LOOK}x{LOOKS}")
+        found |= series("patroni_failsafe_mode_is_active", name, 0)
         found |= series("pg_stat_activity_count", name, 20, datname="kb")
         found |= series("pg_settings_max_connections", name, 330)
         found |= transaction(name, 2)
@@ -177,6 +182,11 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
         series("pg_database_wraparound_age_datfrozenxid_seconds", "db-1", 6e8, datname="kb"),
         ("TransactionIdsWearOut",),
     ),
+    "the primary runs in failsafe mode": (
+        series("patroni_failsafe_mode_is_active", "db-1", 1),
+        ("FailsafeActive",),
+    ),
+    "a replica cannot reach etcd": (series("patroni_dcs_last_seen", "db-2", 0), ("EtcdUnreachable db-2",)),
     "Patroni is paused": (series("patroni_is_paused", "db-1", 1), ("Paused",)),
     "an exporter is stopped": (series("up", "db-3", 0, job="postgresql"), ("TargetDown db-3",)),
     "a certificate ends": (
@@ -243,6 +253,10 @@ PEACE: Mapping[str, Series] = {
     "a replica's archiver fails": {
         **series("pg_stat_archiver_last_archive_age", "db-2", NEVER),
         **series("pg_stat_archiver_failed_count", "db-2", f"0+1x{LOOKS}"),
+    },
+    "etcd elects a leader": {
+        **series("patroni_failsafe_mode_is_active", "db-1", "0x99 1 0x50"),
+        **series("patroni_dcs_last_seen", "db-1", f"0+{LOOK}x99 {99 * LOOK} {101 * LOOK}+{LOOK}x50"),
     },
     "the exporter reconnects": series("pg_up", "db-1", "1x99 0x2 1x50"),
     "nobody ever runs the check": {key: "_" for key in healthy() if key.startswith("kbpg_")},

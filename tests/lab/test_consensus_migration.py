@@ -42,6 +42,16 @@ def interrupt_at(cluster, message, count=1):
     return store
 
 
+def test_the_update_from_the_earlier_version_restarts_pgbouncer_as_planned(cluster):
+    """Its clients have to reconnect, which the tests of the migration must not count."""
+    changes = cluster.json("plan", code=3)["changes"]
+    assert "restart" in {each["impact"] for each in changes if "pgbouncer" in each["resource"]}
+    assert "downtime" not in {each["impact"] for each in changes}
+    with writing(cluster, PROXIES, 4) as load:
+        cluster.apply(timeout=900)
+    print(f"\nupdate: {load.result}")
+
+
 def test_other_changes_are_refused_until_the_migration(cluster):
     cluster.edit(consensus="etcd")
     for words in (("step", "02"), ("switchover", "--yes"), ("apply-all", "--limit", DB[1])):
@@ -58,8 +68,9 @@ def migrate(cluster):
     store = OTHER[store_in_use(cluster)]
     cluster.edit(consensus=store)
     with writing(cluster, PROXIES, 4) as load:
-        seconds = cluster.apply(timeout=900).seconds
-    print(f"\nto {store}: {load.result}; {seconds:.0f} s")
+        ran = cluster.apply(timeout=900)
+    print(f"\nto {store}: {load.result}; {ran.seconds:.0f} s")
+    print(*(line for line in ran.err.splitlines() if "after PAUSE" in line), sep="\n")
     assert load.result.errors == ()
     assert_migrated(cluster, store)
     return store, load.result.worst

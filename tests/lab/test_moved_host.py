@@ -100,11 +100,8 @@ def kept(lab: Lab, host: str) -> bool:
 
 
 def follow_the_procedure(move: Move, source: Lab, target: Lab) -> None:
-    """Follow docs/growing.md: stop Patroni, remove the member, and apply the inventory with the new address."""
+    """Follow docs/growing.md: change the address, and apply the inventory."""
     gone, come = source.addresses[move.host], target.addresses[move.host]
-    source.sh(move.host, "docker stop patroni", timeout=150)
-    removed = source.kbpg("raft", "remove-member", f"{gone}:7000", "--yes")
-    assert removed.code == 0, removed.output
     (away if come == move.new else home)(move)
     planned = target.kbpg("plan")
     assert planned.code == 3, planned.output
