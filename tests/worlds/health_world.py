@@ -245,11 +245,11 @@ class World:
         """Make the other nodes report this node as down."""
         address = self.context.inventory.host(host).address
         for other in self.context.db_names:
-            status = self.get(other, self.ask.raft)
+            status = self.get(other, self.ask.member)
             if other != host and isinstance(status, ConsensusMember):
                 partners = {**status.partners, f"{address}:7000": False}
                 alone = not any(partners.values())
-                self.change(other, self.ask.raft, partners=partners, has_quorum=not alone)
+                self.change(other, self.ask.member, partners=partners, has_quorum=not alone)
             node = self.get(other, self.ask.node)
             if isinstance(node, NodeStatus):
                 rest = tuple(each for each in node.replicas if each.name != host)
@@ -438,7 +438,7 @@ class World:
         known = {
             self.ask.node.key: node,
             self.ask.cluster.key: members,
-            self.ask.raft.key: raft,
+            self.ask.member.key: raft,
             self.ask.haproxy.key: servers,
             self.ask.pooler.key: _pooler(),
             self.ask.roles.key: _roles(),

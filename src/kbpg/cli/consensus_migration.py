@@ -39,7 +39,7 @@ def migration_outcome(session: Session, record: ConsensusRecord, status: Status)
         f"replace the Patroni image, restart each node on {new}, then remove {record.store}",
     )
     impact = Impact.DOWNTIME if single else Impact.SWITCHOVER
-    return ResourceOutcome(steps.ALL[2], CLUSTER, "consensus store", status, lines, impact)
+    return ResourceOutcome(steps.PATRONI, CLUSTER, "consensus store", status, lines, impact)
 
 
 def apply_with_migration(

@@ -21,7 +21,7 @@ from kbpg.services.haproxy import ConfiguredServersFact
 from kbpg.services.membership import Departure
 from kbpg.session import Session
 
-STEP, RESOURCE = steps.ALL[1], "removed host"
+STEP, RESOURCE = steps.PREPARE, "removed host"
 POSTPONED = "the cluster is not running: kbpg apply-all starts it, and a second run removes this host"
 
 

@@ -358,7 +358,7 @@ def failover(
     """Promote a node in a cluster that has no primary.
 
     First shows each node's WAL position and what would be lost; continues only with --yes. Refused while there is
-    a primary. If Raft has no quorum, use kbpg consensus rebuild.
+    a primary. If there is no quorum, use kbpg consensus rebuild.
     """
 
     raise typer.Exit(run_failover(ctx.obj, to, accept_loss=accept_loss))

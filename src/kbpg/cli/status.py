@@ -41,11 +41,11 @@ from kbpg.health.status import (
     BackupSummary,
     ClusterStatus,
     ClusterVerdict,
+    ConsensusSummary,
     DowntimePrediction,
     Endpoints,
     MemberStatus,
     ProxyStatus,
-    RaftSummary,
     StatusProblem,
     collect_status,
     format_replication_lag,
@@ -283,7 +283,7 @@ def _labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
         kind, _, progress = status.migration.partition(" ")
         yield kind, progress
     if status.raft:
-        yield status.raft.store, _describe_raft(status.raft)
+        yield status.raft.store, _describe_consensus(status.raft)
     if status.endpoints:
         yield "endpoints", _describe_endpoints(status.endpoints)
         if found := status.virtual_ip:
@@ -303,10 +303,12 @@ def _labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
             )
 
 
-def _describe_raft(raft: RaftSummary) -> str:
-    leader = f"leader {raft.leader}" if raft.leader else "no leader"
-    quorum = "quorum" if raft.quorum else "no quorum"
-    return f"{leader}, {quorum}, {raft.connected} of {raft.members} members connected, term {raft.term}"
+def _describe_consensus(summary: ConsensusSummary) -> str:
+    leader = f"leader {summary.leader}" if summary.leader else "no leader"
+    quorum = "quorum" if summary.quorum else "no quorum"
+    return (
+        f"{leader}, {quorum}, {summary.connected} of {summary.members} members connected, term {summary.term}"
+    )
 
 
 def _describe_endpoints(endpoints: Endpoints) -> str:

@@ -1,1 +1,1 @@
-"""Coordinated changes to a running cluster: switchover, restart, PgBouncer pause, Raft membership."""
+"""Coordinated changes to a running cluster: switchover, restart, PgBouncer pause, consensus members."""

@@ -409,22 +409,22 @@ def why_not_stop_patroni(
     host: str,
     address: str,
     leaders: tuple[str, ...],
-    raft: Mapping[str, ConsensusMember],
+    members: Mapping[str, ConsensusMember],
     store: str = "Raft",
 ) -> str | None:
-    """Return why Patroni on `host`, whose Raft address is `address`, must not be stopped now, or None.
+    """Return why Patroni on `host`, whose member address is `address`, must not be stopped now, or None.
 
-    `raft` has the status of each responding member, by host. Neither the primary nor a node that the quorum depends
+    `members` has the responding members, by host. Neither the primary nor a node that the quorum depends
     on may be stopped: at most one of three nodes is down at a time, or two of five.
     """
     if host in leaders:
         return f"{host} is the primary: switch over first"
     if not leaders:
         return f"there is no primary, and {store} may need every remaining member"
-    for name, status in raft.items():
+    for name, status in members.items():
         if name in leaders and not keeps_quorum_without(status, address):
             return f"{store} would lose its quorum without {host}, according to {name}"
-    if not any(name in raft for name in leaders):
+    if not any(name in members for name in leaders):
         return f"{store} on {leaders[0]} is not responding"
     return None
 
@@ -475,7 +475,7 @@ class ReplicaInspector:
         paths, ports = host_paths(context), context.inventory.ports
         self._context, self._host = context, host
         self.node = NodeFact(ports.patroni)
-        self.raft = member_status_fact(context)
+        self.member = member_status_fact(context)
         self._data = DataFact(paths.data_mount)
         self._record = FileFact(ownership_record_path(context.inventory.cluster.base_dir))
         self._room = RoomFact(paths.data_mount, paths.pgdata)
@@ -483,7 +483,7 @@ class ReplicaInspector:
 
     def read_state(self, site: Site) -> ReplicaState:
         names, host = self._context.db_names, self._host
-        everywhere: tuple[Fact[object], ...] = (self.node, self.raft, self._self, self._room)
+        everywhere: tuple[Fact[object], ...] = (self.node, self.member, self._self, self._room)
         wanted: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(names, everywhere)
         facts = site.refresh_facts({**wanted, host: (*everywhere, self._data, self._record)})
         nodes = {name: facts.get_or_none(self.node, name) for name in names}
@@ -499,11 +499,11 @@ class ReplicaInspector:
         facts, leader = site.facts, seen.single_primary
         if not leader:
             return seen
-        its, raft = facts.get_or_none(self._self, leader), facts.get_or_none(self.raft, leader)
+        its, member = facts.get_or_none(self._self, leader), facts.get_or_none(self.member, leader)
         return replace(
             seen,
             writable=bool(its and its[0][0] is False),
-            quorum=bool(raft and raft.has_quorum),
+            quorum=bool(member and member.has_quorum),
             leader_identifier=str(its[0][1]) if its else "",
             reaches_leader=self._can_connect_to_primary(site, leader),
             leader_size=(facts.get_or_none(self._room, leader) or (0, 0))[0],
@@ -521,9 +521,9 @@ class ReplicaInspector:
             foreign=foreign if data.readable else None,
         )
 
-    def raft_statuses(self, site: Site) -> dict[str, ConsensusMember]:
-        """Return the status of the Raft members that responded to the last `read_state`."""
-        found = {name: site.facts.get_or_none(self.raft, name) for name in self._context.db_names}
+    def member_statuses(self, site: Site) -> dict[str, ConsensusMember]:
+        """Return the status of the members that responded to the last `read_state`."""
+        found = {name: site.facts.get_or_none(self.member, name) for name in self._context.db_names}
         return {name: status for name, status in found.items() if status}
 
     def _can_connect_to_primary(self, site: Site, leader: str) -> bool:

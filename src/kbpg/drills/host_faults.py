@@ -83,7 +83,7 @@ def _run_in_patroni_container(host: Writer, script: str) -> None:
 
 
 TARGET_LAG_BYTES = 32 << 20
-"""Bytes that every replica must lag behind the position that the primary has published through Raft."""
+"""Bytes that every replica must lag behind the position that the primary has published in the consensus store."""
 LAG_TIMEOUT = 20.0
 """Seconds to wait for that lag; the primary publishes its position once per `loop_wait`."""
 POLL_INTERVAL = 0.1

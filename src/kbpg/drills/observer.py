@@ -210,7 +210,7 @@ WAIT_INTERVAL = 0.25
 def wait_until_healthy(
     ground: DrillCluster, observer: Observer | None = None, seconds: float = HEALTHY_TIMEOUT
 ) -> str:
-    """Wait until all replicas stream, all Raft members are connected and every proxy serves; return the primary.
+    """Wait until all replicas stream, all members are connected and every proxy serves; return the primary.
 
     Raises `NotConverged` with the remaining problem after `seconds`.
     """

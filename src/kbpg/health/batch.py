@@ -26,7 +26,7 @@ MAX_RESULT_AGE = 2.0
 another host or prompted for a host key, are repeated."""
 
 ELECTION_TIMEOUT = 2.0
-"""Seconds to keep polling Raft members that report different leaders. An election takes at most 1.4 s
+"""Seconds to keep polling members that report different leaders. An election takes at most 1.4 s
 (raftMaxTimeout, pysyncobj/config.py); a longer disagreement is reported."""
 ELECTION_POLL_INTERVAL = 0.25
 """Seconds between those polls."""
@@ -82,7 +82,7 @@ def query_hosts(
 ) -> Facts:
     """Run the queries in parallel, reusing recent ones from `begun`, and wait up to `deadline` seconds for results.
 
-    Within that time, Raft members are polled again if an election is in progress. Afterwards, a PostgreSQL that
+    Within that time, the members are polled again if an election is in progress. Afterwards, a PostgreSQL that
     responded to Patroni but not to kbpg is retried, which adds up to `SQL_RETRY_DELAY` + `SQL_RETRY_TIMEOUT` seconds.
     Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
@@ -91,11 +91,11 @@ def query_hosts(
     going.discard_stale_queries()
     going.start_queries(readers, wanted)
     ends = time.monotonic() + deadline
-    raft = {name: fact for name, facts in wanted.items() for fact in facts if isinstance(fact, MemberFact)}
-    elected = _wait_for_raft_election(readers, raft, going, ends, deadline)
+    members = {name: fact for name, facts in wanted.items() for fact in facts if isinstance(fact, MemberFact)}
+    elected = _wait_for_election(readers, members, going, ends, deadline)
     knowledge = going.collect_results(ends, deadline)
     for name, status in elected.items():
-        knowledge.put(name, {raft[name].key: status})
+        knowledge.put(name, {members[name].key: status})
     seen = Facts(knowledge, CLUSTER)
     silent = {
         name: found for name, facts in wanted.items() if (found := _sql_queries_to_retry(seen, name, facts))
@@ -110,27 +110,27 @@ def query_hosts(
     return seen
 
 
-def _wait_for_raft_election(
+def _wait_for_election(
     readers: Mapping[str, Reader],
-    raft: Mapping[str, MemberFact],
+    members: Mapping[str, MemberFact],
     going: QueryBatch,
     ends: float,
     deadline: float,
 ) -> Mapping[str, ConsensusMember]:
-    """If Raft members are holding an election, poll until they agree and return their status; otherwise return {}.
+    """If the members are holding an election, poll until they agree and return their status; otherwise return {}.
 
     Polling lasts at most `ELECTION_TIMEOUT` seconds while the other queries continue. It goes beyond `ends` only if
     the election was reported by a slow member. A hung member does not use up the others' time, and a member that
     stops responding keeps its previous status.
     """
 
-    def collect_raft_status(asked: QueryBatch, until: float) -> dict[str, ConsensusMember]:
-        facts = Facts(asked.collect_results(until, deadline, raft), CLUSTER)
-        return {name: status for name, fact in raft.items() if (status := facts.get_or_none(fact, name))}
+    def collect_member_status(asked: QueryBatch, until: float) -> dict[str, ConsensusMember]:
+        facts = Facts(asked.collect_results(until, deadline, members), CLUSTER)
+        return {name: status for name, fact in members.items() if (status := facts.get_or_none(fact, name))}
 
-    found = collect_raft_status(going, ends - min(ELECTION_TIMEOUT, deadline / 2))
+    found = collect_member_status(going, ends - min(ELECTION_TIMEOUT, deadline / 2))
     if not _is_electing(found):
-        found = collect_raft_status(going, ends)
+        found = collect_member_status(going, ends)
         if not _is_electing(found):
             return {}
         ends = max(ends, time.monotonic() + ELECTION_TIMEOUT)
@@ -138,8 +138,8 @@ def _wait_for_raft_election(
     while _is_electing(found) and time.monotonic() < until:
         time.sleep(ELECTION_POLL_INTERVAL)
         again = QueryBatch()
-        again.start_queries(readers, {name: [raft[name]] for name in found})
-        found |= collect_raft_status(again, ends)
+        again.start_queries(readers, {name: [members[name]] for name in found})
+        found |= collect_member_status(again, ends)
     return found
 
 

@@ -432,7 +432,7 @@ class HealthQueries:
     node: NodeFact
     cluster: ClusterFact
     config: ConfigFact
-    raft: MemberFact
+    member: MemberFact
     haproxy: HaproxyFact
     pooler: PoolerFact
     roles: RolesFact
@@ -494,7 +494,7 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> QueriesBy
             ImportProgressFact(context.superuser_login()),
         ]
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
-        found[name] += [ask.node, ask.cluster, ask.config, ask.raft, ask.roles, ask.extensions]
+        found[name] += [ask.node, ask.cluster, ask.config, ask.member, ask.roles, ask.extensions]
         found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.db_host_queries()]
         found[name] += [*no_identity_facts(context), *_queries_for_any_host(context, name, ask)]
     for name in context.proxy_names:

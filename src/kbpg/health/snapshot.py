@@ -127,8 +127,8 @@ class Snapshot:
         found, names = self.facts.get_or_none(self.ask.cluster, host), self.host_names_by_address
         return found and tuple(replace(each, name=names.get(each.host, each.name)) for each in found)
 
-    def raft_status(self, host: str) -> ConsensusMember | None:
-        return self.facts.get_or_none(self.ask.raft, host)
+    def member_status(self, host: str) -> ConsensusMember | None:
+        return self.facts.get_or_none(self.ask.member, host)
 
     def haproxy_servers(self, proxy: str) -> tuple[Server, ...] | None:
         return self.facts.get_or_none(self.ask.haproxy, proxy)

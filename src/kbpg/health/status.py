@@ -50,7 +50,7 @@ T = TypeVar("T")
 
 PORT_CONNECT_TIMEOUT = 1.5
 """Seconds for a proxy port to accept a connection; must be less than the deadline for all queries."""
-RAFT_SETTLE_SECONDS = 0.5
+MEMBER_SETTLE_SECONDS = 0.5
 """Seconds for which disconnected Raft members are polled again, since an election disconnects them for 25 ms. The
 default of `kbpg.services.raft` would exceed the deadline, leaving Raft's state unknown when a member is down."""
 
@@ -145,7 +145,7 @@ class StatusQueries:
     node: NodeFact
     cluster: ClusterFact
     postgres: PostgresFact | None
-    raft: MemberFact | None
+    member: MemberFact | None
     primary: PortFact
     pgbouncer: PortFact
     haproxy: HaproxyFact
@@ -159,13 +159,13 @@ class StatusQueries:
     def from_context(cls, context: Context, missing: Collection[str]) -> StatusQueries:
         """Return the queries for this inventory, except those that need a `missing` credentials file entry."""
         ports = context.inventory.ports
-        postgres, raft = PostgresFact(context.superuser_login()), member_status_fact(context)
+        postgres, member = PostgresFact(context.superuser_login()), member_status_fact(context)
         archives = context.inventory.backup or "archive_mode" in context.inventory.postgresql.parameters
         return cls(
             NodeFact(ports.patroni),
             ClusterFact(ports.patroni),
             None if "POSTGRES_SUPERPASS" in missing else postgres,
-            None if "RAFT_PASS" in missing else replace(raft, settling=RAFT_SETTLE_SECONDS),
+            None if "RAFT_PASS" in missing else replace(member, settling=MEMBER_SETTLE_SECONDS),
             PortFact(ports.primary),
             PortFact(ports.pgbouncer),
             HaproxyFact(ports.stats),
@@ -181,7 +181,7 @@ class StatusQueries:
         )
 
     def db_host_facts(self) -> list[Fact[Any]]:
-        asked = (self.node, self.cluster, self.postgres, self.raft, self.backups, self.safe, self.archiver)
+        asked = (self.node, self.cluster, self.postgres, self.member, self.backups, self.safe, self.archiver)
         return [fact for fact in asked if fact]
 
     def proxy_facts(self) -> list[Fact[Any]]:
@@ -282,7 +282,7 @@ class ProxyStatus:
 
 
 @dataclass(frozen=True)
-class RaftSummary:
+class ConsensusSummary:
     """The consensus `store` as seen by its leader, or else by the member with the highest term.
 
     `members` counts all members, `connected` that member and those it is connected to. `missing` names the rest, by
@@ -412,7 +412,7 @@ def find_problems(status: ClusterStatus) -> Iterable[StatusProblem]:
     if status.paused:
         yield StatusProblem("Patroni is paused", "no automatic failover in maintenance mode; run kbpg resume")
     if status.raft:
-        yield from _find_raft_problems(
+        yield from _find_consensus_problems(
             status.raft, {member.name for member in status.members if member.problem}
         )
     unreachable = {member.name for member in status.members if member.state == "unreachable"}
@@ -483,20 +483,20 @@ def _find_sync_replication_problems(status: ClusterStatus) -> Iterable[StatusPro
         yield StatusProblem("commits are blocked", "no synchronous standby is streaming")
 
 
-def _find_raft_problems(raft: RaftSummary, silent: set[str]) -> Iterable[StatusProblem]:
+def _find_consensus_problems(summary: ConsensusSummary, silent: set[str]) -> Iterable[StatusProblem]:
     """Yield the store's problems. The `silent` hosts are already reported as down, and are not repeated."""
-    missing = [name for name in raft.missing if name not in silent]
-    title = STORES[raft.store].title
-    if not raft.quorum:
+    missing = [name for name in summary.missing if name not in silent]
+    title = STORES[summary.store].title
+    if not summary.quorum:
         yield StatusProblem(
-            f"{title} has no quorum", f"{raft.connected} of {raft.members} members are connected"
+            f"{title} has no quorum", f"{summary.connected} of {summary.members} members are connected"
         )
     elif missing:
-        text = f"{', '.join(missing)} not connected to {raft.leader or 'the others'}"
-        yield StatusProblem(f"{title} has {raft.connected} of {raft.members} members", text)
-    elif raft.isolated:
+        text = f"{', '.join(missing)} not connected to {summary.leader or 'the others'}"
+        yield StatusProblem(f"{title} has {summary.connected} of {summary.members} members", text)
+    elif summary.isolated:
         yield StatusProblem(
-            f"{title} on {', '.join(raft.isolated)} has no quorum", "it is cut off from the other members"
+            f"{title} on {', '.join(summary.isolated)} has no quorum", "it is cut off from the other members"
         )
 
 
@@ -573,7 +573,8 @@ class ClusterStatus:
     problem: str | None
     members: tuple[MemberStatus, ...]
     proxies: tuple[ProxyStatus, ...]
-    raft: RaftSummary | None = None
+    raft: ConsensusSummary | None = None
+    """Either store; `status --json` has this key."""
     rpo_zero: bool | None = None
     synchronous: bool = True
     paused: bool | None = None
@@ -673,7 +674,7 @@ class _StatusBuilder:
         balancer = inventory.client_address
         addresses = [balancer] if balancer else [host.address for host in inventory.proxies]
         ports = inventory.ports
-        asked = self._ask.postgres and self._ask.raft and self._ask.pooler
+        asked = self._ask.postgres and self._ask.member and self._ask.pooler
         notes = () if asked else ("some checks were skipped because the credentials file lacks passwords",)
         agent = self._fact_from_primary(self._ask.backups)
         return ClusterStatus(
@@ -685,7 +686,7 @@ class _StatusBuilder:
                 self._with_replication_lag(self._build_member_status(host)) for host in self._context.db_hosts
             ),
             tuple(self._build_proxy_status(host) for host in inventory.proxies),
-            self._build_raft_summary(),
+            self._build_consensus_summary(),
             self._is_rpo_zero(),
             inventory.has_synchronous_standby,
             any(node.paused for node in self._nodes.values()) if self._nodes else None,
@@ -836,18 +837,20 @@ class _StatusBuilder:
         """Return the synchronous standbys according to the primary's Patroni."""
         return {name for name, each in self._streaming.items() if each.sync_state in ("sync", "quorum")}
 
-    def _build_raft_summary(self) -> RaftSummary | None:
-        statuses = self._values_by_db_host(self._ask.raft) if self._ask.raft else {}
+    def _build_consensus_summary(self) -> ConsensusSummary | None:
+        statuses = self._values_by_db_host(self._ask.member) if self._ask.member else {}
         if not statuses:  # Raft is down only with Patroni, which is reported anyway
             names, down = self._context.db_names, self._nodes and self._context.inventory.consensus == "etcd"
-            return RaftSummary(None, False, 0, len(names), 0, tuple(names), store="etcd") if down else None
+            return (
+                ConsensusSummary(None, False, 0, len(names), 0, tuple(names), store="etcd") if down else None
+            )
         members = member_addresses(self._context)
         hosts = {address: name for name, address in members.items()}
         quorate = Consensus(members, statuses).hosts_with_quorum
         newest = max(statuses.items(), key=lambda each: (each[0] in quorate, each[1].term))[1]
         leader = hosts.get(newest.leader or "", newest.leader)
         view = statuses.get(leader or "", newest)
-        return RaftSummary(
+        return ConsensusSummary(
             leader,
             bool(quorate),
             newest.term,

@@ -203,7 +203,7 @@ def steps_for_settings(assignments: Sequence[SettingChange]) -> tuple[Step, ...]
 def validate_settings(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueValidation]:
     """Return the primary's interpretation of each new PostgreSQL parameter value.
 
-    Raises `UsageError` with all problems found, and `NotConverged` if there is no primary or no Raft quorum.
+    Raises `UsageError` with all problems found, and `NotConverged` if there is no primary or no quorum.
     """
     require_quorum(site)
     context = site.context

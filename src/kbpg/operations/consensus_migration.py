@@ -12,6 +12,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 
+from kbpg import steps
 from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import REJOIN_TIMEOUT, restart_primary_in_place
@@ -42,7 +43,7 @@ from kbpg.services.patroni import NodeFact
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import templates_directory
-from kbpg.steps import ALL, consensus
+from kbpg.steps import consensus
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import patroni_container_resources, patroni_file_resources
 
@@ -55,7 +56,7 @@ def _preparation_stages(context: Context) -> list[Stage]:
     return [Stage("image", (Placed(CONTROLLER, image),)), *consensus.etcd_stages(context)]
 
 
-PREPARATION = (ALL[1], replace(ALL[2], stages=_preparation_stages))
+PREPARATION = (steps.PREPARE, replace(steps.PATRONI, stages=_preparation_stages))
 """What precedes a migration, in the context of the new store. It does not touch the running nodes."""
 
 

@@ -220,7 +220,7 @@ class Removal:
         return [name for name, status in seen.responding_members.items() if status.state == "leader"]
 
     def _remove_node(self, host: DepartingHost) -> None:
-        """Stop Patroni, and remove its Raft member. The last but one member must leave while it can still vote."""
+        """Stop Patroni, and remove its member. The last but one member must leave while it can still vote."""
         site, address, reachable = self._site, self._member_address(host), self._reachable_as(host)
         if find_primary(site) == host.name:
             raise NotConverged(f"{host.name} has become the primary", hint="run the same command again")

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
+from kbpg import steps
 from kbpg.engine.model import Site
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, Refused
 from kbpg.resources.etcd import FORCE_FLAG, EtcdMembership, discard_member, write_data_file
 from kbpg.services.layout import ETCD
-from kbpg.steps import ALL, consensus
+from kbpg.steps import consensus
 
 
 def choose_survivor(site: Site, without: Collection[str]) -> str:
@@ -44,7 +45,7 @@ def rebuild(site: Site, survivor: str) -> None:
         discard_member(site.for_place(name))
     site.hosts[survivor].run(["docker", "rm", "--force", "--volumes", ETCD], check=False)
     write_data_file(site.for_place(survivor), FORCE_FLAG)
-    step = replace(ALL[2], stages=consensus.etcd_stages)
+    step = replace(steps.PATRONI, stages=consensus.etcd_stages)
     report = Run(replace(site.context, limit=frozenset(names)), site.hosts, site.controller).apply([step])
     if errors := [each.error for each in report.outcomes if each.error]:
         raise NotConverged(f"could not rebuild etcd: {errors[0].message}", detail=errors[0].detail)

@@ -196,7 +196,7 @@ def read_failover_state(site: Site, host: str) -> FailoverState:
 
 
 def _read_node_roles(site: Site) -> tuple[Consensus, dict[str, NodeStatus | str], tuple[str, ...]]:
-    """Return the Raft status, each Patroni's status, and the hosts that accept writes. This is fast."""
+    """Return the members' status, each Patroni's status, and the hosts that accept writes. This is fast."""
     context = site.context
     names, node, self_ = (
         context.db_names,

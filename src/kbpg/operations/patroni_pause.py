@@ -45,7 +45,7 @@ CLEAR_PAUSE_PATCH = {"pause": None, UNCONFIRMED_PAUSE_KEY: None}
 class PauseObservation:
     """`confirmed` are the nodes in the requested state; `silent` those that did not respond, with the reason.
 
-    An unresponsive node picks the state up from Raft when it comes back.
+    An unresponsive node picks the state up from the consensus store when it comes back.
     """
 
     paused: bool
@@ -68,7 +68,7 @@ def resume(site: Site) -> PauseObservation:
 
 
 def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
-    """Make the change through any responding node; Raft passes it on to the others."""
+    """Make the change through any responding node; the consensus store passes it on to the others."""
     port = site.context.inventory.ports.patroni
     names, node, config = site.context.db_names, NodeFact(port), ConfigFact(port)
     facts = site.refresh_facts(dict.fromkeys(names, (node, config)))

@@ -99,7 +99,7 @@ def move_raft_directory_aside(host: Writer, raft: str, when: str) -> str:
 def _require_log_resettable(site: Site, watch: ReplicaInspector, host: str) -> None:
     """Raise `Refused` if the Raft log of `host` must not be reset."""
     seen = watch.read_state(site)
-    statuses = watch.raft_statuses(site)
+    statuses = watch.member_statuses(site)
     if host in statuses:
         raise Refused(
             f"refusing to reset the Raft log on {host}: the member is responding",

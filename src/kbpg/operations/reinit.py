@@ -161,7 +161,7 @@ def require_safe_to_stop_patroni(site: Site, watch: ReplicaInspector, seen: Repl
     member = member_addresses(site.context)[seen.host]
     require_no_unfinished_rebuild(site, seen.host)
     store = consensus_store(site.context).title
-    if why := why_not_stop_patroni(seen.host, member, seen.leaders, watch.raft_statuses(site), store):
+    if why := why_not_stop_patroni(seen.host, member, seen.leaders, watch.member_statuses(site), store):
         raise Refused(f"refusing to stop Patroni on {seen.host}: {why}", hint="kbpg consensus status")
 
 
@@ -211,7 +211,7 @@ def await_streaming(
 def restart_patroni(site: Site, host: str) -> str:
     """Restart the Patroni container of the replica `host`, and return a summary.
 
-    Raises `Refused` if it is the primary, there is no primary, Raft would lose its quorum (`why_not_stop_patroni`) or
+    Raises `Refused` if it is the primary, there is no primary, the quorum would be lost (`why_not_stop_patroni`) or
     a Raft rebuild is unfinished. Also raises `HostError` and `NotConverged`.
     """
     watch = ReplicaInspector(site.context, host)

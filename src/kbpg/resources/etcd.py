@@ -10,7 +10,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
 from kbpg.engine.model import ABSENT, Absent, Change, Impact, ParallelRollout, Resource, Site, Want
 from kbpg.errors import NotConverged, Refused
-from kbpg.resources.container import Container, ContainerConfiguration, ContainerSpec
+from kbpg.resources.container import BackgroundContainer, ContainerConfiguration, ContainerSpec
 from kbpg.resources.files import ListingFact
 from kbpg.services import etcd
 from kbpg.services.consensus import member_addresses, member_status_fact
@@ -87,7 +87,7 @@ def write_data_file(site: Site, name: str, text: str = "") -> None:
     )
 
 
-class EtcdContainer(Container):
+class EtcdContainer(BackgroundContainer):
     """A voting member runs on this host. The first one creates the cluster; the others join it as learners."""
 
     def __init__(self, context: Context, spec: ContainerSpec, config: ContainerConfiguration) -> None:
@@ -106,10 +106,6 @@ class EtcdContainer(Container):
         if isinstance(found, Absent):
             return found
         return {**found, "member": not self._members.must_join(facts, facts.here)}
-
-    def impact(self, change: Change, facts: Facts) -> Impact:
-        """Patroni continues with another member."""
-        return Impact.NONE
 
     def fix(self, site: Site, change: Change) -> None:
         facts = site.refresh_facts(self._members.everywhere)

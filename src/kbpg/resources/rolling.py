@@ -23,7 +23,7 @@ from kbpg.services.patroni import NodeFact, StreamingReplica, primary_from_facts
 JOIN_DEADLINE = 180.0
 """Seconds, excluding cloning time, for newly started nodes to stream before a serving node is restarted."""
 LISTEN_DEADLINE = 10.0
-"""Seconds for a newly started container to listen on the Raft port; measured: under 1 s."""
+"""Seconds for a newly started container to listen on its member port; measured: under 1 s."""
 SYNCHRONOUS_DEADLINE = 20.0
 """Seconds for a streaming replica to become synchronous again: a few Patroni loops."""
 NOT_SYNCHRONOUS_SUFFIX = "synchronous yet"
@@ -108,7 +108,7 @@ class OneNodeAtATime:
         self.problems |= problems
 
     def after_change(self, site: Site, impact: Impact) -> None:
-        """After a restart, wait for a healthy cluster; after a start, for the node's Raft port."""
+        """After a restart, wait for a healthy cluster; after a start, for the node's member port."""
         if impact < Impact.RESTART:
             self._wait_for_member_port(site)
             return

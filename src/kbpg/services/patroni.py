@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
-# --- Dynamic configuration: shared by all nodes, stored in Raft, changed with PATCH /config ---
+# --- Dynamic configuration: shared by all nodes, stored in the DCS, changed with PATCH /config ---
 
 
 UNLIMITED_LAG = 1 << 50
@@ -74,7 +74,7 @@ def synchronous_mode(inventory: Inventory) -> str | bool:
 def synchronous_node_count(nodes: int) -> int:
     """Return how many replicas must acknowledge a commit in a cluster of `nodes` members.
 
-    That is as many nodes as Raft can lose and keep its quorum: (nodes - 1) / 2. With fewer, the loss of the primary
+    That is as many nodes as the consensus store can do without: (nodes - 1) / 2. With fewer, the loss of the primary
     and one replica out of five nodes would leave Patroni unable to tell whether a survivor has every commit.
     """
     return max(1, (nodes - 1) // 2)

@@ -20,10 +20,14 @@ def _lazy_step(number: int, name: str, summary: str) -> Step:
     return Step(number, name, summary, stages)
 
 
+PREPARE = _lazy_step(
+    1, "prepare", "check the hosts; set up Docker, directories, kernel settings, clock, firewall"
+)
+PATRONI = _lazy_step(2, "patroni", "build the Patroni image, start the cluster, wait until it is healthy")
 ALL: tuple[Step, ...] = (
     _lazy_step(0, "credentials", "generate or complete credentials/postgres.env and the certificates"),
-    _lazy_step(1, "prepare", "check the hosts; set up Docker, directories, kernel settings, clock, firewall"),
-    _lazy_step(2, "patroni", "build the Patroni image, start the cluster, wait until it is healthy"),
+    PREPARE,
+    PATRONI,
     _lazy_step(3, "haproxy", "HAProxy on the proxies: one port to the primary, one to the replicas"),
     _lazy_step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the primary"),
     _lazy_step(

@@ -15,12 +15,12 @@ from kbpg.cli.status import SCREEN_HEIGHT, format_status_screen, status_to_json
 from kbpg.health.status import (
     ClusterStatus,
     ClusterVerdict,
+    ConsensusSummary,
     DowntimePrediction,
     Endpoints,
     MemberStatus,
     PoolStatus,
     ProxyStatus,
-    RaftSummary,
     format_replication_lag,
 )
 
@@ -76,7 +76,7 @@ HEALTHY = ClusterStatus(
     None,
     (leader(), replica(1), replica(2)),
     (proxy(1), proxy(2)),
-    RaftSummary("db-master-01", True, 4, 3, 3),
+    ConsensusSummary("db-master-01", True, 4, 3, 3),
     rpo_zero=True,
     paused=False,
     endpoints=Endpoints(("10.0.0.11", "10.0.0.12"), 6432, 5432, 5433),
@@ -99,13 +99,13 @@ GONE = replace(
         replace(replica(2, lag_bytes=None, lag_seconds=None, sync=None), state="running"),
     ),
     proxies=(proxy(1, routes_to=()), proxy(2, routes_to=())),
-    raft=RaftSummary("db-slave-01", True, 5, 3, 2, ("db-master-01",)),
+    raft=ConsensusSummary("db-slave-01", True, 5, 3, 2, ("db-master-01",)),
     rpo_zero=None,
 )
 HOST_LOST = replace(
     HEALTHY,
     members=(leader(), replica(1), unreachable(replica(2))),
-    raft=RaftSummary("db-master-01", True, 4, 3, 2, ("db-slave-02",)),
+    raft=ConsensusSummary("db-master-01", True, 4, 3, 2, ("db-slave-02",)),
 )
 LAGGING = replace(
     HEALTHY,
@@ -132,7 +132,7 @@ ALONE = replace(
         ProxyStatus("haproxy-01", "10.0.0.11", None, None, problem=LOST),
         proxy(2, paused=True, pools=(PoolStatus("keybuzz", "kb_app", 3, 40, 3, 0, 12.5),)),
     ),
-    raft=RaftSummary(None, False, 4, 3, 1, ("db-slave-01", "db-slave-02"), ("db-master-01",)),
+    raft=ConsensusSummary(None, False, 4, 3, 1, ("db-slave-01", "db-slave-02"), ("db-master-01",)),
     rpo_zero=False,
 )
 PROMOTING = replace(HEALTHY, members=(leader(read_only=True), replica(1), replica(2)))

@@ -324,11 +324,11 @@ def nobody_leads(world: World) -> None:
 
 
 def leads_without_quorum(world: World) -> None:
-    world.change("db-1", world.ask.raft, has_quorum=False)
+    world.change("db-1", world.ask.member, has_quorum=False)
 
 
 def mute_raft(world: World) -> None:
-    world.silence("db-1", world.ask.raft)
+    world.silence("db-1", world.ask.member)
 
 
 def being_cloned(world: World) -> None:
@@ -473,14 +473,14 @@ def asynchronous(world: World) -> None:
 
 def ghost(world: World) -> None:
     for name in world.context.db_names:
-        status = world.get(name, world.ask.raft)
-        world.change(name, world.ask.raft, partners={**status.partners, "192.0.2.99:7000": False})
+        status = world.get(name, world.ask.member)
+        world.change(name, world.ask.member, partners={**status.partners, "192.0.2.99:7000": False})
 
 
 def no_quorum(world: World) -> None:
     for name in world.context.db_names:
-        partners = dict.fromkeys(world.get(name, world.ask.raft).partners, False)
-        world.say(name, world.ask.raft, ConsensusMember(None, False, 4, 99, 9, partners))
+        partners = dict.fromkeys(world.get(name, world.ask.member).partners, False)
+        world.say(name, world.ask.member, ConsensusMember(None, False, 4, 99, 9, partners))
         world.change(name, world.ask.node, role="replica", replicas=())
     for proxy in world.context.proxy_names:
         world.deaf(proxy, "haproxy")
@@ -496,7 +496,7 @@ def quorum_of_followers(world: World) -> None:
     """Two members that lost their log report a quorum, while their leader, which counts stale members, has none."""
     no_quorum(world)
     for name in ("db-2", "db-3"):
-        world.change(name, world.ask.raft, has_quorum=True, leader="192.0.2.1:7000")
+        world.change(name, world.ask.member, has_quorum=True, leader="192.0.2.1:7000")
 
 
 EMPTY_LOG = (
@@ -724,16 +724,16 @@ OLD = datetime.now(UTC) - timedelta(days=2)
 
 
 def raft_password(world: World) -> None:
-    world.silence("db-2", world.ask.raft, "Raft on port 7000 uses another password")
+    world.silence("db-2", world.ask.member, "Raft on port 7000 uses another password")
     world.lonely("db-2")
 
 
 def isolated(world: World) -> None:
-    partners = dict.fromkeys(world.get("db-3", world.ask.raft).partners, False)
-    world.change("db-3", world.ask.raft, has_quorum=False, partners=partners)
+    partners = dict.fromkeys(world.get("db-3", world.ask.member).partners, False)
+    world.change("db-3", world.ask.member, has_quorum=False, partners=partners)
     for name in ("db-1", "db-2"):
-        status = world.get(name, world.ask.raft)
-        world.change(name, world.ask.raft, partners={**status.partners, "192.0.2.3:7000": False})
+        status = world.get(name, world.ask.member)
+        world.change(name, world.ask.member, partners={**status.partners, "192.0.2.3:7000": False})
     stale_view = tuple(
         dataclasses.replace(m, role="leader" if m.name == "db-2" else "replica")
         for m in world.get("db-3", world.ask.cluster)
@@ -828,19 +828,19 @@ def crowded(world: World) -> None:
 
 
 def unreached(world: World) -> None:
-    status = world.get("db-2", world.ask.raft)
-    world.change("db-2", world.ask.raft, partners={**status.partners, "192.0.2.3:7000": False})
+    status = world.get("db-2", world.ask.member)
+    world.change("db-2", world.ask.member, partners={**status.partners, "192.0.2.3:7000": False})
 
 
 def cut_apart(world: World) -> None:
     """The two followers cannot reach each other; both reach the leader."""
     unreached(world)
-    status = world.get("db-3", world.ask.raft)
-    world.change("db-3", world.ask.raft, partners={**status.partners, "192.0.2.2:7000": False})
+    status = world.get("db-3", world.ask.member)
+    world.change("db-3", world.ask.member, partners={**status.partners, "192.0.2.2:7000": False})
 
 
 def unknown_member(world: World) -> None:
-    world.change("db-2", world.ask.raft, partners={"192.0.2.1:7000": True})
+    world.change("db-2", world.ask.member, partners={"192.0.2.1:7000": True})
 
 
 # --- the proxies ---------------------------------------------------------------------------------------
@@ -1703,7 +1703,7 @@ def test_primary_that_only_kbpg_cannot_reach_is_still_the_primary() -> None:
         others = {"192.0.2.1:7000": True, "192.0.2.2:7000": True, "192.0.2.3:7000": True}
         world.change(
             name,
-            world.ask.raft,
+            world.ask.member,
             partners={k: v for k, v in others.items() if k != f"192.0.2.{name[-1]}:7000"},
         )
     for proxy in world.context.proxy_names:
@@ -1795,7 +1795,7 @@ def test_closed_raft_connection_means_a_wrong_password_except_just_after_startup
 ) -> None:
     world = World()
     world.silence(
-        "db-2", world.ask.raft, "Raft on port 7000 closed the connection; it may use another password"
+        "db-2", world.ask.member, "Raft on port 7000 closed the connection; it may use another password"
     )
     world.lonely("db-2")
     world.taken = STARTED + seconds

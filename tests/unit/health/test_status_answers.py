@@ -363,7 +363,7 @@ def test_status_contains_no_password() -> None:
 
 def test_raft_query_settles_well_within_the_status_deadline() -> None:
     """A member that is down is polled for as long as `settling` allows, and status has two seconds in total."""
-    raft = QueryBatch().ask.raft
+    raft = QueryBatch().ask.member
     assert raft is not None
     assert raft.settling is not None
     assert raft.settling + POLL_INTERVAL < status.QUERY_DEADLINE / 2

@@ -111,8 +111,8 @@ def _older(world: World) -> None:
 
 
 def _away(world: World) -> None:
-    status = world.get("db-1", world.ask.raft)
-    world.change("db-1", world.ask.raft, partners=dict.fromkeys(status.partners, False), has_quorum=False)
+    status = world.get("db-1", world.ask.member)
+    world.change("db-1", world.ask.member, partners=dict.fromkeys(status.partners, False), has_quorum=False)
 
 
 def _misrouted(world: World) -> None:

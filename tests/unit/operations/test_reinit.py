@@ -80,7 +80,7 @@ class Cluster:
         )
         return {
             watch.node.key: node if up else NotKnown("no answer"),
-            watch.raft.key: raft,
+            watch.member.key: raft,
             watch._self.key: ((name != self.leader, "7"),) if up else NotKnown("no answer"),
             watch._room.key: (GB, self.free),
             watch._data.key: self.data,

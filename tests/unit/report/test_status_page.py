@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from tests.unit.cli.test_status_screen import ALL, GONE, HEALTHY, HOST_LOST, proxy, replica
 
-from kbpg.health.status import ClusterStatus, RaftSummary
+from kbpg.health.status import ClusterStatus, ConsensusSummary
 from kbpg.report.status import describe_outage_advice, render_html
 
 
@@ -49,7 +49,7 @@ def test_text_from_hosts_is_escaped() -> None:
 
 
 LATE = proxy(1, routes_to=None, haproxy_problem="no response within 2 s")
-LONE = replace(GONE, raft=RaftSummary(None, False, 5, 3, 1))
+LONE = replace(GONE, raft=ConsensusSummary(None, False, 5, 3, 1))
 
 
 @pytest.mark.parametrize(

@@ -106,12 +106,12 @@ def away(world: World) -> None:
 
 
 def other_raft_password(world: World) -> None:
-    world.silence("db-3", world.ask.raft, "Raft on port 7000 uses another password")
+    world.silence("db-3", world.ask.member, "Raft on port 7000 uses another password")
 
 
 def other_member(world: World) -> None:
-    status = world.get("db-1", world.ask.raft)
-    world.change("db-1", world.ask.raft, partners={**status.partners, "192.0.2.99:7000": True})
+    status = world.get("db-1", world.ask.member)
+    world.change("db-1", world.ask.member, partners={**status.partners, "192.0.2.99:7000": True})
 
 
 def other_superuser_password(world: World) -> None:

@@ -68,7 +68,7 @@ class Cluster:
         )
         return {
             watch.node.key: node if up else NotKnown("refused"),
-            watch.raft.key: self._raft(name) if up else NotKnown("refused"),
+            watch.member.key: self._raft(name) if up else NotKnown("refused"),
             watch._self.key: ((name != leader, "7"),) if up else NotKnown("refused"),
             watch._room.key: (1 << 30, 1 << 33),
             watch._data.key: DataState(PATHS.pgdata, True, "16", "7"),

@@ -1,4 +1,4 @@
-"""Acceptance checks of the cluster's services: PostgreSQL, Patroni, Raft, pgvector, HAProxy and PgBouncer."""
+"""Acceptance checks of the cluster's services: PostgreSQL, Patroni, consensus, pgvector, HAProxy and PgBouncer."""
 
 from __future__ import annotations
 
@@ -173,13 +173,13 @@ def check_patroni_rest_api(subject: AcceptanceSubject) -> CheckVerdict:
     return verdict_from_problems(problems, f"all {len(evidence)} nodes respond, Patroni {want}", evidence)
 
 
-def check_raft_quorum(subject: AcceptanceSubject) -> CheckVerdict:
+def check_consensus_quorum(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every member has a quorum, is connected to all its peers, and reports the same leader."""
     snapshot, names = subject.snapshot, subject.context.db_names
     problems, evidence, leaders, whole = [], [], set(), 0
     peers = len(subject.context.inventory.db) - 1
     for name in names:
-        status, reason = subject.get_fact_or_error(snapshot.ask.raft, name)
+        status, reason = subject.get_fact_or_error(snapshot.ask.member, name)
         if status is None:
             problems.append(f"{name}: {reason}")
             continue
@@ -272,7 +272,7 @@ NODE_CHECKS = (
     AcceptanceCheck(
         "rest", "Patroni REST API reachable on port {ports.patroni}", "Cluster", check_patroni_rest_api
     ),
-    AcceptanceCheck("raft", "{store} quorum {nodes}/{nodes}", "Cluster", check_raft_quorum),
+    AcceptanceCheck("raft", "{store} quorum {nodes}/{nodes}", "Cluster", check_consensus_quorum),
     AcceptanceCheck("database", "database {cluster.database}", "Database", check_application_database),
     AcceptanceCheck(
         "extension",

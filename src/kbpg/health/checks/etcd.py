@@ -25,7 +25,7 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts whose member is not responding, or differs from the inventory."""
     drifted = {found.placed.place: found.lines for _, found in snapshot.drifted_resources(EtcdContainer)}
     for host in snapshot.connected_db_hosts:
-        error, lines = snapshot.query_error(snapshot.ask.raft, host), drifted.get(host, ())
+        error, lines = snapshot.query_error(snapshot.ask.member, host), drifted.get(host, ())
         will = f"start {ETCD} on {host} as configured, and add it to the other members if necessary"
         repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "02"}) if lines else None
         if error or lines:
@@ -37,7 +37,7 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_alarms(snapshot: Snapshot) -> Iterable[Observation]:
-    statuses = (snapshot.raft_status(host) for host in snapshot.connected_db_hosts)
+    statuses = (snapshot.member_status(host) for host in snapshot.connected_db_hosts)
     if alarms := sorted({alarm for status in statuses if status for alarm in status.alarms}):
         yield Observation(CLUSTER, f"etcd has raised the alarm {', '.join(alarms)}")
 

@@ -292,8 +292,8 @@ def find_reinit_source(snapshot: Snapshot, host: str) -> str:
         return ""
     if node is not None and node.state == CLONING_STATE:  # a base backup writes pg_control last
         return ""
-    rows, raft = snapshot.facts.get_or_none(snapshot.ask.views.node, leader), snapshot.raft_status(leader)
-    if not rows or raft is None or not raft.has_quorum or acting_primaries(snapshot) != [leader]:
+    rows, member = snapshot.facts.get_or_none(snapshot.ask.views.node, leader), snapshot.member_status(leader)
+    if not rows or member is None or not member.has_quorum or acting_primaries(snapshot) != [leader]:
         return ""
     read_only, _, identifier, *_ = rows[0]
     return leader if read_only is False and str(identifier) == owner.system_identifier else ""

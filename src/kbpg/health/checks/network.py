@@ -23,8 +23,8 @@ CHECKS = (
         "port-blocked",
         "other hosts cannot reach a port",
         Severity.WARNING,
-        "replication, Raft, HAProxy and backups need these ports; a failover to a node that no proxy can reach is "
-        "an outage",
+        "replication, consensus, HAProxy and backups need these ports; a failover to a node that no proxy can reach "
+        "is an outage",
         "open the ports on {host}; docs/firewall.md lists them",
         check_blocked_ports,
         explained_by=CONTAINER_FAULT,

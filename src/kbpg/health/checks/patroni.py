@@ -113,11 +113,11 @@ def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
         seen = primary_name_in(members) if members is not None else leader
         if seen == leader:
             continue
-        raft = snapshot.raft_status(host)
+        member = snapshot.member_status(host)
         lines = [f"{leader} reports itself as the primary, but {host} sees {seen or 'no primary'}"]
-        if raft:
+        if member:
             lines.append(
-                f"consensus on {host}: quorum {raft.has_quorum}, term {raft.term}, commit {raft.commit_index}"
+                f"consensus on {host}: quorum {member.has_quorum}, term {member.term}, commit {member.commit_index}"
             )
         repair = Repair(
             Action.RESTART_PATRONI,

@@ -29,7 +29,7 @@ def hosts_by_raft_address(snapshot: Snapshot) -> dict[str, str]:
 
 def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members whose Raft password differs from the credentials file."""
-    whys = {host: snapshot.query_error(snapshot.ask.raft, host) for host in snapshot.connected_db_hosts}
+    whys = {host: snapshot.query_error(snapshot.ask.member, host) for host in snapshot.connected_db_hosts}
     odd = [host for host, why in whys.items() if _has_wrong_password(snapshot, host, why)]
     if odd and len(odd) == len(snapshot.context.db_names):
         path = snapshot.inventory.credentials_path
@@ -71,7 +71,7 @@ def check_corrupt_raft_log(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose Patroni exits at every start because it cannot read its Raft log."""
     path = snapshot.paths.raft_dir
     for host in snapshot.connected_db_hosts:
-        if snapshot.raft_status(host) or snapshot.container_state(host, PATRONI) not in (
+        if snapshot.member_status(host) or snapshot.container_state(host, PATRONI) not in (
             "running",
             "restarting",
         ):
@@ -108,7 +108,7 @@ def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair |
 def check_raft_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that are not responding although their container is running."""
     for host in snapshot.connected_db_hosts:
-        why = snapshot.query_error(snapshot.ask.raft, host)
+        why = snapshot.query_error(snapshot.ask.member, host)
         if (
             why
             and not _has_wrong_password(snapshot, host, why)
@@ -162,7 +162,7 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
     """
     seers: dict[str, list[str]] = {}
     for host in snapshot.connected_db_hosts:
-        status = snapshot.raft_status(host)
+        status = snapshot.member_status(host)
         for partner, there in (status.partners if status and status.has_quorum else {}).items():
             if not there:
                 seers.setdefault(partner, []).append(host)
@@ -193,7 +193,7 @@ def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
     names = hosts_by_raft_address(snapshot)
     seers: dict[str, list[str]] = {}
     for host in snapshot.connected_db_hosts:
-        status = snapshot.raft_status(host)
+        status = snapshot.member_status(host)
         for partner in status.partners if status else ():
             if partner not in names:
                 seers.setdefault(partner, []).append(host)
@@ -222,7 +222,7 @@ def check_missing_members(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members whose peer list lacks a db host from the inventory."""
     names = hosts_by_raft_address(snapshot)
     for host in snapshot.connected_db_hosts:
-        status = snapshot.raft_status(host)
+        status = snapshot.member_status(host)
         if status is None:
             continue
         lacking = [name for address, name in names.items() if name != host and address not in status.partners]

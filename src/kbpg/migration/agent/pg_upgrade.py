@@ -109,7 +109,7 @@ class Conversion:
                 *checksums,
             ]
         )
-        # A Patroni that finds no configuration in Raft stores this one
+        # A Patroni that finds no configuration in the consensus store stores this one
         (NEW / "patroni.dynamic.json").write_text(json.dumps(self.config), encoding="utf-8")
 
     def promote_replica(self) -> str:

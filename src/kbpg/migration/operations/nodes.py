@@ -233,7 +233,7 @@ def allow_single_node(site: Site, name: str) -> None:
 
 
 def require_quorum_without(site: Site, name: str) -> None:
-    """Raise `Refused` if stopping Patroni on this host would cost Raft its quorum, and so stop the primary."""
+    """Raise `Refused` if stopping Patroni on this host would cost the quorum, and so stop the primary."""
     primary = await_primary(site)
     for _ in site.poll(20.0):
         status = require_quorum(site).responding_members.get(primary)

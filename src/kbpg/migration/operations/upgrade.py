@@ -1,6 +1,6 @@
 """`kbpg upgrade`: split the db hosts into a cluster of each major version, cut over, and unite them again.
 
-Both clusters share Raft, under different namespaces. Each follows the other by logical replication, and one of them
+Both clusters share the DCS, in different namespaces. Each follows the other by logical replication, and one of them
 is fenced, so a cutover is the same in both directions. See docs/adr/0031-major-upgrades.md.
 """
 
