@@ -41,7 +41,7 @@ def skip_reason_for_shrinking(inventory: Inventory, lab: bool) -> str:
     return "" if lab else "it would leave the cluster without replicas"
 
 
-def _apply_and_revert(soak: Soak, change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+def _apply_and_revert(soak: Soak, change: Callable[[Any], object]) -> None:
     inventory = soak.ground.context.inventory
     root, _ = parse_yaml(read_inventory_bytes(inventory.path))
     copy = inventory.directory / COPY_NAME
