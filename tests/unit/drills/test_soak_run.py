@@ -19,9 +19,11 @@ from kbpg.credentials.model import generate_password
 from kbpg.drills import undo
 from kbpg.drills.soak.checks import recovery_window_problems
 from kbpg.drills.soak.events import EVENTS
+from kbpg.drills.soak.inventory_changes import COPY_NAME
 from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.errors import NotConverged, Refused
 from kbpg.hosts.reconnecting import ReconnectingHosts
+from kbpg.inventory.load import load
 
 BACKUP = "backup: {repositories: [{type: host}]}\n"
 
@@ -35,6 +37,7 @@ class Cluster:
         self.context, self.lock, self.defect = context(BACKUP), threading.Lock(), ""
         self.rows, self.kept, self.copy, self.history, self.timeline = (), None, (), [], 1
         self.outage, self.gaps, self.off, self.dropped = False, [], set(), False
+        self.applied = []
 
     def add_notice_handler(self, handler):
         pass
@@ -55,6 +58,11 @@ class Cluster:
             match words:
                 case ("backup", "list"):
                     return listing([(0, None)], self.gaps)
+                case ("--inventory", path, "apply-all"):
+                    inventory = load(path)
+                    self.applied.append((inventory.consensus, len(inventory.db)))
+                case ("apply-all",):
+                    self.applied.append("original")
                 case ("restore", "--discard"):
                     self.kept = None
                 case ("restore", "--undo"):
@@ -109,6 +117,7 @@ def cluster(monkeypatch, tmp_path):
     fake = Cluster()
     monkeypatch.chdir(tmp_path)
     (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb}}\n{BACKUP}{HOSTS}")
+    fake.context = replace(fake.context, inventory=load(tmp_path / "inventory.yaml"))
     for name, value in {
         "cli.soak.open_session_with_spinner": lambda *_: nullcontext(Mock(context=fake.context)),
         "cli.soak.reconnecting_host_links": lambda *_: ReconnectingHosts(lambda name: fake, {}),
@@ -147,6 +156,11 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
     assert (len(result["events"]), len(result["restores"])) == (60, 30)
     assert result["restores"][0]["detail"] == f"latest: {len(cluster.rows)} rows"
     assert result["acknowledged"] == len(cluster.history)
+    assert (set(cluster.applied[::2]), set(cluster.applied[1::2])) == (
+        {("etcd", 3), ("raft", 1)},
+        {"original"},
+    )
+    assert not (tmp_path / COPY_NAME).exists()
     refusals = {(each["detail"], each["degraded"]) for each in result["events"] if each["outcome"] != "ok"}
     assert refusals == {("error: not now", "the repository is down")}
     assert (cluster.dropped, cluster.kept, undo.read_state_file(tmp_path / ".kbpg")) == (True, None, None)

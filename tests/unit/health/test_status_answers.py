@@ -100,7 +100,7 @@ class QueryBatch:
         self.says("node", node("primary", replicas=replicas), node("replica"), node("replica"))
         self.says("cluster", (), (), ())
         self.says("postgres", leading, *[PostgresStatus(True, "16.11", True)] * 2)
-        self.says("raft", raft(), raft(), raft())
+        self.says("member", raft(), raft(), raft())
         for name in ("px-1", "px-2"):
             self.put(name, primary=True, pgbouncer=True, haproxy=SERVERS, pooler=POOLER)
 
@@ -266,7 +266,7 @@ def test_other_nodes_identify_the_primary_when_it_times_out(
 ) -> None:
     answers = QueryBatch()
     answers.says("cluster", said, VIEW, VIEW)
-    answers.put("db-1", node=said, postgres=said, raft=said)
+    answers.put("db-1", node=said, postgres=said, member=said)
     for name in ("px-1", "px-2"):
         answers.put(name, haproxy=haproxy)
     status = answers.status(*lost)
@@ -297,7 +297,7 @@ def test_port_timeout_is_not_treated_as_a_closed_port() -> None:
 
 def test_unreachable_host_is_reported_once() -> None:
     answers = QueryBatch()
-    answers.says("raft", raft(third=False), raft())
+    answers.says("member", raft(third=False), raft())
     status = answers.status("db-3", "px-2")
     titles = [problem.title for problem in status.problems if "clients" not in problem.title]
     assert titles == ["db-3 unreachable", "px-2 unreachable"]
@@ -309,11 +309,11 @@ def test_unreachable_host_is_reported_once() -> None:
 def test_raft_status_comes_from_the_leader_or_the_newest_member_with_a_quorum() -> None:
     answers = QueryBatch()
     isolated = raft(term=9, leader=None, quorum=False, second=False, third=False)
-    answers.says("raft", isolated, raft(term=8, leader=RAFT[1]), raft(term=8, leader=RAFT[1], third=False))
+    answers.says("member", isolated, raft(term=8, leader=RAFT[1]), raft(term=8, leader=RAFT[1], third=False))
     found = answers.status().raft
     assert found is not None
     assert (found.leader, found.quorum, found.term, found.isolated) == ("db-2", True, 8, ("db-1",))
-    answers.says("raft", SILENT, SILENT, raft(term=8, leader="192.0.2.99:7000"))
+    answers.says("member", SILENT, SILENT, raft(term=8, leader="192.0.2.99:7000"))
     found = answers.status().raft
     assert found is not None
     assert (found.leader, found.members) == ("192.0.2.99:7000", 3)

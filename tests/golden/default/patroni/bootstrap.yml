@@ -8,7 +8,7 @@ bootstrap:
     maximum_lag_on_failover: 1125899906842624
     primary_start_timeout: 0
     check_timeline: true
-    failsafe_mode: false
+    failsafe_mode: true
     synchronous_mode: quorum
     synchronous_mode_strict: false
     synchronous_node_count: 1
