@@ -13,6 +13,7 @@ from tests.worlds.ports import reserved_port
 
 from kbpg.lab.images import DEBIAN, PGVECTOR, PYTHON
 from kbpg.operations.images import parse_dpkg_status
+from kbpg.services.templates import templates_directory
 
 pytestmark = MARKS
 
@@ -180,7 +181,10 @@ def test_oldest_and_unpatched_patroni_fail_over(bare, version, patches):
     cluster.ok("apply-all")
     lab.await_streaming(60)
     applied = lab.sh(DB[0], "docker exec patroni ls /usr/local/share/kbpg", check=False).split()
-    assert len(applied) == 6 * patches
+    fitting = {file.name for file in (templates_directory() / "patroni/patches").iterdir()} - {
+        "rest-shutdown.patch"
+    }
+    assert set(applied) == (fitting if patches else set())
     table, primary = cluster.create_table(1), lab.leader()
     assert lab.rest(primary)["patroni"]["version"] == version
     with cluster.powered_off(primary):
