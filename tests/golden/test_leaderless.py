@@ -51,7 +51,7 @@ def proxy() -> Iterator[Proxy]:
     inventory = context("tls: off\n").inventory
     files = {
         name: render(f"{name}.j2", inventory=inventory, host=inventory.proxies[0], tls=TlsState("off"))
-        .replace("192.0.2.12", "192.0.2.11")  # PgBouncer turns to the second proxy after a failed login
+        .replace("127.0.0.1,192.0.2.12", "127.0.0.1,192.0.2.11")  # tried after a failed login
         .replace("192.0.2.", "127.0.2.")
         for name in ("haproxy/haproxy.cfg", "pgbouncer/pgbouncer.ini")
     } | {f"haproxy/{name}": render(f"haproxy/{name}") for name in SCRIPTS}
@@ -89,6 +89,11 @@ def test_pgbouncer_clients_wait_while_the_primary_shuts_down(proxy: Proxy) -> No
 
 def test_haproxy_client_waits_for_a_primary(proxy: Proxy) -> None:
     assert proxy.ask("direct") < 2
+
+
+def test_the_pgbouncer_of_another_proxy_is_admitted_only_with_a_primary(proxy: Proxy) -> None:
+    """If it waited here through a failover, it would depend on both proxies from then on."""
+    assert proxy.ask("from_the_other_proxy") == ["", "N"]
 
 
 def test_proxy_that_reaches_no_node_rejects_clients_quickly(proxy: Proxy) -> None:

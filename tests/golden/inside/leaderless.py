@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 
 NODES = ("127.0.2.1", "127.0.2.2", "127.0.2.3")
-PROXY = "127.0.2.11"
+PROXY, OTHER_PROXY = "127.0.2.11", "127.0.2.12"
 CLIENTS = 8
 AWAY = 4
 """Seconds without a primary. PgBouncer retries a failed login three times a second."""
@@ -201,13 +201,22 @@ def direct():
     return time.monotonic() - leads
 
 
-def answered():
+def answered(source=None):
     """Return the response to a login, or empty bytes if HAProxy closes the connection."""
-    with socket.create_connection((PROXY, 5432), DEADLINE) as stream:
+    with socket.create_connection((PROXY, 5432), DEADLINE, source) as stream:
         stream.sendall(SSL_REQUEST)
         with contextlib.suppress(ConnectionError):
             return stream.recv(1)
     return b""
+
+
+def from_the_other_proxy():
+    """Return the responses to its login without a primary, and with one."""
+    patronis()
+    time.sleep(1)
+    without = answered((OTHER_PROXY, 0))
+    says[NODES[0]] = (200, "primary")
+    return [without.decode(), until(lambda: answered((OTHER_PROXY, 0))).decode()]
 
 
 def ended():
