@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from tests.lab import faults as f
 from tests.lab import faults_patroni as p
-from tests.lab.conftest import DB, CommandResult, Lab
+from tests.lab.conftest import DB, PROXIES, CommandResult, Lab
 from tests.lab.faults import Fault, back, on, on_primary
 from tests.plugins.benchmarks import SpeedLimit
 
@@ -742,7 +742,22 @@ def test_powered_off_host_does_not_hide_other_findings(
     assert_kept(healthy, row)
 
 
+def test_a_pgbouncer_that_fell_back_to_the_other_proxy_is_reported_until_it_restarts(healthy: Lab) -> None:
+    healthy.everywhere("docker restart pgbouncer", PROXIES)
+    healthy.sh(PROXIES[0], "docker stop haproxy")
+    try:
+        assert healthy.one(PROXIES[0], 6432, "select 1") == 1
+    finally:
+        healthy.sh(PROXIES[0], "docker start haproxy")
+    await_healthy(healthy)
+    assert healthy.findings()["pgbouncer-remote"]["host"] == PROXIES[0]
+    healthy.sh(PROXIES[0], "docker restart pgbouncer")
+    await_healthy(healthy)
+    assert "pgbouncer-remote" not in healthy.findings()
+
+
 def test_a_healthy_cluster_is_healthy_twenty_times(healthy: Lab, speed_limit: SpeedLimit) -> None:
+    healthy.everywhere("docker restart pgbouncer", PROXIES)  # an earlier fault may have left pgbouncer-remote
     seconds = []
     for _ in range(20):
         ran, document = diagnose(healthy)

@@ -921,6 +921,15 @@ def bypass_haproxy(world: World) -> None:
     world.change("proxy-1", world.ask.pooler, databases=databases)
 
 
+def test_a_pgbouncer_that_uses_another_proxy_is_a_notice() -> None:
+    world = World()
+    addresses = ("127.0.0.1", world.context.inventory.proxies[1].address)
+    servers = [{"addr": address, "state": "active"} for address in addresses]
+    world.change("proxy-1", world.ask.pooler, servers=tuple(servers))
+    (found,) = (each for each in world.diagnose().findings if each.id == "pgbouncer-remote")
+    assert (found.host, found.severity, found.seen.split()[-1]) == ("proxy-1", Severity.NOTICE, "proxy-2")
+
+
 def no_function(world: World) -> None:
     fact = next(f for f in world.named["db-1"].values() if getattr(f, "name", "") == "auth query")
     world.say("db-1", fact, ())
@@ -1475,6 +1484,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "backup-none",
         "backup-first",
         "backup-stream",
+        "pgbouncer-remote",
         "restore-copy",
         "unlogged-tables",
         "ssh-refused",

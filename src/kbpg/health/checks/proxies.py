@@ -344,6 +344,20 @@ def check_pgbouncer_points_to_haproxy(snapshot: Snapshot) -> Iterable[Observatio
                 break
 
 
+def check_pgbouncer_uses_local_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the PgBouncers that have fallen back to another proxy. They return only after a connection fails."""
+    names = {str(host.address): host.name for host in snapshot.inventory.proxies}
+    for proxy in snapshot.connected_proxies:
+        status = snapshot.pgbouncer_status(proxy)
+        used = {names.get(str(row.get("addr")), proxy) for row in (status.servers if status else ())}
+        if others := sorted(used - {proxy}):
+            yield Observation(
+                proxy,
+                f"it has server connections through HAProxy on {', '.join(others)}",
+                remedy=snapshot.format_ssh_command(proxy, f"docker restart {PGBOUNCER}"),
+            )
+
+
 def check_auth_query(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that auth_query does not work: its function is missing or modified, or the login is rejected."""
     for _, found in snapshot.drifted_resources(AuthQuery):
@@ -492,6 +506,17 @@ PGBOUNCER_CHECKS = (
         "{kbpg} step 04 --limit {host}",
         check_pgbouncer_points_to_haproxy,
         explained_by=CONTAINER_FAULT,
+        part=PGBOUNCER,
+    ),
+    Check(
+        "pgbouncer-remote",
+        "PgBouncer uses another proxy's HAProxy",
+        Severity.NOTICE,
+        "it moved there when its own HAProxy was unavailable. If that host loses power, clients of both proxies "
+        "wait for up to a minute. A restart ends this, but disconnects PgBouncer's clients",
+        f"docker restart {PGBOUNCER}",
+        check_pgbouncer_uses_local_haproxy,
+        explained_by=(*CONTAINER_FAULT, *HAPROXY_FAULT),
         part=PGBOUNCER,
     ),
     Check(

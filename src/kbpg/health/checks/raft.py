@@ -281,8 +281,7 @@ CHECKS = only_for_store(
         "raft-no-quorum",
         "Raft has no quorum",
         Severity.CRITICAL,
-        "without a majority there is no primary and writes fail; a primary is elected automatically once a majority "
-        "of members is connected again",
+        "there is no failover, and without failsafe_mode no primary, until a majority of the members is connected",
         "{kbpg} consensus status; restart or reconnect the unreachable hosts. As a last resort, if they are "
         "permanently gone and powered off (a primary there would keep running beside the new one): "
         "{kbpg} consensus rebuild",
