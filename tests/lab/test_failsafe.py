@@ -11,18 +11,20 @@ import psycopg
 import pytest
 from tests.lab.conftest import DB, PROXIES
 from tests.lab.layouts import empty_hosts, writing
+from tests.lab.test_raft import ghost, tell
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(600)]
 
 OUTAGE = 60
 """Seconds: six lifetimes of the leader lock."""
-NO_RAFT = "iptables -I INPUT ! -i lo -p tcp -m multiport --ports 7000 -j DROP"
+NO_QUORUM = "iptables -I INPUT ! -i lo -p tcp -m multiport --ports 7000,2379,2380 -j DROP"
 
 
-@pytest.fixture(scope="module")
-def cluster(lab):
+@pytest.fixture(scope="module", params=["raft", "etcd"])
+def cluster(lab, request):
     gateway = f"{lab.addresses[DB[0]].rpartition('.')[0]}.1"
-    with empty_hosts(lab, roles=[{"name": "kb_app", "direct_from": [gateway]}]) as found:
+    roles = [{"name": "kb_app", "direct_from": [gateway]}]
+    with empty_hosts(lab, consensus=request.param, roles=roles) as found:
         found.set("cluster", failsafe_mode=True)
         found.apply(timeout=900)
         found.one(PROXIES[0], 5432, "select 1; create table attempts (node text)")
@@ -84,7 +86,7 @@ def run_outage(cluster, inject):
 @pytest.mark.parametrize("where", ["all", "primary"])
 def test_writes_continue_while_patroni_reaches_all_nodes(cluster, where):
     def inject(primary, replicas, peers):
-        cluster.everywhere(NO_RAFT, DB if where == "all" else (primary,))
+        cluster.everywhere(NO_QUORUM, DB if where == "all" else (primary,))
 
     started = cluster.started()
     nodes, seen = run_outage(cluster, inject)
@@ -97,8 +99,8 @@ def test_writes_continue_while_patroni_reaches_all_nodes(cluster, where):
     [
         "iptables -I INPUT -s {peers} -j DROP; iptables -I OUTPUT -d {peers} -j DROP",
         "iptables -I INPUT -s {peers} -j DROP",
-        NO_RAFT + "; iptables -I OUTPUT -d {peers} -p tcp --dport 8008 -j DROP",
-        NO_RAFT + "; iptables -I INPUT -s {peers} -p tcp --dport 8008 -j DROP",
+        NO_QUORUM + "; iptables -I OUTPUT -d {peers} -p tcp --dport 8008 -j DROP",
+        NO_QUORUM + "; iptables -I INPUT -s {peers} -p tcp --dport 8008 -j DROP",
     ],
     ids=["full", "cannot receive", "cannot call Patroni", "cannot be called"],
 )
@@ -110,7 +112,7 @@ def test_a_replica_that_restarts_forgets_the_primary_but_is_not_promoted_beside_
     """The replicas have a quorum and no leader lock, and cannot ask the primary. It still reaches them."""
 
     def inject(primary, replicas, peers):
-        cluster.sh(primary, f"{NO_RAFT}; iptables -I INPUT -s {peers} -p tcp --dport 8008 -j DROP")
+        cluster.sh(primary, f"{NO_QUORUM}; iptables -I INPUT -s {peers} -p tcp --dport 8008 -j DROP")
         time.sleep(15)
         cluster.everywhere("pkill -KILL -x patroni", tuple(replicas))
 
@@ -119,9 +121,34 @@ def test_a_replica_that_restarts_forgets_the_primary_but_is_not_promoted_beside_
 
 def test_the_watchdog_fences_a_patroni_that_hangs_in_failsafe_mode(cluster):
     def inject(primary, replicas, peers):
-        cluster.sh(primary, NO_RAFT)
+        cluster.sh(primary, NO_QUORUM)
         time.sleep(15)
         cluster.sh(primary, "pkill -STOP -x patroni")
 
     nodes, _ = run_outage(cluster, inject)
     assert len(nodes) == 2
+
+
+def test_the_password_of_the_store_is_rotated(cluster):
+    cluster.await_streaming(120)
+    with writing(cluster, PROXIES, 4) as load:
+        assert cluster.json("credentials", "rotate", "raft")["rotated"] == ["raft"]
+    assert load.result.errors == ()
+
+
+def test_a_quorum_that_is_lost_for_good_is_rebuilt_while_the_primary_serves(cluster):
+    cluster.await_streaming(120)
+    primary = cluster.leader()
+    with writing(cluster, PROXIES, 4) as load:
+        if cluster.json("consensus", "status")["store"] == "etcd":
+            replicas = tuple(name for name in DB if name != primary)
+            cluster.everywhere("docker rm -f etcd; rm -r /opt/keybuzz/postgres/etcd/data", replicas)
+        else:
+            for number in (197, 198, 199):
+                tell(cluster, primary, "add", ghost(cluster, number))
+        cluster.until(lambda: cluster.rest(primary).get("failsafe_mode_is_active"), 60, "failsafe mode")
+        load.keep_writing_for(1)
+        assert cluster.json("consensus", "rebuild")["healthy"]
+        load.keep_writing_for(1, deadline=90)
+    print(f"\n{load.result}")
+    cluster.assert_healthy()

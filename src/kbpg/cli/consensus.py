@@ -261,6 +261,9 @@ def format_rebuild_plan(before: BeforeRebuild) -> list[Line]:
     ]
     lines += [Line(f"{name}: unreachable", Style.WARNING) for name in before.lost]
     lines += _format_split_brain_warning(before)
+    if before.failsafe:
+        outage = f"{', '.join(before.leaders)} accepts writes in failsafe mode; the rebuild interrupts them"
+        lines.append(Line(outage, Style.WARNING))
     if before.started:
         lines.append(Line(f"resuming the interrupted rebuild {before.started}"))
     steps = _describe_rebuild_steps(before)

@@ -146,6 +146,7 @@ class BeforeRebuild:
     if there is none, or `UNKNOWN`. `recorded` has the system identifiers from the ownership records. `lost` are
     the unreachable db hosts, and `without` those that the user excluded. `has_up` has, by responding proxy, the db
     hosts that HAProxy reports as up. `streams_from` has each streaming node's upstream, or "" if that is unknown.
+    `failsafe`: the primary runs in failsafe mode, so it does not show that there is a quorum.
     """
 
     consensus: Consensus
@@ -158,6 +159,7 @@ class BeforeRebuild:
     without: tuple[str, ...] = ()
     has_up: Mapping[str, frozenset[str]] = field(default_factory=dict)
     streams_from: Mapping[str, str] = field(default_factory=dict)
+    failsafe: bool = False
 
     @property
     def seed_host(self) -> str | None:
@@ -197,7 +199,7 @@ def why_not_rebuild(seen: BeforeRebuild) -> str | None:
     if seen.consensus.hosts_with_quorum_and_leader and not seen.started:
         members = ", ".join(seen.consensus.hosts_with_quorum_and_leader)
         return f"Raft has a quorum on {members}: there is nothing to rebuild"
-    if seen.leaders and not seen.started:
+    if seen.leaders and not (seen.started or seen.failsafe):
         return f"{', '.join(seen.leaders)} is running as the primary"
     if len(seen.leaders) > 1:
         return (
@@ -365,6 +367,7 @@ class Rebuild:
             self._without,
             self._read_hosts_up_in_haproxy(),
             self._read_upstream_hosts(nodes),
+            any(nodes[name].failsafe for name in leaders),
         )
 
     def _read_hosts_up_in_haproxy(self) -> dict[str, frozenset[str]]:

@@ -126,6 +126,7 @@ class NodeStatus:
     scope: str = ""
     name: str = ""
     started: str = ""
+    failsafe: bool = False
 
     @property
     def is_primary(self) -> bool:
@@ -175,6 +176,7 @@ class NodeFact(RestFact[NodeStatus]):
             scope=str(body.get("patroni", {}).get("scope", "")),
             name=str(body.get("patroni", {}).get("name", "")),
             started=str(body.get("postmaster_start_time") or ""),
+            failsafe=bool(body.get("failsafe_mode_is_active")),
         )
 
 

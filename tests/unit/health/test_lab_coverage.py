@@ -30,6 +30,7 @@ ELSEWHERE = {
     "password-recorded": "test_secrets.py",
     "pause-unfinished": "test_switchover.py",
     "pgvector-vulnerable": "test_upgrade.py",
+    "pgbouncer-remote": "test_findings.py",
     "pgbouncer-vulnerable": "test_images.py",
     "prometheus-container": "test_alarms.py",
     "raft-deprecated": "test_findings.py",

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.worlds.small_cluster import context
 
 from kbpg.drills.workload import ClientMix
 from kbpg.hosts.trust import TlsState
@@ -330,7 +331,7 @@ def test_synchronous_node_count_equals_the_number_of_tolerated_failures(nodes: i
 def test_the_dynamic_configuration_survives_a_json_round_trip() -> None:
     found = dynamic.build_dynamic_config(DEFAULT, postgres.compute_parameters(8 * GB, 4, DEFAULT))
     assert json.loads(json.dumps(found)) == found
-    assert found["failsafe_mode"] is False
+    assert found["failsafe_mode"] is DEFAULT.cluster.failsafe_mode
     assert found["postgresql"]["use_pg_rewind"] is True
 
 
@@ -340,3 +341,7 @@ def test_hardware_parameters_lists_all_that_depend_on_the_hardware() -> None:
     small = postgres.compute_parameters(GB, 1, safe, 5 * GB)
     large = postgres.compute_parameters(256 * GB, 64, safe, 5000 * GB)
     assert {name for name in small if small[name] != large[name]} == postgres.HARDWARE_PARAMETERS
+
+
+def test_failsafe_mode_is_on_in_a_new_inventory_and_off_without_the_key() -> None:
+    assert (DEFAULT.cluster.failsafe_mode, context().inventory.cluster.failsafe_mode) == (True, False)

@@ -121,6 +121,12 @@ def test_a_lost_quorum_may_be_rebuilt() -> None:
     assert why_not_rebuild(LOST) is None
 
 
+def test_a_primary_in_failsafe_mode_prevents_a_rebuild_only_if_other_members_have_a_quorum() -> None:
+    serving = replace(LOST, leaders=("db-1",), failsafe=True)
+    assert why_not_rebuild(serving) is None
+    assert "nothing to rebuild" in str(why_not_rebuild(replace(serving, consensus=consensus())))
+
+
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
