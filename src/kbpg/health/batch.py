@@ -31,9 +31,9 @@ ELECTION_TIMEOUT = 2.0
 ELECTION_POLL_INTERVAL = 0.25
 """Seconds between those polls."""
 
-SQL_RETRY_DELAY = 2.0
-"""Seconds to wait before retrying a PostgreSQL that responded to Patroni but not to kbpg."""
-SQL_RETRY_TIMEOUT = 10.0
+RETRY_DELAY = 2.0
+"""Seconds to wait before a retry. On a busy host, kbpg's other queries may have caused the timeout."""
+RETRY_TIMEOUT = 10.0
 """Seconds allowed for that retry: twice libpq's connection timeout (`sql.CONNECT_TIMEOUT`). Only PostgreSQL and its
 Patroni are queried, so that a slow server is not reported as unresponsive."""
 
@@ -82,8 +82,8 @@ def query_hosts(
 ) -> Facts:
     """Run the queries in parallel, reusing recent ones from `begun`, and wait up to `deadline` seconds for results.
 
-    Within that time, the members are polled again if an election is in progress. Afterwards, a PostgreSQL that
-    responded to Patroni but not to kbpg is retried, which adds up to `SQL_RETRY_DELAY` + `SQL_RETRY_TIMEOUT` seconds.
+    Within that time, the members are polled again if an election is in progress. Afterwards, where Patroni
+    responded, PostgreSQL and the member are retried, which adds up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds.
     Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
     """
@@ -98,13 +98,13 @@ def query_hosts(
         knowledge.put(name, {members[name].key: status})
     seen = Facts(knowledge, CLUSTER)
     silent = {
-        name: found for name, facts in wanted.items() if (found := _sql_queries_to_retry(seen, name, facts))
+        name: found for name, facts in wanted.items() if (found := _queries_to_retry(seen, name, facts))
     }
     if silent:
-        time.sleep(SQL_RETRY_DELAY)
+        time.sleep(RETRY_DELAY)
         again = QueryBatch()
         again.start_queries(readers, silent)
-        newer = again.collect_results(time.monotonic() + SQL_RETRY_TIMEOUT, SQL_RETRY_TIMEOUT)
+        newer = again.collect_results(time.monotonic() + RETRY_TIMEOUT, RETRY_TIMEOUT)
         _keep_earlier_patroni_status(newer, silent)
         knowledge.update_from(newer)
     return seen
@@ -149,8 +149,8 @@ def _is_electing(members: Mapping[str, ConsensusMember]) -> bool:
     return len(leaders) > 1 or (None in leaders and any(status.has_quorum for status in members.values()))
 
 
-def _sql_queries_to_retry(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
-    """Return the queries to retry on a host where Patroni reports PostgreSQL running but an SQL session failed.
+def _queries_to_retry(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
+    """Return the queries to retry on a host where Patroni responded, but an SQL session or its member did not.
 
     These are all queries of that login, and Patroni's status. A lost connection, for example during a restart, fails
     all later queries too, so only each login's last query is checked.
@@ -163,7 +163,8 @@ def _sql_queries_to_retry(seen: Facts, host: str, facts: Sequence[Fact[object]])
         if isinstance(fact, SqlFact):
             logins.setdefault(fact.login, []).append(fact)
     lost = [each for asked in logins.values() if not _has_result(seen, asked[-1], host) for each in asked]
-    return [*nodes, *lost] if lost else []
+    members = [fact for fact in facts if isinstance(fact, MemberFact) and not _has_result(seen, fact, host)]
+    return [*nodes, *lost, *members] if lost or members else []
 
 
 def _has_result(seen: Facts, fact: Fact[object], host: str) -> bool:
@@ -171,7 +172,7 @@ def _has_result(seen: Facts, fact: Fact[object], host: str) -> bool:
 
 
 def _keep_earlier_patroni_status(newer: FactStore, asked: FactsByHost) -> None:
-    """Keep Patroni's earlier status if it did not respond to the retry, which was only meant for PostgreSQL."""
+    """Keep Patroni's earlier status if it did not respond to the retry, which was not meant for it."""
     later = Facts(newer, CLUSTER)
     for name, facts in asked.items():
         newer.invalidate_keys(
