@@ -295,6 +295,17 @@ def test_running_but_unresponsive_postgresql_is_queried_once_more(
         assert facts.get_or_none(fact, "db-1") == (() if counts[fact.key] == () else None)
 
 
+@pytest.mark.parametrize("node", [running(), SILENCE], ids=["busy", "down"])
+def test_an_unresponsive_member_is_asked_again_if_its_patroni_responded(
+    monkeypatch: pytest.MonkeyPatch, node: object
+) -> None:
+    member = ConsensusMember("192.0.2.1:7000", True, 1, 1, 1, {})
+    answers = Answering({NODE.key: node, RAFT.key: SILENCE}, {NODE.key: node, RAFT.key: member})
+    monkeypatch.setattr("kbpg.health.batch.gather", answers)
+    facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, RAFT]})
+    assert facts.get_or_none(RAFT, "db-1") == (None if node is SILENCE else member)
+
+
 def test_patroni_status_is_kept_if_the_retry_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
