@@ -42,18 +42,25 @@ class Response:
 class _TunnelledConnection(http.client.HTTPConnection):
     """An HTTP connection over a stream opened by the host."""
 
-    def __init__(self, reader: Reader, port: int, timeout: float, tls: ssl.SSLContext | None) -> None:
-        super().__init__(reader.address, port, timeout=timeout)
-        self._reader, self._tls = reader, tls
+    def __init__(
+        self,
+        reader: Reader,
+        port: int,
+        timeout: float,
+        tls: ssl.SSLContext | None,
+        address: str | None = None,
+    ) -> None:
+        super().__init__(address or reader.address, port, timeout=timeout)
+        self._reader, self._tls, self._address = reader, tls, address
         self.proven = False
 
     def connect(self) -> None:
         timeout = self.timeout if self.timeout is not None else REQUEST_TIMEOUT
-        stream = self._reader.open_tcp(self.port, timeout=timeout)
+        stream = self._reader.open_tcp(self.port, address=self._address, timeout=timeout)
         stream.settimeout(timeout)
         if self._tls:
             try:
-                stream = cast("socket.socket", wrap_with_tls(stream, self._tls, self._reader.address))
+                stream = cast("socket.socket", wrap_with_tls(stream, self._tls, self.host))
                 self.proven = True
             except BaseException:
                 stream.close()
@@ -61,11 +68,16 @@ class _TunnelledConnection(http.client.HTTPConnection):
         self.sock = stream
 
 
-def open_tls_connection(reader: Reader, port: int, timeout: float) -> http.client.HTTPConnection:
-    """Return a connection to a service that always requires TLS and a client certificate. Raises `OSError`."""
+def open_tls_connection(
+    reader: Reader, port: int, timeout: float, address: str | None = None
+) -> http.client.HTTPConnection:
+    """Return a connection to a service that always requires TLS and a client certificate. Raises `OSError`.
+
+    With `address`, the host connects to the service on that other host.
+    """
     if reader.trust is None:
         raise OSError("kbpg has no certificates")
-    return _TunnelledConnection(reader, port, timeout, reader.trust.ssl_context_with_client_cert)
+    return _TunnelledConnection(reader, port, timeout, reader.trust.ssl_context_with_client_cert, address)
 
 
 def request(

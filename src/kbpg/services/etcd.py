@@ -6,10 +6,11 @@ import hashlib
 import http.client
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -21,14 +22,13 @@ from kbpg.secret import Secret
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import ConsensusMember, MemberFact
 
-TIMEOUT = 3.0
+TIMEOUT, PEER_TIMEOUT = 3.0, 1.5
 CHANGE_TIMEOUT = 10.0
 """Seconds for a change; etcd itself gives up after 7."""
 RECONNECT_GRACE, POLL_INTERVAL = 1.0, 0.25
 ROOT, PATRONI_ROLE = "root", "patroni"
 ROOT_PASSWORD_FILE = "root-password"  # noqa: S105
 """In `Layout.etcd_data_dir`, where Patroni cannot read it."""
-_ACTIVE_PEER = re.compile(r'^etcd_network_active_peers\{.*Remote="([0-9a-f]+)"\} [1-9]', re.MULTILINE)
 
 
 @lru_cache(maxsize=4)
@@ -90,10 +90,6 @@ class EtcdClient:
     def members(self) -> list[EtcdMember]:
         return parse_members(self.query("cluster/member/list"))
 
-    def metrics(self) -> str:
-        self._connection.request("GET", "/metrics")
-        return self._connection.getresponse().read().decode("utf-8", "replace")
-
     def _post(self, path: str, body: Mapping[str, Any]) -> Any:
         self._connection.request("POST", f"/v3/{path}", json.dumps(body), self._headers)
         response = self._connection.getresponse()
@@ -126,11 +122,30 @@ def connect_as_root(context: Context, host: Writer) -> Iterator[EtcdClient]:
         yield client
 
 
-def parse_status(status: Mapping[str, Any], members: Sequence[EtcdMember], metrics: str) -> ConsensusMember:
-    """Combine a member's status, its member list, and its metrics, which alone show the connected peers."""
+def reaches_peer(host: Reader, peer: str) -> bool:
+    """Return whether the member at `peer` ("address:port") responds to the host.
+
+    etcd's own metric of active peers is unreliable in 3.5: it counts a lost host for minutes, and after a partition
+    it can omit a connected one until the next restart.
+    """
+    address, _, port = peer.rpartition(":")
+    try:
+        with closing(rest.open_tls_connection(host, int(port), PEER_TIMEOUT, address)) as connection:
+            connection.request("GET", "/raft/probing")
+            return connection.getresponse().status == http.client.OK
+    except (OSError, http.client.HTTPException):
+        return False
+
+
+def parse_status(
+    status: Mapping[str, Any], members: Sequence[EtcdMember], reaches: Callable[[str], bool]
+) -> ConsensusMember:
+    """Combine a member's status and its member list. `reaches` is called for all voting partners at once."""
     own, leader = status["header"]["member_id"], status.get("leader")
     addresses = {each.id: each.address for each in members}
-    active = {str(int(each, 16)) for each in _ACTIVE_PEER.findall(metrics)}
+    partners = [each.address for each in members if each.id != own and not each.learner]
+    with ThreadPoolExecutor(len(members)) as pool:
+        connected = dict(zip(partners, pool.map(reaches, partners), strict=True))
     learner = bool(status.get("isLearner"))
     return ConsensusMember(
         leader=addresses.get(leader or ""),
@@ -138,7 +153,7 @@ def parse_status(status: Mapping[str, Any], members: Sequence[EtcdMember], metri
         term=int(status.get("raftTerm", 0)),
         commit_index=int(status.get("raftIndex", 0)),
         log_length=0,
-        partners={each.address: each.id in active for each in members if each.id != own and not each.learner},
+        partners=connected,
         address=addresses.get(own, ""),
         state="learner" if learner else "leader" if leader == own else "follower" if leader else "candidate",
         alarms=tuple(dict.fromkeys(re.findall(r"alarm:(\w+)", " ".join(status.get("errors", ()))))),
@@ -154,7 +169,9 @@ class EtcdFact(MemberFact):
     def fetch(self, reader: Reader) -> ConsensusMember:
         with connect(reader, self.port, patroni_user(self.password), self.password, TIMEOUT) as client:
             for _ in poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
-                status = parse_status(client.query("maintenance/status"), client.members(), client.metrics())
+                status = parse_status(
+                    client.query("maintenance/status"), client.members(), partial(reaches_peer, reader)
+                )
                 if not status.disconnected_partners:
                     break
             return status
