@@ -647,13 +647,14 @@ class SuperuserAccess(PrimaryResource):
     def fix(self, site: Site, change: Change) -> None:
         """Set the verifier, without expiry, through the socket, where the container's user is the superuser.
 
-        The statement is not logged.
+        The statement is not logged. It also works on data that was restored while an upgrade had made it read-only.
         """
         from psycopg.sql import SQL, Identifier, Literal
 
         from kbpg.hosts.sql import NO_LOGGING_SETTINGS
 
-        unlogged = "".join(f"SET {name} = '{value}';\n" for name, value in NO_LOGGING_SETTINGS.items())
+        settings = {**NO_LOGGING_SETTINGS, "default_transaction_read_only": "off"}
+        preamble = "".join(f"SET {name} = '{value}';\n" for name, value in settings.items())
         statement = SQL("ALTER ROLE {} WITH LOGIN PASSWORD {} VALID UNTIL 'infinity'").format(
             Identifier(self._name), Literal(scram.make_verifier(self._password))
         )
@@ -662,5 +663,5 @@ class SuperuserAccess(PrimaryResource):
         psql += ["-d", "postgres", "-f", "-"]
         site.hosts[self.find_primary(site.facts)].run(
             ["docker", "exec", "--interactive", "--user", str(CONTAINER_UID), PATRONI, *psql],
-            stdin=f"{unlogged}{statement.as_string()};\n".encode(),
+            stdin=f"{preamble}{statement.as_string()};\n".encode(),
         )

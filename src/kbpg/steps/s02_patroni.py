@@ -104,8 +104,8 @@ def stages(context: Context) -> Sequence[Stage]:
             (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap_file(context).path)),),
         ),
         *consensus.stages_after_nodes(context),
+        Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),  # before any stage that logs in
         *leftover_stages(context),
-        Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),
         Stage(CONFIGURATION, (Placed(CLUSTER, DynamicConfig(context)),)),
         Stage(
             RESTARTS, tuple(Placed(name, PendingRestart(context)) for name in names), RestartOrder(context)

@@ -54,7 +54,8 @@ def test_verifier_is_passed_on_stdin_and_matches() -> None:
     SuperuserAccess(CONTEXT).fix(Site(), None)  # type: ignore[arg-type]
     ((argv, stdin),) = ran
     assert argv[argv.index("-p") + 1] == "5440"
-    *before, statement = stdin.decode().splitlines()
+    *before, writable, statement = stdin.decode().splitlines()
+    assert writable == "SET default_transaction_read_only = 'off';"
     assert before == [f"SET {name} = '{value}';" for name, value in NO_LOGGING_SETTINGS.items()]
     assert statement.startswith('ALTER ROLE "kb_admin" WITH LOGIN PASSWORD ')
     assert statement.endswith(" VALID UNTIL 'infinity';")  # an expired role is rejected with the same message
