@@ -97,8 +97,11 @@ def query_hosts(
     for name, status in elected.items():
         knowledge.put(name, {members[name].key: status})
     seen = Facts(knowledge, CLUSTER)
+    cut_off = _members_missing_a_live_partner(seen, members)
     silent = {
-        name: found for name, facts in wanted.items() if (found := _queries_to_retry(seen, name, facts))
+        name: found
+        for name, facts in wanted.items()
+        if (found := [*_queries_to_retry(seen, name, facts), *cut_off.get(name, ())])
     }
     if silent:
         time.sleep(RETRY_DELAY)
@@ -147,6 +150,17 @@ def _is_electing(members: Mapping[str, ConsensusMember]) -> bool:
     """Return whether the members report different leaders, or have a quorum but no leader."""
     leaders = {status.leader for status in members.values()}
     return len(leaders) > 1 or (None in leaders and any(status.has_quorum for status in members.values()))
+
+
+def _members_missing_a_live_partner(seen: Facts, members: Mapping[str, MemberFact]) -> FactsByHost:
+    """Return the members that are disconnected from one that responded. On busy hosts, reconnecting takes seconds."""
+    found = {name: status for name, fact in members.items() if (status := seen.get_or_none(fact, name))}
+    live = {status.address for status in found.values()}
+    return {
+        name: [members[name]]
+        for name, status in found.items()
+        if members[name].settling is None and live.intersection(status.disconnected_partners)
+    }
 
 
 def _queries_to_retry(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:

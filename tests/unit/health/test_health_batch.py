@@ -306,6 +306,26 @@ def test_an_unresponsive_member_is_asked_again_if_its_patroni_responded(
     assert facts.get_or_none(RAFT, "db-1") == (None if node is SILENCE else member)
 
 
+@pytest.mark.parametrize(
+    ("partner", "asked"), [("192.0.2.2:7000", 2), ("192.0.2.3:7000", 1)], ids=["live", "down"]
+)
+def test_a_member_is_asked_again_if_it_is_disconnected_from_a_live_one(monkeypatch, partner, asked):
+    other = RaftFact(7001, RAFT.password)
+    cut_off, connected, live = (
+        ConsensusMember("192.0.2.1:7000", True, 1, 1, 1, partners, address)
+        for partners, address in (
+            ({partner: False}, "192.0.2.1:7000"),
+            ({partner: True}, "192.0.2.1:7000"),
+            ({}, "192.0.2.2:7000"),
+        )
+    )
+    answers = Answering({RAFT.key: cut_off, other.key: live}, {RAFT.key: connected})
+    monkeypatch.setattr("kbpg.health.batch.gather", answers)
+    facts = query_hosts({"db-1": Host(), "db-2": Host()}, {"db-1": [RAFT], "db-2": [other]})
+    assert answers.asked == {RAFT.key: asked, other.key: 1}
+    assert facts.get(RAFT, "db-1") == (connected if asked == 2 else cut_off)
+
+
 def test_patroni_status_is_kept_if_the_retry_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
