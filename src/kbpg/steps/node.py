@@ -58,6 +58,10 @@ PUBLIC_TLS_FILES = frozenset({CA_FILE, CERTIFICATE})
 class CertificateFile(File):
     """A certificate or key on a host. `kbpg credentials renew-tls` runs every step that has one."""
 
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        """Omit the changed lines, which are base64."""
+        return change.diff_lines()
+
 
 def tls_file_contents(context: Context, host: Host, *, bundle: bool = False) -> Mapping[str, bytes]:
     """Return the TLS files by name. With `bundle`, certificate and key share one file, as HAProxy requires."""

@@ -24,6 +24,7 @@ from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
 from kbpg.resources.files import Directory, DirectoryFact, File
 from kbpg.services.files import SECRET_DIGEST_KEY, FileFact, FileState, content_digest
+from kbpg.steps.node import CertificateFile
 
 PATH = "/opt/app/app.conf"
 MARKER = "/opt/app/loaded"
@@ -109,6 +110,12 @@ def test_a_plan_shows_the_lines_of_a_file() -> None:
     on = host(app_conf=FakeFile(b"a 1\nb 2\nc 3\n", mode=0o600))
     assert plan(on, File(PATH, b"a 1\nb 9\nc 3\n")) == ("mode: 0600 → 0644", "-b 2", "+b 9")
     assert on.journal == []
+
+
+def test_a_plan_shows_only_the_digests_of_a_certificate() -> None:
+    old, new = (content_digest(each, secret=False)[:12] for each in (b"MIIB\n", b"MIIC\n"))
+    on = host(app_conf=FakeFile(b"MIIB\n"))
+    assert plan(on, CertificateFile(PATH, b"MIIC\n")) == (f"content: {old} → {new}",)
 
 
 def test_long_diff_is_truncated() -> None:
