@@ -83,7 +83,8 @@ def query_hosts(
     """Run the queries in parallel, reusing recent ones from `begun`, and wait up to `deadline` seconds for results.
 
     Within that time, the members are polled again if an election is in progress. Afterwards, where Patroni
-    responded, PostgreSQL and the member are retried, which adds up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds.
+    responded, PostgreSQL and the member are retried, as is a member that is disconnected from a live one. That adds
+    up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds.
     Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
     """
@@ -98,17 +99,17 @@ def query_hosts(
         knowledge.put(name, {members[name].key: status})
     seen = Facts(knowledge, CLUSTER)
     cut_off = _members_missing_a_live_partner(seen, members)
-    silent = {
+    retries = {
         name: found
         for name, facts in wanted.items()
         if (found := [*_queries_to_retry(seen, name, facts), *cut_off.get(name, ())])
     }
-    if silent:
+    if retries:
         time.sleep(RETRY_DELAY)
         again = QueryBatch()
-        again.start_queries(readers, silent)
+        again.start_queries(readers, retries)
         newer = again.collect_results(time.monotonic() + RETRY_TIMEOUT, RETRY_TIMEOUT)
-        _keep_earlier_patroni_status(newer, silent)
+        _keep_earlier_patroni_status(newer, retries)
         knowledge.update_from(newer)
     return seen
 
