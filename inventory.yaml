@@ -58,9 +58,15 @@ versions:
   # Python in the Patroni image. Quote it, because YAML reads 3.10 as 3.1.
   #python: "3.12"
 
-# Where Patroni keeps the leader lock: raft, inside Patroni, or etcd, in a container on each db host. apply-all migrates
-# a running cluster (docs/etcd.md).
+# Where Patroni keeps the leader lock: raft, inside Patroni; etcd, in a container on each db host; or external-etcd, in
+# an existing etcd. apply-all migrates a running cluster (docs/etcd.md).
 #consensus: raft
+
+# For consensus: external-etcd. The user's password is ETCD_PASS in the credentials file.
+#external_etcd:
+#  endpoints: [https://10.0.0.31:2379, https://10.0.0.32:2379, https://10.0.0.33:2379]
+#  ca: credentials/etcd-ca.crt
+#  user: patroni
 
 # How quickly a failure leads to a failover: a preset for the timers of Patroni, HAProxy and PgBouncer.
 #   instant   after the primary is unresponsive for 10 s; health checks every 0.5 s

@@ -233,10 +233,11 @@ def _load_inventory_and_credentials(
 ) -> tuple[Context, ParsedCredentialsFile | None]:
     """Read the inventory, credentials and certificates; `early` reissues in memory those that expire soon.
 
-    `lenient`: keys that other users can read are not an error. `salvaging`: without a credentials file, the backup
-    credentials are not required.
+    `lenient`: keys that other users can read are not an error. `salvaging`: without a credentials file, the
+    external secrets are not required.
     """
     from kbpg.credentials.certificates import pki_for_inventory  # imports cryptography
+    from kbpg.credentials.external_etcd import load_etcd_certificates
 
     inventory = load(options.inventory_path)
     for name in sorted(options.limit):
@@ -247,10 +248,10 @@ def _load_inventory_and_credentials(
     if found:
         check_users_match_inventory(found, superuser=cluster.superuser, app_user=cluster.app_user)
     elif salvaging:
-        wanted = replace(wanted, backup=())
+        wanted = replace(wanted, external=())
     else:
         raise_if_user_secrets_needed(inventory.credentials_path, wanted)
-    if found and not found.has_only_backup_secrets:
+    if found and not found.has_only_external_secrets:
         credentials = complete_credentials(found)
     else:
         given = found.values if found else {}
@@ -264,6 +265,7 @@ def _load_inventory_and_credentials(
         initial_data=options.initial_data,
         limit=options.limit,
         pki=pki,
+        etcd_certificates=load_etcd_certificates(inventory, lenient=lenient),
     )
     return with_unfinished_rotation(context, found), found
 
@@ -349,7 +351,7 @@ def open_session(
     left = find_unfinished_on_controller(context, options)
     for work in left:
         _report_or_refuse_unfinished(work, needs, talk.tell)
-    if needs.credentials_exist and (found is None or found.has_only_backup_secrets):
+    if needs.credentials_exist and (found is None or found.has_only_external_secrets):
         _require_complete_credentials(context, found)
     with ExitStack() as stack:
         redactor = Redactor.from_context(context)
@@ -399,7 +401,7 @@ def open_session(
         if needs.lock and context.split:  # an interrupted cutover may have ended either way
             context = serving_context(whole, read_state_files(opening.make_site()))
         unknown = None
-        if found and found.missing_names and not found.has_only_backup_secrets:
+        if found and found.missing_names and not found.has_only_external_secrets:
             context, completed = _read_missing_passwords_from_hosts(
                 context, found, hosts, redactor, strict=needs.lock
             )
@@ -424,7 +426,7 @@ def _with_installed_store(context: Context, facts: Facts, needs: SessionRequirem
     if installed.next_consensus and needs.lock and not needs.migrates:
         record = find_record(context, facts)
         revert = "" if record.leaving else f", or set consensus: {record.store} again"
-        raise Refused(describe_migration(record), hint=f"run kbpg apply-all first{revert}")
+        raise Refused(describe_migration(installed, record), hint=f"run kbpg apply-all first{revert}")
     return installed
 
 

@@ -92,14 +92,12 @@ class Etcd:
     def __init__(self, prefix: str, settings: dict[str, Any]) -> None:
         import urllib3
 
-        self._prefix, self._hosts, self._token = prefix, list(settings["hosts"]), ""
+        self._prefix, self._urls, self._token = prefix, list(settings["urls"]), ""
         self._login = {"name": settings["username"], "password": settings["password"]}
-        tls = {"ca_certs": "ca.crt", "cert_file": "server.crt", "key_file": "server.key"}
-        files: dict[str, Any] = {key: f"/etc/patroni/tls/{name}" for key, name in tls.items()}
-        self._http = urllib3.PoolManager(maxsize=8, timeout=TIMEOUT, retries=False, **files)
+        self._http = urllib3.PoolManager(maxsize=8, timeout=TIMEOUT, retries=False, **settings["tls"])
 
     def _post(self, path: str, body: dict[str, Any], headers: dict[str, str]) -> Any:
-        url = f"https://{self._hosts[0]}/v3/{path}"
+        url = f"{self._urls[0]}/v3/{path}"
         response = self._http.request("POST", url, body=json.dumps(body), headers=headers)
         if response.status != 200:
             raise OSError(f"etcd: {response.data.decode()}")
@@ -108,10 +106,11 @@ class Etcd:
     def _call(self, path: str, body: dict[str, Any]) -> Any:
         """After an error, the next call logs in again, at another member."""
         try:
-            self._token = self._token or self._post("auth/authenticate", self._login, {})["token"]
-            return self._post(path, body, {"Authorization": self._token})
+            if self._login["name"] and not self._token:
+                self._token = self._post("auth/authenticate", self._login, {})["token"]
+            return self._post(path, body, {"Authorization": self._token} if self._token else {})
         except Exception:
-            self._token, self._hosts = "", [*self._hosts[1:], self._hosts[0]]
+            self._token, self._urls = "", [*self._urls[1:], self._urls[0]]
             raise
 
     def read(self) -> Keys:
@@ -246,8 +245,9 @@ def main(command: str) -> None:
     settings = json.loads(Path(__file__).with_suffix(".json").read_text(encoding="utf-8"))
     if command == "vote":
         vote(settings["raft"])
-    kinds: dict[str, type[Raft | Etcd]] = {"raft": Raft, "etcd": Etcd}
-    old, new = (kinds[name](settings["prefix"], settings[name]) for name in settings["stores"])
+    old, new = (
+        (Raft if name == "raft" else Etcd)(settings["prefix"], settings[name]) for name in settings["stores"]
+    )
     bridge = Bridge(old, new, settings["name"])
     bridge.seed() if command == "seed" else bridge.run()
 

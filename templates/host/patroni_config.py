@@ -30,10 +30,12 @@ for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.na
 config = Config(config_path)
 rest = (config.get("restapi") or {}).get("authentication") or config.get("restapi") or {}
 roles = (config.get("postgresql") or {}).get("authentication") or {}
+store = config.get("raft") or config.get("etcd3") or {}
 in_use = {
     "scope": config.get("scope"),
     "name": config.get("name"),
-    "raft": (config.get("raft") or config.get("etcd3") or {}).get("password"),
+    "raft": store.get("password"),
+    "unused_raft": store.get("kbpg_raft_password"),
     "rest": [rest.get("username"), rest.get("password")],
     "roles": {kind: [each.get("username"), each.get("password")] for kind, each in roles.items()},
 }

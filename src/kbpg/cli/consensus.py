@@ -18,6 +18,7 @@ from kbpg.cluster import consensus_members
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.load import load
 from kbpg.operations import etcd
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
@@ -131,6 +132,8 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
             options, console, "consensus rebuild", replace(REPAIR, during_upgrade=False)
         ) as session:
             site = site_for_session(session, console)
+            if inventory.consensus == EXTERNAL_ETCD:
+                raise Refused("kbpg does not manage an external etcd", hint="repair it with etcd's own tools")
             if inventory.consensus == "etcd":
                 return _rebuild_etcd(options, console, site, without)
             work = Rebuild(site, without)
@@ -209,6 +212,8 @@ def _prompt_for_confirmation_word() -> bool:
 
 def format_members(found: Consensus) -> list[Line]:
     """Return a table of the members and their partners, followed by any problems."""
+    if found.external:
+        return _format_endpoints(found)
     rows: list[tuple[str, ...]] = [HEADINGS]
     rows += [_member_table_row(found, name, address) for name, address in found.members.items()]
     lines = format_table(rows)
@@ -229,6 +234,19 @@ def format_members(found: Consensus) -> list[Line]:
     elif not found.is_healthy:
         end = Line(f"degraded: {_describe_member_problems(found)}", Style.WARNING)
     return [*lines, Line(), end]
+
+
+def _format_endpoints(found: Consensus) -> list[Line]:
+    rows: list[tuple[str, ...]] = [("db host", "etcd endpoint", "state")]
+    for name, view in found.seen.items():
+        states = {"-": view} if isinstance(view, str) else view.endpoints
+        rows += [(name, endpoint, error or "ok") for endpoint, error in states.items()]
+    end = Line("all db hosts can use all endpoints", Style.GOOD)
+    if not found.hosts_with_quorum:
+        end = Line("no db host can use etcd: there is no failover", Style.BAD)
+    elif not found.is_healthy:
+        end = Line("degraded: not every db host can use every endpoint", Style.WARNING)
+    return [*format_table(rows), Line(), end]
 
 
 def _describe_member_problems(found: Consensus) -> str:

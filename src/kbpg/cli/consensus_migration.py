@@ -16,12 +16,12 @@ from kbpg.engine.model import CLUSTER, Impact, Status
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Refused
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.operations.consensus_migration import PREPARATION, Migration
 from kbpg.services.consensus_record import (
     ConsensusRecord,
     describe_migration,
     find_record,
-    other_store,
     with_store,
 )
 from kbpg.session import Session
@@ -32,11 +32,12 @@ def session_record(session: Session) -> ConsensusRecord:
 
 
 def migration_outcome(session: Session, record: ConsensusRecord, status: Status) -> ResourceOutcome:
-    new, single = other_store(record.store), not session.context.inventory.has_failover
+    new, single = record.leaving or session.context.next_consensus, not session.context.inventory.has_failover
     lines = (
-        *[describe_migration(record)] * record.leaving,
+        *[describe_migration(session.context, record)] * bool(record.leaving),
         f"consensus: {record.store} → {new}",
-        f"replace the Patroni image, restart each node on {new}, then remove {record.store}",
+        f"restart each node on {new}"
+        + (f", then remove {record.store}" if record.store != EXTERNAL_ETCD else ""),
     )
     impact = Impact.DOWNTIME if single else Impact.SWITCHOVER
     return ResourceOutcome(steps.PATRONI, CLUSTER, "consensus store", status, lines, impact)
@@ -54,6 +55,7 @@ def apply_with_migration(
         session_record(session),
         list[ResourceOutcome](),
     )
+    assert wanted is not None  # noqa: S101
     context = replace(session.context, next_consensus=None)
     while True:
         current = replace(session, context=with_store(context, record.store))
@@ -67,13 +69,13 @@ def apply_with_migration(
             if not report.has_failures and record.store != wanted:
                 outcomes += [each for each in report.outcomes if each.status is Status.CHANGED]
                 confirm_switchover(options, console, site_for_session(current, console))
-                target = with_store(context, other_store(record.store))
+                target = with_store(context, wanted)
                 report = Run(target, session.hosts, session.controller, Progress(console)).apply(PREPARATION)
             if report.has_failures or record.store == wanted:
                 report.outcomes[:0] = outcomes
                 return report
             outcomes += [each for each in report.outcomes if each.status is Status.CHANGED]
         started, done = time.monotonic(), migration_outcome(session, record, Status.CHANGED)
-        record = Migration(site_for_session(current, console), record).run()
+        record = Migration(site_for_session(current, console), record, record.leaving or wanted).run()
         outcomes.append(replace(done, seconds=time.monotonic() - started))
         session = replace(session, known=FactStore())

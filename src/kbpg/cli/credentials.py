@@ -196,7 +196,7 @@ def recover_credentials(options: Options, *, ask: bool, new: bool) -> int:
         raise UsageError("--ask-app-password and --new-app-password cannot be combined")
     context, found = read_context(options, salvaging=True)
     path = context.inventory.credentials_path
-    if found is not None and not found.has_only_backup_secrets:
+    if found is not None and not found.has_only_external_secrets:
         raise CredentialsError(f"{path}: already exists", hint="if it is the wrong file, move it away first")
     with Console.from_options(options) as console:
         seen = _read_credentials_from_hosts(console, options, context)
@@ -297,7 +297,7 @@ def _format_recovery_result(context: Context, seen: RecoveredSecrets, password: 
     ]
     lines += [
         Line(f"{name}: not found on any host; add it to the file manually", Style.WARNING)
-        for name in credential_recovery.missing_backup_keys(context, seen)
+        for name in credential_recovery.missing_external_keys(context, seen)
     ]
     return [*lines, Line("next: kbpg plan", Style.HINT)]
 

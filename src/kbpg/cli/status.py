@@ -51,6 +51,7 @@ from kbpg.health.status import (
     format_replication_lag,
 )
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.local import parallel_map
 from kbpg.secret import mask_json_strings
 from kbpg.session import READ_FOR_DIAGNOSIS, Session, UserInteraction, open_session
@@ -283,7 +284,7 @@ def _labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
         kind, _, progress = status.migration.partition(" ")
         yield kind, progress
     if status.raft:
-        yield status.raft.store, _describe_consensus(status.raft)
+        yield status.raft.store.removeprefix("external-"), _describe_consensus(status.raft)
     if status.endpoints:
         yield "endpoints", _describe_endpoints(status.endpoints)
         if found := status.virtual_ip:
@@ -304,6 +305,8 @@ def _labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
 
 
 def _describe_consensus(summary: ConsensusSummary) -> str:
+    if summary.store == EXTERNAL_ETCD:
+        return f"external, {summary.connected} of {summary.members} endpoints usable"
     leader = f"leader {summary.leader}" if summary.leader else "no leader"
     quorum = "quorum" if summary.quorum else "no quorum"
     return (

@@ -265,12 +265,14 @@ def _read_directory(place: Path, problems: list[str], exposed: dict[Path, int]) 
     return found
 
 
-def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = None) -> Secret:
+def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = None, kind: str = "") -> Secret:
     """Read a certificate or key file; only its owner may have access to a key. Raises a one-line CredentialsError.
 
     `follow`: allow a symbolic link, for files that something else (a secret store) provides.
     `exposed`: collects the mode of each key that others can access; if it is None, such a key is an error.
+    `kind`: ".crt" or ".key", for a file whose name does not tell.
     """
+    kind = kind or path.suffix
     # O_NONBLOCK: opening a named pipe would wait for a writer.
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | (0 if follow else os.O_NOFOLLOW)
     if not follow and path.is_symlink():
@@ -281,7 +283,7 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
             status = os.fstat(descriptor)
             if not stat.S_ISREG(status.st_mode):
                 raise CredentialsError(f"{path}: not a regular file")
-            if path.suffix == ".key" and status.st_mode & GROUP_AND_OTHER_BITS:
+            if kind == ".key" and status.st_mode & GROUP_AND_OTHER_BITS:
                 if exposed is None:
                     raise CredentialsError(describe_insecure_mode(path, stat.S_IMODE(status.st_mode)))
                 exposed[path] = stat.S_IMODE(status.st_mode)
@@ -296,7 +298,7 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
     if len(data) > MAX_BYTES:
         raise CredentialsError(f"{path}: too large for a PEM file (more than {MAX_BYTES} bytes)")
     try:
-        text = normalize_pem(data, path.suffix)
+        text = normalize_pem(data, kind)
     except EncodingError as error:
         raise CredentialsError(f"{path}: {error}") from None  # the cause quotes part of the file
     if not text.isascii():

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kbpg.credentials.model import (
-    BACKUP_SECRET_NAMES,
+    EXTERNAL_SECRET_NAMES,
     NAMES,
     NO_EXTRA_SECRETS,
     PASSWORDS,
@@ -29,7 +29,7 @@ from kbpg.credentials.model import (
     USERS,
     Credentials,
     ExtraSecrets,
-    backup_secrets,
+    external_secrets,
     generate_password,
     role_password_name,
 )
@@ -84,14 +84,14 @@ def password_problems(name: str, password: Secret) -> Iterator[str]:
         yield f"contains a non-ASCII character: {_ASCII_ONLY[name]}"
 
 
-def backup_secret_problems(value: str) -> Iterator[str]:
-    """Yield the errors in a backup secret, which must fit on one line of pgBackRest's configuration."""
+def external_secret_problems(value: str) -> Iterator[str]:
+    """Yield the errors in an external secret, which must fit on one line of a configuration file."""
     if not value:
         yield "is empty: expected a value"
     elif not value.isprintable():
         yield "contains an unprintable character: use one line of printable characters"
     elif value != value.strip():
-        yield "has a leading or trailing space, which pgBackRest would strip: remove it"
+        yield "has a leading or trailing space: remove it"
 
 
 def user_name_problems(user: str) -> Iterator[str]:
@@ -300,8 +300,8 @@ class ParsedCredentialsFile:
         return tuple(name for name in self.expected_names if name not in self.values)
 
     @property
-    def has_only_backup_secrets(self) -> bool:
-        """Whether the file has only backup secrets, which the user wrote before the cluster had credentials."""
+    def has_only_external_secrets(self) -> bool:
+        """Whether the file has only external secrets, which the user wrote before the cluster had credentials."""
         return not any(name in self.values for name in NAMES)
 
     @property
@@ -358,16 +358,16 @@ def parse(
     Bytes that are not UTF-8 are expected as surrogates (Python's `surrogateescape`). Variables that are not kbpg's
     are checked only for shell syntax.
     """
-    reading = _FileParser((*NAMES, *wanted.backup))
+    reading = _FileParser((*NAMES, *wanted.external))
     offset = 0
     for number, line in enumerate(text.split("\n"), 1):
         reading.parse_line(number, offset, line)
         offset += len(line) + 1
     last_line = text.rstrip("\n").count("\n") + 1
-    backup_only = any(name in reading.lines for name in wanted.backup) and not any(
+    external_only = any(name in reading.lines for name in wanted.external) and not any(
         n in reading.lines for n in NAMES
     )
-    for name in () if backup_only else REQUIRED:
+    for name in () if external_only else REQUIRED:
         if name not in reading.lines:
             reading.add_problem(
                 last_line, name, "missing: add it (kbpg generates it only if the file does not exist)"
@@ -384,7 +384,7 @@ def parse(
     )
 
 
-_ADD_LINE_HINT = "add the line {}='…', with the value from your storage provider"
+_ADD_LINE_HINT = "add the line {}='…', with the value from the provider of that service"
 
 
 def raise_if_user_secrets_needed(path: str | os.PathLike[str], wanted: ExtraSecrets) -> None:
@@ -476,7 +476,7 @@ class _FileParser:
         return name in self.known or ROLE_PASSWORD_PATTERN.fullmatch(name) is not None
 
     def _resembles_kbpg_variable(self, name: str) -> bool:
-        if name in BACKUP_SECRET_NAMES:  # valid, but not needed by this inventory
+        if name in EXTERNAL_SECRET_NAMES:  # valid, but not needed by this inventory
             return False
         return name.upper().startswith(_OWN_PREFIXES) or self._closest_known_name(name) is not None
 
@@ -496,8 +496,8 @@ def value_problems(name: str, value: Secret) -> Iterator[str]:
     if name in USERS:
         return user_name_problems(value.reveal())
     return (
-        backup_secret_problems(value.reveal())
-        if name in BACKUP_SECRET_NAMES
+        external_secret_problems(value.reveal())
+        if name in EXTERNAL_SECRET_NAMES
         else password_problems(name, value)
     )
 
@@ -536,9 +536,9 @@ def complete_credentials(found: ParsedCredentialsFile) -> Credentials:
     passwords = {field_: found.values.get(name) or generate_password() for name, field_ in PASSWORDS.items()}
     wanted, names = found.wanted, frozenset(found.missing_names)
     own = {role: found.values.get(role_password_name(role)) or generate_password() for role in wanted.roles}
-    backup = backup_secrets(wanted, found.values)
+    external = external_secrets(wanted, found.values)
     return Credentials(
-        users["superuser"], users["app_user"], **passwords, roles=own, backup=backup, generated=names
+        users["superuser"], users["app_user"], **passwords, roles=own, external=external, generated=names
     )
 
 

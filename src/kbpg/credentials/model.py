@@ -45,8 +45,14 @@ STORE_SECRETS: Mapping[str, tuple[str, ...]] = MappingProxyType(
     {"s3": ("BACKUP_S3_KEY", "BACKUP_S3_SECRET"), "azure": ("BACKUP_AZURE_KEY",)}
 )
 """The variables for storage credentials, by repository type. The user must supply them."""
-BACKUP_SECRET_NAMES = (BACKUP_KEY, *(name for names in STORE_SECRETS.values() for name in names))
-"""All backup variables. Those that the inventory does not need are ignored."""
+ETCD_PASSWORD = "ETCD_PASS"  # noqa: S105 (a name)
+"""The variable for the password of `external_etcd.user`. The user must supply it."""
+EXTERNAL_SECRET_NAMES = (
+    BACKUP_KEY,
+    *(name for names in STORE_SECRETS.values() for name in names),
+    ETCD_PASSWORD,
+)
+"""The variables for repositories and an external etcd. Those that the inventory does not need are ignored."""
 
 ALPHABET = string.ascii_letters + string.digits
 """The characters of generated passwords, which need no quoting in a shell, URL, YAML, ini or SQL text."""
@@ -56,29 +62,30 @@ LENGTH = 32
 
 @dataclass(frozen=True)
 class ExtraSecrets:
-    """The secrets that an inventory needs in addition to `NAMES`: role passwords and backup secrets."""
+    """The secrets that an inventory needs in addition to `NAMES`: role passwords and external secrets."""
 
     roles: tuple[str, ...] = ()
-    backup: tuple[str, ...] = ()
+    external: tuple[str, ...] = ()
 
     @classmethod
     def from_inventory(cls, inventory: Inventory) -> ExtraSecrets:
         backup = inventory.backup
+        etcd = (ETCD_PASSWORD,) if inventory.external_etcd and inventory.external_etcd.user else ()
         if backup is None:
-            return cls(inventory.login_roles)
+            return cls(inventory.login_roles, etcd)
         types = {repository.type for repository in backup.repositories}
         stores = [name for kind, names in STORE_SECRETS.items() if kind in types for name in names]
-        return cls(inventory.login_roles, (*((BACKUP_KEY,) if backup.encrypt else ()), *stores))
+        return cls(inventory.login_roles, (*((BACKUP_KEY,) if backup.encrypt else ()), *stores, *etcd))
 
     @property
     def names(self) -> tuple[str, ...]:
         """The variable names, in the order they are written."""
-        return (*map(role_password_name, self.roles), *self.backup)
+        return (*map(role_password_name, self.roles), *self.external)
 
     @property
     def user_supplied_names(self) -> tuple[str, ...]:
         """The variables whose values kbpg cannot generate."""
-        return tuple(name for name in self.backup if name != BACKUP_KEY)
+        return tuple(name for name in self.external if name != BACKUP_KEY)
 
 
 NO_EXTRA_SECRETS = ExtraSecrets()
@@ -88,7 +95,7 @@ NO_EXTRA_SECRETS = ExtraSecrets()
 class Credentials:
     """Every user and password that kbpg sets.
 
-    `roles` has the passwords of the additional roles, `backup` the backup secrets by variable name. `generated` lists
+    `roles` has the passwords of the additional roles, `external` those of `EXTERNAL_SECRET_NAMES`. `generated` lists
     the variables whose values were just generated and have not been saved yet.
     """
 
@@ -102,7 +109,7 @@ class Credentials:
     raft_password: Secret
     rest_password: Secret
     roles: Mapping[str, Secret] = field(default_factory=dict, hash=False)
-    backup: Mapping[str, Secret] = field(default_factory=dict, hash=False)
+    external: Mapping[str, Secret] = field(default_factory=dict, hash=False)
     generated: frozenset[str] = field(default=frozenset(), compare=False)
 
     def values(self) -> dict[str, Secret]:
@@ -111,7 +118,7 @@ class Credentials:
         found = {name: getattr(self, fields[name]) for name in NAMES}
         shown = {name: value if isinstance(value, Secret) else Secret(value) for name, value in found.items()}
         own = {role_password_name(role): value for role, value in self.roles.items()}
-        return {**shown, **own, **self.backup}
+        return {**shown, **own, **self.external}
 
 
 def role_password_name(role: str) -> str:
@@ -132,24 +139,24 @@ def generate(
 ) -> Credentials:
     """Return new credentials for these users and the extra secrets in `wanted`, each with a random password.
 
-    `given` has the user's backup secrets by variable name, and must include all of `wanted.user_supplied_names`.
+    `given` has the user's external secrets by variable name, and must include all of `wanted.user_supplied_names`.
     """
     passwords = {field_: generate_password() for field_ in PASSWORDS.values()}
     own = {role: generate_password() for role in wanted.roles}
-    backup = backup_secrets(wanted, given)
+    external = external_secrets(wanted, given)
     names = frozenset((*PASSWORDS, *wanted.names)) - given.keys() - {*wanted.user_supplied_names}
-    return Credentials(superuser, app_user, **passwords, roles=own, backup=backup, generated=names)
+    return Credentials(superuser, app_user, **passwords, roles=own, external=external, generated=names)
 
 
-def backup_secrets(wanted: ExtraSecrets, given: Mapping[str, Secret]) -> dict[str, Secret]:
-    """Return the backup secrets from `given`, generating the backup key if it is missing."""
+def external_secrets(wanted: ExtraSecrets, given: Mapping[str, Secret]) -> dict[str, Secret]:
+    """Return the external secrets from `given`, generating the backup key if it is missing."""
     return {
         name: generate_password() if name == BACKUP_KEY and name not in given else given[name]
-        for name in wanted.backup
+        for name in wanted.external
     }
 
 
 def all_secrets(credentials: Credentials) -> tuple[Secret, ...]:
-    """Return every password and backup secret, so that they can be masked in output."""
+    """Return every password and external secret, so that they can be masked in output."""
     passwords = (getattr(credentials, field_) for field_ in PASSWORDS.values())
-    return (*passwords, *credentials.roles.values(), *credentials.backup.values())
+    return (*passwords, *credentials.roles.values(), *credentials.external.values())

@@ -11,6 +11,7 @@ from kbpg.hosts.trust import TlsState
 if TYPE_CHECKING:
     from kbpg.backup.agent.planner import Target
     from kbpg.credentials.certificate_store import Pki
+    from kbpg.credentials.external_etcd import EtcdCertificates
     from kbpg.credentials.model import Credentials
     from kbpg.inventory.model import ConsensusName, DbHost, Host, Inventory
 
@@ -67,6 +68,7 @@ class Context:
     split: Split | None = None
     next_consensus: ConsensusName | None = None
     pki: Pki = field(kw_only=True)
+    etcd_certificates: EtcdCertificates | None = None
 
     @property
     def tls(self) -> TlsState:

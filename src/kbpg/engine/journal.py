@@ -276,7 +276,9 @@ class Redactor:
     @classmethod
     def from_context(cls, context: Context) -> Redactor:
         """Return a redactor for all secrets in `context`, including the old passwords of an unfinished rotation."""
-        redactor = cls(all_secrets(context.credentials), keys=context.pki.private_keys())
+        client = context.etcd_certificates.client if context.etcd_certificates else None
+        keys = (*context.pki.private_keys(), *([client.key] if client else ()))
+        redactor = cls(all_secrets(context.credentials), keys=keys)
         if context.former:
             redactor.add(all_secrets(context.former))
         if context.initial_data and context.initial_data.source:

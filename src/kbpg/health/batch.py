@@ -150,7 +150,7 @@ def _wait_for_election(
 def _is_electing(members: Mapping[str, ConsensusMember]) -> bool:
     """Return whether the members report different leaders, or have a quorum but no leader."""
     leaders = {status.leader for status in members.values()}
-    return len(leaders) > 1 or (None in leaders and any(status.has_quorum for status in members.values()))
+    return len(leaders) > 1 or any(status.has_quorum and not status.has_leader for status in members.values())
 
 
 def _members_missing_a_live_partner(seen: Facts, members: Mapping[str, MemberFact]) -> FactsByHost:

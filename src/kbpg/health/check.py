@@ -50,6 +50,7 @@ NO_SINGLE_PRIMARY = (
     "raft-rebuild-unfinished",
     "raft-no-quorum",
     "etcd-no-quorum",
+    "external-etcd-unusable",
     "no-leader",
     "two-leaders",
 )

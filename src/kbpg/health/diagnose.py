@@ -53,6 +53,7 @@ ALL_CHECKS: tuple[Check, ...] = (
     *hosts.STORAGE_CHECKS,
     *raft.CHECKS,
     *etcd.CHECKS,
+    *etcd.EXTERNAL_CHECKS,
     *network.CHECKS,
     *patroni.PATRONI_CHECKS,
     *patroni.SETTINGS_CHECKS,

@@ -17,6 +17,7 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.document import format_exact_size
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.prediction import predict_recovery_times
 from kbpg.inventory.types import read_only_database_name
 from kbpg.migration.health.progress import describe_migration, migration_facts
@@ -34,7 +35,7 @@ from kbpg.services.patroni import (
     streaming_replicas,
 )
 from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
-from kbpg.services.quorum import Consensus, MemberFact
+from kbpg.services.quorum import Consensus, ConsensusMember, MemberFact
 from kbpg.services.virtual_ip import AddressesFact, holders
 
 if TYPE_CHECKING:
@@ -299,6 +300,18 @@ class ConsensusSummary:
     store: str = "raft"
 
 
+def _summarize_external_etcd(views: Mapping[str, ConsensusMember]) -> ConsensusSummary:
+    """The members are the endpoints. One is missing if any db host that can use etcd cannot use it."""
+    usable = [view for view in views.values() if view.has_quorum]
+    endpoints = next(iter(views.values())).endpoints
+    missing = tuple(each for each in endpoints if not usable or any(view.endpoints[each] for view in usable))
+    isolated = tuple(name for name, view in views.items() if not view.has_quorum)
+    term, count = max(view.term for view in views.values()), len(endpoints)
+    return ConsensusSummary(
+        None, bool(usable), term, count, count - len(missing), missing, isolated, EXTERNAL_ETCD
+    )
+
+
 @dataclass(frozen=True)
 class Endpoints:
     """Where clients connect: the load balancer or every proxy, and the ports.
@@ -487,6 +500,12 @@ def _find_consensus_problems(summary: ConsensusSummary, silent: set[str]) -> Ite
     """Yield the store's problems. The `silent` hosts are already reported as down, and are not repeated."""
     missing = [name for name in summary.missing if name not in silent]
     title = STORES[summary.store].title
+    if summary.store == EXTERNAL_ETCD:
+        if summary.isolated:
+            yield StatusProblem("etcd cannot be used", f"no endpoint works for {', '.join(summary.isolated)}")
+        if summary.quorum and missing:
+            yield StatusProblem("etcd is degraded", f"cannot use {', '.join(missing)}")
+        return
     if not summary.quorum:
         yield StatusProblem(
             f"{title} has no quorum", f"{summary.connected} of {summary.members} members are connected"
@@ -844,6 +863,8 @@ class _StatusBuilder:
             return (
                 ConsensusSummary(None, False, 0, len(names), 0, tuple(names), store="etcd") if down else None
             )
+        if self._context.inventory.consensus == EXTERNAL_ETCD:
+            return _summarize_external_etcd(statuses)
         members = member_addresses(self._context)
         hosts = {address: name for name, address in members.items()}
         quorate = Consensus(members, statuses).hosts_with_quorum

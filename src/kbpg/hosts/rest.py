@@ -68,6 +68,13 @@ class _TunnelledConnection(http.client.HTTPConnection):
         self.sock = stream
 
 
+def open_connection(
+    reader: Reader, address: str, port: int, timeout: float, tls: ssl.SSLContext | None
+) -> http.client.HTTPConnection:
+    """Return a connection from the host to a server outside the cluster."""
+    return _TunnelledConnection(reader, port, timeout, tls, address)
+
+
 def open_tls_connection(
     reader: Reader, port: int, timeout: float, address: str | None = None
 ) -> http.client.HTTPConnection:

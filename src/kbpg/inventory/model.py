@@ -25,6 +25,7 @@ from kbpg.inventory import document
 from kbpg.inventory.backup import Backup
 from kbpg.inventory.cdc import Publication, Slot
 from kbpg.inventory.document import Yaml11Boolean, ZeroPaddedNumber, format_value
+from kbpg.inventory.external_etcd import ExternalEtcd
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.services import (
     BaseImages,
@@ -412,7 +413,7 @@ def apply_preset_defaults(value: Any) -> Any:
 # --- The inventory ---
 
 
-ConsensusName = Literal["raft", "etcd"]
+ConsensusName = Literal["raft", "etcd", "external-etcd"]
 Failover = Annotated[Literal["instant", "fast", "balanced", "tolerant"], BeforeValidator(yaml_boolean_to_str)]
 
 
@@ -431,7 +432,10 @@ class Inventory(Section):
     consensus: Annotated[ConsensusName, BeforeValidator(yaml_boolean_to_str)] = Field(
         "raft",
         description="where Patroni keeps the leader lock: raft, inside Patroni; etcd, in a container on each db "
-        "host. apply-all migrates a running cluster (docs/etcd.md)",
+        "host; external-etcd, in an existing etcd. apply-all migrates a running cluster (docs/etcd.md)",
+    )
+    external_etcd: ExternalEtcd | None = Field(
+        None, description="the etcd for consensus: external-etcd; also required while migrating away from it"
     )
     failover: Failover = Field(
         DEFAULT_PRESET,
@@ -561,7 +565,7 @@ class Inventory(Section):
         """The consensus store's ports on the db hosts, with their purpose."""
         if self.consensus == "etcd":
             return {self.ports.etcd: "etcd", self.ports.etcd_peer: "etcd's peers"}
-        return {self.ports.raft: "Raft"}
+        return {self.ports.raft: "Raft"} if self.consensus == "raft" else {}
 
     @property
     def client_address(self) -> str | None:

@@ -22,6 +22,7 @@ from kbpg.inventory.document import (
     version_tuple,
 )
 from kbpg.inventory.extensions import extension_catalog
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Host, Inventory, Setting
 from kbpg.inventory.services import MANAGED_PARAMETERS, UNPATCHED_MIN_TTL
 from kbpg.inventory.types import (
@@ -250,6 +251,25 @@ def check_etcd_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
         others.remove(key)
         if same := [other for other in others if ports[other] == ports[key]]:
             yield ("ports", key), f"{ports[key]} is already used by ports.{same[0]} on the db hosts"
+
+
+def check_external_etcd(inventory: Inventory) -> Iterator[Violation]:
+    settings = inventory.external_etcd
+    if settings is None:
+        if inventory.consensus == EXTERNAL_ETCD:
+            yield ("consensus",), f"{EXTERNAL_ETCD} requires the section external_etcd, with its endpoints"
+    elif not settings.uses_tls:
+        for key in ("ca", "certificate", "key"):
+            if getattr(settings, key):
+                yield (
+                    ("external_etcd", key),
+                    "is not used with http: change the endpoints to https, or remove it",
+                )
+    elif not settings.ca:
+        yield ("external_etcd", "endpoints"), "https requires external_etcd.ca"
+    elif bool(settings.certificate) != bool(settings.key):
+        given, missing = ("key", "certificate") if settings.key else ("certificate", "key")
+        yield ("external_etcd", given), f"requires external_etcd.{missing}"
 
 
 def check_ssh_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
@@ -1213,6 +1233,7 @@ ALL_RULES: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
     ((("ports",), ("monitoring", "server")), check_metrics_port_conflicts),
     ((("monitoring",), ("prepare", "firewall"), ("db",), ("proxies",)), check_monitoring),
     ((("ports",), ("consensus",)), check_etcd_port_conflicts),
+    ((("consensus",), ("external_etcd",)), check_external_etcd),
     ((("ssh", "port"),), check_ssh_port_conflicts),
     ((("ssh", "port"), ("prepare", "firewall")), check_firewall_does_not_block_ssh),
     ((("prepare", "allowed_clients"),), check_allowed_clients_not_all_addresses),

@@ -1,4 +1,4 @@
-"""Move a running cluster from Raft to etcd, or back. For clients that is one switchover.
+"""Move a running cluster from one consensus store to another. For clients that is one switchover.
 
 The nodes are restarted on the new store one at a time, as in any rolling restart. A bridge on each db host
 (`templates/consensus/bridge.py`) keeps the cluster working, and able to fail over, while it is split between the two.
@@ -19,7 +19,9 @@ from kbpg.cluster.restart import REJOIN_TIMEOUT, restart_primary_in_place
 from kbpg.engine.context import Context
 from kbpg.engine.model import ABSENT, CONTROLLER, Change, Impact, Placed, Site, Stage
 from kbpg.errors import NotConverged, Refused
-from kbpg.inventory.model import Host
+from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
+from kbpg.inventory.model import ConsensusName, Host
 from kbpg.operations.raft import move_raft_directory_aside
 from kbpg.operations.reinit import directory_timestamp
 from kbpg.resources.container import (
@@ -33,9 +35,9 @@ from kbpg.resources.container import (
 from kbpg.resources.image import Images
 from kbpg.resources.image_rollout import ImageCheckedRollout
 from kbpg.resources.rolling import OneNodeAtATime
-from kbpg.services import etcd
+from kbpg.services import etcd, external_etcd
 from kbpg.services.consensus import member_addresses
-from kbpg.services.consensus_record import ConsensusRecord, other_store, with_store
+from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import BRIDGE_CONTAINERS, DB_CONTAINERS, LABEL_SPEC
 from kbpg.services.files import make_directory
 from kbpg.services.layout import BRIDGE, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER, host_paths
@@ -63,9 +65,9 @@ PREPARATION = (steps.PREPARE, replace(steps.PATRONI, stages=_preparation_stages)
 class Migration:
     """`site` has the context of the store that `record` names, and the cluster otherwise matches it."""
 
-    def __init__(self, site: Site, record: ConsensusRecord) -> None:
+    def __init__(self, site: Site, record: ConsensusRecord, store: ConsensusName) -> None:
         self._site, self._record = site, record
-        self._old, self._new = site.context, with_store(site.context, other_store(record.store))
+        self._old, self._new = site.context, with_store(site.context, store)
         self._hosts = [name for name in site.context.db_names if name in site.hosts]
         self._node = NodeFact(site.context.inventory.ports.patroni)
 
@@ -114,7 +116,9 @@ class Migration:
         first.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, "seed"], timeout=SEED_TIMEOUT)
         if problems := read_consensus(replace(self._site, context=self._new)).connectivity_problems:
             raise NotConverged("the members of the new store are not all connected", detail=problems)
-        self._write_record(replace(self._record, leaving=True, serial=self._record.serial + 1))
+        self._write_record(
+            replace(self._record, leaving=self._new.inventory.consensus, serial=self._record.serial + 1)
+        )
 
     def _recover(self) -> None:
         """Get a primary again, if the interrupted run has left none, and let the moved nodes follow it."""
@@ -193,40 +197,27 @@ class Migration:
             site.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
 
     def _bridge_settings(self, host: Host) -> dict[str, object]:
-        inventory, password = self._old.inventory, self._old.credentials.raft_password
-        raft = member_addresses(with_store(self._old, "raft"))
-        own = raft.pop(host.name)
-        nearest_first = sorted(inventory.db, key=lambda each: each.name != host.name)
+        contexts = (self._old, self._new)
         return {
             "name": host.name,
-            "prefix": f"/{inventory.cluster.namespace or 'service'}/{inventory.cluster.name}/",
-            "stores": [inventory.consensus, self._new.inventory.consensus],
-            "raft": {
-                "self_addr": own,
-                "bind_addr": own,
-                "partner_addrs": [*raft.values()],
-                "password": password.reveal(),
-            },
-            "etcd": {
-                "hosts": [f"{each.address}:{inventory.ports.etcd}" for each in nearest_first],
-                "username": etcd.patroni_user(password),
-                "password": password.reveal(),
-            },
+            "prefix": external_etcd.key_prefix(self._old.inventory),
+            "stores": [each.inventory.consensus for each in contexts],
+            **{each.inventory.consensus: _client_settings(each, host) for each in contexts},
         }
 
     def _start(self, site: Site, name: str, command: str) -> None:
         paths, image = host_paths(self._old), patroni_image(self._new)
-        own = (
-            f"{paths.raft_dir}:/var/lib/raft:rw"
-            if name == RAFT_VOTER
-            else f"{paths.patroni_dir}/tls:/etc/patroni/tls:ro"
-        )
+        own = [f"{paths.patroni_dir}/tls:/etc/patroni/tls:ro"]
+        if name == RAFT_VOTER:
+            own = [f"{paths.raft_dir}:/var/lib/raft:rw"]
+        elif EXTERNAL_ETCD in (self._old.inventory.consensus, self._new.inventory.consensus):
+            own.append(f"{paths.etcd_client_dir}:/etc/patroni/etcd:ro")
         spec = ContainerSpec(
             name=name,
             image=image.name,
             inputs=image.inputs,
             command=("python3", SCRIPT, command),
-            mounts=(f"{paths.bridge_dir}:/etc/bridge:ro", own),
+            mounts=(f"{paths.bridge_dir}:/etc/bridge:ro", *own),
             stop_timeout=5,
             user=OWNER,
             read_only=True,
@@ -235,3 +226,33 @@ class Migration:
         )
         config = ContainerConfiguration(name, paths.loaded_config_marker(name), "")
         Container(spec, BRIDGE_CONTAINERS, config).fix(site, Change(ABSENT, {}))
+
+
+def _client_settings(context: Context, host: Host) -> dict[str, object]:
+    """Return how the bridge on this host connects to the context's store."""
+    inventory, password = context.inventory, context.credentials.raft_password
+    if inventory.consensus == "raft":
+        members = member_addresses(context)
+        own = members.pop(host.name)
+        return {
+            "self_addr": own,
+            "bind_addr": own,
+            "partner_addrs": [*members.values()],
+            "password": password.reveal(),
+        }
+    if inventory.consensus == "etcd":
+        nearest_first = sorted(inventory.db, key=lambda each: each.name != host.name)
+        urls = [f"https://{each.address}:{inventory.ports.etcd}" for each in nearest_first]
+        user, files = (
+            etcd.patroni_user(password),
+            {"ca_certs": CA_FILE, "cert_file": CERTIFICATE, "key_file": KEY},
+        )
+        directory = TLS_DIRECTORY
+    else:
+        fact = external_etcd.ExternalEtcdFact.from_context(context)
+        urls = [f"{each.scheme}://{each.address}" for each in fact.settings.members]
+        user, password, directory = fact.settings.user or "", fact.password, "etcd"
+        files = {"ca_certs": external_etcd.CA_FILE} if fact.settings.ca else {}
+        files |= {"cert_file": external_etcd.CLIENT_FILE} if fact.settings.certificate else {}
+    tls = {option: f"/etc/patroni/{directory}/{name}" for option, name in files.items()}
+    return {"urls": urls, "username": user, "password": password.reveal(), "tls": tls}

@@ -13,7 +13,8 @@ from kbpg.backup.services.pgbackrest import SecretsFact
 from kbpg.credentials import scram
 from kbpg.credentials.model import (
     BACKUP_KEY,
-    BACKUP_SECRET_NAMES,
+    ETCD_PASSWORD,
+    EXTERNAL_SECRET_NAMES,
     PASSWORDS,
     Credentials,
     ExtraSecrets,
@@ -60,8 +61,8 @@ class RecoveredSecrets:
         return [name for name in RECOVERABLE if name not in self.passwords]
 
     @property
-    def backup_secrets(self) -> dict[str, Secret]:
-        return {name: value for name, value in self.passwords.items() if name in BACKUP_SECRET_NAMES}
+    def external_secrets(self) -> dict[str, Secret]:
+        return {name: value for name, value in self.passwords.items() if name in EXTERNAL_SECRET_NAMES}
 
 
 def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
@@ -88,6 +89,7 @@ def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
             user, password = running.roles["superuser"]
             superusers.add(user)
             told[name] |= {"POSTGRES_SUPERPASS": password, **extract_patroni_passwords(running)}
+            told[name] |= {ETCD_PASSWORD: running.external_etcd} if running.external_etcd else {}
     for name in context.proxy_names:
         if found := facts.get_or_none(pooler, name):
             told[name] = {_POOLER_PASSWORD_KEY: found}
@@ -132,7 +134,7 @@ def why_not_recover(context: Context, seen: RecoveredSecrets) -> Refused | None:
         )
     if find_invalid_passwords(seen.passwords):
         return _invalid_passwords_error(seen)
-    written, used = _backup_secrets_in_file(context).get(BACKUP_KEY), seen.backup_secrets.get(BACKUP_KEY)
+    written, used = _external_secrets_in_file(context).get(BACKUP_KEY), seen.external_secrets.get(BACKUP_KEY)
     if written and used and written != used:
         return Refused(
             f"{BACKUP_KEY} in {context.inventory.credentials_path} differs from the key that the hosts "
@@ -192,7 +194,7 @@ def is_application_password(context: Context, seen: RecoveredSecrets, password: 
 def build_credentials(context: Context, seen: RecoveredSecrets, app_password: Secret | None) -> Credentials:
     """Return the credentials. Without `app_password` a new one is generated.
 
-    Backup secrets come from the user's file, or else from the hosts, even if the inventory has no backups now: old
+    External secrets come from the user's file, or else from the hosts, even if the inventory has no backups now: old
     ones may exist. They are never generated.
     """
     cluster, found = context.inventory.cluster, seen.passwords
@@ -206,17 +208,17 @@ def build_credentials(context: Context, seen: RecoveredSecrets, app_password: Se
         pgbouncer_password=found[_POOLER_PASSWORD_KEY],
         raft_password=found["RAFT_PASS"],
         rest_password=found["PATRONI_REST_PASS"],
-        backup={**seen.backup_secrets, **_backup_secrets_in_file(context)},
+        external={**seen.external_secrets, **_external_secrets_in_file(context)},
     )
 
 
-def _backup_secrets_in_file(context: Context) -> dict[str, Secret]:
-    """Return the backup secrets in the credentials file, which the user may have started by hand."""
+def _external_secrets_in_file(context: Context) -> dict[str, Secret]:
+    """Return the external secrets in the credentials file, which the user may have started by hand."""
     known = context.credentials
-    return {name: value for name, value in known.backup.items() if name not in known.generated}
+    return {name: value for name, value in known.external.items() if name not in known.generated}
 
 
-def missing_backup_keys(context: Context, seen: RecoveredSecrets) -> list[str]:
-    """Return the backup keys that the inventory requires and that neither the file nor a host has."""
-    found = build_credentials(context, seen, None).backup
-    return [name for name in ExtraSecrets.from_inventory(context.inventory).backup if name not in found]
+def missing_external_keys(context: Context, seen: RecoveredSecrets) -> list[str]:
+    """Return the external secrets that the inventory requires and that neither the file nor a host has."""
+    found = build_credentials(context, seen, None).external
+    return [name for name in ExtraSecrets.from_inventory(context.inventory).external if name not in found]

@@ -33,6 +33,7 @@ from kbpg.services.virtual_ip import AddressesFact
 
 SLOT_MARGIN = 40.0
 """Seconds, on top of `ttl`, for Patroni to drop a slot. That of a dead host stays active for wal_sender_timeout."""
+LISTEN_TIMEOUT = 3.0
 _SLOTS = "select slot_name::text, active from pg_catalog.pg_replication_slots where slot_type = 'physical'"
 
 
@@ -79,6 +80,7 @@ class Removal:
         self._site = replace(site, hosts=ours)
         self.hosts = [self._with_new_address(each) for each in hosts]
         self._consensus = read_consensus(self._site)
+        self._listening: dict[str, bool] = {}
         self.primary = ""
         with suppress(Refused):
             self.primary = find_primary(self._site)
@@ -97,7 +99,20 @@ class Removal:
 
     def _is_connected_member(self, host: DepartingHost, seen: Consensus) -> bool:
         address = self._member_address(host)
+        if seen.external:
+            return self._is_patroni_listening(host.entry.address)
         return any(status.partners.get(address) for status in seen.responding_members.values())
+
+    def _is_patroni_listening(self, address: str) -> bool:
+        """Ask from a db host that stays, since kbpg may not be able to log in at `address`."""
+        asking = self.primary or next((n for n in self._target.db_names if n in self._site.hosts), "")
+        if address not in self._listening:
+            self._listening[address] = False
+            with suppress(ConnectionError, TimeoutError, KeyError):
+                port = self._target.inventory.ports.patroni
+                self._site.hosts[asking].open_tcp(port, address=address, timeout=LISTEN_TIMEOUT).close()
+                self._listening[address] = True
+        return self._listening[address]
 
     def _reachable_as(self, host: DepartingHost) -> str:
         """Return the name of the connection to that machine, or "" without one."""
@@ -109,6 +124,8 @@ class Removal:
     def must_wait(self) -> bool:
         """Whether the steps have to start the cluster first, because not all of its nodes are running."""
         running = set(self._target.db_names) <= self._consensus.responding_members.keys()
+        if self._consensus.external:
+            running = all(self._is_patroni_listening(each.address) for each in self._target.db_hosts)
         return (
             not running
             and not (self.primary and self._consensus.hosts_with_quorum_and_leader)
@@ -167,10 +184,8 @@ class Removal:
         if self.impact(host) is Impact.SWITCHOVER:
             lines.append("it is the primary: switch over first")
         if host.was_db:
-            lines.append(
-                f"remove its {self._consensus.title} member and its replication slot; "
-                f"its data stays in {paths.data_mount}"
-            )
+            member = "" if self._consensus.external else f"its {self._consensus.title} member and "
+            lines.append(f"remove {member}its replication slot; its data stays in {paths.data_mount}")
         if not self._reachable_as(host):
             return [
                 *lines,

@@ -493,6 +493,8 @@ def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
     counts = {name: sum(door.name == name for door in doors) for name in names}
     return [
         f"{word}: the new password is accepted, the old one rejected ({counts[name]} endpoints)"
+        if counts[name]
+        else f"{word}: the password has changed, but no service uses it"
         for name, word in zip(names, arguments_for_variables(names), strict=True)
     ]
 
@@ -544,7 +546,7 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
                 f"{host}: Patroni's REST API",
                 partial(_rest_api_accepts_password, context, site.hosts[host]),
             )
-    elif name == "RAFT_PASS":
+    elif name == "RAFT_PASS" and not consensus_store(context).external:
         for host in context.db_names:
             yield LoginEndpoint(
                 name,

@@ -7,6 +7,7 @@ import math
 from typing import Any
 
 from kbpg.health.status import ClusterStatus, MemberStatus, ProxyStatus, format_replication_lag
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.report.acceptance import jinja_environment
 from kbpg.report.topology import build_narrow_diagram, build_wide_diagram
 from kbpg.services.templates import templates_directory
@@ -69,6 +70,8 @@ def describe_outage_advice(status: ClusterStatus) -> str:
         return "Writes are unavailable, and there is no failover while Patroni is paused. Run kbpg resume."
     if status.raft is None or not any(member.role == "replica" for member in status.members):
         return "Writes are unavailable."
+    if not status.raft.quorum and status.raft.store == EXTERNAL_ETCD:
+        return "Writes are unavailable, and failover needs the external etcd. Run kbpg consensus status."
     if not status.raft.quorum:
         return "Writes are unavailable, and failover needs a majority of the db hosts. Start those that are down."
     longest = max((each.high_seconds for each in status.predicted), default=0.0)

@@ -1,6 +1,6 @@
-"""One interface to the consensus store: Raft inside Patroni, or etcd in a container next to it.
+"""One interface to the consensus store: Raft inside Patroni, etcd in a container next to it, or an external etcd.
 
-Both have one member on each db host. A store also has a section in `templates/patroni`, and ports in
+The first two have one member on each db host. A store also has a section in `templates/patroni`, and ports in
 `Inventory.consensus_ports`.
 """
 
@@ -13,8 +13,10 @@ from typing import ClassVar
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.hosts.host import Reader, Writer
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.secret import Secret
 from kbpg.services import etcd, raft
+from kbpg.services.external_etcd import ExternalEtcdFact
 from kbpg.services.quorum import Consensus, ConsensusMember, MemberFact
 
 
@@ -27,11 +29,18 @@ class ConsensusStore(ABC):
     title: ClassVar[str]
     embedded: ClassVar[bool]
     """Whether a member is part of Patroni's process: it stops with it, and reads the password only at startup."""
+    external: ClassVar[bool] = False
+    """Whether the db hosts are only its clients."""
 
     @property
     @abstractmethod
     def member_port(self) -> int:
         """The port on which the members talk to each other."""
+
+    @property
+    def partner_count(self) -> int:
+        """The number of partners that each db host should report."""
+        return 0 if self.external else len(self.context.inventory.db) - 1
 
     @abstractmethod
     def status_fact(self) -> MemberFact: ...
@@ -96,7 +105,25 @@ class Etcd(ConsensusStore):
         return etcd.PatroniLoginFact(self.context.inventory.ports.etcd, password).fetch(host)
 
 
-STORES: dict[str, type[ConsensusStore]] = {"raft": Raft, "etcd": Etcd}
+class ExternalEtcd(ConsensusStore):
+    title, embedded, external = "etcd", False, True
+
+    @property
+    def member_port(self) -> int:
+        """Patroni's: a db host has no member."""
+        return self.context.inventory.ports.patroni
+
+    def status_fact(self) -> MemberFact:
+        return ExternalEtcdFact.from_context(self.context)
+
+    def request_removal(self, host: Writer, address: str) -> str:
+        raise NotKnown("kbpg does not manage the members of an external etcd")
+
+    def accepts_password(self, host: Reader, password: Secret) -> bool:
+        raise NotKnown("an external etcd does not use the cluster's password")
+
+
+STORES: dict[str, type[ConsensusStore]] = {"raft": Raft, "etcd": Etcd, EXTERNAL_ETCD: ExternalEtcd}
 
 
 def consensus_store(context: Context) -> ConsensusStore:
@@ -115,11 +142,11 @@ def member_addresses(context: Context) -> dict[str, str]:
 
 def consensus_state(facts: Facts, context: Context) -> Consensus:
     """Return the views of all members, from facts that were already gathered."""
-    fact = member_status_fact(context)
+    store, fact = consensus_store(context), member_status_fact(context)
     seen: dict[str, ConsensusMember | str] = {}
     for name in context.db_names:
         try:
             seen[name] = facts.get(fact, name)
         except NotKnown as reason:
             seen[name] = reason.reason
-    return Consensus(member_addresses(context), seen, consensus_store(context).title)
+    return Consensus(member_addresses(context), seen, store.title, store.external)

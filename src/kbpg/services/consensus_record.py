@@ -4,31 +4,34 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass, replace
-from typing import cast
+from typing import cast, get_args
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
+from kbpg.errors import UsageError
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import ConsensusName
 from kbpg.services.data_directory import ownership_record_path, parse_json_object
 from kbpg.services.files import FileFact
 from kbpg.services.state_file import CONSENSUS_STATE
 
-_NAMES = ("raft", "etcd")
+_NAMES = get_args(ConsensusName)
 
 
 @dataclass(frozen=True)
 class ConsensusRecord:
-    """With `leaving`, a migration away from `store` has begun. The record with the highest `serial` counts."""
+    """`leaving` is the target of a migration that has begun. The record with the highest `serial` counts."""
 
     store: ConsensusName
-    leaving: bool = False
+    leaving: ConsensusName | None = None
     serial: int = 0
 
     def to_text(self) -> str:
-        return json.dumps(asdict(self)) + "\n"
+        return json.dumps(asdict(self) | {"leaving": self.leaving or False}) + "\n"
 
 
 def other_store(store: ConsensusName) -> ConsensusName:
+    """Return another store that kbpg manages."""
     return "etcd" if store == "raft" else "raft"
 
 
@@ -48,13 +51,20 @@ def find_record(context: Context, facts: Facts) -> ConsensusRecord:
         fields = parse_json_object(file.text if file else None)
         if fields.get("store") in _NAMES and isinstance(fields.get("serial"), int):
             store = cast("ConsensusName", fields["store"])
-            found.append(ConsensusRecord(store, bool(fields.get("leaving")), fields["serial"]))
+            leaving = other_store(store) if fields.get("leaving") is True else fields.get("leaving")
+            found.append(ConsensusRecord(store, leaving if leaving in _NAMES else None, fields["serial"]))
     installed = any(facts.get_or_none(_ownership_fact(context), name) for name in names)
     default = ConsensusRecord("raft" if installed else context.inventory.consensus)
     return max(found, key=lambda each: each.serial, default=default)
 
 
 def with_store(context: Context, store: ConsensusName) -> Context:
+    """Raises `UsageError` if the inventory does not describe that store."""
+    if store == EXTERNAL_ETCD and context.inventory.external_etcd is None:
+        raise UsageError(
+            "the cluster uses an external etcd, but the inventory has no section external_etcd",
+            hint="keep that section until kbpg apply-all has migrated the cluster",
+        )
     return replace(context, inventory=context.inventory.model_copy(update={"consensus": store}))
 
 
@@ -66,9 +76,8 @@ def with_installed_store(context: Context, facts: Facts) -> Context:
     return replace(with_store(context, record.store), next_consensus=context.inventory.consensus)
 
 
-def describe_migration(record: ConsensusRecord) -> str:
+def describe_migration(context: Context, record: ConsensusRecord) -> str:
     """Describe the migration of a context that has `next_consensus`."""
-    other = other_store(record.store)
     if record.leaving:
-        return f"the migration from {record.store} to {other} has not finished"
-    return f"the inventory has consensus: {other}, but the cluster uses {record.store}"
+        return f"the migration from {record.store} to {record.leaving} has not finished"
+    return f"the inventory has consensus: {context.next_consensus}, but the cluster uses {record.store}"

@@ -1,4 +1,4 @@
-"""A client for the JSON API of the etcd member on a host. It always uses TLS, with kbpg's client certificate."""
+"""A client for etcd's JSON API, and the queries of the member that kbpg runs on a db host."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import hashlib
 import http.client
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import ssl
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any
 
@@ -19,10 +20,13 @@ from kbpg.hosts import rest
 from kbpg.hosts.host import Reader, Writer, journaled_change
 from kbpg.local import poll
 from kbpg.secret import Secret
+from kbpg.services.data_directory import parse_json_object
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import ConsensusMember, MemberFact
 
-TIMEOUT, PEER_TIMEOUT = 3.0, 1.5
+TIMEOUT = 3.0
+PEER_TIMEOUT, DISPLAY_PEER_TIMEOUT = 1.5, 1.0
+"""The second is for a caller that only displays the status; it fits into the deadline of `kbpg status`."""
 CHANGE_TIMEOUT = 10.0
 """Seconds for a change; etcd itself gives up after 7."""
 RECONNECT_GRACE, POLL_INTERVAL = 1.0, 0.25
@@ -75,7 +79,9 @@ class EtcdClient:
         try:
             return self._post(path, body or {})
         except EtcdError as error:
-            if not re.search("user name is empty|invalid auth token|revision of auth store", error.reason):
+            if not self._user or not re.search(
+                "user name is empty|invalid auth token|revision of auth store", error.reason
+            ):
                 raise
         self._headers = {}
         self.log_in()
@@ -93,22 +99,37 @@ class EtcdClient:
     def _post(self, path: str, body: Mapping[str, Any]) -> Any:
         self._connection.request("POST", f"/v3/{path}", json.dumps(body), self._headers)
         response = self._connection.getresponse()
-        found = json.loads(response.read())
+        text = response.read().decode(errors="replace")
         if response.status != http.client.OK:
-            raise EtcdError(str(found.get("message") or found))
-        return found
+            message = (
+                parse_json_object(text).get("message")
+                or f"HTTP {response.status}: {' '.join(text.split()):.200}"
+            )
+            raise EtcdError(str(message))
+        return json.loads(text)
+
+
+@contextmanager
+def reporting_errors(prefix: str = "") -> Iterator[None]:
+    """Within the block, a failed connection or an unexpected response raises `NotKnown`."""
+    try:
+        yield
+    except ssl.SSLCertVerificationError as error:
+        raise NotKnown(f"{prefix}certificate verification failed: {error.verify_message}") from None
+    except (OSError, http.client.HTTPException) as error:
+        raise NotKnown(f"{prefix}{str(error) or type(error).__name__}") from None
+    except (AttributeError, LookupError, TypeError, ValueError) as error:
+        raise NotKnown(f"{prefix}unexpected response ({type(error).__name__})") from None
 
 
 @contextmanager
 def connect(host: Reader, port: int, user: str, password: Secret, timeout: float) -> Iterator[EtcdClient]:
-    """Within the block, a failed connection or an unexpected response raises `NotKnown`."""
-    try:
-        with closing(rest.open_tls_connection(host, port, timeout)) as connection:
-            yield EtcdClient(host, connection, user, password)
-    except (OSError, http.client.HTTPException) as error:
-        raise NotKnown(f"etcd on port {port}: {str(error) or type(error).__name__}") from None
-    except (AttributeError, LookupError, TypeError, ValueError) as error:
-        raise NotKnown(f"etcd on port {port}: unexpected response ({type(error).__name__})") from None
+    """Connect to the host's own member, with kbpg's client certificate. Errors within the block raise `NotKnown`."""
+    with (
+        reporting_errors(f"etcd on port {port}: "),
+        closing(rest.open_tls_connection(host, port, timeout)) as connection,
+    ):
+        yield EtcdClient(host, connection, user, password)
 
 
 def read_root_password(context: Context, host: Writer) -> Secret:
@@ -122,7 +143,7 @@ def connect_as_root(context: Context, host: Writer) -> Iterator[EtcdClient]:
         yield client
 
 
-def reaches_peer(host: Reader, peer: str) -> bool:
+def reaches_peer(host: Reader, timeout: float, peer: str) -> bool:
     """Return whether the member at `peer` ("address:port") responds to the host.
 
     etcd's own metric of active peers is unreliable in 3.5: it counts a lost host for minutes, and after a partition
@@ -130,22 +151,18 @@ def reaches_peer(host: Reader, peer: str) -> bool:
     """
     address, _, port = peer.rpartition(":")
     try:
-        with closing(rest.open_tls_connection(host, int(port), PEER_TIMEOUT, address)) as connection:
+        with closing(rest.open_tls_connection(host, int(port), timeout, address)) as connection:
             connection.request("GET", "/raft/probing")
             return connection.getresponse().status == http.client.OK
     except (OSError, http.client.HTTPException):
         return False
 
 
-def parse_status(
-    status: Mapping[str, Any], members: Sequence[EtcdMember], reaches: Callable[[str], bool]
-) -> ConsensusMember:
-    """Combine a member's status and its member list. `reaches` is called for all voting partners at once."""
+def parse_status(status: Mapping[str, Any], members: Sequence[EtcdMember]) -> ConsensusMember:
+    """Combine a member's status and its member list. etcd does not tell which partners are connected, so none is."""
     own, leader = status["header"]["member_id"], status.get("leader")
     addresses = {each.id: each.address for each in members}
     partners = [each.address for each in members if each.id != own and not each.learner]
-    with ThreadPoolExecutor(len(members)) as pool:
-        connected = dict(zip(partners, pool.map(reaches, partners), strict=True))
     learner = bool(status.get("isLearner"))
     return ConsensusMember(
         leader=addresses.get(leader or ""),
@@ -153,7 +170,7 @@ def parse_status(
         term=int(status.get("raftTerm", 0)),
         commit_index=int(status.get("raftIndex", 0)),
         log_length=0,
-        partners=connected,
+        partners=dict.fromkeys(partners, False),
         address=addresses.get(own, ""),
         state="learner" if learner else "leader" if leader == own else "follower" if leader else "candidate",
         alarms=tuple(dict.fromkeys(re.findall(r"alarm:(\w+)", " ".join(status.get("errors", ()))))),
@@ -169,12 +186,18 @@ class EtcdFact(MemberFact):
     def fetch(self, reader: Reader) -> ConsensusMember:
         with connect(reader, self.port, patroni_user(self.password), self.password, TIMEOUT) as client:
             for _ in poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
-                status = parse_status(
-                    client.query("maintenance/status"), client.members(), partial(reaches_peer, reader)
-                )
+                status = parse_status(client.query("maintenance/status"), client.members())
+                status = replace(status, partners=self._probe_partners(reader, list(status.partners)))
                 if not status.disconnected_partners:
                     break
             return status
+
+    def _probe_partners(self, reader: Reader, partners: Sequence[str]) -> dict[str, bool]:
+        reaches = partial(
+            reaches_peer, reader, PEER_TIMEOUT if self.settling is None else DISPLAY_PEER_TIMEOUT
+        )
+        with ThreadPoolExecutor(len(partners) or 1) as pool:
+            return dict(zip(partners, pool.map(reaches, partners), strict=True))
 
 
 @dataclass(frozen=True)

@@ -90,6 +90,11 @@ class Layout:
         return f"{self.base}/postgres/etcd"
 
     @property
+    def etcd_client_dir(self) -> str:
+        """Patroni's certificates for an external etcd."""
+        return f"{self.patroni_dir}/etcd"
+
+    @property
     def etcd_dir(self) -> str:
         """etcd's certificates and scripts."""
         return f"{self.base}/etcd"

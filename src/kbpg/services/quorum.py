@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kbpg.engine.facts import CallFact
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 
 
 @dataclass(frozen=True)
@@ -15,6 +16,9 @@ class ConsensusMember:
 
     `address`, `leader` and the keys of `partners` are "address:port" as the member reports them; `partners` maps
     each to whether it is connected. `state` is follower, candidate or leader. `alarms` are etcd's.
+
+    With an external etcd, a db host is only a client and has no partners. `endpoints` then maps each "address:port"
+    to why this host cannot use it, or to "".
     """
 
     leader: str | None
@@ -26,6 +30,16 @@ class ConsensusMember:
     address: str = ""
     state: str = ""
     alarms: tuple[str, ...] = ()
+    endpoints: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def endpoint_errors(self) -> list[str]:
+        return [f"{address}: {error}" for address, error in self.endpoints.items() if error]
+
+    @property
+    def has_leader(self) -> bool:
+        """An external etcd's leader is not known, but a write proves that there is one."""
+        return self.has_quorum if self.endpoints else self.leader is not None
 
     @property
     def member_count(self) -> int:
@@ -54,12 +68,14 @@ class Consensus:
     """The views of all members.
 
     `members` has the inventory's addresses ("address:port") by host name. `seen` has the status of each host's
-    member, or the reason why it is unknown. `title` names the store in messages.
+    member, or the reason why it is unknown. `title` names the store in messages. If it is `external`, the db hosts
+    are only its clients.
     """
 
     members: Mapping[str, str]
     seen: Mapping[str, ConsensusMember | str]
     title: str = "Raft"
+    external: bool = False
 
     @property
     def responding_members(self) -> dict[str, ConsensusMember]:
@@ -80,7 +96,7 @@ class Consensus:
     @property
     def hosts_with_quorum_and_leader(self) -> list[str]:
         """Return the `hosts_with_quorum` whose member knows a leader."""
-        return [name for name in self.hosts_with_quorum if self.responding_members[name].leader]
+        return [name for name in self.hosts_with_quorum if self.responding_members[name].has_leader]
 
     @property
     def members_not_in_inventory(self) -> dict[str, list[str]]:
@@ -97,6 +113,12 @@ class Consensus:
         """Return one line for each unresponsive member, and for each partner that a member cannot reach."""
         silent = [f"{name}: {why}" for name, why in self.seen.items() if isinstance(why, str)]
         found = self.responding_members.items()
+        silent += [
+            f"{name} cannot use etcd at {error}"
+            for name, status in found
+            if not status.has_quorum
+            for error in status.endpoint_errors
+        ]
         return silent + [
             f"{name} cannot reach {partner}"
             for name, status in found
@@ -108,6 +130,8 @@ class Consensus:
         """Return whether all members respond, reach each other, agree on the leader, and count no ghost member."""
         statuses = list(self.responding_members.values())
         whole = len(statuses) == len(self.members) and not any(s.disconnected_partners for s in statuses)
+        if self.external:
+            return whole and not any(s.endpoint_errors for s in statuses)
         sizes = {s.member_count for s in statuses} == {len(self.members)}
         return (
             whole
@@ -118,7 +142,7 @@ class Consensus:
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "store": self.title.lower(),
+            "store": EXTERNAL_ETCD if self.external else self.title.lower(),
             "healthy": self.is_healthy,
             "quorum": bool(self.hosts_with_quorum_and_leader),
             "ghosts": self.members_not_in_inventory,
@@ -129,6 +153,9 @@ class Consensus:
         status = self.seen.get(name, "was not asked")
         if isinstance(status, str):
             return {"host": name, "address": address, "error": status}
+        if self.external:
+            errors = {endpoint: error or None for endpoint, error in status.endpoints.items()}
+            return {"host": name, "quorum": status.has_quorum, "endpoint_errors": errors}
         return {
             "host": name,
             "address": address,
@@ -147,6 +174,8 @@ def keeps_quorum_without(status: ConsensusMember, address: str) -> bool:
 
     A quorum is more than half of all members that it counts, including ghosts.
     """
+    if status.endpoints:
+        return status.has_quorum
     connected = [partner for partner, up in status.partners.items() if up and partner != address]
     present = len(connected) + (status.address != address)
     return present > status.member_count / 2
@@ -158,6 +187,8 @@ def removal_refusal_reason(seen: Consensus, address: str) -> str | None:
     A responding member that is in the inventory would add itself again at once. An unresponsive one that is in the
     inventory counts towards the quorum on purpose.
     """
+    if seen.external:
+        return "kbpg does not manage the members of an external etcd"
     if not seen.hosts_with_quorum_and_leader:
         return f"{seen.title} has no quorum, which is required to change its members"
     host = next((name for name, wanted in seen.members.items() if wanted == address), None)

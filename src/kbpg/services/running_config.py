@@ -34,10 +34,11 @@ class RunningPatroniConfig:
     raft: Secret | None
     rest: tuple[str, Secret] | None = None
     roles: Mapping[str, tuple[str, Secret]] = field(default_factory=dict)
+    external_etcd: Secret | None = None
 
     def all_passwords(self) -> tuple[Secret, ...]:
         logins = [*self.roles.values(), *([self.rest] if self.rest else [])]
-        return (*(password for _, password in logins), *([self.raft] if self.raft else []))
+        return (*(password for _, password in logins), *filter(None, (self.raft, self.external_etcd)))
 
 
 @dataclass(frozen=True)
@@ -107,9 +108,17 @@ class WrittenSecretsFact(ShellFact[RunningPatroniConfig | None]):
 
 def _parse_running_config(found: Mapping[str, Any]) -> RunningPatroniConfig:
     roles = {kind: login for kind, pair in found["roles"].items() if (login := _make_login(*pair))}
-    raft = Secret(str(found["raft"])) if found["raft"] else None
+    passwords = (
+        (found.get("unused_raft"), found["raft"]) if found.get("unused_raft") else (found["raft"], None)
+    )
+    raft, external = (Secret(str(each)) if each else None for each in passwords)
     return RunningPatroniConfig(
-        str(found["scope"] or ""), str(found["name"] or ""), raft, _make_login(*found["rest"]), roles
+        str(found["scope"] or ""),
+        str(found["name"] or ""),
+        raft,
+        _make_login(*found["rest"]),
+        roles,
+        external,
     )
 
 
@@ -117,12 +126,13 @@ def _parse_secrets_file(text: str) -> RunningPatroniConfig:
     """Parse kbpg's secrets file, which has no scope and no name."""
     found = yaml.safe_load(text)
     rest = found["restapi"]["authentication"]
-    roles = found["postgresql"]["authentication"]
+    roles, store = found["postgresql"]["authentication"], found.get("etcd3") or found["raft"]
     return _parse_running_config(
         {
             "scope": "",
             "name": "",
-            "raft": (found.get("etcd3") or found["raft"])["password"],
+            "raft": store.get("password"),
+            "unused_raft": store.get("kbpg_raft_password"),
             "rest": [rest["username"], rest["password"]],
             "roles": {kind: [each["username"], each["password"]] for kind, each in roles.items()},
         }

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
 from kbpg.errors import UsageError
 from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
     ALL_CAPABILITIES,
@@ -18,15 +19,17 @@ from kbpg.resources.container import (
     RemovedContainers,
 )
 from kbpg.resources.etcd import EtcdContainer, EtcdUser, NoFormerEtcdUsers, OneMemberAtATime
+from kbpg.resources.external_etcd import ExternalEtcdAccess, ExternalEtcdKeys
 from kbpg.resources.files import Directory, File
 from kbpg.resources.image import Images
+from kbpg.services import external_etcd
 from kbpg.services.consensus_record import ConsensusRecord, find_record, record_facts
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import BRIDGE, ETCD, OWNER, RAFT_VOTER, host_paths
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps.images import etcd_image
-from kbpg.steps.node import tls_file_resources
+from kbpg.steps.node import CertificateFile, tls_file_resources
 
 MEMBERS, USER, FORMER_USERS = "etcd members", "etcd user", "former etcd users"
 """Titles of the stages that other operations select."""
@@ -45,11 +48,45 @@ def stages_before_nodes(context: Context) -> Sequence[Stage]:
     record = Stage(
         "consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)
     )
-    return (record, *etcd_stages(context))
+    # A new cluster is not recorded as using an external etcd before it can
+    return (*_external_etcd_stages(context), record, *_managed_etcd_stages(context))
 
 
 def etcd_stages(context: Context) -> Sequence[Stage]:
     """Return the stages after which Patroni can use etcd; none for Raft."""
+    return (*_external_etcd_stages(context), *_managed_etcd_stages(context))
+
+
+def _external_etcd_stages(context: Context) -> Sequence[Stage]:
+    if context.inventory.consensus != EXTERNAL_ETCD:
+        return ()
+    names = context.db_names
+    keys = Stage("external etcd keys", (Placed(CLUSTER, ExternalEtcdKeys(context)),), requirement=True)
+    return (
+        Stage(
+            "external etcd", tuple(Placed(n, ExternalEtcdAccess(context)) for n in names), requirement=True
+        ),
+        *(
+            () if context.split else (keys,)
+        ),  # an upgrade creates a cluster from existing data, under new keys
+        Stage("etcd certificates", tuple(Placed(n, each) for n in names for each in _client_files(context))),
+    )
+
+
+def _client_files(context: Context) -> Iterator[Resource]:
+    """Patroni reads them for each new connection, so renewed ones need no reload."""
+    directory, found = host_paths(context).etcd_client_dir, context.etcd_certificates
+    yield Directory(directory, owner=OWNER, mode=0o700)
+    if found:
+        yield CertificateFile(f"{directory}/{external_etcd.CA_FILE}", found.ca, owner=OWNER, mode=0o600)
+    if found and found.client:
+        bundle = found.client.certificate + found.client.key.reveal().encode()
+        yield CertificateFile(
+            f"{directory}/{external_etcd.CLIENT_FILE}", bundle, owner=OWNER, mode=0o600, secret=True
+        )
+
+
+def _managed_etcd_stages(context: Context) -> Sequence[Stage]:
     if context.inventory.consensus != "etcd":
         return ()
     hosts = context.db_hosts
@@ -68,6 +105,7 @@ def stages_after_nodes(context: Context) -> Sequence[Stage]:
     paths, uses_etcd = host_paths(context), context.inventory.consensus == "etcd"
     names = (BRIDGE, RAFT_VOTER, *(() if uses_etcd else (ETCD,)))
     directories = (paths.bridge_dir, *(() if uses_etcd else (paths.etcd_dir, paths.etcd_data_dir)))
+    directories += () if context.inventory.consensus == EXTERNAL_ETCD else (paths.etcd_client_dir,)
     unused = RemovedContainers(
         "consensus:unused", {n: paths.loaded_config_marker(n) for n in names}, directories
     )

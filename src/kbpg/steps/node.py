@@ -21,6 +21,7 @@ from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
 from kbpg.errors import HostError
 from kbpg.hosts import rest
 from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
     ALL_CAPABILITIES,
@@ -326,7 +327,8 @@ def _pg_isready_command(address: str, superuser: str) -> str:
 def _startup_settings_digest(context: Context, host: Host) -> str:
     """Return a digest of what is read only at startup: name, scope, address and the watchdog.
 
-    The other members of the consensus store are not part of it: Patroni learns of changes from the store.
+    The other members of the consensus store are not part of it: Patroni learns of changes from the store. The
+    endpoints of an external etcd are, since all members that Patroni knows may have been replaced.
     """
     ports = context.inventory.ports
     parts = [
@@ -337,6 +339,8 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
         *context.inventory.consensus_ports,
         WATCHDOG.revision,
     ]
+    if (external := context.inventory.external_etcd) and context.inventory.consensus == EXTERNAL_ETCD:
+        parts += [external.members, bool(external.certificate)]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]
 
 

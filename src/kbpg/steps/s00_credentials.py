@@ -212,7 +212,7 @@ class CredentialsNotLost(Resource):
 
     def have(self, facts: Facts) -> Want:
         found = facts.get(self._file, CONTROLLER)
-        if found is not None and not found.has_only_backup_secrets:
+        if found is not None and not found.has_only_external_secrets:
             return self.want(facts)
         traces = [name for name, there in self._signs_of_cluster(facts) if there]
         return {"existing cluster": ", ".join(traces) or "none"}
@@ -305,7 +305,10 @@ class SameBackupKey(Resource):
     id = "backup key:another"
 
     def __init__(self, context: Context) -> None:
-        self._path, self._key = context.inventory.credentials_path, context.credentials.backup.get(BACKUP_KEY)
+        self._path, self._key = (
+            context.inventory.credentials_path,
+            context.credentials.external.get(BACKUP_KEY),
+        )
         self._there, self._state = (
             SecretsFact(host_paths(context).base),
             BackupStateFact(host_paths(context).base),
@@ -394,7 +397,7 @@ class CredentialsFile(Resource):
 
 def _backup_key_requirement(context: Context) -> Iterator[Stage]:
     """Yield the check that must pass before a backup key is written, on the controller or on the hosts."""
-    if BACKUP_KEY in ExtraSecrets.from_inventory(context.inventory).backup:
+    if BACKUP_KEY in ExtraSecrets.from_inventory(context.inventory).external:
         known = BackupKeyNotLost if BACKUP_KEY in context.credentials.generated else SameBackupKey
         places = tuple(Placed(name, known(context)) for name in context.db_names)
         yield Stage("check the backup key", places, requirement=True, unlimited=True)

@@ -106,7 +106,6 @@ def _replication_probe(context: Context) -> Probe:
 
 def _quorum_probe(context: Context, host: str) -> Probe:
     """This member of the consensus store has a quorum, and reaches all partners within `--limit`."""
-    inventory = context.inventory
     fact = member_status_fact(context)
     spared = {member_addresses(context)[name] for name in context.db_names_outside_limit}
 
@@ -119,7 +118,11 @@ def _quorum_probe(context: Context, host: str) -> Probe:
             or "none",
         }
 
-    wanted: State = {"quorum": True, "partners": len(inventory.db) - 1, "unreachable": "none"}
+    wanted: State = {
+        "quorum": True,
+        "partners": consensus_store(context).partner_count,
+        "unreachable": "none",
+    }
     return Probe(
         f"{consensus_store(context).title} quorum, all partners",
         wanted,

@@ -9,7 +9,7 @@ from tests.worlds.small_cluster import HOSTS
 
 from kbpg.credentials import rotation
 from kbpg.credentials.file import complete_credentials, parse, render
-from kbpg.credentials.model import BACKUP_KEY, BACKUP_SECRET_NAMES, ExtraSecrets, all_secrets, generate
+from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, ExtraSecrets, all_secrets, generate
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, UsageError
 from kbpg.inventory.load import parse as inventory_of
@@ -35,7 +35,7 @@ def test_required_secrets_follow_from_the_repositories() -> None:
     assert wanted().backup == ()
     assert wanted("{type: host}").backup == (BACKUP_KEY,)
     assert wanted("{type: host}", more=", encrypt: false").backup == ()
-    assert wanted(AZURE, "{type: host}", S3).backup == BACKUP_SECRET_NAMES
+    assert wanted(AZURE, "{type: host}", S3).backup == EXTERNAL_SECRET_NAMES
 
 
 def test_a_missing_backup_key_is_generated_once_and_masked() -> None:
@@ -100,8 +100,8 @@ def test_a_new_cluster_starts_from_a_file_with_only_the_storage_secrets(tmp_path
     assert "BACKUP_S3_SECRET: missing: add the line" in str(caught.value)
     context, found = read_context(options(tmp_path, text(S3), STORE))
     assert found
-    assert found.has_only_backup_secrets
-    assert context.credentials.backup["BACKUP_S3_KEY"] == Secret("AKIA")
+    assert found.has_only_external_secrets
+    assert context.credentials.external["BACKUP_S3_KEY"] == Secret("AKIA")
     written = render(context.credentials, found).reveal()
     assert written.startswith(STORE)
     again = parse(written, path="f", wanted=found.wanted)
@@ -112,11 +112,11 @@ def test_a_new_cluster_starts_from_a_file_with_only_the_storage_secrets(tmp_path
 def test_recovering_a_lost_file_needs_no_storage_secrets(tmp_path: Path) -> None:
     context, found = read_context(options(tmp_path, text(S3), None), salvaging=True)
     assert found is None
-    assert context.credentials.backup == {}
+    assert context.credentials.external == {}
 
 
 def test_the_backup_key_is_never_rotated() -> None:
-    assert not set(rotation.variables_for_arguments(["all"], ())) & {*BACKUP_SECRET_NAMES}
+    assert not set(rotation.variables_for_arguments(["all"], ())) & {*EXTERNAL_SECRET_NAMES}
     for word in ("BACKUP_KEY", "backup", "backup-key"):
         with pytest.raises(UsageError, match="existing backups would become unreadable"):
             rotation.variables_for_arguments([word], ())

@@ -23,7 +23,7 @@ from kbpg.operations.credential_recovery import (
     build_credentials,
     is_application_password,
     match_passwords_to_verifiers,
-    missing_backup_keys,
+    missing_external_keys,
     read_secrets_from_hosts,
     why_not_recover,
 )
@@ -216,15 +216,15 @@ OF_BACKUPS = {
 
 
 def test_backup_secrets_are_recovered_from_the_pgbackrest_configuration() -> None:
-    backed = replace(context(REPOSITORIES), credentials=replace(CREDENTIALS, backup=OF_BACKUPS))
+    backed = replace(context(REPOSITORIES), credentials=replace(CREDENTIALS, external=OF_BACKUPS))
     written = render_backup_files(backed, backed.inventory.db[0])["pgbackrest.conf"].decode()
     lost = replace(backed, credentials=CREDENTIALS)
     seen = remains(backups=written)
     assert why_not_recover(lost, seen) is None
     assert seen.sources[BACKUP_KEY] == DATABASES
     assert build_credentials(lost, seen, CREDENTIALS.app_password) == backed.credentials
-    assert missing_backup_keys(lost, seen) == []
-    assert missing_backup_keys(lost, remains()) == list(OF_BACKUPS)
+    assert missing_external_keys(lost, seen) == []
+    assert missing_external_keys(lost, remains()) == list(OF_BACKUPS)
 
 
 def test_backup_key_is_recovered_without_backups_in_the_inventory() -> None:

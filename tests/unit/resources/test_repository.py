@@ -86,7 +86,7 @@ def test_only_clusters_of_this_name_count(tmp_path: Path) -> None:
 def test_unreadable_backups_are_reported_with_a_hint(encrypt: str, key: str, head: bytes, said: str) -> None:
     plain = context(f"backup: {{repositories: [{{type: host, path: /b}}], encrypt: {encrypt}}}\n")
     secrets = {"BACKUP_KEY": Secret(key)} if key else {}
-    wanted = replace(plain, credentials=replace(plain.credentials, backup=secrets))
+    wanted = replace(plain, credentials=replace(plain.credentials, external=secrets))
     stage = next(each for each in stages(wanted) if each.requirement)
     (placed,) = stage.items
     assert placed.place == "px-2"
@@ -141,7 +141,7 @@ def test_added_proxy_does_not_take_over_the_repository(first: object, last: obje
 )
 def test_key_in_use_is_replaced_only_if_it_decrypts_no_backups(used: str, error: str, wanted: bool) -> None:
     plain = context("backup: {repositories: [{type: host}]}\n")
-    given = replace(plain, credentials=replace(plain.credentials, backup={"BACKUP_KEY": Secret("keyB")}))
+    given = replace(plain, credentials=replace(plain.credentials, external={"BACKUP_KEY": Secret("keyB")}))
     same, base = SameBackupKey(given), host_paths(given).base
     state = BackupState(datetime(2026, 12, 24, tzinfo=UTC), True, error, FORMER)
     knowledge = FactStore()

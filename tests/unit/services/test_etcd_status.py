@@ -12,24 +12,23 @@ from kbpg.services.files import FileState
 
 CONTEXT = context()
 MEMBERS = [EtcdMember(str(id_), f"192.0.2.{id_}:2380", learner=id_ == 13) for id_ in (10, 11, 12, 13)]
-REACHES = {"192.0.2.11:2380": True, "192.0.2.12:2380": False}.__getitem__
 STATUS = {"header": {"member_id": "10"}, "leader": "11", "raftTerm": "3", "raftIndex": "70"}
 
 
 def test_a_follower_counts_its_voting_partners():
-    found = parse_status(STATUS, MEMBERS, REACHES)
+    found = parse_status(STATUS, MEMBERS)
     assert (found.state, found.leader, found.has_quorum) == ("follower", "192.0.2.11:2380", True)
-    assert found.partners == {"192.0.2.11:2380": True, "192.0.2.12:2380": False}
+    assert list(found.partners) == ["192.0.2.11:2380", "192.0.2.12:2380"]
 
 
 @pytest.mark.parametrize("more", [{"leader": None}, {"isLearner": True}])
 def test_a_learner_or_a_member_without_a_leader_has_no_quorum(more):
-    assert not parse_status(STATUS | more, MEMBERS, REACHES).has_quorum
+    assert not parse_status(STATUS | more, MEMBERS).has_quorum
 
 
 def test_only_alarms_are_taken_from_the_errors():
     errors = ["etcdserver: no leader", "memberID:10 alarm:NOSPACE ", "memberID:11 alarm:NOSPACE "]
-    assert parse_status(STATUS | {"errors": errors}, MEMBERS, REACHES).alarms == ("NOSPACE",)
+    assert parse_status(STATUS | {"errors": errors}, MEMBERS).alarms == ("NOSPACE",)
 
 
 @pytest.mark.parametrize(

@@ -54,7 +54,7 @@ def test_renewal_applies_every_file_with_a_certificate(context):
 
 def test_rotation_applies_every_file_with_a_password(context):
     new = generate("kb_admin", "kb_app", ExtraSecrets.from_inventory(context.inventory))
-    rotated = replace(context, credentials=replace(new, backup=context.credentials.backup))
+    rotated = replace(context, credentials=replace(new, external=context.credentials.external))
     changed = changed_files(context, rotated)
     assert any("/monitoring/" in path for _, path in changed)
     assert changed <= files(rotated, ALL_ROTATION_STEPS).keys()

@@ -240,7 +240,7 @@ def test_enabling_backups_generates_a_backup_key(world: World) -> None:
     before = world.file.read_text()
     with_backups(world)
     assert world.apply()[CONTROLLER] is Status.CHANGED
-    key = world.context.credentials.backup[BACKUP_KEY].reveal()
+    key = world.context.credentials.external[BACKUP_KEY].reveal()
     assert world.file.read_text() == f"{before}# added by kbpg\nBACKUP_KEY='{key}'\n"
 
 

@@ -77,7 +77,7 @@ def context(name: str) -> Context:
             app_user=users[1],
             **passwords,
             roles={METRICS_ROLE: Secret(METRICS)},
-            backup={"BACKUP_KEY": Secret("Secret-of-the-backup-key")},
+            external={"BACKUP_KEY": Secret("Secret-of-the-backup-key")},
         ),
         pki=placeholders(inventory),
     )

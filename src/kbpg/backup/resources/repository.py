@@ -73,7 +73,7 @@ class ReadableBackups(Resource):
         self.id = f"backups:{path}"
         self._path, self._credentials = path, context.inventory.credentials_path
         backup = context.inventory.backup
-        self._key = context.credentials.backup.get(BACKUP_KEY) if backup and backup.encrypt else None
+        self._key = context.credentials.external.get(BACKUP_KEY) if backup and backup.encrypt else None
         self._there = StanzasFact(path, context.inventory.cluster.name)
         self.facts = (self._there,)
 

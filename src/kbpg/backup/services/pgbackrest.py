@@ -101,7 +101,7 @@ def render_backup_files(
             only=only,
             cluster=inventory.cluster.name,
             days=math.ceil(backup.keep / DAY),
-            secrets=context.credentials.backup,
+            secrets=context.credentials.external,
             server=inventory.repository_host,
             port=inventory.ports.backup,
             clients=_db_host_common_names(context) if host.role == "proxy" else (),

@@ -15,6 +15,7 @@ from kbpg.health.acceptance.check import (
 )
 from kbpg.hosts import sql
 from kbpg.local import poll
+from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.patroni import LEADER_ROLES, hosts_by_member
 from kbpg.services.sql_facts import RowsFact
@@ -177,11 +178,19 @@ def check_consensus_quorum(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every member has a quorum, is connected to all its peers, and reports the same leader."""
     snapshot, names = subject.snapshot, subject.context.db_names
     problems, evidence, leaders, whole = [], [], set(), 0
-    peers = len(subject.context.inventory.db) - 1
+    peers = consensus_store(subject.context).partner_count
     for name in names:
         status, reason = subject.get_fact_or_error(snapshot.ask.member, name)
         if status is None:
             problems.append(f"{name}: {reason}")
+            continue
+        if status.endpoints:
+            usable = len(status.endpoints) - len(status.endpoint_errors)
+            evidence.append(
+                f"{name}: can read and write through {usable} of {len(status.endpoints)} etcd endpoints"
+            )
+            problems += [f"{name} cannot use {error}" for error in status.endpoint_errors]
+            whole += not status.endpoint_errors
             continue
         away = status.disconnected_partners
         leaders.add(status.leader)
@@ -199,9 +208,9 @@ def check_consensus_quorum(subject: AcceptanceSubject) -> CheckVerdict:
         whole += status.has_quorum and not away
     if len(leaders) > 1:
         problems.append(f"members report different leaders: {', '.join(map(str, leaders))}")
-    return verdict_from_problems(
-        problems, f"{whole}/{len(names)} members are connected to all others", evidence
-    )
+    external = consensus_store(subject.context).external
+    what = "db hosts can use all etcd endpoints" if external else "members are connected to all others"
+    return verdict_from_problems(problems, f"{whole}/{len(names)} {what}", evidence)
 
 
 def check_application_database(subject: AcceptanceSubject) -> CheckVerdict:

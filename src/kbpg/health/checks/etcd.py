@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from datetime import UTC, datetime
 
+from kbpg.credentials.certificate_store import WARN_BEFORE
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import HOST_FAULT, Check, Observation
 from kbpg.health.checks import raft
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.resources.etcd import EtcdContainer
 from kbpg.services.consensus_record import describe_migration, find_record
 from kbpg.services.layout import ETCD
+from kbpg.services.quorum import ConsensusMember
 
 MEMBER_FAULT = (*HOST_FAULT, "etcd-down", "certificate-expires")
 
 
 def check_migration(snapshot: Snapshot) -> Iterable[Observation]:
     if snapshot.context.next_consensus:
-        yield Observation(CLUSTER, describe_migration(find_record(snapshot.context, snapshot.facts)))
+        yield Observation(
+            CLUSTER, describe_migration(snapshot.context, find_record(snapshot.context, snapshot.facts))
+        )
 
 
 def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
@@ -40,6 +46,41 @@ def check_alarms(snapshot: Snapshot) -> Iterable[Observation]:
     statuses = (snapshot.member_status(host) for host in snapshot.connected_db_hosts)
     if alarms := sorted({alarm for status in statuses if status for alarm in status.alarms}):
         yield Observation(CLUSTER, f"etcd has raised the alarm {', '.join(alarms)}")
+
+
+def _external_views(snapshot: Snapshot) -> dict[str, ConsensusMember]:
+    return {host: view for host in snapshot.connected_db_hosts if (view := snapshot.member_status(host))}
+
+
+def check_external_access(snapshot: Snapshot) -> Iterable[Observation]:
+    """Yield the db hosts that can use no endpoint, or the cluster if that is true of all."""
+    views = _external_views(snapshot)
+    failing = {host: view for host, view in views.items() if not view.has_quorum}
+    if failing and len(failing) == len(views):
+        errors = dict.fromkeys(error for view in views.values() for error in view.endpoint_errors)
+        yield Observation(CLUSTER, "no db host can read and write Patroni's keys", tuple(errors))
+        return
+    for host, view in failing.items():
+        yield Observation(host, "cannot read and write Patroni's keys", tuple(view.endpoint_errors))
+
+
+def check_external_endpoints(snapshot: Snapshot) -> Iterable[Observation]:
+    errors: dict[str, list[str]] = {}
+    for host, view in _external_views(snapshot).items():
+        for endpoint, error in view.endpoints.items():
+            if error and view.has_quorum:
+                errors.setdefault(endpoint, []).append(f"{host}: {error}")
+    for endpoint, lines in errors.items():
+        yield Observation(CLUSTER, f"the endpoint {endpoint} cannot be used", tuple(lines), subject=endpoint)
+
+
+def check_external_certificates(snapshot: Snapshot) -> Iterable[Observation]:
+    found = snapshot.context.etcd_certificates
+    for path, end in found.expiry if found else ():
+        if snapshot.taken is not None and end - datetime.fromtimestamp(snapshot.taken, UTC) < WARN_BEFORE:
+            yield Observation(
+                CLUSTER, f"{path} is valid only until {end:%Y-%m-%d %H:%M} UTC", subject=path.name
+            )
 
 
 MIGRATION_CHECKS = (
@@ -100,6 +141,36 @@ CHECKS = raft.only_for_store(
         "the primary keeps its lock, but no other node can take it, so there is no failover",
         "see docs/etcd.md#etcd-has-raised-an-alarm",
         check_alarms,
+        explained_by=(),
+    ),
+)
+EXTERNAL_CHECKS = raft.only_for_store(
+    EXTERNAL_ETCD,
+    Check(
+        "external-etcd-unusable",
+        "the external etcd cannot be used",
+        Severity.CRITICAL,
+        "a node that cannot use it cannot be promoted, and stays the primary only with failsafe_mode",
+        "{kbpg} consensus status; check etcd's quorum and alarms, the network, and the login in external_etcd",
+        check_external_access,
+        explained_by=HOST_FAULT,
+    ),
+    Check(
+        "external-etcd-endpoint",
+        "an endpoint of the external etcd cannot be used",
+        Severity.WARNING,
+        "etcd may lose its quorum if another member fails",
+        "repair that member, or update external_etcd.endpoints and run {kbpg} apply-all",
+        check_external_endpoints,
+        explained_by=(),
+    ),
+    Check(
+        "external-etcd-certificate",
+        "a certificate for the external etcd expires soon, or has expired",
+        Severity.WARNING,
+        "once it has expired, Patroni cannot connect to etcd",
+        "replace the file, then: {kbpg} apply-all",
+        check_external_certificates,
         explained_by=(),
     ),
 )

@@ -214,7 +214,13 @@ PATRONI_CHECKS = (
         "the cluster cannot accept writes",
         "{kbpg} consensus status",
         check_no_primary,
-        explained_by=(*NODE_FAULT, "raft-rebuild-unfinished", "raft-no-quorum", "etcd-no-quorum"),
+        explained_by=(
+            *NODE_FAULT,
+            "raft-rebuild-unfinished",
+            "raft-no-quorum",
+            "etcd-no-quorum",
+            "external-etcd-unusable",
+        ),
     ),
     Check(
         "postgres-down",

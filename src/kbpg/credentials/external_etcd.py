@@ -1,0 +1,76 @@
+"""The certificates for an external etcd, which the user supplies as files on the controller."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
+from pathlib import Path
+
+from kbpg.credentials.certificate_store import LeafCertificate, read_file
+from kbpg.credentials.certificates import (
+    UnusablePemError,
+    certificate_pem,
+    key_matches_certificate,
+    load_into_ssl_context,
+    parse_certificates,
+    parse_private_key,
+    sort_chain,
+)
+from kbpg.errors import CredentialsError
+from kbpg.inventory.model import Inventory
+
+
+@dataclass(frozen=True)
+class EtcdCertificates:
+    """The PEM of etcd's CA, and Patroni's client certificate if it has one. `expiry` has each file's last day."""
+
+    ca: bytes
+    client: LeafCertificate | None
+    expiry: tuple[tuple[Path, datetime], ...]
+
+    @cached_property
+    def ssl_context(self) -> ssl.SSLContext:
+        """Return a context that verifies the same on every Python version."""
+        context = ssl.create_default_context(cadata=self.ca.decode())
+        context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
+        if self.client:
+            load_into_ssl_context(context, self.client)
+        return context
+
+
+@contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except UnusablePemError as error:
+        raise CredentialsError(f"{path}: {error}") from None
+
+
+def load_etcd_certificates(inventory: Inventory, *, lenient: bool = False) -> EtcdCertificates | None:
+    """Return None unless `external_etcd` uses TLS. `lenient` allows a key that others can read.
+
+    Raises `CredentialsError`.
+    """
+    settings = inventory.external_etcd
+    if settings is None or settings.ca is None:
+        return None
+    with _naming(ca_path := inventory.resolve_path(settings.ca)):
+        roots = parse_certificates(read_file(ca_path, follow=True, kind=".crt").reveal().encode())
+    ca, expiry = b"".join(map(certificate_pem, roots)), [(ca_path, max(r.not_valid_after_utc for r in roots))]
+    if not (settings.certificate and settings.key):
+        return EtcdCertificates(ca, None, tuple(expiry))
+    with _naming(key_path := inventory.resolve_path(settings.key)):
+        key = read_file(key_path, follow=True, exposed={} if lenient else None, kind=".key")
+        private = parse_private_key(key)
+    with _naming(path := inventory.resolve_path(settings.certificate)):
+        chain = sort_chain(
+            parse_certificates(read_file(path, follow=True, kind=".crt").reveal().encode()), private
+        )
+    if not key_matches_certificate(private, chain[0]):
+        raise CredentialsError(f"{path}: the certificate does not match the key in {key_path}")
+    client = LeafCertificate(b"".join(map(certificate_pem, chain)), key)
+    return EtcdCertificates(ca, client, (*expiry, (path, chain[0].not_valid_after_utc)))

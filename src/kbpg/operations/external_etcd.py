@@ -1,0 +1,53 @@
+"""What `kbpg upgrade` and `kbpg destroy` do in an external etcd."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.model import Site
+from kbpg.errors import Refused
+from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
+
+
+def _read_views(site: Site, fact: ExternalEtcdFact) -> dict[str, ExternalEtcdView]:
+    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (fact,)))
+    return fact.views(facts, site.context.db_names)
+
+
+def require_namespace_access(site: Site, namespace: str) -> None:
+    """Raise `Refused` unless the db hosts can write the cluster's keys in this namespace."""
+    prefix = f"/{namespace}/{site.context.inventory.cluster.name}/"
+    for view in _read_views(
+        site, replace(ExternalEtcdFact.from_context(site.context), prefix=prefix)
+    ).values():
+        if not view.has_quorum:
+            raise Refused(
+                f"cannot write {prefix} in etcd, where the new version's cluster would keep its keys",
+                detail=view.endpoint_errors,
+                hint="etcdctl role grant-permission ROLE --prefix readwrite /pg",
+            )
+
+
+def delete_cluster_keys(site: Site, system_identifiers: Collection[str]) -> bool:
+    """Delete the keys of the stopped cluster, unless they are another one's. Return whether any were deleted.
+
+    A failure is only reported: it must not prevent the removal of a cluster whose etcd is gone.
+    """
+    fact, why = ExternalEtcdFact.from_context(site.context), "no db host can use it"
+    for name, view in _read_views(site, fact).items():
+        if not view.has_quorum:
+            continue
+        if not view.system_identifier or view.system_identifier not in system_identifiers:
+            return False
+        try:
+            fact.delete_keys(
+                site.hosts[name], next(each for each, error in view.endpoints.items() if not error)
+            )
+        except NotKnown as error:
+            why = error.reason
+        else:
+            return True
+    site.say(f"could not delete the keys in etcd ({why}); run: etcdctl del --prefix {fact.prefix}")
+    return False

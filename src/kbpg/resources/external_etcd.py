@@ -1,0 +1,111 @@
+"""What an external etcd must satisfy before Patroni may use it. kbpg cannot repair any of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts, NotKnown
+from kbpg.engine.model import Change, Resource, Site, Want
+from kbpg.errors import Refused
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
+from kbpg.resources.preflight import cluster_record_fact, data_directory_fact, patroni_node_fact
+from kbpg.services.consensus_record import find_record, record_facts
+from kbpg.services.data_directory import Ownership
+from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
+
+MANUAL = "docs/etcd.md#use-an-existing-etcd"
+
+
+class _Requirement(Resource):
+    """`have` returns the problem and the hint, which are empty if there is none."""
+
+    def __init__(self, context: Context) -> None:
+        self._context, self._view = context, ExternalEtcdFact.from_context(context)
+
+    def want(self, facts: Facts) -> Want:
+        return {"problem": "", "hint": ""}
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        found = self.have(facts)
+        assert isinstance(found, dict)  # noqa: S101
+        return [str(found["problem"]), f"hint: {found['hint']}"]
+
+    def fix(self, site: Site, change: Change) -> None:
+        raise Refused("the external etcd cannot be used", hint=f"see {MANUAL}")
+
+
+class ExternalEtcdAccess(_Requirement):
+    """This db host can read and write Patroni's keys."""
+
+    id = "etcd:access"
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        return [(place, self._view)]
+
+    def have(self, facts: Facts) -> Want:
+        view = facts.get(self._view)
+        if view.has_quorum:
+            return self.want(facts)
+        return {
+            "problem": f"cannot read and write {self._view.prefix} in etcd: {'; '.join(view.endpoint_errors)}",
+            "hint": f"check external_etcd in the inventory, and etcd itself ({MANUAL})",
+        }
+
+
+class ExternalEtcdKeys(_Requirement):
+    """Patroni's keys in etcd are this cluster's. With any others, a node could become a second primary."""
+
+    id = "etcd:keys"
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        inventory = context.inventory
+        self._record, self._data = cluster_record_fact(inventory), data_directory_fact(inventory)
+        self._node = patroni_node_fact(inventory)
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        wanted = (self._view, self._data, self._node, *record_facts(context))
+        return [(name, fact) for name in context.db_names for fact in wanted]
+
+    def have(self, facts: Facts) -> Want:
+        problem, hint = self._find_problem(facts) or ("", "")
+        return {"problem": problem, "hint": hint}
+
+    def _find_problem(self, facts: Facts) -> tuple[str, str] | None:
+        names, prefix = self._context.db_names, self._view.prefix
+        view = self._usable_view(facts)
+        records = (facts.get_or_none(self._record, name) for name in names)
+        recorded = {Ownership.from_record(each.text).system_identifier for each in records if each} - {""}
+        on_disk = {each.system_identifier for name in names if (each := facts.get_or_none(self._data, name))}
+        in_use = find_record(self._context, facts).store == EXTERNAL_ETCD
+        foreign = view.system_identifier and view.system_identifier not in recorded | on_disk
+        elsewhere = set(view.nodes.values()) - {host.address for host in self._context.inventory.db}
+        if foreign or (elsewhere and not in_use):  # a clone has the same system identifier
+            running = f", which is running on {', '.join(sorted(elsewhere))}" if elsewhere else ""
+            return (
+                f"the keys under {prefix} in etcd belong to another cluster{running}",
+                f"use another cluster.name or, if that cluster is gone for good: etcdctl del --prefix {prefix}",
+            )
+        if not in_use:
+            return None
+        nodes = {name: node for name in names if (node := facts.get_or_none(self._node, name))}
+        primaries = {node.name or name for name, node in nodes.items() if node.is_primary}
+        if primaries and not primaries & view.nodes.keys():
+            return (
+                f"the primary {', '.join(sorted(primaries))} is not registered in this etcd",
+                "restore external_etcd.endpoints; to move to another etcd, first migrate to consensus: etcd",
+            )
+        chosen = len(self._context.limit.intersection(names)) == 1 or len(names) == 1
+        if recorded and view.system_identifier is None and not primaries and not chosen:
+            return (
+                f"there is no primary, and no keys under {prefix} in etcd: a lagging node could be promoted",
+                "check external_etcd.endpoints; if the keys are lost: kbpg step 02 --limit LAST_PRIMARY",
+            )
+        return None
+
+    def _usable_view(self, facts: Facts) -> ExternalEtcdView:
+        for view in self._view.views(facts, self._context.db_names).values():
+            if view.has_quorum:
+                return view
+        raise NotKnown("no db host can use etcd")

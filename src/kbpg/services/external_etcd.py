@@ -1,0 +1,164 @@
+"""An etcd that kbpg does not manage, as a db host sees it. kbpg has only Patroni's privileges there."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any
+from urllib.parse import urlsplit
+
+from kbpg.credentials.model import ETCD_PASSWORD
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, NotKnown
+from kbpg.hosts import rest
+from kbpg.hosts.host import Reader
+from kbpg.inventory.external_etcd import EtcdEndpoint, ExternalEtcd
+from kbpg.inventory.model import Inventory
+from kbpg.secret import Secret
+from kbpg.services import etcd
+from kbpg.services.data_directory import parse_json_object
+from kbpg.services.quorum import ConsensusMember, MemberFact
+
+if TYPE_CHECKING:
+    from kbpg.credentials.external_etcd import EtcdCertificates
+
+CA_FILE, CLIENT_FILE = "ca.crt", "client.pem"
+"""In `Layout.etcd_client_dir`. The certificate and its key share a file, so that they are replaced together."""
+DISPLAY_TIMEOUT = 1.5
+"""Seconds for a caller that only displays the status; it fits into the deadline of `kbpg status`."""
+
+
+def key_prefix(inventory: Inventory) -> str:
+    """Return the prefix of Patroni's keys, in any consensus store."""
+    return f"/{inventory.cluster.namespace or 'service'}/{inventory.cluster.name}/"
+
+
+def _encode(text: str) -> str:
+    return base64.b64encode(text.encode()).decode()
+
+
+def _decode(text: str) -> str:
+    return base64.b64decode(text).decode(errors="replace")
+
+
+def _key_range(prefix: str) -> dict[str, str]:
+    return {"key": _encode(prefix), "range_end": _encode(f"{prefix[:-1]}0")}  # "0" follows "/"
+
+
+@dataclass(frozen=True)
+class ExternalEtcdView(ConsensusMember):
+    """`has_quorum` means that this host can read and write Patroni's keys through some endpoint.
+
+    `system_identifier` is that of the cluster which owns the keys, or None without one. `nodes` has the addresses of
+    the running Patroni nodes, by name.
+    """
+
+    system_identifier: str | None = None
+    nodes: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True)
+class ExternalEtcdFact(MemberFact):
+    """Asks all endpoints at once."""
+
+    settings: ExternalEtcd
+    prefix: str
+    password: Secret
+    certificates: EtcdCertificates | None = field(repr=False)
+
+    @classmethod
+    def from_context(cls, context: Context) -> ExternalEtcdFact:
+        settings, password = context.inventory.external_etcd, context.credentials.external.get(ETCD_PASSWORD)
+        assert settings is not None  # noqa: S101 (an inventory rule, and `with_store`)
+        return cls(settings, key_prefix(context.inventory), password or Secret(""), context.etcd_certificates)
+
+    @property
+    def key(self) -> str:
+        return f"etcd:external:{self.prefix}"
+
+    @contextmanager
+    def _connect(self, host: Reader, endpoint: EtcdEndpoint, timeout: float) -> Iterator[etcd.EtcdClient]:
+        tls = self.certificates.ssl_context if self.certificates else None
+        with (
+            etcd.reporting_errors(),
+            closing(rest.open_connection(host, endpoint.host, endpoint.port, timeout, tls)) as connection,
+        ):
+            yield etcd.EtcdClient(host, connection, self.settings.user or "", self.password)
+
+    def _read_keys(
+        self, host: Reader, endpoint: EtcdEndpoint, timeout: float
+    ) -> tuple[str, ExternalEtcdView]:
+        """Return etcd's cluster ID, and the keys.
+
+        The write is never executed. It makes etcd require a quorum, free space and the permission to write.
+        """
+        request = {
+            "success": [{"request_range": _key_range(self.prefix)}],
+            "failure": [{"request_put": {"key": _encode(f"{self.prefix}leader")}}],
+        }
+        with self._connect(host, endpoint, timeout) as client:
+            response = client.query("kv/txn", request)
+            return response["header"]["cluster_id"], parse_keys(response, self.prefix)
+
+    def fetch(self, reader: Reader) -> ExternalEtcdView:
+        timeout, endpoints = etcd.TIMEOUT if self.settling is None else DISPLAY_TIMEOUT, self.settings.members
+        pool = ThreadPoolExecutor(len(endpoints))
+        asked = {each.address: pool.submit(self._read_keys, reader, each, timeout) for each in endpoints}
+        finished = wait(asked.values(), timeout).done
+        pool.shutdown(wait=False)
+        results: dict[str, tuple[str, ExternalEtcdView] | str] = {}
+        for address, future in asked.items():
+            try:
+                results[address] = future.result() if future in finished else "timed out"
+            except NotKnown as error:
+                results[address] = error.reason
+        return combine_results(results)
+
+    def views(self, facts: Facts, hosts: Iterable[str]) -> dict[str, ExternalEtcdView]:
+        """Return the results of the hosts that responded."""
+        found = {name: facts.get_or_none(self, name) for name in hosts}
+        return {name: view for name, view in found.items() if isinstance(view, ExternalEtcdView)}
+
+    def delete_keys(self, host: Reader, address: str) -> None:
+        """Delete the cluster's keys through the endpoint at `address`. Raises `NotKnown`."""
+        endpoint = next(each for each in self.settings.members if each.address == address)
+        with self._connect(host, endpoint, etcd.CHANGE_TIMEOUT) as client:
+            client.change("kv/deleterange", _key_range(self.prefix))
+
+
+def parse_keys(response: Mapping[str, Any], prefix: str) -> ExternalEtcdView:
+    found = response["responses"][0]["response_range"].get("kvs", ())
+    values = {_decode(each["key"]).removeprefix(prefix): _decode(each.get("value", "")) for each in found}
+    leased = (_decode(each["key"]).removeprefix(prefix) for each in found if "lease" in each)
+    urls = {
+        key: str(parse_json_object(values[key]).get("api_url"))
+        for key in leased
+        if key.startswith("members/")
+    }
+    return ExternalEtcdView(
+        leader=None,
+        has_quorum=True,
+        term=int(response["header"].get("raft_term", 0)),
+        commit_index=int(response["header"].get("revision", 0)),
+        log_length=0,
+        partners={},
+        system_identifier=values.get("initialize"),
+        nodes={key.removeprefix("members/"): urlsplit(url).hostname or "" for key, url in urls.items()},
+    )
+
+
+def combine_results(results: Mapping[str, tuple[str, ExternalEtcdView] | str]) -> ExternalEtcdView:
+    """`results` has, by endpoint, either the cluster ID and the keys, or the error."""
+    usable = {address: each for address, each in results.items() if not isinstance(each, str)}
+    errors = {address: each if isinstance(each, str) else "" for address, each in results.items()}
+    if len({cluster for cluster, _ in usable.values()}) > 1:  # Patroni could elect a primary in each
+        errors |= {
+            a: f"is in etcd cluster {int(cluster):x}, unlike other endpoints"
+            for a, (cluster, _) in usable.items()
+        }
+    elif usable:
+        return replace(next(iter(usable.values()))[1], endpoints=errors)
+    return ExternalEtcdView(None, False, 0, 0, 0, {}, endpoints=errors)
