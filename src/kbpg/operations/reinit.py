@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
-from kbpg.cluster.patroni_change import request_patroni_change
+from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change
 from kbpg.cluster.replicas import (
     MIN_CLONE_RATE,
     ReplicaInspector,
@@ -31,12 +31,15 @@ from kbpg.services.raft import require_no_unfinished_rebuild
 
 CLONE_BASE_TIMEOUT = 180.0
 """Seconds for Patroni to start, clone and catch up, in addition to the time that depends on the data size."""
+IDLE_TIMEOUT = 5.0
+"""Seconds for Patroni to finish another task, before it is stopped instead."""
+REMOVE_TIMEOUT = 3600.0
 
 
 def reinitialize(site: Site, host: str) -> str:
     """Replace the data of the replica `host` with a clone of the primary, and return a summary.
 
-    If Patroni responds, it does the work and removes the old data. Otherwise the old data is moved aside and kept.
+    If Patroni responds, the old data is removed. Otherwise it is moved aside and kept.
     Raises `Refused`, `HostError`, or `NotConverged` if the replica does not start streaming.
     """
     watch = ReplicaInspector(site.context, host)
@@ -45,13 +48,43 @@ def reinitialize(site: Site, host: str) -> str:
         return reinitialize_keeping_old_data(site, host)
     _require_disk_space(seen, keep=False)
     site.say(f"{host}: Patroni is cloning {seen.single_primary}, {seen.leader_size >> 20} MB")
-    # Check again, as close to the request as possible
-    require_data_replaceable(site, watch, host)
-    node = site.facts.get_or_none(watch.node, host)
-    request_patroni_change(site.context, site.hosts[host], "POST", "/reinitialize", {"force": True})
-    # Patroni responds before it starts, so the old data may still be streaming
-    await_streaming(site, host, clone=seen.leader_size, former=node.started if node else "")
+    if _request_reinitialization(site, watch, host):
+        node = site.facts.get_or_none(watch.node, host)
+        # Patroni responds before it starts, so the old data may still be streaming
+        await_streaming(site, host, clone=seen.leader_size, former=node.started if node else "")
+    else:
+        require_safe_to_stop_patroni(site, watch, watch.read_state(site))
+        with patroni_stopped(site, host):
+            site.hosts[host].run(["rm", "-rf", _move_data_aside(site, watch, host)], timeout=REMOVE_TIMEOUT)
+        await_streaming(site, host, clone=seen.leader_size)
     return f"{host} was reinitialized from {seen.single_primary} and is streaming"
+
+
+def _request_reinitialization(site: Site, watch: ReplicaInspector, host: str) -> bool:
+    """Return False if Patroni stays busy with another task, such as crash recovery.
+
+    The request is never forced. Cancelling a task races with the HA loop (`AsyncExecutor.cancel`): two clones can then
+    run at once, and the slower one deletes the data of the running replica.
+    """
+    for _ in site.poll(IDLE_TIMEOUT, each=[host]):
+        require_data_replaceable(site, watch, host)  # again, as close to the request as possible
+        try:
+            request_patroni_change(site.context, site.hosts[host], "POST", "/reinitialize", {"force": False})
+        except PatroniRefused as error:
+            if "already in progress" not in error.reason:
+                raise
+        else:
+            return True
+    return False
+
+
+def _move_data_aside(site: Site, watch: ReplicaInspector, host: str) -> str:
+    """Check once more that the data may be replaced, and return its new path. Patroni must be stopped."""
+    path = host_paths(site.context).pgdata
+    aside = f"{path}.broken-{directory_timestamp()}"
+    require_data_replaceable(site, watch, host)
+    site.hosts[host].run(["mv", "-T", path, aside])
+    return aside
 
 
 def reinitialize_keeping_old_data(site: Site, host: str) -> str:
@@ -63,11 +96,8 @@ def reinitialize_keeping_old_data(site: Site, host: str) -> str:
     seen = require_data_replaceable(site, watch, host)
     _require_disk_space(seen, keep=True)
     require_safe_to_stop_patroni(site, watch, seen)
-    path = host_paths(site.context).pgdata
-    aside = f"{path}.broken-{directory_timestamp()}"
     with patroni_stopped(site, host):
-        seen = require_data_replaceable(site, watch, host)
-        site.hosts[host].run(["mv", "-T", path, aside])
+        aside = _move_data_aside(site, watch, host)
     site.say(f"{host}: the old data is kept in {aside}")
     await_streaming(site, host, clone=seen.leader_size)
     gone = describe_manual_command(site, host, f"rm -rf {aside}")

@@ -13,6 +13,7 @@ from tests.worlds.fake_docker import with_docker
 from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import DATABASES, context, looking
 
+from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
@@ -178,8 +179,27 @@ def test_reinit_of_a_streaming_replica_waits_for_the_new_postmaster(
 ) -> None:
     cluster.started = [*before, *after, "a look too many"]
     assert reinitialize(cluster.site(), "db-2") == "db-2 was reinitialized from db-1 and is streaming"
-    assert asked == [("POST", "/reinitialize", {"force": True})]
+    assert asked == [("POST", "/reinitialize", {"force": False})]
     assert cluster.started == ["a look too many"]
+
+
+@pytest.mark.parametrize(("rejections", "stopped"), [(1, False), (2, True)])
+def test_a_busy_patroni_is_asked_again_or_stopped_but_never_forced(
+    cluster, asked, monkeypatch, rejections, stopped
+):
+    def request(*given):
+        asked.append(given[4])
+        if len(asked) <= rejections:
+            raise PatroniRefused("db-2", "HTTP 503: restarting after failure already in progress")
+
+    monkeypatch.setattr(reinit, "request_patroni_change", request)
+    monkeypatch.setattr(Site, "poll", lambda *arguments, **options: iter(range(2)))
+    monkeypatch.setattr(reinit, "await_streaming", lambda *arguments, **options: None)
+    cluster.hosts["db-2"].programs["rm"] = lambda *arguments: Output(0, "", "")
+    reinitialize(cluster.site(), "db-2")
+    assert asked == [{"force": False}] * 2
+    commands = [" ".join(each[:2]) for each in cluster.hosts["db-2"].journal[1:]]
+    assert commands == ["docker stop", "mv -T", "rm -rf", "docker start"] * stopped
 
 
 def test_replica_still_running_on_its_old_data_is_an_error(cluster: Cluster, asked: list[object]) -> None:
