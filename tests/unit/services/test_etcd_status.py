@@ -38,11 +38,11 @@ def test_only_alarms_are_taken_from_the_errors():
         ("etcd", True, [], ("raft", "etcd")),
         ("raft", True, [], ("raft", None)),
         ("raft", True, [ConsensusRecord("etcd")], ("etcd", "raft")),
-        ("raft", True, [ConsensusRecord("raft", leaving=True, serial=1)], ("raft", "raft")),
+        ("raft", True, [ConsensusRecord("raft", leaving="etcd", serial=1)], ("raft", "raft")),
         (
             "etcd",
             True,
-            [ConsensusRecord("raft", leaving=True, serial=1), ConsensusRecord("etcd", serial=2)],
+            [ConsensusRecord("raft", leaving="etcd", serial=1), ConsensusRecord("etcd", serial=2)],
             ("etcd", None),
         ),
     ],
