@@ -2,6 +2,8 @@
 
 import json
 import shlex
+from concurrent.futures import ThreadPoolExecutor
+from threading import Event
 
 from tests.lab.backups import (
     DATA,
@@ -43,6 +45,26 @@ def test_failover_during_a_repository_outage_loses_no_wal(lab):
     listing = cluster.json("backup", "list")
     assert len(listing["gaps"]) == len(gaps)
     assert listing["window"][-1]["to"] is None
+
+
+def test_a_backup_starts_while_wal_is_archived_without_a_pause(lab):
+    cluster = shared_cluster(lab)
+    table, done = cluster.create_table(), Event()
+    ready = "select count(*) from pg_ls_archive_statusdir() where name like '%.ready'"
+
+    def write_wal():
+        while not done.wait(0.1):
+            cluster.sql(f"insert into {table} values (1); select pg_switch_wal()")  # noqa: S608
+            until(lambda: cluster.sql(ready) < 3, SCHEDULER_TIMEOUT, "the archiver")
+
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(write_wal)
+        try:
+            labels = {cluster.back_up() for _ in range(3)}
+        finally:
+            done.set()
+    writer.result()
+    assert len(labels & cluster.backups().keys()) == 3
 
 
 def test_archive_command_works_outside_the_data_directory(lab):

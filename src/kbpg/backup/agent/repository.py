@@ -190,8 +190,11 @@ class Repo:
         return False
 
     def create_stanza(self) -> None:
-        """Create the stanza unless it exists."""
-        run_pgbackrest(self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.libpq_environment())
+        """Create the stanza unless it exists. A repository server rejects this while a WAL segment is being pushed."""
+        with self.upload_lock():
+            run_pgbackrest(
+                self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.libpq_environment()
+            )
 
     def annotate(self, label: str, values: Mapping[str, str]) -> None:
         """Set annotations of a backup; an empty value removes one."""
