@@ -86,7 +86,14 @@ class ExternalEtcdFact(MemberFact):
             etcd.reporting_errors(),
             closing(rest.open_connection(host, endpoint.host, endpoint.port, timeout, tls)) as connection,
         ):
-            yield etcd.EtcdClient(host, connection, self.settings.user or "", self.password)
+            client = etcd.EtcdClient(host, connection, self.settings.user or "", self.password)
+            try:
+                if self.settings.user:  # with --client-cert-auth, etcd does not tell that a login is missing
+                    client.log_in()
+            except etcd.EtcdError as error:
+                if "authentication is not enabled" not in error.reason:
+                    raise
+            yield client
 
     def _read_keys(
         self, host: Reader, endpoint: EtcdEndpoint, timeout: float
