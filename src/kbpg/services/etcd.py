@@ -69,23 +69,22 @@ class EtcdClient:
         self, host: Reader, connection: http.client.HTTPConnection, user: str, password: Secret
     ) -> None:
         self._host, self._connection, self._user, self._password = host, connection, user, password
-        self._headers: dict[str, str] = {}
+        self.headers: dict[str, str] = {}
 
     def log_in(self) -> None:
         body = {"name": self._user, "password": self._password.reveal()}
-        self._headers = {"Authorization": self._post("auth/authenticate", body)["token"]}
+        self.headers["Authorization"] = self._post("auth/authenticate", body, {})["token"]
 
     def query(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
         try:
-            return self._post(path, body or {})
+            return self._post(path, body or {}, self.headers)
         except EtcdError as error:
             if not self._user or not re.search(
                 "user name is empty|invalid auth token|revision of auth store", error.reason
             ):
                 raise
-        self._headers = {}
         self.log_in()
-        return self._post(path, body or {})
+        return self._post(path, body or {}, self.headers)
 
     def change(self, path: str, body: Mapping[str, Any]) -> Any:
         """Like `query`, but recorded in the journal, without a password."""
@@ -96,8 +95,8 @@ class EtcdClient:
     def members(self) -> list[EtcdMember]:
         return parse_members(self.query("cluster/member/list"))
 
-    def _post(self, path: str, body: Mapping[str, Any]) -> Any:
-        self._connection.request("POST", f"/v3/{path}", json.dumps(body), self._headers)
+    def _post(self, path: str, body: Mapping[str, Any], headers: Mapping[str, str]) -> Any:
+        self._connection.request("POST", f"/v3/{path}", json.dumps(body), dict(headers))
         response = self._connection.getresponse()
         text = response.read().decode(errors="replace")
         if response.status != http.client.OK:

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
@@ -27,8 +28,8 @@ if TYPE_CHECKING:
 
 CA_FILE, CLIENT_FILE = "ca.crt", "client.pem"
 """In `Layout.etcd_client_dir`. The certificate and its key share a file, so that they are replaced together."""
-DISPLAY_TIMEOUT = 1.5
-"""Seconds for a caller that only displays the status; it fits into the deadline of `kbpg status`."""
+TIMEOUT, DISPLAY_TIMEOUT = 6.0, 1.5
+"""Seconds. The second is for a caller that only displays the status; it fits into the deadline of `kbpg status`."""
 
 
 def key_prefix(inventory: Inventory) -> str:
@@ -46,6 +47,12 @@ def _decode(text: str) -> str:
 
 def _key_range(prefix: str) -> dict[str, str]:
     return {"key": _encode(prefix), "range_end": _encode(f"{prefix[:-1]}0")}  # "0" follows "/"
+
+
+@cache
+def _session_headers(endpoint: EtcdEndpoint, user: str | None, password: Secret) -> dict[str, str]:
+    """Return the headers that all connections with this login share. Each login costs etcd a bcrypt hash."""
+    return {}
 
 
 @dataclass(frozen=True)
@@ -87,8 +94,10 @@ class ExternalEtcdFact(MemberFact):
             closing(rest.open_connection(host, endpoint.host, endpoint.port, timeout, tls)) as connection,
         ):
             client = etcd.EtcdClient(host, connection, self.settings.user or "", self.password)
+            client.headers = _session_headers(endpoint, self.settings.user, self.password)
             try:
-                if self.settings.user:  # with --client-cert-auth, etcd does not tell that a login is missing
+                # With --client-cert-auth, etcd does not tell that a login is missing
+                if self.settings.user and not client.headers:
                     client.log_in()
             except etcd.EtcdError as error:
                 if "authentication is not enabled" not in error.reason:
@@ -111,7 +120,7 @@ class ExternalEtcdFact(MemberFact):
             return response["header"]["cluster_id"], parse_keys(response, self.prefix)
 
     def fetch(self, reader: Reader) -> ExternalEtcdView:
-        timeout, endpoints = etcd.TIMEOUT if self.settling is None else DISPLAY_TIMEOUT, self.settings.members
+        timeout, endpoints = TIMEOUT if self.settling is None else DISPLAY_TIMEOUT, self.settings.members
         pool = ThreadPoolExecutor(len(endpoints))
         asked = {each.address: pool.submit(self._read_keys, reader, each, timeout) for each in endpoints}
         finished = wait(asked.values(), timeout).done
