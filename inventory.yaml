@@ -62,11 +62,9 @@ versions:
 # an existing etcd. apply-all migrates a running cluster (docs/etcd.md).
 #consensus: raft
 
-# For consensus: external-etcd. The user's password is ETCD_PASS in the credentials file.
-#external_etcd:
-#  endpoints: [https://10.0.0.31:2379, https://10.0.0.32:2379, https://10.0.0.33:2379]
-#  ca: credentials/etcd-ca.crt
-#  user: patroni
+# For consensus: external-etcd. See docs/etcd.md for all keys. For example:
+#   {endpoints: [https://10.0.0.31:2379, https://10.0.0.32:2379, https://10.0.0.33:2379], ca: etcd-ca.crt}
+#external_etcd: null
 
 # How quickly a failure leads to a failover: a preset for the timers of Patroni, HAProxy and PgBouncer.
 #   instant   after the primary is unresponsive for 10 s; health checks every 0.5 s

@@ -159,7 +159,7 @@ def test_a_failover_works_while_a_member_is_down(external, etcd):
     etcd.docker("pause", PORTS[1:2])
     try:
         assert [name for name in external.findings() if "etcd" in name] == ["external-etcd-endpoint"]
-        assert external.json("status", code=1)["raft"]["connected"] == 2
+        assert external.json("status")["raft"]["connected"] == 2
         with writing(external, PROXIES, 4) as load:
             lost = external.leader()
             power("kill", lost)

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 CA_FILE, CLIENT_FILE = "ca.crt", "client.pem"
 """In `Layout.etcd_client_dir`. The certificate and its key share a file, so that they are replaced together."""
-TIMEOUT, DISPLAY_TIMEOUT = 6.0, 1.5
-"""Seconds. The second is for a caller that only displays the status; it fits into the deadline of `kbpg status`."""
+TIMEOUT, DISPLAY_TIMEOUT = 4.0, 1.5
+"""Seconds; they fit into the deadlines of `kbpg diagnose` and, with `settling`, of `kbpg status`."""
 
 
 def key_prefix(inventory: Inventory) -> str:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
 from kbpg.inventory.model import Role
-from kbpg.services.consensus import member_status_fact
+from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import MemberFact
@@ -40,10 +40,14 @@ def _member_fact(context: Context) -> MemberFact:
     return replace(member_status_fact(context), settling=0.0)
 
 
+def _member_hosts(context: Context) -> list[str]:
+    return [] if consensus_store(context).external else context.db_names
+
+
 def membership_facts(context: Context) -> FactsByHost:
     return merge_facts(
         dict.fromkeys(context.host_names, (_config_fact(context),)),
-        dict.fromkeys(context.db_names, (_member_fact(context),)),
+        dict.fromkeys(_member_hosts(context), (_member_fact(context),)),
     )
 
 
@@ -58,7 +62,7 @@ def find_departures(context: Context, facts: Facts) -> list[Departure]:
             db.update(_DB_ADDRESS.findall(text))
             proxies.update(_PROXY_ADDRESS.findall(text))
             moved |= {own: host.name for own in _OWN_ADDRESS.findall(text) if own != host.address}
-    for name in context.db_names:
+    for name in _member_hosts(context):
         if status := facts.get_or_none(_member_fact(context), name):
             db.update(partner.rpartition(":")[0] for partner in status.partners)
     left: dict[Role, set[str]] = {

@@ -32,10 +32,15 @@ def wanted(*repositories: str, more: str = "") -> ExtraSecrets:
 
 
 def test_required_secrets_follow_from_the_repositories() -> None:
-    assert wanted().backup == ()
-    assert wanted("{type: host}").backup == (BACKUP_KEY,)
-    assert wanted("{type: host}", more=", encrypt: false").backup == ()
-    assert wanted(AZURE, "{type: host}", S3).backup == EXTERNAL_SECRET_NAMES
+    assert wanted().external == ()
+    assert wanted("{type: host}").external == (BACKUP_KEY,)
+    assert wanted("{type: host}", more=", encrypt: false").external == ()
+    assert wanted(AZURE, "{type: host}", S3).external == (
+        BACKUP_KEY,
+        "BACKUP_S3_KEY",
+        "BACKUP_S3_SECRET",
+        "BACKUP_AZURE_KEY",
+    )
 
 
 def test_a_missing_backup_key_is_generated_once_and_masked() -> None:
@@ -43,12 +48,12 @@ def test_a_missing_backup_key_is_generated_once_and_masked() -> None:
     assert found.missing_names == (BACKUP_KEY,)
     new = complete_credentials(found)
     assert new.generated == {BACKUP_KEY}
-    assert new.backup[BACKUP_KEY] in all_secrets(new)
+    assert new.external[BACKUP_KEY] in all_secrets(new)
     written = render(new, found).reveal()
-    assert written == f"{PLAIN}# added by kbpg\nBACKUP_KEY='{new.backup[BACKUP_KEY].reveal()}'\n"
+    assert written == f"{PLAIN}# added by kbpg\nBACKUP_KEY='{new.external[BACKUP_KEY].reveal()}'\n"
     again = parse(written, path="f", wanted=found.wanted)
     assert complete_credentials(again) == new
-    assert complete_credentials(again).backup == new.backup
+    assert complete_credentials(again).external == new.external
 
 
 def test_without_backups_no_backup_secret_is_required_read_or_written() -> None:
@@ -56,13 +61,13 @@ def test_without_backups_no_backup_secret_is_required_read_or_written() -> None:
     theirs = f"{PLAIN}BACKUP_KEY=\nBACKUP_KEY=x\nBACKUP_S3_KEY=y\nBACKUP_DIR=/srv\n"
     found = parse(theirs, path="f")
     assert not found.missing_names
-    assert complete_credentials(found).backup == {}
+    assert complete_credentials(found).external == {}
     assert render(complete_credentials(found), found).reveal() == theirs
 
 
 def test_password_rules_do_not_apply_to_storage_secrets() -> None:
     found = parse(PLAIN + STORE, path="f", wanted=wanted(S3, more=", encrypt: false"))
-    assert {name: value.reveal() for name, value in complete_credentials(found).backup.items()} == {
+    assert {name: value.reveal() for name, value in complete_credentials(found).external.items()} == {
         "BACKUP_S3_KEY": "AKIA",
         "BACKUP_S3_SECRET": 'a "b$c/é+=',
     }
@@ -129,4 +134,4 @@ def test_a_rotation_keeps_the_backup_secrets(tmp_path: Path) -> None:
     found = parse(whole, path=path, wanted=wanted(S3))
     new = rotation.start_rotation(found, ["POSTGRES_APP_PASS"])
     assert rotation.changed_variables(found, new) == ("POSTGRES_APP_PASS",)
-    assert complete_credentials(new).backup == complete_credentials(found).backup
+    assert complete_credentials(new).external == complete_credentials(found).external

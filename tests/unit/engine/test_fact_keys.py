@@ -34,6 +34,8 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "tuple[int, ...]": ((1,), (2,), (12,), (1, 2)),
     "tuple[Endpoint, ...]": ((("127.0.0.1", 1),),),
     "ExtraSecrets": (ExtraSecrets(), ExtraSecrets(("a",))),
+    "ExternalEtcd": (None,),
+    "EtcdCertificates | None": (None,),
     "Secret": (SECRET,),
     "Secret | None": (None, SECRET),
     "Login": tuple(
@@ -53,6 +55,7 @@ LEFT_OUT = {
     "PoolerInUseFact": {"path"},
     "WrittenSecretsFact": {"path"},
     "EtcdFact": {"port", "password", "settling"},
+    "ExternalEtcdFact": {"settings", "password", "certificates", "settling"},
     "PatroniLoginFact": {"port", "password"},
     "RaftFact": {"password", "former", "settling"},
     "RoomFact": {"mount"},

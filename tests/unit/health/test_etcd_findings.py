@@ -1,10 +1,13 @@
 """The findings for etcd, and that those for Raft are not reported with it."""
 
 from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 from tests.worlds.small_cluster import context
 
+from kbpg.credentials.external_etcd import EtcdCertificates
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.health.checks import etcd, raft
 from kbpg.health.diagnose import run_checks
@@ -16,6 +19,7 @@ from kbpg.services.quorum import ConsensusMember
 CONTEXT = with_store(context(), "etcd")
 ADDRESSES = member_addresses(CONTEXT)
 FIRST, SECOND, THIRD = ADDRESSES
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
 def member(name, *, lost=(), more=(), **fields):
@@ -28,8 +32,10 @@ def findings(members, cluster=CONTEXT):
     store = FactStore()
     for name in ADDRESSES:
         store.put(name, {member_status_fact(cluster).key: members.get(name) or member(name)})
-    snapshot = Snapshot(cluster, Facts(store, "cluster"), [])
-    found = run_checks(snapshot, (*raft.CHECKS, *etcd.MIGRATION_CHECKS, *etcd.CHECKS)).findings
+    snapshot = Snapshot(cluster, Facts(store, "cluster"), [], taken=NOW.timestamp())
+    found = run_checks(
+        snapshot, (*raft.CHECKS, *etcd.MIGRATION_CHECKS, *etcd.CHECKS, *etcd.EXTERNAL_CHECKS)
+    ).findings
     return {(each.id, each.host) for each in found}
 
 
@@ -57,3 +63,34 @@ def test_findings(members, expected):
 
 def test_a_due_migration_is_reported():
     assert findings({}, replace(CONTEXT, next_consensus="raft")) == {("consensus-migration", "cluster")}
+
+
+EXTERNAL = context("consensus: external-etcd\nexternal_etcd: {endpoints: 'http://e1, http://e2'}\n")
+
+
+def client(*errors):
+    endpoints = dict(zip(("e1:2379", "e2:2379"), errors, strict=True))
+    return ConsensusMember(None, "" in errors, 1, 1, 0, {}, endpoints=endpoints)
+
+
+USABLE, CUT_OFF = dict.fromkeys(ADDRESSES, client("", "")), client("timed out", "timed out")
+
+
+@pytest.mark.parametrize(
+    ("views", "expected"),
+    [
+        ({}, set()),
+        ({THIRD: client("", "timed out")}, {("external-etcd-endpoint", "cluster")}),
+        ({THIRD: CUT_OFF}, {("external-etcd-unusable", THIRD)}),
+        (dict.fromkeys(ADDRESSES, CUT_OFF), {("external-etcd-unusable", "cluster")}),
+    ],
+)
+def test_findings_for_an_external_etcd(views, expected):
+    assert findings(USABLE | views, EXTERNAL) == expected
+
+
+@pytest.mark.parametrize(("days", "reported"), [(-1, True), (29, True), (31, False)])
+def test_a_certificate_for_an_external_etcd_is_reported_a_month_before_it_expires(days, reported):
+    files = EtcdCertificates(b"", None, ((Path("ca.pem"), NOW + timedelta(days=days)),))
+    found = findings(USABLE, replace(EXTERNAL, etcd_certificates=files))
+    assert found == ({("external-etcd-certificate", "cluster")} if reported else set())

@@ -1479,7 +1479,9 @@ def test_memory_limit_is_repaired_without_risk() -> None:
 def test_every_finding_is_covered_by_a_test() -> None:
     tried = {id_ for _, expected, _, _ in CASES for _, id_ in expected}
     here = {
-        *(check.id for check in (*etcd.CHECKS, *etcd.MIGRATION_CHECKS)),  # test_etcd_findings.py
+        *(
+            check.id for check in (*etcd.CHECKS, *etcd.EXTERNAL_CHECKS, *etcd.MIGRATION_CHECKS)
+        ),  # test_etcd_findings.py
         "host-unreachable",
         "backup-none",
         "backup-first",
