@@ -183,7 +183,7 @@ def test_writes_continue_without_a_quorum_and_changes_are_refused(external, etcd
         finally:
             etcd.docker("start", PORTS[1:])
         external.assert_healthy()
-    assert load.result.errors == ()
+    assert load.result.errors == (), load.result
 
 
 def test_credentials_are_rotated_and_recovered(external):
@@ -224,7 +224,7 @@ def test_after_the_loss_of_all_keys_the_user_chooses_the_primary(external, etcd)
     etcd.ctl("del --prefix /service/")
     ran = external.kbpg("apply-all")
     assert (ran.code, "--limit LAST_PRIMARY" in ran.output) == (1, True), ran.output
-    ran = external.kbpg("step", "02", "--limit", primary)
+    ran = external.kbpg("apply-all", "--limit", primary)
     assert ran.code == 0, ran.output
     external.apply()
     assert external.leader() == primary

@@ -100,7 +100,7 @@ class ExternalEtcdKeys(_Requirement):
         if recorded and view.system_identifier is None and not primaries and not chosen:
             return (
                 f"there is no primary, and no keys under {prefix} in etcd: a lagging node could be promoted",
-                "check external_etcd.endpoints; if the keys are lost: kbpg step 02 --limit LAST_PRIMARY",
+                "check external_etcd.endpoints; if the keys are lost: kbpg apply-all --limit LAST_PRIMARY",
             )
         return None
 
