@@ -104,5 +104,5 @@ def test_image_is_rolled_out_and_back_one_node_at_a_time(
         assert not seen.errors, seen
         speed_limit(seen.worst, LONGEST)
     assert others(lab) == beside
-    assert lab.kbpg("plan").code == 0
     assert load.stop().lost == 0
+    assert lab.kbpg("plan").code == 0

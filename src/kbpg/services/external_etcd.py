@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Iterable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor, wait
-from contextlib import closing, contextmanager
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
 from kbpg.credentials.model import ETCD_PASSWORD
@@ -26,10 +27,13 @@ from kbpg.services.quorum import ConsensusMember, MemberFact
 if TYPE_CHECKING:
     from kbpg.credentials.external_etcd import EtcdCertificates
 
+T = TypeVar("T")
 CA_FILE, CLIENT_FILE = "ca.crt", "client.pem"
 """In `Layout.etcd_client_dir`. The certificate and its key share a file, so that they are replaced together."""
-TIMEOUT, DISPLAY_TIMEOUT = 4.0, 1.5
-"""Seconds; they fit into the deadlines of `kbpg diagnose` and, with `settling`, of `kbpg status`."""
+TIMEOUT, DISPLAY_TIMEOUT = 10.0, 1.5
+"""Seconds until the first response. The second applies with `settling`, and fits into the deadline of `kbpg status`."""
+GRACE = 1.5
+"""Seconds for the other endpoints after that; longer if the first was slow too."""
 
 
 def key_prefix(inventory: Inventory) -> str:
@@ -123,8 +127,8 @@ class ExternalEtcdFact(MemberFact):
         timeout, endpoints = TIMEOUT if self.settling is None else DISPLAY_TIMEOUT, self.settings.members
         pool = ThreadPoolExecutor(len(endpoints))
         asked = {each.address: pool.submit(self._read_keys, reader, each, timeout) for each in endpoints}
-        finished = wait(asked.values(), timeout).done
         pool.shutdown(wait=False)
+        finished = _wait_for_responses(list(asked.values()), timeout)
         results: dict[str, tuple[str, ExternalEtcdView] | str] = {}
         for address, future in asked.items():
             try:
@@ -143,6 +147,15 @@ class ExternalEtcdFact(MemberFact):
         endpoint = next(each for each in self.settings.members if each.address == address)
         with self._connect(host, endpoint, etcd.CHANGE_TIMEOUT) as client:
             client.change("kv/deleterange", _key_range(self.prefix))
+
+
+def _wait_for_responses(requests: Sequence[Future[T]], timeout: float) -> set[Future[T]]:
+    """Return the finished requests. Once one has succeeded, a dead endpoint costs only `GRACE`."""
+    started = time.monotonic()
+    with suppress(TimeoutError):
+        next((each for each in as_completed(requests, timeout) if each.exception() is None), None)
+    elapsed = time.monotonic() - started
+    return wait(requests, max(0.0, min(max(GRACE, elapsed), timeout - elapsed))).done
 
 
 def parse_keys(response: Mapping[str, Any], prefix: str) -> ExternalEtcdView:

@@ -81,6 +81,7 @@ USABLE, CUT_OFF = dict.fromkeys(ADDRESSES, client("", "")), client("timed out", 
     [
         ({}, set()),
         ({THIRD: client("", "timed out")}, {("external-etcd-endpoint", "cluster")}),
+        ({THIRD: NotKnown("timed out")}, {("external-etcd-unusable", THIRD)}),
         ({THIRD: CUT_OFF}, {("external-etcd-unusable", THIRD)}),
         (dict.fromkeys(ADDRESSES, CUT_OFF), {("external-etcd-unusable", "cluster")}),
     ],

@@ -54,14 +54,15 @@ def _external_views(snapshot: Snapshot) -> dict[str, ConsensusMember]:
 
 def check_external_access(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the db hosts that can use no endpoint, or the cluster if that is true of all."""
-    views = _external_views(snapshot)
-    failing = {host: view for host, view in views.items() if not view.has_quorum}
-    if failing and len(failing) == len(views):
-        errors = dict.fromkeys(error for view in views.values() for error in view.endpoint_errors)
+    views, hosts = _external_views(snapshot), snapshot.connected_db_hosts
+    failing = {host: view.endpoint_errors for host, view in views.items() if not view.has_quorum}
+    failing |= {host: [error] for host in hosts if (error := snapshot.query_error(snapshot.ask.member, host))}
+    if failing and len(failing) == len(hosts):
+        errors = dict.fromkeys(error for each in failing.values() for error in each)
         yield Observation(CLUSTER, "no db host can read and write Patroni's keys", tuple(errors))
         return
-    for host, view in failing.items():
-        yield Observation(host, "cannot read and write Patroni's keys", tuple(view.endpoint_errors))
+    for host, lines in failing.items():
+        yield Observation(host, "cannot read and write Patroni's keys", tuple(lines))
 
 
 def check_external_endpoints(snapshot: Snapshot) -> Iterable[Observation]:
