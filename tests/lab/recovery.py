@@ -23,6 +23,7 @@ for name in $(docker ps -a --format '{{.Names}}'); do
   echo "=== $name"; docker logs --timestamps --tail 5000 "$name" 2>&1
 done
 tail -n 100 /var/log/dockerd.log /var/log/sshd.log
+for file in /opt/keybuzz/kbpg/logs/*; do echo "=== $file"; zcat -f "$file" | tail -n 300; done
 """
 LEFTOVERS = (
     "/usr/local/bin/date /usr/local/bin/systemctl /etc/systemd/system/kbpg-* /etc/docker/daemon.json"

@@ -63,8 +63,8 @@ def reinitialize(site: Site, host: str) -> str:
 def _request_reinitialization(site: Site, watch: ReplicaInspector, host: str) -> bool:
     """Return False if Patroni stays busy with another task, such as crash recovery.
 
-    The request is never forced. Cancelling a task races with the HA loop (`AsyncExecutor.cancel`): two clones can then
-    run at once, and the slower one deletes the data of the running replica.
+    The request is never forced. Cancelling a task races with the HA loop (`AsyncExecutor.cancel`): two clones can
+    then run at once, and the slower one deletes the data of the running replica.
     """
     for _ in site.poll(IDLE_TIMEOUT, each=[host]):
         require_data_replaceable(site, watch, host)  # again, as close to the request as possible

@@ -31,7 +31,7 @@ T = TypeVar("T")
 CA_FILE, CLIENT_FILE = "ca.crt", "client.pem"
 """In `Layout.etcd_client_dir`. The certificate and its key share a file, so that they are replaced together."""
 TIMEOUT, DISPLAY_TIMEOUT = 10.0, 1.5
-"""Seconds until the first response. The second applies with `settling`, and fits into the deadline of `kbpg status`."""
+"""Seconds until the first response. With `settling` it is the second, for the deadline of `kbpg status`."""
 GRACE = 1.5
 """Seconds for the other endpoints after that; longer if the first was slow too."""
 

@@ -190,7 +190,7 @@ class Repo:
         return False
 
     def create_stanza(self) -> None:
-        """Create the stanza unless it exists. A repository server rejects this while a WAL segment is being pushed."""
+        """Create the stanza unless it exists. A repository server rejects this while WAL is being pushed."""
         with self.upload_lock():
             run_pgbackrest(
                 self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.libpq_environment()
