@@ -172,18 +172,21 @@ def test_a_failover_works_while_a_member_is_down(external, etcd):
 
 
 def test_writes_continue_without_a_quorum_and_changes_are_refused(external, etcd):
-    with writing(external, PROXIES, 4) as load:
-        etcd.docker("kill", PORTS[1:])
-        try:
-            load.keep_writing_for(40)
-            assert "external-etcd-unusable" in external.findings()
-            assert not external.json("consensus", "status", code=1)["quorum"]
-            assert "does not manage" in external.kbpg("--yes", "consensus", "rebuild").err
-            assert_refused(external, "cannot read and write")
-        finally:
+    try:
+        with writing(external, PROXIES, 4) as outage:
+            etcd.docker("kill", PORTS[1:])
+            outage.keep_writing_for(30)
+        assert "external-etcd-unusable" in external.findings()
+        assert not external.json("consensus", "status", code=1)["quorum"]
+        assert "does not manage" in external.kbpg("--yes", "consensus", "rebuild").err
+        assert_refused(external, "cannot read and write")
+        with writing(external, PROXIES, 4) as recovery:
             etcd.docker("start", PORTS[1:])
-        external.assert_healthy()
-    assert load.result.errors == (), load.result
+            recovery.keep_writing_for(20)
+    finally:
+        etcd.docker("start", PORTS[1:])
+    assert (outage.result.errors, recovery.result.errors) == ((), ()), (outage.result, recovery.result)
+    external.assert_healthy()
 
 
 def test_credentials_are_rotated_and_recovered(external):
