@@ -104,7 +104,7 @@ class Removal:
         return any(status.partners.get(address) for status in seen.responding_members.values())
 
     def _is_patroni_listening(self, address: str) -> bool:
-        """Ask from a db host that stays, since kbpg may not be able to log in at `address`."""
+        """Ask from the primary or another db host, since kbpg may not be able to log in at `address`."""
         asking = self.primary or next((n for n in self._target.db_names if n in self._site.hosts), "")
         if address not in self._listening:
             self._listening[address] = False
