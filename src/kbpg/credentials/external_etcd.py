@@ -12,6 +12,7 @@ from pathlib import Path
 
 from kbpg.credentials.certificate_store import LeafCertificate, read_file
 from kbpg.credentials.certificates import (
+    DEFAULT_VERIFY_FLAGS,
     UnusablePemError,
     certificate_pem,
     key_matches_certificate,
@@ -26,7 +27,7 @@ from kbpg.inventory.model import Inventory
 
 @dataclass(frozen=True)
 class EtcdCertificates:
-    """The PEM of etcd's CA, and Patroni's client certificate if it has one. `expiry` has each file's last day."""
+    """The PEM of etcd's CA, and Patroni's client certificate if it has one. `expiry` has each file's expiry time."""
 
     ca: bytes
     client: LeafCertificate | None
@@ -36,7 +37,7 @@ class EtcdCertificates:
     def ssl_context(self) -> ssl.SSLContext:
         """Return a context that verifies the same on every Python version."""
         context = ssl.create_default_context(cadata=self.ca.decode())
-        context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST
+        context.verify_flags = DEFAULT_VERIFY_FLAGS
         if self.client:
             load_into_ssl_context(context, self.client)
         return context

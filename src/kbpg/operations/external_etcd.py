@@ -8,7 +8,7 @@ from dataclasses import replace
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import Refused
-from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
+from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView, key_prefix
 
 
 def _read_views(site: Site, fact: ExternalEtcdFact) -> dict[str, ExternalEtcdView]:
@@ -18,10 +18,9 @@ def _read_views(site: Site, fact: ExternalEtcdFact) -> dict[str, ExternalEtcdVie
 
 def require_namespace_access(site: Site, namespace: str) -> None:
     """Raise `Refused` unless the db hosts can write the cluster's keys in this namespace."""
-    prefix = f"/{namespace}/{site.context.inventory.cluster.name}/"
-    for view in _read_views(
-        site, replace(ExternalEtcdFact.from_context(site.context), prefix=prefix)
-    ).values():
+    prefix = key_prefix(site.context.inventory, namespace)
+    fact = replace(ExternalEtcdFact.from_context(site.context), prefix=prefix)
+    for view in _read_views(site, fact).values():
         if not view.has_quorum:
             raise Refused(
                 f"cannot write {prefix} in etcd, where the new version's cluster would keep its keys",

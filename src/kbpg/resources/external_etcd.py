@@ -85,7 +85,7 @@ class ExternalEtcdKeys(_Requirement):
             running = f", which is running on {', '.join(sorted(elsewhere))}" if elsewhere else ""
             return (
                 f"the keys under {prefix} in etcd belong to another cluster{running}",
-                f"use another cluster.name or, if that cluster is gone for good: etcdctl del --prefix {prefix}",
+                f"use another cluster.name or, if that cluster no longer exists: etcdctl del --prefix {prefix}",
             )
         if not in_use:
             return None

@@ -36,9 +36,9 @@ GRACE = 1.5
 """Seconds for the other endpoints after that; longer if the first was slow too."""
 
 
-def key_prefix(inventory: Inventory) -> str:
-    """Return the prefix of Patroni's keys, in any consensus store."""
-    return f"/{inventory.cluster.namespace or 'service'}/{inventory.cluster.name}/"
+def key_prefix(inventory: Inventory, namespace: str | None = None) -> str:
+    """Return the prefix of Patroni's keys in any consensus store, by default in the inventory's namespace."""
+    return f"/{namespace or inventory.cluster.namespace or 'service'}/{inventory.cluster.name}/"
 
 
 def _encode(text: str) -> str:

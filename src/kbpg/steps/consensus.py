@@ -48,7 +48,7 @@ def stages_before_nodes(context: Context) -> Sequence[Stage]:
     record = Stage(
         "consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)
     )
-    # A new cluster is not recorded as using an external etcd before it can
+    # An external etcd is checked first, so that a new cluster is not recorded as using one that does not work
     return (*_external_etcd_stages(context), record, *_managed_etcd_stages(context))
 
 
@@ -66,9 +66,8 @@ def _external_etcd_stages(context: Context) -> Sequence[Stage]:
         Stage(
             "external etcd", tuple(Placed(n, ExternalEtcdAccess(context)) for n in names), requirement=True
         ),
-        *(
-            () if context.split else (keys,)
-        ),  # an upgrade creates a cluster from existing data, under new keys
+        # An upgrade creates a cluster from existing data, under new keys
+        *(() if context.split else (keys,)),
         Stage("etcd certificates", tuple(Placed(n, each) for n in names for each in _client_files(context))),
     )
 
