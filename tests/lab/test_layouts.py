@@ -88,6 +88,7 @@ def test_the_primary_and_a_dead_host_are_removed(cluster):
     power("kill", E)
     plan, seen = change_layout(cluster, [A, B, C], [A, B, C])
     assert removals(plan) == {D: "switchover", E: "none"}
+    assert "there is no primary" not in str(plan)
     assert seen.errors == ()
     assert cluster.containers(D) == set()
     assert cluster.sh(D, f"cat {DATA}; ls /opt/keybuzz").split() == ["16", "kbpg", "postgres"]

@@ -19,6 +19,7 @@ from kbpg.inventory.model import Host
 from kbpg.operations.departure import DepartingHost, Removal, with_departing_hosts
 from kbpg.services.haproxy import ConfiguredServersFact
 from kbpg.services.membership import Departure
+from kbpg.services.patroni import NO_PRIMARY
 from kbpg.session import Session
 
 STEP, RESOURCE = steps.PREPARE, "removed host"
@@ -92,6 +93,22 @@ def plan_removal(
             lines = (refusal.message, f"hint: {refusal.hint}")
             return [replace(planned[0], status=Status.FAILED, lines=lines), *planned[1:]]
         return planned
+
+
+def prepend_removal(
+    removal: Sequence[ResourceOutcome], later: Sequence[ResourceOutcome]
+) -> list[ResourceOutcome]:
+    """Return the whole plan. The steps read only the inventory's hosts, so they do not see a departing primary."""
+    primary = next((each.place for each in removal if each.impact is Impact.SWITCHOVER), None)
+    if primary:
+        reason = f"checked after the switchover from {primary}"
+        later = [
+            replace(each, lines=tuple(line.replace(NO_PRIMARY, reason) for line in each.lines))
+            if each.status is Status.UNKNOWN
+            else each
+            for each in later
+        ]
+    return [*removal, *later]
 
 
 def remove_hosts(

@@ -306,9 +306,10 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
         ) as session:
             report = _plan_steps_and_migration(session, steps, ahead)
             if not (options.limit or options.adopt) and (departures := _find_departures(session)):
-                from kbpg.cli.departure import plan_removal  # seldom needed
+                from kbpg.cli.departure import plan_removal, prepend_removal  # seldom needed
 
-                report.outcomes[:0] = plan_removal(options, console, session, departures)
+                removal = plan_removal(options, console, session, departures)
+                report.outcomes = prepend_removal(removal, report.outcomes)
             _add_switchover_warning(report, site_for_session(session, console))
             unmet = report.outcomes_with_status(Status.FAILED)
         if options.json:

@@ -230,6 +230,9 @@ class ConfigFact(RestFact[Mapping[str, Any]]):
         return body
 
 
+NO_PRIMARY = "there is no primary"
+
+
 def primary_from_facts(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> str:
     """Return the host that reports itself as the primary.
 
@@ -238,7 +241,7 @@ def primary_from_facts(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> st
     """
     leaders = [host for host in hosts if (node := facts.get_or_none(fact, host)) and node.is_primary]
     if not leaders:
-        raise NotKnown("there is no primary")
+        raise NotKnown(NO_PRIMARY)
     if len(leaders) > 1:
         raise NotKnown(f"{' and '.join(leaders)} both claim to be the primary")
     return leaders[0]
