@@ -416,9 +416,15 @@ def test_password_changed_during_a_session_is_an_error(server: Settings, ops: Ss
 # --- the CLI in a terminal ---
 
 
-def test_cli_prompts_once_for_all_hosts(server: Settings, tmp_path: Path) -> None:
+def test_cli_prompts_once_for_all_hosts(
+    server: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # With a working Docker, plan would contact the package repositories that an image build needs
+    (tmp_path / "docker").symlink_to("/bin/false")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     lines = [
         "cluster: {name: test}",
+        "build: {'on': controller}",
         f"ssh: {{user: ops, port: {server.port}, key: {server.key}, known_hosts: known_hosts}}",
     ]
     for number, name in enumerate(("db-1", "db-2", "db-3", "proxy-1"), 1):

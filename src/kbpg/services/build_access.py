@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from dataclasses import dataclass
+from weakref import WeakKeyDictionary
 
 from kbpg.engine.facts import ShellFact
 from kbpg.hosts.host import Output, Reader
@@ -34,6 +35,10 @@ class BuildAccessFact(ShellFact[list[str]]):
         return sorted(output.stdout.splitlines())
 
 
+_results: WeakKeyDictionary[Reader, dict[BuildAccessFact, list[str]]] = WeakKeyDictionary()
+"""By builder. A plan needs the check for every missing image, and it takes up to 30 s on a blocked network."""
+
+
 def unreachable_sources(builder: Reader, inventory: Inventory) -> list[str]:
     """Return what `builder` cannot download, each with the reason. Raises `HostError`."""
     images, build = inventory.images, inventory.build
@@ -41,6 +46,8 @@ def unreachable_sources(builder: Reader, inventory: Inventory) -> list[str]:
     options = ["--network", build.network] if build.network else []
     options += [f"--env={name}={value}" for name, value in build.args.items()]
     fact = BuildAccessFact((images.python, f"{images.debian} {images.pgvector}", requirement, *options))
-    lines = fact.parse(builder.read([fact], timeout=TIMEOUT)[fact.key])
+    known = _results.setdefault(builder, {})
+    if fact not in known:
+        known[fact] = fact.parse(builder.read([fact], timeout=TIMEOUT)[fact.key])
     # The check runs without build.ca_bundle; a server whose certificate it rejects is reachable
-    return [line for line in lines if not (build.ca_bundle and "certificate" in line.lower())]
+    return [line for line in known[fact] if not (build.ca_bundle and "certificate" in line.lower())]

@@ -12,12 +12,12 @@ def check(tmp_path, monkeypatch):
     """Return the findings where the commands that match a shell pattern fail."""
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
 
-    def run(failing, settings=""):
+    def run(failing, settings="", builder=None):
         for name in ("docker", "apt-get"):
             script = f'#!/bin/sh\ncase "{name} $*" in {failing}) echo no route >&2; exit 1 ;; esac\n'
             (tmp_path / name).write_text(script)
             (tmp_path / name).chmod(0o755)
-        return unreachable_sources(LocalHost(), context(settings).inventory)
+        return unreachable_sources(builder or LocalHost(), context(settings).inventory)
 
     return run
 
@@ -42,3 +42,11 @@ def test_packages_are_fetched_in_a_container_with_the_builds_options(check):
 def test_without_docker_the_hosts_own_apt_is_checked(check):
     assert check("docker*") == []
     assert check("*") == ["Debian packages: no route"]
+
+
+def test_a_builder_is_checked_once_for_all_images(check):
+    builder = LocalHost()
+    first = check("*pip*", builder=builder)
+    assert first == ["Python packages: no route"]
+    assert check("nothing", builder=builder) == first
+    assert check("nothing") == []
