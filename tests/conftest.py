@@ -34,6 +34,11 @@ def lab_addresses() -> tuple[str, ...]:
     return tuple(running_addresses(LAB))
 
 
+def pytest_xdist_auto_num_workers() -> int:
+    """Two more workers than cores, because many tests wait for a subprocess, a socket or the disk."""
+    return (os.cpu_count() or 1) + 2
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Restrict the test's Python sockets to the allowed addresses. libpq is only ever given 127.0.0.1."""
     more = lab_addresses() if item.get_closest_marker("lab") else ()
