@@ -499,8 +499,9 @@ def await_healthy(lab: Lab, deadline: float = HEALTHY) -> None:
 
 
 @pytest.fixture
-def healthy(lab: Lab) -> Lab:
+def healthy(converged: Lab) -> Lab:
     """A cluster in which diagnose finds nothing above a notice."""
+    lab = converged
     try:
         await_healthy(lab, deadline=5)
     except AssertionError:
