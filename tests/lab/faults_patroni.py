@@ -14,7 +14,6 @@ from tests.lab.faults import (
     Make,
     bypass_read_only_root,
     cut,
-    pooler,
     psql,
     replica,
 )
@@ -463,7 +462,6 @@ def stale_connections(lab: Lab) -> str:
     haproxy(f"disable health {server}; set server {server} addr {lab.addresses[replica(lab)]}")
 
     def astray() -> bool:
-        pooler(lab, "haproxy-01", "RECONNECT")
         try:
             with lab.connect("haproxy-01", 6432) as client:
                 row = client.execute("select pg_is_in_recovery()").fetchone()
@@ -471,7 +469,7 @@ def stale_connections(lab: Lab) -> str:
         except Exception:  # noqa: BLE001 (it is between two servers)
             return False
 
-    # RECONNECT alone may leave it with the other proxy's HAProxy, where an earlier fault has sent it
+    # Not RECONNECT: it aborts a server login in progress, after which PgBouncer uses the other proxy's HAProxy
     lab.sh("haproxy-01", "docker restart pgbouncer")
     lab.until(astray, 20, "PgBouncer on a replica")
     haproxy(f"set server {server} addr {lab.addresses[leader]}; enable health {server}")
