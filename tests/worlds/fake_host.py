@@ -71,7 +71,7 @@ def _programs() -> dict[str, Program]:
     return dict(PROGRAMS)
 
 
-@dataclass
+@dataclass(eq=False)
 class FakeHost(Writer):
     """A host whose state is in dictionaries.
 
