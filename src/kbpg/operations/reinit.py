@@ -55,8 +55,8 @@ def reinitialize(site: Site, host: str) -> str:
     else:
         require_safe_to_stop_patroni(site, watch, watch.read_state(site))
         with patroni_stopped(site, host):
-            seen = require_data_replaceable(site, watch, host)
-            site.hosts[host].run(["rm", "-rf", _move_data_aside(site, host)], timeout=REMOVE_TIMEOUT)
+            seen, aside = _move_data_aside(site, watch, host)
+            site.hosts[host].run(["rm", "-rf", aside], timeout=REMOVE_TIMEOUT)
         await_streaming(site, host, clone=seen.leader_size)
     return f"{host} was reinitialized from {seen.single_primary} and is streaming"
 
@@ -79,12 +79,13 @@ def _request_reinitialization(site: Site, watch: ReplicaInspector, host: str) ->
     return False
 
 
-def _move_data_aside(site: Site, host: str) -> str:
-    """Return the new path of the data. Patroni must be stopped, and `require_data_replaceable` checked since."""
+def _move_data_aside(site: Site, watch: ReplicaInspector, host: str) -> tuple[ReplicaState, str]:
+    """Check once more that the data may be replaced; return that state and the new path. Patroni must be stopped."""
     path = host_paths(site.context).pgdata
     aside = f"{path}.broken-{directory_timestamp()}"
+    seen = require_data_replaceable(site, watch, host)
     site.hosts[host].run(["mv", "-T", path, aside])
-    return aside
+    return seen, aside
 
 
 def reinitialize_keeping_old_data(site: Site, host: str) -> str:
@@ -97,8 +98,7 @@ def reinitialize_keeping_old_data(site: Site, host: str) -> str:
     _require_disk_space(seen, keep=True)
     require_safe_to_stop_patroni(site, watch, seen)
     with patroni_stopped(site, host):
-        seen = require_data_replaceable(site, watch, host)
-        aside = _move_data_aside(site, host)
+        seen, aside = _move_data_aside(site, watch, host)
     site.say(f"{host}: the old data is kept in {aside}")
     await_streaming(site, host, clone=seen.leader_size)
     gone = describe_manual_command(site, host, f"rm -rf {aside}")
