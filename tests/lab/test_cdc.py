@@ -7,7 +7,7 @@ import urllib.parse
 from contextlib import contextmanager
 
 import pytest
-from tests.lab.conftest import DB, PROXIES, own_cluster
+from tests.lab.conftest import DB, PROXIES, killed_on_exit, own_cluster
 from tests.lab.faults import psql
 from tests.lab.load import TABLE, writing
 
@@ -194,6 +194,19 @@ def test_a_restore_and_its_undo_are_reported(cluster):
     run(cluster, "restore", "--undo")
     assert "abandoned" in cluster.findings()["slot-lost"]["seen"]
     run(cluster, "slots", "reset", "orders")
+    assert "slot-lost" not in cluster.findings()
+
+
+def test_disaster_recovery_reports_the_slot_as_lost_even_if_apply_all_finishes_it(cluster):
+    run(cluster, "backup")
+    cluster.everywhere("docker ps -aq | xargs -r docker rm -f; rm -rf /opt/keybuzz", DB)
+    with killed_on_exit(cluster.start("restore", "--from-nothing")) as process:
+        assert any(line.startswith("02 patroni") for line in process.stderr)
+    assert "slot orders no longer exists" in cluster.apply().output
+    assert slots(cluster)["orders"]["state"] == "lost"
+    assert "slot-lost" in cluster.findings()
+    run(cluster, "slots", "reset", "orders")
+    await_copies(cluster)
     assert "slot-lost" not in cluster.findings()
 
 

@@ -53,15 +53,23 @@ def is_cluster_initialized(context: Context, facts: Facts) -> bool:
     return False
 
 
-def restore_source_identifier(context: Context, facts: Facts) -> str:
-    """Return the system identifier of the cluster whose backup is being restored; "" for a new, empty cluster.
-
-    The first db host records it, so that every later run resumes that restore.
-    """
+def _restore_record(context: Context, facts: Facts) -> Mapping[str, Any]:
+    """Return the record of an initial restore, from which every later run resumes it; empty if there is none."""
     record, _ = _record_and_data_facts(context.inventory.cluster.base_dir)
-    records = (facts.get_or_none(record, name) for name in context.db_names)
-    found = (str(parse_json_object(each.text).get("restores") or "") for each in records if each)
-    return next((each for each in found if each), "")
+    files = (facts.get_or_none(record, name) for name in context.db_names)
+    records = (parse_json_object(each.text) for each in files if each)
+    return next((each for each in records if each.get("restores")), {})
+
+
+def restore_source_identifier(context: Context, facts: Facts) -> str:
+    """Return the system identifier of the cluster whose backup is being restored; "" for a new, empty cluster."""
+    return str(_restore_record(context, facts).get("restores", ""))
+
+
+def is_disaster_recovery(context: Context, facts: Facts) -> bool:
+    """Return whether the cluster is being initialized from its own backup, and not as a clone or empty."""
+    record = _restore_record(context, facts)
+    return bool(record) and not record.get("clone")
 
 
 class NoExistingCluster(Resource):

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from kbpg.backup.resources.initial_restore import NoInterruptedRestore
+from kbpg.cdc.services.slots import lost_slots_config
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Stage
@@ -28,6 +29,7 @@ from kbpg.resources.identity import (
     RemovedFile,
     initialization_facts,
     is_cluster_initialized,
+    is_disaster_recovery,
     restore_source_identifier,
 )
 from kbpg.resources.image import Images
@@ -208,6 +210,8 @@ def _bootstrap_file(context: Context) -> File:
 
     def render_bootstrap(facts: Facts) -> bytes:
         dynamic = desired_configuration(context, facts)
+        if is_disaster_recovery(context, facts):
+            dynamic |= lost_slots_config(context.inventory)
         values = {
             "inventory": context.inventory,
             "dynamic": dynamic,

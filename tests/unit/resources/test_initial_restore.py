@@ -13,7 +13,7 @@ from kbpg.engine.context import InitialData
 from kbpg.engine.model import Placed
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
-from kbpg.resources.identity import restore_source_identifier
+from kbpg.resources.identity import is_disaster_recovery, restore_source_identifier
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact, FileState
 
@@ -68,6 +68,13 @@ def test_the_data_is_restored_once_and_recorded(first):
     assert first.restore() == first.restore() == "7"
     assert first.commands.count("prepare-bootstrap") == 1
     assert first.change(NoInterruptedRestore(CONTEXT)) is None
+
+
+@pytest.mark.parametrize("source", [None, CONTEXT])
+def test_later_runs_can_tell_disaster_recovery_from_a_clone(first, source):
+    assert not is_disaster_recovery(CONTEXT, knowing(first.facts(), "db-1"))
+    first.restore(source=source)
+    assert is_disaster_recovery(CONTEXT, knowing(first.facts(), "db-1")) == (source is None)
 
 
 def test_one_of_several_clusters_must_be_named(first):

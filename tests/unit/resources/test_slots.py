@@ -8,8 +8,7 @@ from tests.worlds.small_cluster import context, site
 from kbpg.cdc.cluster import slots as cluster
 from kbpg.cdc.cluster.slots import ClusterSlots
 from kbpg.cdc.resources import slots as resource
-from kbpg.cdc.services.slots import NodeSlots, SlotState
-from kbpg.engine.context import InitialData
+from kbpg.cdc.services.slots import NodeSlots, SlotState, lost_slots_config, permanent_slots
 from kbpg.errors import Refused
 
 CONTEXT = context("databases: [{name: keybuzz, slots: [{name: orders}]}]\n")
@@ -17,25 +16,24 @@ WITH_SLOT = NodeSlots({"orders": SlotState("orders", "keybuzz", "pgoutput", Fals
 EMPTY = NodeSlots({}, (1, 5))
 
 
-def fix(monkeypatch, on_primary=EMPTY, initial_data=None):
+def fix(monkeypatch, on_primary=EMPTY):
     """Return the timelines that were registered, and "created" if the slot was."""
     done = []
     monkeypatch.setattr(resource, "read_slots", lambda _: ClusterSlots("db-1", {}, on_primary, {}))
     monkeypatch.setattr(resource, "register_slot", lambda *args: done.append(args[-1]))
     monkeypatch.setattr(resource, "create_slot", lambda *_: done.append("created"))
-    wanted = replace(CONTEXT, initial_data=initial_data)
-    managed = resource.ManagedSlot(wanted, "keybuzz", wanted.inventory.databases[0].slots[0])
+    managed = resource.ManagedSlot(CONTEXT, "keybuzz", CONTEXT.inventory.databases[0].slots[0])
     managed.fix(site("cluster", {}, {}), None)
     return done
 
 
-def test_a_new_cluster_and_a_clone_get_the_slot(monkeypatch):
+def test_a_new_slot_is_registered_before_it_is_created(monkeypatch):
     assert fix(monkeypatch) == [0, "created"]
-    assert fix(monkeypatch, initial_data=InitialData("latest", None, source=CONTEXT)) == [0, "created"]
 
 
-def test_disaster_recovery_registers_the_slot_as_lost(monkeypatch):
-    assert fix(monkeypatch, initial_data=InitialData("latest", None)) == [5]
+@pytest.mark.parametrize("on_primary", [EMPTY, WITH_SLOT])
+def test_a_slot_is_lost_after_disaster_recovery_even_if_something_has_recreated_it(on_primary):
+    assert on_primary.why_lost(permanent_slots(lost_slots_config(CONTEXT.inventory))["orders"])
 
 
 def test_a_slot_that_the_replicas_do_not_have_is_not_taken_over(monkeypatch):

@@ -62,7 +62,8 @@ class RestoredData(ClusterRecord):
             self._remove_container(site)
             raise
         self._remove_container(site)
-        self._write_record(site, "", restores=identifier, restored=self._description)
+        clone = self._initial.source is not None
+        self._write_record(site, "", restores=identifier, restored=self._description, clone=clone)
 
     def _start_container(self, site: Site) -> None:
         directory = source_config_directory(site.context)

@@ -60,12 +60,6 @@ class ManagedSlot(Resource):
             raise Refused(
                 f"slot {slot.name} already exists, but is not a permanent slot of Patroni", hint=drop
             )
-        initial = self._context.initial_data
-        if initial and not initial.source:
-            # Disaster recovery: the consumer's position was lost with the old cluster
-            register_slot(site, found, slot, found.on_primary.timelines[-1])
-            site.say(f"slot {slot.name} is not in backups; recreate it with kbpg slots reset {slot.name}")
-            return
         if not entry:
             register_slot(site, found, slot, NOT_CREATED_YET)
         create_slot(site, slot)

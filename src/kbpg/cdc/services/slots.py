@@ -12,11 +12,14 @@ from typing import Any
 
 from kbpg.engine.facts import SqlFact
 from kbpg.hosts.sql import Login
+from kbpg.inventory.model import Inventory
 from kbpg.migration.agent import UPGRADE
 
 TIMELINE_KEY = "kbpg_timeline"
 """The timeline on which kbpg created the slot; also in templates/patroni/patches/logical-slots.patch."""
 NOT_CREATED_YET = 0
+LOST_WITH_CLUSTER = -1
+"""After disaster recovery. No history has this timeline, so the slot counts as lost until it is reset."""
 
 
 @dataclass(frozen=True)
@@ -29,8 +32,21 @@ class PermanentSlot:
     timeline: int | None
 
     def config_patch(self, timeline: int) -> dict[str, Any]:
-        entry = {"type": "logical", "database": self.database, "plugin": self.plugin, TIMELINE_KEY: timeline}
-        return {"slots": {self.name: entry}}
+        return {"slots": {self.name: _config_entry(self.database, self.plugin, timeline)}}
+
+
+def _config_entry(database: str, plugin: str, timeline: int) -> dict[str, Any]:
+    return {"type": "logical", "database": database, "plugin": plugin, TIMELINE_KEY: timeline}
+
+
+def lost_slots_config(inventory: Inventory) -> dict[str, Any]:
+    """Return the configuration that marks the inventory's slots as lost: backups do not contain slots."""
+    slots = {
+        slot.name: _config_entry(database.name, slot.plugin, LOST_WITH_CLUSTER)
+        for database in inventory.databases
+        for slot in database.slots
+    }
+    return {"slots": slots} if slots else {}
 
 
 def permanent_slots(config: Mapping[str, Any]) -> dict[str, PermanentSlot]:
