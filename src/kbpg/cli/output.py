@@ -297,9 +297,10 @@ URI_KIND_LABELS = {
 def format_apply_summary(report: Report, context: Context, seconds: float, *, whole: bool) -> list[Line]:
     """Return the summary of a successful apply; `whole` means that all steps ran."""
     lines = [Line(), *format_step_timings(report, seconds)]
-    if not report.outcomes_with_status(Status.CHANGED):
+    changed = report.outcomes_with_status(Status.CHANGED)
+    if not changed:
         lines.append(Line("no changes were needed", Style.GOOD))
-    if context.limit:
+    if changed or context.limit:
         lines += [Line(f"note: {text}", Style.QUIET) for text in notes_of_unchanged_resources(report)]
     if not whole:
         return lines
