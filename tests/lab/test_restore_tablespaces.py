@@ -68,3 +68,19 @@ def test_tablespaces_created_before_and_after_the_backup_are_restored(mounted):
         cluster.insert(table, 4)
     assert_rows_on_every_node(cluster, tables, [1, 2, 4])
     assert cluster.restored_rows(tables[0], cluster.back_up("--full")) == [1, 2, 4]
+
+
+def test_reinit_clones_a_replica_whose_tablespace_outlived_its_data_directory(mounted):
+    cluster, lab = mounted, mounted.lab
+    cluster.sql(f"create tablespace early location '{MOUNT}/early'")
+    tables = [cluster.create_table(1, tablespace="early")]
+    assert_rows_on_every_node(cluster, tables, [1])
+    host = cluster.replicas()[0]
+    lab.sh(host, "docker stop patroni && rm -rf /opt/keybuzz/postgres/data/pgdata && docker start patroni")
+    failing = "docker logs patroni 2>&1 | grep 'exists but is not empty' || true"
+    lab.until(lambda: lab.sh(host, failing).strip(), 60, "a failed clone")
+
+    assert f"{MOUNT}/early.broken-" in cluster.ok("reinit", host, "--yes").output
+    cluster.insert(tables[0], 2)
+    assert_rows_on_every_node(cluster, tables, [1, 2])
+    assert lab.sh(host, f"ls {MOUNT}/early.broken-*").startswith("PG_")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -22,6 +23,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.host import format_ssh_command
+from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
 from kbpg.resources.container import read_log_tail
 from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
@@ -33,7 +35,6 @@ CLONE_BASE_TIMEOUT = 180.0
 """Seconds for Patroni to start, clone and catch up, in addition to the time that depends on the data size."""
 IDLE_TIMEOUT = 5.0
 """Seconds for Patroni to finish another task, before it is stopped instead."""
-REMOVE_TIMEOUT = 3600.0
 
 
 def reinitialize(site: Site, host: str) -> str:
@@ -48,15 +49,18 @@ def reinitialize(site: Site, host: str) -> str:
         return reinitialize_keeping_old_data(site, host)
     _require_disk_space(seen, keep=False)
     site.say(f"{host}: Patroni is cloning {seen.single_primary}, {seen.leader_size >> 20} MB")
-    if _request_reinitialization(site, watch, host):
+    # Patroni finds tablespaces through the data directory, which an interrupted clone does not leave
+    hidden_tablespaces = not seen.identifier and read_tablespace_locations(site, seen.single_primary)
+    if not hidden_tablespaces and _request_reinitialization(site, watch, host):
         node = site.facts.get_or_none(watch.node, host)
         # Patroni responds before it starts, so the old data may still be streaming
         await_streaming(site, host, clone=seen.leader_size, former=node.started if node else "")
     else:
         require_safe_to_stop_patroni(site, watch, watch.read_state(site))
         with patroni_stopped(site, host):
-            seen, aside = _move_data_aside(site, watch, host)
-            site.hosts[host].run(["rm", "-rf", aside], timeout=REMOVE_TIMEOUT)
+            seen, kept = _make_room_for_clone(site, watch, host, keep=False)
+        if kept:
+            site.say(f"{host}: tablespace files of other data are kept in {', '.join(kept)}")
         await_streaming(site, host, clone=seen.leader_size)
     return f"{host} was reinitialized from {seen.single_primary} and is streaming"
 
@@ -79,13 +83,27 @@ def _request_reinitialization(site: Site, watch: ReplicaInspector, host: str) ->
     return False
 
 
-def _move_data_aside(site: Site, watch: ReplicaInspector, host: str) -> tuple[ReplicaState, str]:
-    """Check once more that the data may be replaced; return that state and the new path. Patroni must be stopped."""
-    path = host_paths(site.context).pgdata
+def _make_room_for_clone(
+    site: Site, watch: ReplicaInspector, host: str, *, keep: bool
+) -> tuple[ReplicaState, list[str]]:
+    """Check once more that the data may be replaced, then move it aside or remove it. Patroni must be stopped.
+
+    Returns the checked state and the directories that are kept. The data directory goes first, so that an
+    interruption cannot leave a replica that starts without its tablespaces.
+    """
+    path, inventory = host_paths(site.context).pgdata, site.context.inventory
     aside = f"{path}.broken-{directory_timestamp()}"
     seen = require_data_replaceable(site, watch, host)
+    needed = read_tablespace_locations(site, seen.single_primary)
+    if needed:
+        site.hosts[host].run(["mkdir", "-p", path])  # Patroni removes it after every failed clone
     site.hosts[host].run(["mv", "-T", path, aside])
-    return seen, aside
+    mounts, version = inventory.postgresql.mounts, inventory.versions.postgresql
+    kept = clear_tablespaces(site.hosts[host], aside, needed, mounts, version=version, keep=keep)
+    if keep:
+        return seen, [aside, *kept]
+    site.hosts[host].run(["rm", "-rf", aside], timeout=FILE_OPERATION_TIMEOUT)
+    return seen, kept
 
 
 def reinitialize_keeping_old_data(site: Site, host: str) -> str:
@@ -98,10 +116,10 @@ def reinitialize_keeping_old_data(site: Site, host: str) -> str:
     _require_disk_space(seen, keep=True)
     require_safe_to_stop_patroni(site, watch, seen)
     with patroni_stopped(site, host):
-        seen, aside = _move_data_aside(site, watch, host)
-    site.say(f"{host}: the old data is kept in {aside}")
+        seen, kept = _make_room_for_clone(site, watch, host, keep=True)
+    site.say(f"{host}: the old data is kept in {', '.join(kept)}")
     await_streaming(site, host, clone=seen.leader_size)
-    gone = describe_manual_command(site, host, f"rm -rf {aside}")
+    gone = describe_manual_command(site, host, shlex.join(["rm", "-rf", *kept]))
     return (
         f"{host} was reinitialized from {seen.single_primary}; "
         f"to remove the old data when no longer needed: {gone}"
