@@ -236,4 +236,5 @@ def test_a_removed_slot_is_kept_until_it_is_dropped(cluster):
     run(cluster, "slots", "drop", "orders")
     cluster.apply()
     assert on_primary(cluster, "show wal_level") == "replica"
+    assert on_primary(cluster, "show hot_standby_feedback") == "off"
     assert slots(cluster) == {}

@@ -353,6 +353,9 @@ def _replication_parameters(
         "wal_level": "logical" if logical else "replica",
         "max_wal_senders": senders,
         "max_replication_slots": senders,
+        # Patroni turns it on for logical slots, but not on a new replica whose first start overlaps an HA cycle
+        # (`set_enforce_hot_standby_feedback`, patroni/postgresql/__init__.py)
+        **({"hot_standby_feedback": "on"} if slots else {}),
     }
 
 

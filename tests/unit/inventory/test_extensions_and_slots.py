@@ -63,6 +63,11 @@ def test_a_slot_keeps_its_settings_after_it_has_left_the_inventory():
     assert parameters(context(), slots=["a"]) == listed
 
 
+def test_only_slots_turn_on_standby_feedback():
+    assert parameters(context(), slots=["a"])["hot_standby_feedback"] == "on"
+    assert "hot_standby_feedback" not in parameters(context())
+
+
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
