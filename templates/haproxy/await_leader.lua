@@ -40,6 +40,18 @@ core.register_action("await_leader", { "tcp-req" }, function(txn, patience)
     end
 end, 1)
 
+-- Close the connection of another proxy's PgBouncer, but not right after the primary was lost. If that PgBouncer had
+-- its sessions here, its clients are reconnecting then, and they are queued only while no login has failed.
+local RECONNECTING = 3 -- seconds, which HAProxy counts in whole numbers
+
+core.register_action("send_back", { "tcp-req" }, function(txn)
+    local ends = core.now().sec + RECONNECTING - core.backends.primary:get_stats()["lastchg"]
+    while waits(txn, ends) do
+        core.msleep(PAUSE)
+    end
+    return act.DENY
+end)
+
 -- If the primary is marked down before it has answered a login, the client waits too. It is disconnected once there
 -- is a new primary, so that its next attempt succeeds. Without a filter, HAProxy 3.0 leaves such a client connected
 -- forever: process_stream in stream.c records the channel flags only after closing the server side.

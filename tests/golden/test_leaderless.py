@@ -96,6 +96,10 @@ def test_the_pgbouncer_of_another_proxy_is_admitted_only_with_a_primary(proxy: P
     assert proxy.ask("from_the_other_proxy") == ["", "N"]
 
 
+def test_the_pgbouncer_of_another_proxy_can_queue_its_clients_before_it_is_sent_back(proxy: Proxy) -> None:
+    assert proxy.ask("from_the_other_proxy_after_a_loss") == [True, ""]
+
+
 def test_proxy_that_reaches_no_node_rejects_clients_quickly(proxy: Proxy) -> None:
     assert proxy.ask("cut_off") < 1
 

@@ -101,6 +101,29 @@ def test_clients_can_log_in_while_there_is_no_primary(converged: Lab) -> None:
         converged.await_streaming(180)
 
 
+def test_clients_wait_for_a_failover_when_their_pgbouncer_uses_the_other_proxy(converged: Lab) -> None:
+    lab, proxy = converged, PROXIES[0]
+    lab.await_streaming(60)
+    lab.sh(proxy, "docker restart pgbouncer && docker stop haproxy")
+    try:
+        assert lab.one(proxy, 6432, "select 1") == 1
+    finally:
+        lab.sh(proxy, "docker start haproxy")
+    leader = lab.leader()
+    with writing(lab, clients=4) as load:
+        assert "pgbouncer-remote" in findings(lab)
+        load.reset()
+        power(leader, "kill")
+        try:
+            load.keep_writing_for(LEADERLESS)
+            seen = load.stop()
+        finally:
+            power(leader, "start")
+            lab.await_streaming(180)
+    assert seen.lost == 0
+    assert max(len(client.errors) for client in load.clients) <= 1, seen.errors
+
+
 def test_leftover_advisory_lock_is_reported_and_released_by_reconnect(converged: Lab) -> None:
     with converged.connect(PROXIES[0], 6432, admin=True) as client:
         ask(client, "select pg_advisory_lock(4711)")

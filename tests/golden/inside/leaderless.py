@@ -219,6 +219,25 @@ def from_the_other_proxy():
     return [without.decode(), until(lambda: answered((OTHER_PROXY, 0))).decode()]
 
 
+def from_the_other_proxy_after_a_loss():
+    """Return whether its login waits right after the primary was lost, and the response once there is a new one."""
+    patronis()
+    says[NODES[0]] = (200, "primary")
+    until(lambda: answered((OTHER_PROXY, 0)))
+    with socket.create_connection((PROXY, 5432), DEADLINE, (OTHER_PROXY, 0)) as session:
+        session.sendall(SSL_REQUEST)
+        assert session.recv(1) == b"N"
+        says[NODES[0]] = (503, "primary")
+        with contextlib.suppress(ConnectionError):
+            session.recv(1)
+    with ThreadPoolExecutor() as pool:
+        login = pool.submit(answered, (OTHER_PROXY, 0))
+        time.sleep(0.5)
+        waited = not login.done()
+        says[NODES[0]] = (200, "primary")
+        return [waited, login.result().decode()]
+
+
 def ended():
     """Return the seconds until HAProxy closes a login for which it has no primary."""
     began = time.monotonic()
