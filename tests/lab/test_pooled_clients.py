@@ -113,12 +113,12 @@ def test_clients_wait_for_a_failover_when_their_pgbouncer_uses_the_other_proxy(c
     with writing(lab, clients=4) as load:
         assert "pgbouncer-remote" in findings(lab)
         load.reset()
-        power(leader, "kill")
+        power(leader, "pause")  # the sessions stay open until HAProxy closes them
         try:
             load.keep_writing_for(LEADERLESS)
             seen = load.stop()
         finally:
-            power(leader, "start")
+            power(leader, "unpause")
             lab.await_streaming(180)
     assert seen.lost == 0
     assert max(len(client.errors) for client in load.clients) <= 1, seen.errors
