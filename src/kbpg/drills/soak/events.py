@@ -10,7 +10,7 @@ from psycopg.sql import SQL
 
 from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import host_faults
-from kbpg.drills.soak import checks, cluster, inventory_changes
+from kbpg.drills.soak import checks, cluster, inventory_changes, logical_slot
 from kbpg.drills.soak.ledger import Cutover, format_timestamp
 from kbpg.drills.soak.state import Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
@@ -178,6 +178,16 @@ def _upgrade_and_undo(soak: Soak, random: Random) -> str:
 def _skip_reason_without_upgrade(inventory: Inventory, lab: bool) -> str:
     if inventory.versions.postgresql == max(SUPPORTED_POSTGRESQL):
         return "there is no newer major version"
+    return _skip_reason_without_logical_wal(inventory)
+
+
+def _skip_reason_for_slots(inventory: Inventory, lab: bool) -> str:
+    if not lab:
+        return "it would change hot_standby_feedback, and create a slot in the application's database"
+    return _skip_reason_without_logical_wal(inventory)
+
+
+def _skip_reason_without_logical_wal(inventory: Inventory) -> str:
     logical = inventory.postgresql.parameters.get("wal_level") == "logical"
     return "" if logical else "the inventory does not set wal_level: logical"
 
@@ -246,5 +256,12 @@ EVENTS = (
         needs_healthy=True,
         needs_repository=True,
         unavailable=inventory_changes.skip_reason_for_shrinking,
+    ),
+    Event(
+        "logical-slot",
+        logical_slot.use_slot_across_switchovers,
+        needs_healthy=True,
+        needs_repository=True,
+        unavailable=_skip_reason_for_slots,
     ),
 )

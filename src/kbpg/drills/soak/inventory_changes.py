@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import Any
 
@@ -42,15 +43,22 @@ def skip_reason_for_shrinking(inventory: Inventory, lab: bool) -> str:
 
 
 def _apply_and_revert(soak: Soak, change: Callable[[Any], object]) -> None:
+    with changed_inventory(soak, change):
+        soak.clients.await_commits()
+
+
+@contextmanager
+def changed_inventory(soak: Soak, change: Callable[[Any], object]) -> Iterator[str]:
+    """Apply a changed copy of the inventory and yield its path. Unless that fails, apply the inventory again."""
     inventory = soak.ground.context.inventory
     root, _ = parse_yaml(read_inventory_bytes(inventory.path))
     copy = inventory.directory / COPY_NAME
     copy.write_text(json.dumps(change(root.value)), encoding="utf-8")
     try:
         soak.kbpg("--inventory", str(copy), "apply-all")
+        yield str(copy)
     finally:
         copy.unlink()
-    soak.clients.await_commits()
     soak.kbpg("apply-all")
     soak.reload_credentials()
     checks.check_live_rows(soak)
