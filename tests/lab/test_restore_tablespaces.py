@@ -84,3 +84,27 @@ def test_reinit_clones_a_replica_whose_tablespace_outlived_its_data_directory(mo
     cluster.insert(tables[0], 2)
     assert_rows_on_every_node(cluster, tables, [1, 2])
     assert lab.sh(host, f"ls {MOUNT}/early.broken-*").startswith("PG_")
+
+
+def test_reinit_refuses_a_clone_that_does_not_fit_on_the_file_system_of_a_tablespace(mounted):
+    cluster, lab = mounted, mounted.lab
+    host = cluster.replicas()[0]
+    lab.sh(host, f"mount -t tmpfs -o size=64m,uid=999,gid=999,mode=700 tmpfs {MOUNT}/early")
+    try:
+        lab.sh(host, "docker restart patroni")  # a running container does not see the new mount
+        lab.await_streaming(90)
+        cluster.sql(f"create tablespace early location '{MOUNT}/early'")
+        tables = [cluster.create_table(1, tablespace="early")]
+        assert_rows_on_every_node(cluster, tables, [1])
+
+        ran = cluster.run("reinit", host, "--yes")
+        assert ran.code == 1, ran.output
+        assert f"available on {host} at {MOUNT}/early" in " ".join(ran.err.split())
+        assert_rows_on_every_node(cluster, tables, [1])
+
+        lab.sh(host, f"mount -o remount,size=512m {MOUNT}/early")
+        cluster.ok("reinit", host, "--yes")
+        cluster.insert(tables[0], 2)
+        assert_rows_on_every_node(cluster, tables, [1, 2])
+    finally:
+        lab.sh(host, f"umount --lazy {MOUNT}/early")

@@ -8,15 +8,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.patroni_change import OutcomeUnknown, request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients, pause_time_limit
-from kbpg.cluster.replicas import MIN_CLONE_RATE, RoomFact
+from kbpg.cluster.replicas import MIN_CLONE_RATE
 from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
-from kbpg.services.layout import host_paths
 from kbpg.services.patroni import CLONING_STATE, RESTORING_STATES, NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RowsFact
 
@@ -69,7 +69,7 @@ class CloneAwareTimeout(WaitTimeout):
 
     def _extend_for_restore(self, host: str) -> None:
         """Extend the timeout, unless the host's data has shrunk, which means that its last attempt failed."""
-        size = self._data_directory_size(host)
+        size = read_data_size(self._site, host)
         if size < self._restored:
             return
         self._restored = size
@@ -83,7 +83,7 @@ class CloneAwareTimeout(WaitTimeout):
         except NotKnown:
             return
         if self._size is None:
-            self._size = self._data_directory_size(leader)
+            self._size = read_data_size(self._site, leader)
         most = self._after + self._size / MIN_CLONE_RATE
         now = time.monotonic()
         waited = now - self._began
@@ -93,12 +93,6 @@ class CloneAwareTimeout(WaitTimeout):
             verb = "is" if len(cloned) == 1 else "are"
             what = f"{', '.join(cloned)} {verb} cloning {leader}, {self._size >> 20} MB"
             self._site.say(f"{what}: waiting up to {max(most - waited, 0) / 60:.0f} more minutes")
-
-    def _data_directory_size(self, leader: str) -> int:
-        """Return the size in bytes of a host's data directory, or 0 if unknown."""
-        paths = host_paths(self._site.context)
-        room = RoomFact(paths.data_mount, paths.pgdata)
-        return (self._site.refresh_facts({leader: (room,)}).get_or_none(room, leader) or (0, 0))[0]
 
 
 # --- Waiting for pg_rewind before Patroni is stopped ---

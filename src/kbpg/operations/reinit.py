@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
+from kbpg.cluster.clone_size import read_clone_by_file_system
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change
 from kbpg.cluster.replicas import (
     MIN_CLONE_RATE,
@@ -47,21 +48,21 @@ def reinitialize(site: Site, host: str) -> str:
     seen = require_data_replaceable(site, watch, host)
     if site.facts.get_or_none(watch.node, host) is None:
         return reinitialize_keeping_old_data(site, host)
-    _require_disk_space(seen, keep=False)
-    site.say(f"{host}: Patroni is cloning {seen.single_primary}, {seen.leader_size >> 20} MB")
+    size = _require_disk_space(site, seen, keep=False)
+    site.say(f"{host}: Patroni is cloning {seen.single_primary}, {size >> 20} MB")
     # Patroni finds tablespaces through the data directory, which an interrupted clone does not leave
     hidden_tablespaces = not seen.identifier and read_tablespace_locations(site, seen.single_primary)
     if not hidden_tablespaces and _request_reinitialization(site, watch, host):
         node = site.facts.get_or_none(watch.node, host)
         # Patroni responds before it starts, so the old data may still be streaming
-        await_streaming(site, host, clone=seen.leader_size, former=node.started if node else "")
+        await_streaming(site, host, clone=size, former=node.started if node else "")
     else:
         require_safe_to_stop_patroni(site, watch, watch.read_state(site))
         with patroni_stopped(site, host):
             seen, kept = _make_room_for_clone(site, watch, host, keep=False)
         if kept:
             site.say(f"{host}: tablespace files of other data are kept in {', '.join(kept)}")
-        await_streaming(site, host, clone=seen.leader_size)
+        await_streaming(site, host, clone=size)
     return f"{host} was reinitialized from {seen.single_primary} and is streaming"
 
 
@@ -113,12 +114,12 @@ def reinitialize_keeping_old_data(site: Site, host: str) -> str:
     """
     watch = ReplicaInspector(site.context, host)
     seen = require_data_replaceable(site, watch, host)
-    _require_disk_space(seen, keep=True)
+    size = _require_disk_space(site, seen, keep=True)
     require_safe_to_stop_patroni(site, watch, seen)
     with patroni_stopped(site, host):
         seen, kept = _make_room_for_clone(site, watch, host, keep=True)
     site.say(f"{host}: the old data is kept in {', '.join(kept)}")
-    await_streaming(site, host, clone=seen.leader_size)
+    await_streaming(site, host, clone=size)
     gone = describe_manual_command(site, host, shlex.join(["rm", "-rf", *kept]))
     return (
         f"{host} was reinitialized from {seen.single_primary}; "
@@ -196,13 +197,17 @@ def describe_manual_command(site: Site, host: str, command: str) -> str:
     return format_ssh_command(host, str(found.address), inventory.ssh_settings_for(found), command)
 
 
-def _require_disk_space(seen: ReplicaState, *, keep: bool) -> None:
-    if why := check_disk_space_for_clone(seen, keep=keep):
-        raise Refused(
-            f"cannot clone the primary: {why}",
-            hint=f"make {disk_space_for_clone(seen.leader_size) >> 20} MB available on {seen.host}, then "
-            "kbpg diagnose --repair",
-        )
+def _require_disk_space(site: Site, seen: ReplicaState, *, keep: bool) -> int:
+    """Return the size of a clone in bytes. Raises `Refused` if a file system is too small for its part."""
+    shares = read_clone_by_file_system(site, seen)
+    for path, share in shares.items():
+        if why := check_disk_space_for_clone(share, keep=keep):
+            raise Refused(
+                f"cannot clone the primary: {why}",
+                hint=f"make {disk_space_for_clone(share.leader_size) >> 20} MB available on {seen.host} "
+                f"at {path}, then kbpg diagnose --repair",
+            )
+    return sum(share.leader_size for share in shares.values())
 
 
 def require_safe_to_stop_patroni(site: Site, watch: ReplicaInspector, seen: ReplicaState) -> None:

@@ -21,7 +21,6 @@ from kbpg.backup.operations.restore_placement import (
     add_placeholder_if_disk_full,
     has_placeholder,
     hosts_with_placeholder,
-    read_disk_space,
     remove_placeholder,
     run_agent_with_patroni_stopped,
 )
@@ -34,6 +33,7 @@ from kbpg.backup.services.restore_state import (
     cutovers_by_host,
     find_unfinished_restore,
 )
+from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import find_primary
@@ -546,7 +546,7 @@ REWIND_TIMEOUT = 60.0
 def _await_replicas(site: Site) -> None:
     """Wait until every replica without a placeholder is streaming. Raises `Refused`, `NotConverged`, `HostError`."""
     leading = find_primary(site)
-    size, idle = read_disk_space(site, leading).data, hosts_with_placeholder(site)
+    size, idle = read_data_size(site, leading), hosts_with_placeholder(site)
     since = time.monotonic()
     for name in (name for name in site.context.db_names if name != leading and name in site.hosts):
         if name in idle:

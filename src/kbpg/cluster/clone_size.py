@@ -1,0 +1,120 @@
+"""Measure a clone: the data directory and its tablespaces, which may be on other file systems."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from kbpg.cluster.replicas import ReplicaState, RoomFact
+from kbpg.engine.facts import NotKnown, ShellFact
+from kbpg.engine.model import Site
+from kbpg.errors import HostError
+from kbpg.hosts.host import Output
+from kbpg.services.layout import host_paths
+
+
+@dataclass(frozen=True)
+class TablespaceSizesFact(ShellFact[dict[str, int]]):
+    """The size in bytes of each tablespace that a data directory links to, by location."""
+
+    pgdata: str
+    version: int
+    live = True
+
+    @property
+    def key(self) -> str:
+        return f"tablespace sizes:{self.pgdata}"
+
+    @property
+    def script(self) -> str:
+        return (
+            f'for link in {shlex.quote(self.pgdata)}/pg_tblspc/*; do [ -L "$link" ] || continue; '
+            f'size=$(du -skc "$link"/PG_{self.version}_* 2>/dev/null | tail -n 1 | cut -f1); '
+            """printf '%s %s\\n' "$size" "$(readlink "$link")"; done"""
+        )
+
+    def parse(self, output: Output) -> dict[str, int]:
+        rows = [line.partition(" ") for line in output.stdout.splitlines()]
+        if not all(size.isdigit() for size, _, _ in rows):
+            raise NotKnown(f"could not read the size of the tablespaces: {output.stderr.strip()}")
+        return {location: int(size) << 10 for size, _, location in rows}
+
+
+@dataclass(frozen=True)
+class FileSystemFact(ShellFact[tuple[int, int]]):
+    """The device number and the free bytes of the file system on which `path` is, or would be created."""
+
+    path: str
+    live = True
+
+    @property
+    def key(self) -> str:
+        return f"file system:{self.path}"
+
+    @property
+    def script(self) -> str:
+        return (
+            f'path={shlex.quote(self.path)}; until [ -e "$path" ]; do path=$(dirname "$path"); done; '
+            """stat -Lc %d "$path"; stat -fc '%a %S' "$path" """
+        )
+
+    def parse(self, output: Output) -> tuple[int, int]:
+        words = output.stdout.split()
+        if len(words) != 3 or not all(word.isdigit() for word in words):
+            raise NotKnown(f"could not read the free space at {self.path}: {output.stderr.strip()}")
+        return int(words[0]), int(words[1]) * int(words[2])
+
+
+def read_data_size(site: Site, host: str) -> int:
+    """Return the size in bytes of a host's data, including tablespaces. What cannot be read counts as 0."""
+    paths = host_paths(site.context)
+    directory, tablespaces = RoomFact(paths.data_mount, paths.pgdata), _tablespace_sizes_fact(site)
+    mounted = bool(site.context.inventory.postgresql.mounts)
+    facts = site.refresh_facts({host: (directory, tablespaces) if mounted else (directory,)})
+    sizes = facts.get_or_none(tablespaces, host) if mounted else None
+    return (facts.get_or_none(directory, host) or (0, 0))[0] + sum((sizes or {}).values())
+
+
+def read_clone_by_file_system(site: Site, seen: ReplicaState) -> dict[str, ReplicaState]:
+    """Return `seen` with the sizes for each file system that a clone writes to, by a path on it.
+
+    Raises `HostError`.
+    """
+    data_mount = host_paths(site.context).data_mount
+    if not site.context.inventory.postgresql.mounts:
+        return {data_mount: seen}
+    sizes, asked = _tablespace_sizes_fact(site), seen.single_primary
+    try:
+        on_primary = site.refresh_facts({asked: (sizes,)}).get(sizes, asked)
+        asked, disks = seen.host, [FileSystemFact(path) for path in (data_mount, *on_primary)]
+        facts = site.refresh_facts({asked: (sizes, *disks)})
+        file_systems = {disk.path: facts.get(disk, asked) for disk in disks}
+        return group_by_file_system(seen, data_mount, on_primary, facts.get(sizes, asked), file_systems)
+    except NotKnown as unknown:
+        raise HostError(asked, unknown.reason, hint="kbpg diagnose") from None
+
+
+def group_by_file_system(
+    seen: ReplicaState,
+    data_mount: str,
+    on_primary: Mapping[str, int],
+    on_replica: Mapping[str, int],
+    file_systems: Mapping[str, tuple[int, int]],
+) -> dict[str, ReplicaState]:
+    """Add each tablespace's sizes to those of the replica's file system that will hold it."""
+    first_paths, shares = {file_systems[data_mount][0]: data_mount}, {data_mount: seen}
+    for location, size in on_primary.items():
+        if not size:
+            continue
+        device, free = file_systems[location]
+        path = first_paths.setdefault(device, location)
+        share = shares.get(path) or replace(seen, size=0, leader_size=0, free=free)
+        shares[path] = replace(
+            share, size=share.size + on_replica.get(location, 0), leader_size=share.leader_size + size
+        )
+    return shares
+
+
+def _tablespace_sizes_fact(site: Site) -> TablespaceSizesFact:
+    return TablespaceSizesFact(host_paths(site.context).pgdata, site.context.inventory.versions.postgresql)
