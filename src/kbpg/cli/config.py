@@ -168,9 +168,7 @@ class _SettingsUpdate:
 
     def _report_rollback(self, applied: ApplyResult, *, as_json: bool) -> int:
         self._console.stop_spinner()
-        self._console.log(output.format_failed_outcomes(applied.report.outcomes_with_status(Status.FAILED)))
-        if applied.back and applied.back.has_failures:
-            self._console.log(output.format_failed_outcomes(applied.back.outcomes_with_status(Status.FAILED)))
+        self._console.log(format_failures(applied))
         self._console.log(
             [
                 Line(),
@@ -237,6 +235,15 @@ def ineffective_setting_warnings(inventory: Inventory, wanted: Sequence[SettingC
         f"{lag} has no effect with synchronous: {inventory.cluster.synchronous}: "
         "the synchronous standbys' quorum decides which replica is promoted"
     ]
+
+
+def format_failures(applied: ApplyResult) -> list[Line]:
+    """Return why the change failed, and why its rollback failed if that was for another reason."""
+    change, rollback = (
+        output.format_failed_outcomes(report.outcomes_with_status(Status.FAILED)) if report else []
+        for report in (applied.report, applied.back)
+    )
+    return change if rollback == change else [*change, *rollback]
 
 
 def format_state_after_failure(applied: ApplyResult, edited: Edit, apply_all: str) -> list[Line]:

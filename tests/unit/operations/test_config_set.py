@@ -22,7 +22,7 @@ from tests.worlds.small_cluster import (
     step,
 )
 
-from kbpg.cli.config import ineffective_setting_warnings
+from kbpg.cli.config import format_failures, ineffective_setting_warnings
 from kbpg.engine.compare import Comparison, Report, ResourceOutcome
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Status
@@ -513,3 +513,10 @@ def test_setting_change_is_shown_with_its_value() -> None:
 def test_maximum_lag_warns_only_with_synchronous_replication(words: list[str], mode: str, told: bool) -> None:
     inventory = parse(f"cluster: {{name: kb, synchronous: '{mode}'}}\n{HOSTS}", "i.yaml")
     assert bool(ineffective_setting_warnings(inventory, parse_assignments(words))) is told
+
+
+@pytest.mark.parametrize(("in_rollback", "printed"), [("a", ["a"]), ("b", ["a", "b"])])
+def test_a_failure_that_the_rollback_repeats_is_printed_once(in_rollback, printed):
+    change, rollback = (Report([outcome(name, Status.FAILED)]) for name in ("a", in_rollback))
+    lines = format_failures(config.ApplyResult(change, rollback))
+    assert [line.text.split(" · ")[-1] for line in lines if " · " in line.text] == printed
