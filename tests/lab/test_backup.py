@@ -321,13 +321,17 @@ def test_primary_loses_power_during_the_cutover(lab: Lab, backed: Path, tenths: 
 
 
 ROOM = 240
-"""MiB of free disk space: less than a restore requires for the smallest copy."""
+"""The most MiB of free disk space: less than a restore requires for the smallest copy."""
+WAL_KEPT = 130
+"""MiB of WAL that no checkpoint removes. More than that does not count as data, because it can become free space."""
 DATA = "/opt/keybuzz/postgres/data"
 _SMALL = f"""
 set -e
 docker stop --time 60 patroni pgbackrest
 mkdir -p {DATA}.small
-mount -t tmpfs -o size=$(($(du -sm {DATA} | cut -f1) + {ROOM}))m tmpfs {DATA}.small
+data=$(du -sm --exclude=pg_wal {DATA} | cut -f1)
+wal=$(du -sm {DATA}/pgdata/pg_wal | cut -f1)
+mount -t tmpfs -o size=$((data + (wal < {WAL_KEPT} ? wal : {WAL_KEPT}) + {ROOM}))m tmpfs {DATA}.small
 cp -a {DATA}/. {DATA}.small/
 chown --reference={DATA} {DATA}.small
 chmod --reference={DATA} {DATA}.small
@@ -348,7 +352,7 @@ docker start patroni pgbackrest"""
 def little_wal(settings: dict[str, Any]) -> None:
     """Limit PostgreSQL's WAL to what fits into `ROOM`, as kbpg does for a disk that it knows to be small."""
     backing_up(settings)
-    sizes = {"max_wal_size": "64MB", "min_wal_size": "32MB", "wal_keep_size": "130MB"}
+    sizes = {"max_wal_size": "64MB", "min_wal_size": "32MB", "wal_keep_size": f"{WAL_KEPT}MB"}
     settings["postgresql"]["parameters"] = sizes
 
 
@@ -406,8 +410,8 @@ def test_there_and_back_where_no_disk_has_room_for_the_data_twice(
     assert "restore --discard" in lab.kbpg("plan", inventory=small_disks).output
     undone = done(lab, small_disks, "restore", "--undo", "--yes")
     assert names(lab) == {"old", "new"}
-    # The restored data has little WAL, so a clone fits next to it if the disk was sized for much more
-    assert streaming(lab) == ["streaming"] * (1 if "no disk space for a clone" in undone.output else 2)
+    assert "no disk space for a clone" in undone.output
+    assert streaming(lab) == ["streaming"]
     done(lab, small_disks, "restore", "--discard", "--yes")
     lab.await_streaming(60)
     assert {text.strip() for text in lab.everywhere(f"ls {DATA}", DB).values()} == {"pgdata"}
