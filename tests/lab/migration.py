@@ -7,7 +7,7 @@ import json
 import subprocess
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import psycopg
@@ -57,6 +57,7 @@ class Writers:
         """The ids of the order and the event, by client and number."""
         self.errors, self.longest, self.longest_at = [], 0.0, 0.0
         self._last = dict.fromkeys(clients, time.monotonic())
+        self._committing = {each: threading.Lock() for each in clients}
         self._threads = [threading.Thread(target=self._write, args=(each,), daemon=True) for each in clients]
         for thread in self._threads:
             thread.start()
@@ -69,13 +70,22 @@ class Writers:
                     while not self._stop.wait(self._pause):
                         n = next(numbers)
                         values = {"c": client, "n": n, "v": f"[{client},{n % 1000},1]"}
-                        self.acknowledged[client, n] = connection.execute(WRITE, values).fetchone()
+                        with self._committing[client]:
+                            self.acknowledged[client, n] = connection.execute(WRITE, values).fetchone()
                         if (waited := time.monotonic() - self._last[client]) > self.longest:
                             self.longest, self.longest_at = waited, self._last[client]
                         self._last[client] = time.monotonic()
             except psycopg.Error as error:
                 self.errors.append(f"client {client}: {' '.join(str(error).split())}")
                 self._stop.wait(0.1)
+
+    @contextmanager
+    def between_commits(self):
+        """Let the running transactions finish, and start no others in this context."""
+        with ExitStack() as stack:
+            for lock in self._committing.values():
+                stack.enter_context(lock)
+            yield
 
     def await_writes(self, seconds=90):
         since = time.monotonic()

@@ -5,7 +5,7 @@ import select
 import signal
 import subprocess
 import time
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 from tests.lab.conftest import DB, PROXIES, killed_on_exit, own_cluster
@@ -61,6 +61,15 @@ def powered_off(host):
         yield
     finally:
         subprocess.run(["docker", "start", f"kbpg-{host}"], check=True, capture_output=True)
+
+
+@contextmanager
+def publisher_powered_off(clients, host):
+    """A commit in progress could reach the other version but no replica, and kbpg would then refuse the cutover."""
+    with ExitStack() as stack:
+        with clients.between_commits():
+            stack.enter_context(powered_off(host))
+        yield
 
 
 def await_patroni(cluster):
@@ -148,7 +157,7 @@ def test_both_primaries_lose_power_while_the_new_one_follows(cluster, clients):
         assert_serves(cluster, clients, 16)
         cluster.until(lambda: "upgrade-not-following" in cluster.findings(), 60, "the finding")
     primary_of(cluster, 17)
-    with powered_off(primary_of(cluster, 16)):
+    with publisher_powered_off(clients, primary_of(cluster, 16)):
         assert_serves(cluster, clients, 16)
     await_patroni(cluster)
 
@@ -165,6 +174,8 @@ update "Odd ""schema"."a {{table}} 100%" set "it's" = '{0}'
     refused = cluster.kbpg(*UPGRADE, "--yes")
     assert refused.code == 1
     assert 'a {table} 100%" in database keybuzz: 1 rows on the source, 1 on the target' in refused.err
+    assert refused.err.count("rows on the source,") == 1, refused.err
+    assert "kbpg upgrade --undo and start again" in refused.err
     assert_serves(cluster, clients, 16)
     psql(cluster, follower, change.format("x"), "keybuzz")
 
@@ -208,7 +219,7 @@ def test_killed_while_cloning(cluster, clients):
 
 def test_undo_after_a_failover_of_the_new_cluster_loses_nothing(cluster, clients):
     cluster.until(lambda: cluster.kbpg("diagnose").code == 0, 90, "a healthy cluster")
-    with powered_off(primary_of(cluster, 17)):
+    with publisher_powered_off(clients, primary_of(cluster, 17)):
         assert_serves(cluster, clients, 17)
     await_patroni(cluster)
     kill_at(cluster, ("upgrade", "--undo"), "cloning the PostgreSQL 16 cluster", 2)

@@ -89,7 +89,13 @@ def verify_rows(link: Link) -> int:
         count += len(tables)
         differences += _differences(link, name, tables)
     if differences:
-        raise AgentError("the rows on the source and the target differ", differences)
+        hint = (
+            "a failover can cause this; before the cutover, run kbpg upgrade --undo and start again; "
+            "after it, only kbpg upgrade --finish is possible"
+        )
+        raise AgentError(
+            "the rows on the source and the target differ", differences, hint if link.name == UPGRADE else ""
+        )
     return count
 
 
