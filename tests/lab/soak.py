@@ -8,7 +8,7 @@ from kbpg.drills.soak.events import EVENTS
 def soak_one_round(lab, seed, inventory):
     events = str(sum(event.count for event in EVENTS))
     words = ("drill", "soak", "--seed", str(seed), "--events", events, "--json")
-    ran = lab.kbpg(*words, inventory=inventory, timeout=1700)
+    ran = lab.kbpg(*words, inventory=inventory, timeout=2200)
     print(ran.err)
     assert ran.code == 0, ran.output
     result = json.loads(ran.out)

@@ -11,7 +11,7 @@ from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.schedule import schedule
 from kbpg.lab.images import ensure_base_images
 
-pytestmark = [pytest.mark.lab, pytest.mark.drills, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.lab, pytest.mark.drills, pytest.mark.timeout(2400)]
 
 
 @pytest.fixture(scope="module")

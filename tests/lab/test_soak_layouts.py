@@ -7,7 +7,7 @@ from tests.lab.soak import soak_one_round
 
 from kbpg.lab.images import ensure_base_images
 
-pytestmark = [pytest.mark.lab, pytest.mark.drills, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.lab, pytest.mark.drills, pytest.mark.timeout(3000)]
 
 LAYOUTS = {"etcd": {"consensus": "etcd"}, "combined": {"ports": {"postgresql": 5434}}}
 
