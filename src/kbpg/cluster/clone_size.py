@@ -24,7 +24,7 @@ class TablespaceSizesFact(ShellFact[dict[str, int]]):
 
     @property
     def key(self) -> str:
-        return f"tablespace sizes:{self.pgdata}"
+        return f"tablespace sizes:{self.version}:{self.pgdata}"
 
     @property
     def script(self) -> str:
