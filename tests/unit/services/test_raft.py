@@ -373,9 +373,11 @@ def test_a_response_for_another_connection_is_refused() -> None:
 
 
 def test_a_decompression_bomb_is_refused() -> None:
+    packed = zlib.compress(b"\0" * (64 * raft.MAX_MESSAGE), 9)  # before the client's timeout starts
+
     def bomb(line: Line) -> None:
         line.receive()
-        line.send_packed(zlib.compress(b"\0" * (64 * raft.MAX_MESSAGE), 9))
+        line.send_packed(packed)
 
     assert refusal(bomb) == "Raft on port 7000 uses another password"
 
