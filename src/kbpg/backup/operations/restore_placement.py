@@ -104,10 +104,6 @@ def read_disk_space_by_host(site: Site, names: Sequence[str]) -> dict[str, DiskS
     return {name: DiskSpace(*(facts.get_or_none(fact, name) or (0, 0))) for name in names}
 
 
-def read_disk_space(site: Site, host: str) -> DiskSpace:
-    return read_disk_space_by_host(site, [host])[host]
-
-
 # --- Data directory placeholders ---
 
 
