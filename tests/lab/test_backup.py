@@ -594,7 +594,9 @@ def test_two_minute_repository_outage_is_reported_and_loses_no_wal(
         began = time.monotonic()
         lab.sh("haproxy-02", "docker pause pgbackrest")
         try:
-            lab.until(lambda: "backup-repository" in findings(lab, backed), 110, "backup-repository")
+            # `diagnose` in a loop would take the CPU that the lab hosts share, and Patroni would miss health checks.
+            load.keep_writing_for(110 - (time.monotonic() - began))
+            assert "backup-repository" in findings(lab, backed)
             load.keep_writing_for(120 - (time.monotonic() - began))
         finally:
             lab.sh("haproxy-02", "docker unpause pgbackrest")
