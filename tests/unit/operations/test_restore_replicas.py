@@ -1,11 +1,15 @@
-"""Which replicas are cloned again after a restore."""
+"""Which replicas are cloned again or restarted after a restore."""
 
 from types import SimpleNamespace
 
 import pytest
+from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 
-from kbpg.backup.operations import restore
+from kbpg.backup.operations import restore_replicas
+from kbpg.engine.gather import make_cluster_site
+from kbpg.errors import NotConverged
+from kbpg.hosts.host import Output
 
 
 @pytest.mark.parametrize(
@@ -26,4 +30,60 @@ def test_a_replica_is_cloned_if_it_cannot_start(states, log, cloned):
         refresh_facts=lambda _: SimpleNamespace(get_or_none=lambda *_: next(reported)),
         hosts={"db-1": SimpleNamespace(run=lambda *_, **__: SimpleNamespace(stdout=log, stderr=""))},
     )
-    assert restore._replica_needs_new_clone(site, "db-1", since=-restore.REWIND_TIMEOUT) is cloned
+    since = -restore_replicas.REWIND_TIMEOUT
+    assert restore_replicas._replica_needs_new_clone(site, "db-1", since) is cloned
+
+
+@pytest.mark.parametrize(
+    ("log", "in_vain"),
+    [
+        ("could not start WAL streaming: ERROR:  requested timeline 2 is not in this server's history", 1),
+        ('could not receive timeline history file from the primary server: ERROR:  "0000002C.history"', 1),
+        ("ERROR:  requested WAL segment 0000002B000000010000001C has already been removed", 1),
+        ("FATAL:  the database system is starting up", 0),
+    ],
+)
+def test_replica_that_requests_unavailable_wal_is_detected(log: str, in_vain: int) -> None:
+    host = FakeHost("db-2")
+    host.programs["docker"] = lambda host, words, stdin: Output(0, "", f"{log}\n")
+    site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
+    assert restore_replicas._requests_unavailable_wal(site, "db-2") == in_vain
+
+
+def restart_pending(monkeypatch, pending, *, idle=(), failure=None):
+    """Return the hosts that were passed to the rolling restart, and the messages. db-1 is the primary."""
+    restarted, messages = [], []
+
+    def restart_nodes(site, hosts, **options):
+        restarted.extend(hosts)
+        if failure:
+            raise failure
+
+    def status(fact, name):
+        return SimpleNamespace(is_primary=name == "db-1", pending_restart=name in pending)
+
+    monkeypatch.setattr(restore_replicas, "restart_nodes", restart_nodes)
+    monkeypatch.setattr(restore_replicas, "hosts_with_placeholder", lambda site: idle)
+    site = SimpleNamespace(
+        context=context(), say=messages.append, refresh_facts=lambda _: SimpleNamespace(get_or_none=status)
+    )
+    restore_replicas.restart_pending_replicas(site)
+    return restarted, messages
+
+
+@pytest.mark.parametrize(
+    ("pending", "restarted"), [([], []), (["db-3"], ["db-3"]), (["db-1", "db-2", "db-3"], ["db-2", "db-3"])]
+)
+def test_only_replicas_with_a_pending_restart_are_restarted(monkeypatch, pending, restarted):
+    assert restart_pending(monkeypatch, pending) == (restarted, [])
+
+
+def test_the_only_replica_is_not_restarted_while_a_host_has_no_room_for_a_clone(monkeypatch):
+    restarted, (message,) = restart_pending(monkeypatch, ["db-3"], idle=["db-2"])
+    assert restarted == []
+    assert message.startswith("a restart is still pending on db-3: db-2 is not a replica")
+
+
+def test_a_failed_restart_is_reported_and_does_not_fail_the_restore(monkeypatch):
+    _, messages = restart_pending(monkeypatch, ["db-3"], failure=NotConverged("db-2 is not streaming"))
+    assert messages == ["a restart is still pending on db-3: db-2 is not streaming; run kbpg apply-all later"]

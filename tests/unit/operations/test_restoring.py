@@ -51,22 +51,6 @@ def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(
-    ("log", "in_vain"),
-    [
-        ("could not start WAL streaming: ERROR:  requested timeline 2 is not in this server's history", 1),
-        ('could not receive timeline history file from the primary server: ERROR:  "0000002C.history"', 1),
-        ("ERROR:  requested WAL segment 0000002B000000010000001C has already been removed", 1),
-        ("FATAL:  the database system is starting up", 0),
-    ],
-)
-def test_replica_that_requests_unavailable_wal_is_detected(log: str, in_vain: int) -> None:
-    host = FakeHost("db-2")
-    host.programs["docker"] = lambda host, words, stdin: Output(0, "", f"{log}\n")
-    site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
-    assert restore._requests_unavailable_wal(site, "db-2") == in_vain
-
-
-@pytest.mark.parametrize(
     ("container", "moved", "error"),
     [
         ("echo stopped", True, ""),  # though a power cut has left postmaster.pid
@@ -301,7 +285,8 @@ def test_every_host_records_the_serving_stage_before_patroni_is_resumed(
     monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout=0: None)
     monkeypatch.setattr(restore, "add_placeholder_if_disk_full", lambda site, host, like: False)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: known.append(stages(hosts)))
-    monkeypatch.setattr(restore, "_await_replicas", lambda site: None)
+    monkeypatch.setattr(restore, "await_replicas", lambda site: None)
+    monkeypatch.setattr(restore, "restart_pending_replicas", lambda site: None)
     restore.finish_cutover(
         make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None), CHANGE
     )

@@ -177,7 +177,7 @@ def test_interrupted_restore_is_finished_or_rolled_back_by_a_changing_command(
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: ended.append(("taken back", RESTORE)))
     monkeypatch.setattr(restore, "discard_copy", lambda site, host: None)
     monkeypatch.setattr(restore, "finish_cutover", lambda site, change: ended.append(("finished", change)))
-    monkeypatch.setattr(restore, "_await_replicas", lambda site: None)
+    monkeypatch.setattr(restore, "await_replicas", lambda site: None)
     for name, status in (("db-1", 1), ("db-2", 0)):  # nothing is set aside, and nothing is known of the copy
         cluster.hosts[name].programs["sh"] = lambda *_, status=status: Output(status, "")
     cluster.hosts["db-2"].programs["docker"] = lambda *_: Output(0, "")

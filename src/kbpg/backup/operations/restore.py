@@ -13,7 +13,7 @@ import re
 import shlex
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
@@ -24,6 +24,7 @@ from kbpg.backup.operations.restore_placement import (
     remove_placeholder,
     run_agent_with_patroni_stopped,
 )
+from kbpg.backup.operations.restore_replicas import await_replicas, restart_pending_replicas
 from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent, login_roles
 from kbpg.backup.services.restore_state import (
     COPYING,
@@ -33,7 +34,6 @@ from kbpg.backup.services.restore_state import (
     cutovers_by_host,
     find_unfinished_restore,
 )
-from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import find_primary
@@ -47,7 +47,7 @@ from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.host import BackgroundProcess
 from kbpg.local import load_host_script, parallel_map
 from kbpg.operations import patroni_pause
-from kbpg.operations.reinit import CLONE_BASE_TIMEOUT, await_streaming, directory_timestamp, reinitialize
+from kbpg.operations.reinit import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
@@ -98,7 +98,7 @@ def discard_pending_copy(site: Site) -> str:
     call_agent(site.hosts[change.to], "remove", COPY, "--force", timeout=LONG_COMMAND_TIMEOUT)
     discard_copy(site, change.to)
     if vacated:
-        _await_replicas(site)
+        await_replicas(site)
     return change.to
 
 
@@ -493,9 +493,10 @@ def finish_cutover(site: Site, change: Cutover) -> None:
     else:
         _keep_old_data_for_undo(site, change, change.to)
     patroni_pause.resume(site)
-    _await_replicas(site)
+    await_replicas(site)
     call_agent(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
     remove_state_files(site, change.to)
+    restart_pending_replicas(site)
 
 
 def _keep_old_data_for_undo(site: Site, change: Cutover, name: str) -> None:
@@ -539,70 +540,6 @@ def _retire_old_primary(site: Site, change: Cutover) -> None:
             )
 
 
-REWIND_TIMEOUT = 60.0
-"""Seconds for Patroni to rewind a replica, after which one that does not start is reinitialized."""
-
-
-def _await_replicas(site: Site) -> None:
-    """Wait until every replica without a placeholder is streaming. Raises `Refused`, `NotConverged`, `HostError`."""
-    leading = find_primary(site)
-    size, idle = read_data_size(site, leading), hosts_with_placeholder(site)
-    since = time.monotonic()
-    for name in (name for name in site.context.db_names if name != leading and name in site.hosts):
-        if name in idle:
-            continue
-        if _replica_needs_new_clone(site, name, since):
-            site.say(f"{name}: could not be rewound, and needs a new clone")
-            reinitialize(site, name)
-        else:
-            await_streaming(site, name, clone=size, seconds=CLONE_BASE_TIMEOUT)
-
-
-def _replica_needs_new_clone(site: Site, name: str, since: float) -> bool:
-    """Give Patroni time to rewind a replica, and return whether it needs a new clone instead."""
-    for _ in site.poll(since + REWIND_TIMEOUT - time.monotonic()):
-        with suppress(NotConverged):
-            await_streaming(site, name, seconds=5)
-            return False
-        if _recent_log_contains(
-            site, name, ("Failed to rewind from healthy primary",), time.monotonic() - since + 10
-        ):
-            return True
-    return _keeps_failing_to_start(site, name)
-
-
-def _keeps_failing_to_start(site: Site, name: str) -> bool:
-    """Watch several cycles of the HA loop: between two failed starts, Patroni reports `starting` again."""
-    node, found = NodeFact(site.context.inventory.ports.patroni), None
-    for _ in site.poll(10 + 2 * site.context.inventory.timers.loop_wait):
-        found = site.refresh_facts({name: (node,)}).get_or_none(node, name)
-        if found and found.state in ("start failed", "crashed"):
-            return True
-    return found is not None and _requests_unavailable_wal(site, name)
-
-
-MISSING_WAL_MESSAGES = (
-    "is not in this server's history",
-    "could not receive timeline history file",
-    "has already been removed",
-)
-"""What a replica logs about WAL that its primary does not have (walreceiver.c, walsender.c)."""
-
-
-def _requests_unavailable_wal(site: Site, host: str) -> bool:
-    """Return whether a replica cannot start because it requests WAL that the primary never had or has removed.
-
-    pg_rewind could not help it, for example because the WAL from before a clone is missing. A replica with a lot to
-    replay is also still starting, and is left alone.
-    """
-    return _recent_log_contains(site, host, MISSING_WAL_MESSAGES, 15)
-
-
-def _recent_log_contains(site: Site, host: str, texts: Sequence[str], seconds: float) -> bool:
-    log = site.hosts[host].run(["docker", "logs", "--since", f"{seconds:.0f}s", PATRONI], check=False)
-    return any(text in log.stdout + log.stderr for text in texts)
-
-
 # --- Data kept from before a restore ---
 
 
@@ -633,7 +570,7 @@ def discard_pre_restore_data(site: Site) -> dict[str, list[str]]:
     if idle := hosts_with_placeholder(site):
         for name in idle:
             remove_placeholder(site, name)
-        _await_replicas(site)
+        await_replicas(site)
     return removed
 
 
@@ -732,7 +669,7 @@ def _finish_or_roll_back(site: Site, change: Cutover, say: Callable[[str], None]
         remove_state_files(site, change.to)
         say("an interrupted restore was rolled back: the original data is live, and nothing was restored")
         call_agent(host, "holds-lock", timeout=30)  # waits until there is a primary
-        _await_replicas(site)
+        await_replicas(site)
     else:
         serving = _ensure_restored_primary(site, change)
         say(f"finishing an interrupted restore: the restored data is live on {serving}")
