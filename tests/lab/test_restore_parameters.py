@@ -10,7 +10,7 @@ LIMIT = "max_locks_per_transaction"
 
 
 def test_no_restart_is_pending_after_a_restore_to_a_time_with_a_higher_limit(lab):
-    """A rewound replica meets the higher value in the WAL and exits. Patroni then starts it with that value."""
+    """A rewound replica exits when it replays the higher value. Patroni then starts it with that value."""
     cluster = shared_cluster(lab)
     current = cluster.sql(f"show {LIMIT}")
     cluster.apply(lambda settings: settings["postgresql"]["parameters"].update({LIMIT: 2 * int(current)}))

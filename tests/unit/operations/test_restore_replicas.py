@@ -78,7 +78,7 @@ def test_only_replicas_with_a_pending_restart_are_restarted(monkeypatch, pending
     assert restart_pending(monkeypatch, pending) == (restarted, [])
 
 
-def test_the_only_replica_is_not_restarted_while_a_host_has_no_room_for_a_clone(monkeypatch):
+def test_the_only_replica_is_not_restarted_while_a_host_lacks_disk_space_for_a_clone(monkeypatch):
     restarted, (message,) = restart_pending(monkeypatch, ["db-3"], idle=["db-2"])
     assert restarted == []
     assert message.startswith("a restart is still pending on db-3: db-2 is not a replica")
