@@ -9,11 +9,12 @@ local function primary_state()
     local answers = false
     for _, server in pairs(core.backends.primary.servers) do
         local stats = server:get_stats()
-        -- After a failed check the status is, for example, "UP 3/4"
-        if stats["status"] == "UP" then
+        -- After a failed check the status is, for example, "UP 3/4". After `disable health` it is "no check".
+        if stats["status"] == "UP" or stats["status"] == "no check" then
             return true, true
         end
-        answers = answers or string.find(stats["status"], "^UP") or string.find(stats["check_status"], "L7")
+        -- A server in maintenance has no check status
+        answers = answers or string.find(stats["status"], "^UP") or string.find(stats["check_status"] or "", "L7")
     end
     return false, answers
 end

@@ -4,7 +4,8 @@
 local function serving(backend)
     local found = {}
     for _, server in pairs(core.backends[backend].servers) do
-        if string.find(server:get_stats()["status"], "^UP") then
+        local status = server:get_stats()["status"]
+        if string.find(status, "^UP") or status == "no check" then
             table.insert(found, server)
         end
     end

@@ -45,6 +45,10 @@ class Proxy:
             "exec", self.haproxy, "sh", "-c", f"echo '{text}' | socat -t 5 - {stream}"
         ).stdout.decode()
 
+    def await_client(self) -> None:
+        """Wait until a client is connected to the read-write port."""
+        assert any("fe=primary" in self.command("show sess") for _ in poll(10, 0.05))
+
 
 @pytest.fixture(scope="module")
 def proxy() -> Iterator[Proxy]:
@@ -91,6 +95,27 @@ def test_haproxy_client_waits_for_a_primary(proxy: Proxy) -> None:
     assert proxy.ask("direct") < 2
 
 
+def test_haproxy_client_waits_while_a_server_is_in_maintenance(proxy: Proxy) -> None:
+    proxy.command("disable server primary/db-1")
+    assert ",MAINT," in proxy.command("show stat")
+    with ThreadPoolExecutor() as pool:
+        seconds = pool.submit(proxy.ask, "direct")
+        proxy.await_client()
+        proxy.command("enable server primary/db-1")
+        assert seconds.result() < 2
+    assert "runtime error" not in log(proxy.haproxy)
+
+
+def test_a_primary_with_disabled_health_checks_takes_logins(proxy: Proxy) -> None:
+    proxy.command("disable health primary/db-1; set server primary/db-1 health up")
+    try:
+        assert ",no check," in proxy.command("show stat")
+        assert proxy.ask("login") == "N"
+    finally:
+        proxy.command("enable health primary/db-1")
+    assert "runtime error" not in log(proxy.haproxy)
+
+
 def test_the_pgbouncer_of_another_proxy_is_admitted_only_with_a_primary(proxy: Proxy) -> None:
     """If it waited here through a failover, it would depend on both proxies from then on."""
     assert proxy.ask("from_the_other_proxy") == ["", "N"]
@@ -114,9 +139,7 @@ def test_reload_closes_a_waiting_login(proxy: Proxy) -> None:
     """The old worker never learns of the new primary, so a waiting client must reconnect to the new worker."""
     with ThreadPoolExecutor() as pool:
         seconds = pool.submit(proxy.ask, "held")
-        for _ in poll(10, 0.05):
-            if "src=127.0.2.11" in proxy.command("show sess"):
-                break
+        proxy.await_client()
         assert not seconds.done()
         assert "Success=1" in proxy.command("reload", MASTER)
         assert seconds.result() < 10

@@ -210,6 +210,11 @@ def answered(source=None):
     return b""
 
 
+def login():
+    """Return the response to a login, while no Patroni responds."""
+    return answered().decode()
+
+
 def from_the_other_proxy():
     """Return the responses to its login without a primary, and with one."""
     patronis()
