@@ -6,7 +6,7 @@ import pytest
 from tests.lab.conftest import DB, HOSTS, PROXIES
 from tests.lab.layouts import empty_hosts, power, writing
 
-pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.ordered, pytest.mark.timeout(900)]
 
 AS_PATRONI = r"""
 login=$(sed -n '/^etcd3:/,/^$/s/.*: "\(.*\)"/\1/p' /opt/keybuzz/patroni/secrets.yml | paste -sd:)
@@ -62,6 +62,8 @@ def test_the_password_and_the_certificates_are_rotated_without_a_restart(cluster
 def test_a_member_that_lost_its_data_is_replaced(cluster):
     with writing(cluster, PROXIES, 4) as load:
         cluster.sh(DB[0], "docker kill etcd; rm -r /opt/keybuzz/postgres/etcd/data; docker start etcd")
+        # The election uses part of Patroni's retry_timeout. `diagnose` saturates the CPUs that all lab hosts share.
+        load.keep_writing_for(5)
         assert cluster.findings()["etcd-down"]["host"] == DB[0]
         cluster.apply()
     assert load.result.errors == ()
@@ -73,7 +75,8 @@ def test_a_live_primary_and_a_dead_host_are_removed_again(cluster):
     with writing(cluster, PROXIES, 4) as load:
         cluster.apply(timeout=600)
         cluster.await_streaming(60)
-        cluster.json("switchover", "--to", DB[1])
+        if cluster.leader() != DB[1]:  # the rolling restart has moved the primary to any replica
+            cluster.json("switchover", "--to", DB[1])
         power("kill", DB[2])
         cluster.list_hosts([DB[0], *PROXIES], PROXIES)
         cluster.apply(timeout=600)
