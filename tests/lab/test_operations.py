@@ -393,6 +393,8 @@ def test_apply_after_destroy_recreates_the_cluster_from_its_data(cluster: Lab) -
     write_row(cluster)
     identifier = cluster.rest(DB[0])["database_system_identifier"]
     credentials = values(cluster.directory / "credentials" / "postgres.env")
+    # As after `kbpg upgrade --check`
+    cluster.sh(DB[0], "docker tag patroni-pg16-raft:latest patroni-pg17-raft:latest")
     ran = cluster.kbpg("destroy", "--yes")
     assert ran.code == 0, ran.output
     left = left_on(cluster)

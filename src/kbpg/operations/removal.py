@@ -24,6 +24,7 @@ from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import Role
+from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
 from kbpg.local import load_host_script, parallel_map
 from kbpg.operations.external_etcd import delete_cluster_keys
@@ -34,6 +35,7 @@ from kbpg.resources.firewall import (
     REMOVE_UNIT_SCRIPT,
     systemd_unit_path,
 )
+from kbpg.resources.image import previous_image_name
 from kbpg.resources.live_restore import revert_live_restore
 from kbpg.resources.system import SYSCTL_FILE as SYSCTLS
 from kbpg.services import pgbouncer
@@ -85,7 +87,7 @@ from kbpg.steps.images import (
     etcd_image,
     exporters_image,
     keepalived_image,
-    patroni_image,
+    patroni_image_name,
     prometheus_image,
     proxy_images,
 )
@@ -157,16 +159,19 @@ def _container_facts(context: Context, name: str) -> tuple[ContainersFact, ...]:
 
 
 def _image_names(context: Context) -> tuple[str, ...]:
-    """Return the names of all images that a host of this cluster may have."""
+    """Return the names of all images that a host of this cluster may have.
+
+    An upgrade, or its check, leaves the image of another major version.
+    """
     images = (
-        patroni_image(context),
         *proxy_images(context),
         keepalived_image(context),
         etcd_image(context),
         exporters_image(context),
         prometheus_image(context),
     )
-    return tuple(name for image in images for name in (image.name, image.previous_tag))
+    names = (*map(patroni_image_name, SUPPORTED_POSTGRESQL), *(image.name for image in images))
+    return tuple(tag for name in names for tag in (name, previous_image_name(name)))
 
 
 def _db_host_facts(context: Context) -> tuple[DataFact, FileFact]:

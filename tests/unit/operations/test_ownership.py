@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from typing import Any
 
@@ -10,6 +11,7 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 
 from kbpg.engine.gather import make_cluster_site
+from kbpg.hosts.host import Output
 from kbpg.operations.removal import HostFootprint, find_ownership_problems, read_host_footprints
 from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import ContainersFact, ImagesFact
@@ -85,8 +87,6 @@ def test_proxy_that_routes_to_one_of_our_nodes_is_ours() -> None:
 
 
 def test_the_routes_of_a_proxy_are_read_from_its_configuration() -> None:
-    from kbpg.hosts.host import Output
-
     config = "listen primary\n    server db-1 192.0.2.1:5432\n    server b 2001:db8::1:5432\n"
     proxy = FakeHost(
         "px-1",
@@ -98,3 +98,20 @@ def test_the_routes_of_a_proxy_are_read_from_its_configuration() -> None:
     )
     site = make_cluster_site(CONTEXT, {"px-1": proxy}, FakeHost("c"))
     assert read_host_footprints(site)["px-1"].routes == {"192.0.2.1", "2001:db8::1"}
+
+
+def test_images_of_other_major_versions_belong_to_the_cluster() -> None:
+    tags = ["patroni-pg16-raft:latest", "patroni-pg17-raft:latest", "patroni-pg18-raft:previous"]
+    images = [
+        {"RepoTags": [tag], "Config": {"Labels": {"kbpg.inputs": "1"}}} for tag in (*tags, "own:latest")
+    ]
+    proxy = FakeHost(
+        "px-1",
+        answers={
+            ContainersFact: lambda host, question: Output(0, "[]"),
+            ImagesFact: lambda host, question: Output(0, json.dumps(images)),
+            FileFact: lambda host, question: Output(44, ""),
+        },
+    )
+    site = make_cluster_site(CONTEXT, {"px-1": proxy}, FakeHost("c"))
+    assert list(read_host_footprints(site)["px-1"].images) == tags
