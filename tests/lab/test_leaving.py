@@ -35,6 +35,8 @@ def test_proxy_is_removed_cleaned_and_added_again(converged: Lab) -> None:
     smaller = converged.edited(converged.directory / "smaller.yaml", lambda settings: left(settings, leaving))
     converged.apply(managed)
     assert "kbpg" in converged.sh(leaving, MADE)
+    # As after `kbpg images update`
+    converged.sh(leaving, "docker tag kbpg-haproxy:latest kbpg-haproxy:previous")
     converged.apply(smaller)
     assert converged.kbpg("diagnose", inventory=smaller).code == 0
     for command in commands("Clean a removed host"):
