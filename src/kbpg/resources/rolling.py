@@ -18,7 +18,13 @@ from kbpg.errors import NotConverged
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.probe import Probe
 from kbpg.services.consensus import consensus_store, member_addresses, member_status_fact
-from kbpg.services.patroni import NodeFact, StreamingReplica, primary_from_facts, streaming_replicas
+from kbpg.services.patroni import (
+    NodeFact,
+    StreamingReplica,
+    is_receiving_wal,
+    primary_from_facts,
+    streaming_replicas,
+)
 
 JOIN_DEADLINE = 180.0
 """Seconds, excluding cloning time, for newly started nodes to stream before a serving node is restarted."""
@@ -58,16 +64,12 @@ class OneNodeAtATime:
     def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         def sort_key(place: str) -> tuple[bool, bool, bool, str]:
             restarts = impacts[place] >= Impact.RESTART
-            streams = restarts and self._is_streaming(facts, place)
+            streams = restarts and is_receiving_wal(facts, self._node, place)
             return restarts, self._is_primary(facts, place), streams, self._members[place]
 
         started = [p for p, impact in impacts.items() if impact < Impact.RESTART]
         self._joining = any(facts.get_or_none(self._node, place) is None for place in started)
         return [[place] for place in sorted(impacts, key=sort_key)]
-
-    def _is_streaming(self, facts: Facts, host: str) -> bool:
-        status = facts.get_or_none(self._node, host)
-        return bool(status and status.receiving)
 
     def _is_primary(self, facts: Facts, host: str) -> bool:
         status = facts.get_or_none(self._node, host)
@@ -97,7 +99,7 @@ class OneNodeAtATime:
         self._joining = False
         if self._is_primary(site.facts, site.place):
             self._prepare_primary_restart(site)
-        elif not self._is_streaming(site.facts, site.place):
+        elif not is_receiving_wal(site.facts, self._node, site.place):
             await_rewind(site, site.place)
 
     def _prepare_primary_restart(self, site: Site) -> None:
@@ -145,7 +147,8 @@ class OneNodeAtATime:
             streaming = streaming_replicas(facts, self._node, leader, self._context.db_names)
         except NotKnown as reason:
             return [reason.reason]
-        problems = [f"{n} is not streaming" for n in names if n != leader and n not in streaming]
+        confirmed = [n for n in names if n in streaming and is_receiving_wal(facts, self._node, n)]
+        problems = [f"{n} is not streaming" for n in names if n != leader and n not in confirmed]
         problems += self._synchronous_standby_problems(streaming, without)
         return problems + [text for name in names for text in self._quorum_problems(facts, name, without)]
 

@@ -265,3 +265,12 @@ def streaming_replicas(
     by_member = hosts_by_member(facts, fact, hosts)
     replicas = facts.get(fact, leader).replicas
     return {by_member.get(s.name, s.name): s for s in replicas if s.state == "streaming"}
+
+
+def is_receiving_wal(facts: Facts, fact: NodeFact, host: str) -> bool:
+    """Return whether `host` itself reports that it streams.
+
+    The primary lists a replica that vanished without closing its connection until `wal_sender_timeout` has passed.
+    """
+    status = facts.get_or_none(fact, host)
+    return bool(status and status.receiving)

@@ -113,7 +113,8 @@ def cluster_healthy_probe(context: Context) -> Probe:
         """Return the replicas that are not streaming. Raises `NotKnown`."""
         leader = patroni.primary_from_facts(facts, node, names)
         streaming = patroni.streaming_replicas(facts, node, leader, names)
-        return [name for name in names if name != leader and name not in streaming]
+        receiving = [name for name in names if name in left or patroni.is_receiving_wal(facts, node, name)]
+        return [name for name in names if name != leader and not (name in streaming and name in receiving)]
 
     def read_state(facts: Facts) -> State:
         away = replicas_not_streaming(facts)

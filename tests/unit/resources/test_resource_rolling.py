@@ -44,6 +44,8 @@ class Cluster:
     no_raft: set[str] = field(default_factory=set)
     cut: set[tuple[str, str]] = field(default_factory=set)
     uncounted: set[str] = field(default_factory=set)
+    vanished: set[str] = field(default_factory=set)
+    """Replicas that do not respond, while the primary still lists their connection."""
 
     def knowledge(self) -> FactStore:
         found = FactStore()
@@ -52,7 +54,7 @@ class Cluster:
         return found
 
     def _node(self, name: str) -> NodeStatus | NotKnown:
-        if name in self.silent:
+        if name in self.silent | self.vanished:
             return NotKnown("no answer")
         leads = name == self.leader
         replicas = tuple(
@@ -207,6 +209,7 @@ REFUSED = [
     (Cluster(leader=None), "db-2", "there is no primary"),
     (Cluster(lagging={"db-3"}), "db-2", "db-3 is not streaming"),
     (Cluster(silent={"db-3"}), "db-2", "db-3 is not streaming"),
+    (Cluster(vanished={"db-3"}), "db-2", "db-3 is not streaming"),
     (Cluster(lagging={"db-3"}), "db-1", "db-3 is not streaming"),
     (Cluster(no_quorum={"db-3"}), "db-2", "db-3 has no Raft quorum"),
     (Cluster(no_quorum={"db-1"}), "db-2", "db-1 has no Raft quorum"),
