@@ -340,7 +340,8 @@ def _rest(world: World) -> Any:
                 if n != world.leader
             ]
             node = {"state": "running", "role": "primary" if leads else "replica", "timeline": 1}
-            return rest.Response(200, {**node, "replication": replicas if leads else []})
+            own = {"replication": replicas} if leads else {"replication_state": "streaming"}
+            return rest.Response(200, {**node, **own})
         if login[1].reveal() != world.patronis[name]:
             return rest.Response(401, "not authenticated")
         if path == "/reload":
