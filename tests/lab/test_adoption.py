@@ -12,6 +12,8 @@ from tests.lab import by_hand
 from tests.lab.conftest import DB, HOSTS, Lab, killed_on_exit
 from tests.plugins.benchmarks import SpeedLimit
 
+from kbpg.credentials.model import NAMES
+
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
 FOUR = ("POSTGRES_SUPERUSER", "POSTGRES_SUPERPASS", "POSTGRES_APP_USER", "POSTGRES_APP_PASS")
@@ -51,7 +53,8 @@ def test_missing_credentials_are_recovered_from_the_hosts(cluster: Lab) -> None:
         assert "RAFT_PASS" in str(drift)
         assert cluster.kbpg("status").code == 0
         ran = cluster.apply()
-        assert values(cluster) == before
+        # The old file may also have secrets that the inventory no longer uses, such as a backup key
+        assert values(cluster) == {name: before[name] for name in NAMES}
         assert not any(secret in ran.output for name, secret in before.items() if name.endswith("PASS"))
         assert cluster.started() == started
         assert_managed(cluster)
