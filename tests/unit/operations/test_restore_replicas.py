@@ -10,6 +10,7 @@ from kbpg.backup.operations import restore_replicas
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
+from kbpg.services.sql_facts import RowsFact
 
 
 @pytest.mark.parametrize(
@@ -50,16 +51,18 @@ def test_replica_that_requests_unavailable_wal_is_detected(log: str, in_vain: in
     assert restore_replicas._requests_unavailable_wal(site, "db-2") == in_vain
 
 
-def restart_pending(monkeypatch, pending, *, idle=(), failure=None):
+def restart_pending(monkeypatch, pending, *, idle=(), failure=None, limits=None):
     """Return the hosts that were passed to the rolling restart, and the messages. db-1 is the primary."""
     restarted, messages = [], []
 
     def restart_nodes(site, hosts, **options):
-        restarted.extend(hosts)
+        restarted.extend(name for name in hosts if name in pending or not options.get("pending"))
         if failure:
             raise failure
 
     def status(fact, name):
+        if isinstance(fact, RowsFact):
+            return [("max_connections", limits[name])] if name in (limits or {}) else None
         return SimpleNamespace(is_primary=name == "db-1", pending_restart=name in pending)
 
     monkeypatch.setattr(restore_replicas, "restart_nodes", restart_nodes)
@@ -76,6 +79,18 @@ def restart_pending(monkeypatch, pending, *, idle=(), failure=None):
 )
 def test_only_replicas_with_a_pending_restart_are_restarted(monkeypatch, pending, restarted):
     assert restart_pending(monkeypatch, pending) == (restarted, [])
+
+
+@pytest.mark.parametrize(
+    ("limits", "restarted"),
+    [
+        ({"db-1": "200", "db-2": "400", "db-3": "200"}, ["db-2"]),
+        ({"db-1": "200", "db-3": "200"}, []),
+        ({"db-2": "400", "db-3": "400"}, []),
+    ],
+)
+def test_a_higher_limit_is_found_without_the_pending_restart_flag(monkeypatch, limits, restarted):
+    assert restart_pending(monkeypatch, [], limits=limits) == (restarted, [])
 
 
 def test_the_only_replica_is_not_restarted_while_a_host_lacks_disk_space_for_a_clone(monkeypatch):

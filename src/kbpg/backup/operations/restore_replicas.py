@@ -13,6 +13,7 @@ from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.operations.reinit import CLONE_BASE_TIMEOUT, await_streaming, reinitialize
 from kbpg.operations.restart import restart_nodes
+from kbpg.resources.patroni import PrimarySettings, compare_standby_limits
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact
 
@@ -86,20 +87,33 @@ def restart_pending_replicas(site: Site) -> None:
     A rewound replica may replay WAL from a time when one of the `HOT_STANDBY_LIMITS` was higher. It exits there, and
     Patroni starts it with that value, which it keeps until the next restart.
     """
-    names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
-    facts = site.refresh_facts(dict.fromkeys(names, (node,)))
-    pending = [
-        name
-        for name in names
-        if (found := facts.get_or_none(node, name)) and found.pending_restart and not found.is_primary
-    ]
+    pending = _replicas_needing_restart(site)
     if not pending:
         return
     try:
         if idle := hosts_with_placeholder(site):
             raise Refused(f"{', '.join(idle)} is not a replica until kbpg restore --discard")
-        restart_nodes(site, pending, pending=True)
+        restart_nodes(site, pending)
     except KbpgError as error:
         site.say(
             f"a restart is still pending on {', '.join(pending)}: {error.message}; run kbpg apply-all later"
         )
+
+
+def _replicas_needing_restart(site: Site) -> list[str]:
+    """Return the replicas that report a pending restart, or run with a higher limit than the primary.
+
+    Patroni clears its flag if it reloads the configuration while PostgreSQL is starting, as when a pause ends.
+    """
+    names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
+    settings = PrimarySettings(site.context).settings
+    facts = site.refresh_facts(dict.fromkeys(names, (node, settings)))
+    nodes = {name: found for name in names if (found := facts.get_or_none(node, name))}
+    values = {name: dict(facts.get_or_none(settings, name) or ()) for name in nodes}
+    primary = next((values[name] for name, found in nodes.items() if found.is_primary), None)
+    return [
+        name
+        for name, found in nodes.items()
+        if not found.is_primary
+        and (found.pending_restart or (primary and compare_standby_limits(values[name], primary).shrinks))
+    ]
