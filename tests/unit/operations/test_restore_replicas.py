@@ -7,6 +7,7 @@ from tests.worlds.fake_host import FakeHost
 from tests.worlds.small_cluster import context
 
 from kbpg.backup.operations import restore_replicas
+from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
@@ -65,11 +66,15 @@ def restart_pending(monkeypatch, pending, *, idle=(), failure=None, limits=None)
             return [("max_connections", limits[name])] if name in (limits or {}) else None
         return SimpleNamespace(is_primary=name == "db-1", pending_restart=name in pending)
 
+    def known(fact, name):
+        if (found := status(fact, name)) is None:
+            raise NotKnown("PostgreSQL is not responding")
+        return found
+
+    facts = SimpleNamespace(get=known, get_or_none=status)
     monkeypatch.setattr(restore_replicas, "restart_nodes", restart_nodes)
     monkeypatch.setattr(restore_replicas, "hosts_with_placeholder", lambda site: idle)
-    site = SimpleNamespace(
-        context=context(), say=messages.append, refresh_facts=lambda _: SimpleNamespace(get_or_none=status)
-    )
+    site = SimpleNamespace(context=context(), say=messages.append, refresh_facts=lambda _: facts)
     restore_replicas.restart_pending_replicas(site)
     return restarted, messages
 

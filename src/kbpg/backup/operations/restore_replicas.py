@@ -106,14 +106,13 @@ def _replicas_needing_restart(site: Site) -> list[str]:
     Patroni clears its flag if it reloads the configuration while PostgreSQL is starting, as when a pause ends.
     """
     names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
-    settings = PrimarySettings(site.context).settings
-    facts = site.refresh_facts(dict.fromkeys(names, (node, settings)))
-    nodes = {name: found for name in names if (found := facts.get_or_none(node, name))}
-    values = {name: dict(facts.get_or_none(settings, name) or ()) for name in nodes}
-    primary = next((values[name] for name, found in nodes.items() if found.is_primary), None)
-    return [
-        name
-        for name, found in nodes.items()
-        if not found.is_primary
-        and (found.pending_restart or (primary and compare_standby_limits(values[name], primary).shrinks))
-    ]
+    primary = PrimarySettings(site.context)
+    facts = site.refresh_facts(dict.fromkeys(names, (node, primary.settings)))
+    expected = primary.current_values(facts)
+
+    def has_higher_limit(name: str) -> bool:
+        values = dict(facts.get_or_none(primary.settings, name) or ())
+        return bool(expected and compare_standby_limits(values, expected).shrinks)
+
+    replicas = {name: s for name in names if (s := facts.get_or_none(node, name)) and not s.is_primary}
+    return [name for name, status in replicas.items() if status.pending_restart or has_higher_limit(name)]
