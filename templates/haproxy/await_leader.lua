@@ -1,22 +1,70 @@
 -- Connections for writes wait here while there is no primary, instead of being refused. That matters most for PgBouncer:
 -- after a failed login it rejects every new query until another login succeeds (check_fast_fail in its objects.c).
+--
+-- Two nodes that claim to be the primary count as none. That needs no state, so every proxy decides the same, also
+-- after a restart.
 
 local PAUSE = 50 -- milliseconds between two polls
 
--- Return whether a primary takes logins, and whether waiting for one makes sense. If no node answers the health
--- checks, this proxy may be the one that is cut off, and another may know the primary.
+-- Return whether a server's health checks say that it is the primary, and whether it is up only because it has not
+-- been checked yet. The status is "UP 3/4" after a failed check, "DOWN 1/2" after a first successful one, and
+-- "no check" after `disable health`.
+local function claims(stats)
+    local status, check = stats["status"], stats["check_status"] or ""
+    if string.find(status, "^UP") then
+        local checked = not (string.find(check, "INI") or string.find(check, "UNK"))
+        return checked, not checked
+    end
+    return status == "no check" or string.find(status, "^DOWN %d") ~= nil, false
+end
+
+-- Return the addresses that claim to be the primary. While the TLS mode changes, each belongs to two servers.
+local function claimants()
+    local found = {}
+    for _, server in pairs(core.backends.primary.servers) do
+        if claims(server:get_stats()) then
+            found[server:get_addr()] = true
+        end
+    end
+    return found
+end
+
+core.register_fetches("has_primary", function()
+    return next(claimants()) and 1 or 0
+end)
+
+-- Close a node's sessions as soon as another claims to be the primary. After a reload, old_worker.lua does that.
+core.register_task(function()
+    while core.get_info()["Stopping"] == 0 do
+        for address in pairs(claimants()) do
+            for _, server in pairs(core.backends.primary.servers) do
+                if server:get_addr() ~= address then
+                    server:shut_sess()
+                end
+            end
+        end
+        core.msleep(2 * PAUSE)
+    end
+end)
+
+-- Return whether a single primary takes logins, and whether waiting for one makes sense. If no node answers the
+-- health checks, this proxy may be the one that is cut off, and another may know the primary.
 local function primary_state()
-    local answers = false
+    local ready, answers, address = false, false, nil
     for _, server in pairs(core.backends.primary.servers) do
         local stats = server:get_stats()
-        -- After a failed check the status is, for example, "UP 3/4". After `disable health` it is "no check".
-        if stats["status"] == "UP" or stats["status"] == "no check" then
-            return true, true
+        local claimed, unchecked = claims(stats)
+        if claimed or unchecked then
+            if address and address ~= server:get_addr() then
+                return false, true
+            end
+            address, answers = server:get_addr(), true
         end
+        ready = ready or claimed and (stats["status"] == "UP" or stats["status"] == "no check")
         -- A server in maintenance has no check status
-        answers = answers or string.find(stats["status"], "^UP") or string.find(stats["check_status"] or "", "L7")
+        answers = answers or string.find(stats["check_status"] or "", "L7")
     end
-    return false, answers
+    return ready, answers
 end
 
 -- Return whether a client keeps waiting, and whether there is a primary. After a reload this worker runs no health

@@ -115,7 +115,7 @@ class ConfiguredServersFact(ShellFact[Mapping[str, str]]):
 
 @dataclass(frozen=True)
 class CheckedFact(ShellFact[bool]):
-    """Whether HAProxy has checked every server in the backend `primary`. Until then it routes writes to all of them.
+    """Whether HAProxy has checked every server in the backend `primary`. Until then connections for writes wait.
 
     From "show servers state" (management.txt); the values of srv_check_status are defined in check-t.h.
     """

@@ -61,7 +61,7 @@ UP = "2"
 """srv_op_state (HAProxy's management guide, "show servers state")."""
 SAVE_SERVER_STATE = 'cd /run/haproxy && echo "show servers state" | socat -t 2 - ./admin.sock >servers.state;'
 """Passes the server states to the new worker. Otherwise it considers all servers up until its first health checks,
-and sends writes to replicas."""
+and makes writes wait."""
 CONFIGURATION = "/etc/haproxy/haproxy.cfg"
 """The path in the container."""
 SCRIPTS = ("await_leader.lua", "cancel.lua", "old_worker.lua", "session_loss.lua")
