@@ -5,6 +5,9 @@
 # During a failover no proxy has a primary, and moving the address would only disconnect the waiting clients. The
 # proxies do not notice at the same moment, so the one with the address reports a missing primary late, and the others
 # report its return late.
+#
+# A proxy without a primary may have been removed from the cluster. The others then send it no VRRP advertisements, so
+# it has the address only while no other machine answers for it.
 set -u
 address=$1
 run=/run/keepalived
@@ -24,6 +27,19 @@ readiness() {
     status=${reply:9:3}
 }
 
+# Print the MAC address of another machine that has the address. Duplicate address detection changes no ARP cache.
+other_holder() {
+    local interface
+    [[ $(< /etc/kbpg/keepalived.conf) =~ \ interface\ ([^[:space:]]+) ]] && interface=${BASH_REMATCH[1]}
+    [[ $(timeout 0.25 arping -D -c 1 -I "$interface" "$address") =~ \[([[:xdigit:]:]+)\] ]] &&
+        ! grep -qsix "${BASH_REMATCH[1]}" /sys/class/net/*/address && echo "${BASH_REMATCH[1],,}"
+}
+
+if [ "${2:-}" = other-holder ]; then # for kbpg's health checks
+    other_holder
+    exit 0
+fi
+
 mkdir -p "$run"
 report down 1
 report no-route 1
@@ -32,28 +48,27 @@ keepalived=$!
 trap 'kill -HUP "$keepalived"' HUP
 trap 'kill -TERM "$keepalived"; wait "$keepalived"; exit 0' TERM INT
 
-previous='' same=0
+previous='' same=0 unanswered=0
 while kill -0 "$keepalived" 2> /dev/null; do
     readiness
     if [ "$status" = "$previous" ]; then same=$((same + 1)); else previous=$status same=0; fi
     [[ $(< /proc/net/fib_trie) == *"-- $address"$'\n'* ]] && holds=1 || holds=0
+    sleep 0.25 &
     case $status in
         200)
+            unanswered=$patience
             report down 0
             ((holds || same >= patience)) && report no-route 0
             ;;
-        502)
-            report down 0
-            report no-route 1
-            ;;
-        504)
-            report down 0
-            ((!holds || same >= patience)) && report no-route 1
+        502 | 504)
+            ((status == 502 || !holds || same >= patience)) && report no-route 1
+            if other_holder > /dev/null; then unanswered=0; else unanswered=$((unanswered + 1)); fi
+            report down $((unanswered < patience))
             ;;
         503) report down 1 ;;
         *) ((same >= 1)) && report down 1 ;; # one request may fail while HAProxy reloads
     esac
-    sleep 0.25
+    wait $!
 done
 echo "keepalived has exited" >&2
 exit 1

@@ -36,7 +36,7 @@ from kbpg.services.patroni import (
 )
 from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
 from kbpg.services.quorum import Consensus, ConsensusMember, MemberFact
-from kbpg.services.virtual_ip import AddressesFact, holders
+from kbpg.services.virtual_ip import AddressesFact, client_errors, foreign_holder, holders, virtual_ip_queries
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -330,11 +330,16 @@ class Endpoints:
 
 @dataclass(frozen=True)
 class VirtualIpStatus:
-    """The virtual IP address, the proxies that have it, and those that could not be checked."""
+    """The virtual IP address, the proxies that have it, and those that could not be checked.
+
+    `also_on` is another machine that has it too, and `problem` is why a query through it fails.
+    """
 
     address: str
     holders: tuple[str, ...]
     unchecked: tuple[str, ...] = ()
+    also_on: str | None = None
+    problem: str | None = None
 
 
 @dataclass(frozen=True)
@@ -447,6 +452,10 @@ def _find_virtual_ip_problems(found: VirtualIpStatus) -> Iterable[StatusProblem]
         yield StatusProblem(
             f"no proxy has {found.address}", "clients cannot connect to the virtual IP address"
         )
+    elif found.also_on:
+        yield StatusProblem(f"another machine has {found.address} too", f"{found.also_on}; run kbpg diagnose")
+    elif found.problem:
+        yield StatusProblem(f"queries through {found.address} fail", found.problem)
 
 
 def _find_member_problems(member: MemberStatus, status: ClusterStatus) -> Iterable[StatusProblem]:
@@ -535,7 +544,9 @@ def _find_haproxy_problems(proxy: ProxyStatus, leader: str | None) -> Iterable[S
         yield StatusProblem(
             f"HAProxy on {proxy.name} finds no primary", "no node passes its health check for the primary"
         )
-    elif proxy.routes_to and proxy.routes_to != (leader or proxy.routes_to[0],):
+    elif proxy.routes_to and len(proxy.routes_to) > 1:
+        yield StatusProblem(f"HAProxy on {proxy.name} finds several primaries", ", ".join(proxy.routes_to))
+    elif proxy.routes_to and leader and proxy.routes_to != (leader,):
         yield StatusProblem(f"HAProxy on {proxy.name} routes to {', '.join(proxy.routes_to)}")
 
 
@@ -740,7 +751,16 @@ class _StatusBuilder:
         if not (address := self._context.inventory.cluster.virtual_ip):
             return None
         unchecked = (name for name in self._context.proxy_names if self._fact_error(AddressesFact(), name))
-        return VirtualIpStatus(address, tuple(holders(self._context, self._facts)), tuple(unchecked))
+        other = foreign_holder(self._context, self._facts)
+        errors = (
+            f"from {name}: {why}"
+            for name, why in client_errors(self._context, self._facts).items()
+            if self._leader and not self._fact_error(self._ask.node, name)
+        )
+        found = tuple(holders(self._context, self._facts))
+        return VirtualIpStatus(
+            address, found, tuple(unchecked), str(other) if other else None, next(errors, None)
+        )
 
     def _fact_from_primary(self, fact: Fact[T] | None) -> T | None:
         return self._facts.get_or_none(fact, self._leader) if fact and self._leader else None
@@ -982,6 +1002,8 @@ def collect_status(
         if name in hosts
     }
     on_proxies = {name: ask.proxy_facts() for name in context.proxy_names if name in hosts}
+    login = "POSTGRES_APP_PASS" not in missing
+    as_client = {name: virtual_ip_queries(context, name, login=login) for name in {**wanted, **on_proxies}}
     inventory = context.inventory
     timeouts = [
         inventory.ssh_settings_for(h).connect_timeout
@@ -989,7 +1011,9 @@ def collect_status(
         if inventory.has_explicit_connect_timeout(h)
     ]
     facts = query_hosts(
-        hosts, merge_facts(wanted, on_proxies), deadline=deadline or max([QUERY_DEADLINE, *timeouts])
+        hosts,
+        merge_facts(wanted, on_proxies, as_client),
+        deadline=deadline or max([QUERY_DEADLINE, *timeouts]),
     )
     if (installed := with_installed_store(context, facts)) is not context:
         return collect_status(installed, hosts, lost, missing=missing, deadline=deadline)

@@ -29,7 +29,7 @@ from kbpg.services.templates import render, templates_directory
 from kbpg.services.virtual_ip import AddressesFact, ReachableFact, holders
 from kbpg.steps.images import keepalived_image
 
-SCRIPT, SCRIPT_REVISION = "supervise.sh", "1"
+SCRIPT, SCRIPT_REVISION = "supervise.sh", "2"
 """A new revision restarts keepalived, which moves the address."""
 STOP_TIMEOUT = 10
 ELECTION_DEADLINE = 15.0

@@ -14,7 +14,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.journal import Redactor
 from kbpg.errors import Exit, HostError
-from kbpg.health.acceptance import access, cluster, live
+from kbpg.health.acceptance import access, cluster, live, virtual_ip
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
@@ -96,11 +96,18 @@ def validate(
     subject = collect_check_inputs(context, found, hosts, unreachable)
     looking = time.monotonic() - began
     try:
-        results = run_checks(subject, ALL_CHECKS, say)
+        results = run_checks(subject, _checks_for(context), say)
     finally:
         # A no-op if the last check has already dropped the table
         run_concurrently([subject.trial.name], lambda _: subject.trial.drop())
     return ValidationResult(subject, tuple(results), started, looking, time.monotonic() - began)
+
+
+def _checks_for(context: Context) -> list[AcceptanceCheck]:
+    checks = list(ALL_CHECKS)
+    if context.inventory.cluster.virtual_ip:
+        checks.insert(checks.index(cluster.PROXY_CHECKS[-1]) + 1, virtual_ip.CHECK)
+    return checks
 
 
 def run_checks(

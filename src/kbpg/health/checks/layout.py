@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
+from kbpg.hosts.host import format_ssh_command
+from kbpg.inventory.model import ProxyHost
 from kbpg.resources.container import Container
 from kbpg.services.layout import KEEPALIVED
-from kbpg.services.virtual_ip import ReachableFact, holders
+from kbpg.services.virtual_ip import (
+    AddressesFact,
+    Machine,
+    ReachableFact,
+    client_errors,
+    foreign_holder,
+    holders,
+)
 
 
 def check_single_db_host(snapshot: Snapshot) -> Iterable[Observation]:
@@ -42,7 +52,7 @@ def check_keepalived(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_virtual_ip(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report unless exactly one proxy has the address, and all hosts can connect to it."""
+    """Report unless exactly one proxy has the address, and the hosts can use it as clients do."""
     context, address = snapshot.context, snapshot.inventory.cluster.virtual_ip
     if address is None:
         return
@@ -53,12 +63,49 @@ def check_virtual_ip(snapshot: Snapshot) -> Iterable[Observation]:
     if len(found) > 1:
         remedy = "allow VRRP (IP protocol 112) between the proxies, then: {kbpg} step 04"
         yield Observation(CLUSTER, f"{address} is on {' and '.join(found)}", remedy=remedy, about=proxies)
-    elif not found and not any(results.values()):
+    elif other := foreign_holder(context, snapshot.facts):
+        yield _describe_foreign_holder(snapshot, found[0], other)
+    elif not found and (
+        not any(results.values()) or not any(snapshot.query_error(AddressesFact(), name) for name in proxies)
+    ):
         yield Observation(CLUSTER, f"no responding proxy has {address}", about=proxies)
     elif found and failing:
         remedy = "check that the network delivers packets for this address: docs/virtual-ip.md"
         seen = f"{found[0]} has {address}, but {', '.join(failing)} cannot connect to it"
         yield Observation(CLUSTER, seen, remedy=remedy, about=(*found, *failing))
+    elif found and snapshot.facts.get_or_none(snapshot.ask.views.pooled, found[0]):
+        # Only if the same query works on the proxy's own address: other checks report why it does not
+        errors = {name: why for name, why in client_errors(context, snapshot.facts).items() if results[name]}
+        if errors:
+            yield Observation(
+                CLUSTER,
+                f"queries work on {found[0]}, but not through {address}: another machine may receive them",
+                tuple(f"from {name}: {why}" for name, why in errors.items()),
+                "{kbpg} apply-all, then {kbpg} diagnose, which names any other machine that has the address",
+                about=(*found, *errors),
+            )
+
+
+def _describe_foreign_holder(snapshot: Snapshot, proxy: str, other: Machine) -> Observation:
+    """The remedy stops only a keepalived that has this proxy as its peer, so not that of another cluster."""
+    inventory = snapshot.inventory
+    address, host = inventory.cluster.virtual_ip, inventory.host(proxy)
+    shared_ssh = inventory.ssh_settings_for(ProxyHost(name=proxy, address=host.address))
+    config = f"{snapshot.paths.keepalived_dir}/keepalived.conf"
+    is_ours = shlex.join(["grep", "-wF", host.address, config])
+    stop = f"{is_ours} && docker stop {KEEPALIVED} && docker rm {KEEPALIVED}"
+    return Observation(
+        CLUSTER,
+        f"{address} is on {proxy}, and also on {other}",
+        (
+            "the remedy is for a proxy that was removed from this cluster",
+            "on any other machine, remove the address by hand; or change cluster.virtual_ip",
+        ),
+        format_ssh_command(other.address, other.address, shared_ssh, stop)
+        if other.address
+        else f"on the machine with the MAC address {other.mac}: {stop}",
+        about=(proxy,),
+    )
 
 
 CHECKS = (
