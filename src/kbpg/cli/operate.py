@@ -29,7 +29,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Host, Inventory
-from kbpg.operations import patroni_pause
+from kbpg.operations import patroni_pause, split_brain
 from kbpg.operations.failover import (
     FailoverState,
     data_loss_error,
@@ -42,6 +42,7 @@ from kbpg.operations.failover import (
 from kbpg.operations.position import most_advanced_host
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
+from kbpg.services.divergence import describe_divergence
 from kbpg.services.patroni import NodeStatus
 from kbpg.session import (
     CHANGE_REACHABLE_HOSTS,
@@ -230,6 +231,11 @@ def set_maintenance_mode(options: Options, *, paused: bool) -> int:
     """Turn Patroni's maintenance mode on or off, print which nodes confirm it and return the exit code."""
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(options, console, "pause" if paused else "resume") as site:
+            if not paused and len(primaries := split_brain.read_branches(site)) > 1:
+                raise Refused(
+                    f"cannot resume: {' and '.join(primaries)} are primaries, and Patroni would discard writes",
+                    hint="kbpg diagnose compares them, and shows how to keep the data of both",
+                )
             seen = patroni_pause.pause(site) if paused else patroni_pause.resume(site)
         if options.json:
             console.print_json(
@@ -282,6 +288,31 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
             console.print_json(_failover_result_to_json(seen, timeline))
         else:
             console.print_result(_format_failover_result(seen, timeline))
+    return int(Exit.OK)
+
+
+def resolve_split_brain(options: Options, to: str) -> int:
+    """Show how the primaries differ, keep only `to` after confirmation, and return the exit code."""
+    _require_db_host(load(options.inventory_path), to)
+    with Console.from_options(options) as console:
+        with _connect_and_lock_db_hosts(options, console, "failover") as site:
+            plan = split_brain.plan_resolution(site, to)
+            lines = describe_divergence(plan.branches)
+            lines += [f"{name}: rename its data directory, and clone {to}" for name in plan.replaced]
+            if split_brain.needs_new_timeline(site, plan):
+                lines.append(f"{to}: restart on a new timeline, which empties unlogged tables")
+            console.stop_spinner()
+            console.log([Line(text) for text in lines])
+            require_confirmation(options, console, f"continue with only the writes that {to} has?")
+            console.show_spinner(f"failover to {to}")
+            kept = split_brain.resolve(site, plan)
+        if options.json:
+            console.print_json({"leader": to, "kept": kept})
+        else:
+            places = [
+                Line(f"{name}: its former data is in {', '.join(paths)}") for name, paths in kept.items()
+            ]
+            console.print_result([Line(f"{to} is the only primary", Style.GOOD), *places])
     return int(Exit.OK)
 
 
@@ -354,6 +385,13 @@ def failover(
     accept_loss: Annotated[
         bool, typer.Option("--accept-loss", help="Continue even if another node has more WAL.")
     ] = False,
+    demote_others: Annotated[
+        bool,
+        typer.Option(
+            "--demote-others",
+            help="Resolve a split brain: HOST stays the primary, and the others' data is set aside.",
+        ),
+    ] = False,
 ) -> None:
     """Promote a node in a cluster that has no primary.
 
@@ -361,6 +399,8 @@ def failover(
     a primary. If there is no quorum, use kbpg consensus rebuild.
     """
 
+    if demote_others:
+        raise typer.Exit(resolve_split_brain(ctx.obj, to))
     raise typer.Exit(run_failover(ctx.obj, to, accept_loss=accept_loss))
 
 

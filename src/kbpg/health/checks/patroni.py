@@ -13,6 +13,7 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.data_directory import DataFact
+from kbpg.services.divergence import BranchFact, describe_divergence, most_written
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.patroni import CLONING_STATE, LEADER_ROLES, UNCONFIRMED_PAUSE_KEY, Member
 
@@ -79,22 +80,27 @@ def check_split_brain(snapshot: Snapshot) -> Iterable[Observation]:
     leaders = acting_primaries(snapshot)
     if len(leaders) < 2:
         return
-    votes = [
-        seen
-        for host in snapshot.connected_db_hosts
-        if (seen := primary_name_in(snapshot.patroni_members(host) or ()))
-    ]
-    right = max(votes, key=votes.count) if votes else ""
-    wrong = [host for host in leaders if host != right]
-    lines = [f"{host}: {_describe_node(snapshot, host)}" for host in leaders]
-    if right in leaders and votes.count(right) > len(votes) / 2:
-        lines.append(f"most nodes see {right} as the primary")
-        lines.append(
-            f"writes that exist only on {wrong[0]} are lost as soon as Patroni rewinds it: save them first"
-        )
-        remedy = snapshot.format_ssh_command(wrong[0], f"docker stop {PATRONI}")
+    fact = BranchFact(snapshot.context.superuser_login())
+    branches = {host: found for host in leaders if (found := snapshot.facts.get_or_none(fact, host))}
+    if len(branches) == len(leaders):
+        keep = most_written(branches)
+        lines = [
+            *describe_divergence(branches),
+            f"the remedy keeps {keep}, which has written most, as the primary; you can name another. "
+            "The others' data directories are renamed, and kept",
+        ]
+        remedy = f"{{kbpg}} failover --to {keep} --demote-others"
     else:
-        remedy = "{kbpg} status"
+        lines = [
+            f"{host}: {_describe_node(snapshot, host)}; could not read its WAL position: "
+            f"{snapshot.query_error(fact, host) or 'PostgreSQL is in recovery'}"
+            for host in leaders
+            if host not in branches
+        ]
+        remedy = "{kbpg} diagnose"
+    lines.append(
+        "do not restart or resume Patroni: it would rewind one node, which discards that node's writes"
+    )
     yield Observation(
         CLUSTER, f"{' and '.join(leaders)} are accepting writes", tuple(lines), remedy, about=tuple(leaders)
     )
@@ -202,8 +208,8 @@ PATRONI_CHECKS = (
         "two-leaders",
         "split brain: more than one primary",
         Severity.CRITICAL,
-        "the nodes' data is diverging, and the writes to one of them will be lost",
-        "docker stop patroni",
+        "the nodes' data is diverging; while both claim the leader lock, the proxies send writes to neither",
+        "{kbpg} failover --to HOST --demote-others",
         check_split_brain,
         explained_by=(),
     ),
@@ -379,7 +385,7 @@ SETTINGS_CHECKS = (
         "there is no automatic failover: if the primary fails, writes stop until an operator intervenes",
         "{kbpg} resume",
         check_maintenance_mode,
-        explained_by=("restore-unfinished",),
+        explained_by=("restore-unfinished", "two-leaders"),
     ),
     Check(
         "setting-overridden",

@@ -1,0 +1,178 @@
+"""Resolve a split brain: keep one primary, and clone it to the nodes that do not follow it.
+
+Their data directories are renamed while Patroni is stopped, because it would rewind them. Patroni is paused until the
+remaining primary has the leader lock: only then does it accept one that is on an older timeline.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
+from kbpg.cluster.replicas import ReplicaInspector, check_disk_space_for_clone
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.local import load_host_script
+from kbpg.operations import patroni_pause
+from kbpg.operations.reinit import await_streaming, directory_timestamp
+from kbpg.operations.tablespaces import clear_tablespaces, read_tablespace_locations
+from kbpg.resources.container import read_log_tail
+from kbpg.services.divergence import Branch, BranchFact
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, streaming_replicas
+
+TIMEOUT = 60.0
+"""Seconds for Patroni to start or, in addition to `ttl`, to take the leader lock."""
+_STOP_AND_RENAME = (
+    f'trap "" HUP PIPE; docker stop --time {PATRONI_STOP_TIMEOUT} {PATRONI} >/dev/null'
+    ' && mkdir -p "$0" && mv -T "$0" "$1"'
+)
+
+
+@dataclass(frozen=True)
+class Resolution:
+    """`primary` stays, and its `size` bytes are cloned to `replaced`. `branches` has all current primaries."""
+
+    primary: str
+    branches: Mapping[str, Branch]
+    replaced: tuple[str, ...]
+    size: int
+
+
+def read_branches(site: Site) -> dict[str, Branch]:
+    """Return the WAL of each node that accepts writes."""
+    fact, names = BranchFact(site.context.superuser_login()), site.context.db_names
+    facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
+    return {name: found for name in names if (found := facts.get_or_none(fact, name))}
+
+
+def plan_resolution(site: Site, primary: str) -> Resolution:
+    """Changes nothing. Raises `Refused`."""
+    context, branches = site.context, read_branches(site)
+    if primary not in branches or len(branches) < 2:
+        raise Refused(
+            f"cannot demote the others: {primary} is not one of several primaries",
+            detail=[f"nodes known to accept writes: {', '.join(branches) or 'none'}"],
+            hint="kbpg diagnose",
+        )
+    node, names = NodeFact(context.inventory.ports.patroni), [n for n in context.db_names if n in site.hosts]
+    facts = site.refresh_facts(dict.fromkeys(names, (node,)))
+    if facts.get_or_none(node, primary) is None:
+        raise Refused(
+            f"cannot keep {primary} as the primary: its Patroni is not responding", hint="kbpg diagnose"
+        )
+    staying = {primary, *streaming_replicas(facts, node, primary, names)}
+    # The other primaries come last, so that an interrupted run can be repeated
+    replaced = sorted((name for name in names if name not in staying), key=branches.__contains__)
+    size = ReplicaInspector(context, primary).read_state(site).size
+    for name in replaced:
+        seen = replace(ReplicaInspector(context, name).read_state(site), leaders=(primary,), leader_size=size)
+        if why := seen.foreign or check_disk_space_for_clone(seen, keep=True):
+            raise Refused(
+                f"cannot clone {primary} to {name}: {why}", hint="fix that, and run this command again"
+            )
+    return Resolution(primary, branches, tuple(replaced), size)
+
+
+def resolve(site: Site, plan: Resolution) -> dict[str, list[str]]:
+    """Return the directories with the former data, by host. Raises `KbpgError`."""
+    tablespaces = read_tablespace_locations(site, plan.primary)
+    try:
+        disconnected = _pause(site, plan)
+        kept = {name: _move_data_aside(site, name, list(tablespaces)) for name in plan.replaced}
+        for name in (each for each in disconnected if each not in plan.replaced):
+            site.say(f"{name}: restarting Patroni, which has lost contact with the consensus store")
+            _restart_patroni(site, name)
+        _pass_abandoned_timelines(site, plan)
+        _await_leader_lock(site, plan.primary)
+    except KbpgError as error:
+        error.detail = (*error.detail, "Patroni may still be paused, so that it rewinds no node")
+        error.hint = "kbpg diagnose"
+        raise
+    patroni_pause.resume(site)
+    for name in (each for each in site.context.db_names if each in site.hosts and each != plan.primary):
+        await_streaming(site, name, clone=plan.size)
+    return kept
+
+
+def _pause(site: Site, plan: Resolution) -> list[str]:
+    """Pause Patroni, and return the nodes that do not notice. They may be why there is a split brain."""
+    inventory = site.context.inventory
+    node = NodeFact(inventory.ports.patroni)
+    for name in plan.branches:
+        with suppress(HostError):
+            patch_dynamic_config(site, name, {"pause": True}, insist=False)
+    for _ in site.poll(inventory.timers.ttl, each=[plan.primary]):
+        running, silent = patroni_pause.find_pause_mismatches(site, node, paused=True)
+        if not running:
+            break
+    if {*running, *silent} == set(site.context.db_names):
+        raise NotConverged("could not pause Patroni on any node")
+    return running
+
+
+def _move_data_aside(site: Site, name: str, tablespaces: list[str]) -> list[str]:
+    """After a failure Patroni stays stopped."""
+    inventory, host, path = site.context.inventory, site.hosts[name], host_paths(site.context).pgdata
+    aside = f"{path}.diverged-{directory_timestamp()}"
+    host.run(["sh", "-c", _STOP_AND_RENAME, path, aside], timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
+    site.say(f"{name}: stopped, and its data moved to {aside}")
+    mounts, version = inventory.postgresql.mounts, inventory.versions.postgresql
+    kept = clear_tablespaces(host, aside, tablespaces, mounts, version=version, keep=True)
+    _restart_patroni(site, name)
+    return [aside, *kept]
+
+
+def _restart_patroni(site: Site, name: str) -> None:
+    node = NodeFact(site.context.inventory.ports.patroni)
+    restart = ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
+    site.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
+    for _ in site.poll(TIMEOUT, each=[name]):
+        if (found := site.refresh_facts({name: (node,)}).get_or_none(node, name)) and found.paused:
+            return
+    raise NotConverged(
+        f"Patroni on {name} has not rejoined the cluster", detail=read_log_tail(site, PATRONI, name)
+    )
+
+
+def needs_new_timeline(site: Site, plan: Resolution) -> bool:
+    """Disaster recovery follows the newest timeline in the archive, which must not be an abandoned one."""
+    newest = max(each.timeline for name, each in plan.branches.items() if name != plan.primary)
+    return site.context.inventory.backup is not None and newest >= plan.branches[plan.primary].timeline
+
+
+def _pass_abandoned_timelines(site: Site, plan: Resolution) -> None:
+    if needs_new_timeline(site, plan):
+        site.say(f"{plan.primary}: restarting PostgreSQL on a new timeline")
+        files = [
+            word for each in plan.branches.values() for file in each.history_files.items() for word in file
+        ]
+        script = load_host_script("new-timeline.sh")
+        site.hosts[plan.primary].run(
+            ["docker", "exec", PATRONI, "sh", "-c", script, "sh", *files], timeout=1200
+        )
+
+
+def _await_leader_lock(site: Site, primary: str) -> None:
+    """A paused Patroni takes a free lock for a running primary, but neither starts nor promotes PostgreSQL."""
+    context, host = site.context, site.hosts[primary]
+    node, cluster = NodeFact(context.inventory.ports.patroni), ClusterFact(context.inventory.ports.patroni)
+    for _ in site.poll(context.inventory.timers.ttl + TIMEOUT, each=[primary]):
+        facts = site.refresh_facts({primary: (node, cluster)})
+        if (found := facts.get_or_none(node, primary)) is None:
+            continue
+        leaders = [
+            each.name for each in facts.get_or_none(cluster, primary) or () if each.role in LEADER_ROLES
+        ]
+        if found.is_primary and leaders == [found.name]:
+            return
+        with suppress(HostError):  # the next poll shows the outcome
+            if found.state == "stopped":
+                request_patroni_change(context, host, "POST", "/restart", {"timeout": TIMEOUT})
+            elif found.is_running and not found.is_primary and not leaders:
+                request_patroni_change(context, host, "POST", "/failover", {"candidate": found.name})
+    raise NotConverged(
+        f"{primary} has not taken the leader lock", detail=read_log_tail(site, PATRONI, primary)
+    )
