@@ -116,8 +116,8 @@ need_docker() {
 has_sshd() { command -v sshd > /dev/null 2>&1 || [ -x /usr/sbin/sshd ] || [ -x /usr/local/sbin/sshd ]; }
 
 # Install the programs without which some tests are skipped: an SSH server, sudo and a non-POSIX login shell (for
-# tests/contract, which runs only as root), an SSH client, and Chromium (for the HTML reports). A failed installation
-# is reported, and those tests are skipped.
+# tests/contract, which runs only as root), an SSH client, age, and Chromium (for the HTML reports). A failed
+# installation is reported, and those tests are skipped.
 # Under systemd no SSH server is installed, because it would keep listening after every boot. Elsewhere, as in a
 # container, policy-rc.d keeps it from starting; the tests start their own.
 need_test_programs() {
@@ -143,6 +143,10 @@ need_test_programs() {
     if ! command -v shellcheck > /dev/null 2>&1; then
         say "installing shellcheck"
         apt_install shellcheck || say "could not install shellcheck: shell scripts will not be checked"
+    fi
+    if ! command -v age > /dev/null 2>&1; then
+        say "installing age for the encryption tests"
+        apt_install age || say "could not install age: the encryption tests will be skipped"
     fi
     for browser in chromium chromium-browser google-chrome; do
         ! command -v "$browser" > /dev/null 2>&1 || return 0

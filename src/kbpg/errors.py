@@ -6,6 +6,7 @@ The hierarchy::
     ├── InputError                 2   invalid input; nothing was changed
     │   ├── InventoryError             all problems of an inventory at once
     │   ├── CredentialsError           unusable credentials file
+    │   │   └── EncryptionError        wrong key, damaged file
     │   └── UsageError                 conflicting options, unknown step or host
     ├── HostError                      failure on one named host
     │   ├── Unreachable                no connection: refused, timed out, no route
@@ -79,6 +80,10 @@ class InventoryError(InputError):
 
 class CredentialsError(InputError):
     """A credentials file that cannot be read or used."""
+
+
+class EncryptionError(CredentialsError):
+    """A secret file cannot be encrypted or decrypted."""
 
 
 class UsageError(InputError):

@@ -1,7 +1,8 @@
-"""Terminal prompts, and the sudo passwords of this run, which are kept in memory only."""
+"""Terminal prompts, and the sudo passwords and unlocked keys of this run, which are kept in memory only."""
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass, field
@@ -11,6 +12,32 @@ from kbpg.secret import Secret
 
 SUDO_PASSWORD_VARIABLE = "KBPG_SUDO_PASSWORD"  # noqa: S105 (a name, not a password)
 """Environment variable with the sudo password, for non-interactive runs."""
+IDENTITY_VARIABLE = "KBPG_AGE_IDENTITY"
+"""Environment variable with the private key that decrypts the credentials, or with the path of its file."""
+
+unlocked_keys: dict[Secret, Secret] = {}
+"""The private keys whose passphrase was entered, by the content of their file."""
+running_spinners: set[Callable[[], None]] = set()
+"""The function that stops each spinner, which would overwrite a prompt."""
+
+
+def prompt_on_terminal(question: str) -> Secret | None:
+    """Prompt without echo, even if standard input is redirected. Return None without a terminal or an answer."""
+    import getpass  # seldom needed
+
+    try:
+        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+        for stop in list(running_spinners):
+            stop()
+        return Secret(getpass.getpass(question)) or None
+    except (OSError, EOFError, UnicodeError):
+        return None
+
+
+def subprocess_environment() -> dict[str, str]:
+    """Return the environment for a kbpg subprocess, which cannot prompt for a key's passphrase."""
+    keys = list(unlocked_keys.values())
+    return dict(os.environ) | ({IDENTITY_VARIABLE: keys[-1].reveal()} if keys else {})
 
 
 @dataclass(frozen=True)

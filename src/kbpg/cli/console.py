@@ -26,7 +26,7 @@ import typer
 
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused
-from kbpg.prompts import Prompter
+from kbpg.prompts import Prompter, running_spinners
 from kbpg.secret import Mask, Secret, mask_json_strings
 
 if TYPE_CHECKING:
@@ -262,10 +262,12 @@ class Console:
             if self._terminal and self._live is None:
                 self._live = self._create_spinner()
                 self._live.start()
+                running_spinners.add(self.stop_spinner)
 
     def stop_spinner(self) -> None:
         with self._lock:
             live, self._live = self._live, None
+            running_spinners.discard(self.stop_spinner)
         if live:
             live.stop()
 

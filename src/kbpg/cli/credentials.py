@@ -12,14 +12,14 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.cli import output
+from kbpg.cli import credentials_files, output
 from kbpg.cli.console import Console, Line, Style, print_unmasked
 from kbpg.cli.install import apply_steps
 from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, command_group
 from kbpg.cli.output import Progress, format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
 from kbpg.cluster.pooler_pause import PauseOptions
-from kbpg.credentials import file, rotation
+from kbpg.credentials import file, rotation, storage
 from kbpg.credentials.file import (
     ParsedCredentialsFile,
     check_users_match_inventory,
@@ -49,7 +49,8 @@ from kbpg.session import (
 )
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, certificate_steps
 
-app = command_group("Show, rotate and recover passwords, and renew certificates.")
+app = command_group("Show, set, rotate, recover and encrypt passwords, and renew certificates.")
+app.add_typer(credentials_files.app)
 
 
 @app.command()
@@ -80,7 +81,7 @@ def show(
 @app.command()
 def path(ctx: typer.Context) -> None:
     """Print the path of the credentials file, whether it exists or not."""
-    place = load(ctx.obj.inventory_path).credentials_path
+    place = storage.locate(load(ctx.obj.inventory_path).credentials_path)
     print_unmasked(
         json.dumps({"path": str(place), "exists": place.is_file()}) if ctx.obj.json else str(place)
     )
@@ -175,6 +176,8 @@ def _print_file_warnings(found: ParsedCredentialsFile) -> None:
             f"{rotation.pending_file_path(found.path)}",
             err=True,
         )
+    if storage.has_members(found.path.parent) and (plain := storage.plain_path(found.path)).exists():
+        typer.echo(f"{plain}: not encrypted; run kbpg credentials encrypt", err=True)
     if found.missing_names:
         typer.echo(f"{found.path}: kbpg step 00 will add {', '.join(found.missing_names)}", err=True)
     if found.is_accessible_to_others:
@@ -195,9 +198,10 @@ def recover_credentials(options: Options, *, ask: bool, new: bool) -> int:
     if ask and new:
         raise UsageError("--ask-app-password and --new-app-password cannot be combined")
     context, found = read_context(options, salvaging=True)
-    path = context.inventory.credentials_path
     if found is not None and not found.has_only_external_secrets:
-        raise CredentialsError(f"{path}: already exists", hint="if it is the wrong file, move it away first")
+        raise CredentialsError(
+            f"{found.path}: already exists", hint="if it is the wrong file, move it away first"
+        )
     with Console.from_options(options) as console:
         seen = _read_credentials_from_hosts(console, options, context)
         if refusal := credential_recovery.why_not_recover(context, seen):
@@ -231,7 +235,7 @@ def _recovery_result_to_json(
     context: Context, seen: RecoveredSecrets, password: Secret | None
 ) -> dict[str, Any]:
     return {
-        "path": str(context.inventory.credentials_path),
+        "path": str(storage.locate(context.inventory.credentials_path)),
         "recovered": sorted(seen.passwords),
         "kept": [APP_PASSWORD] if password else [],
         "new": [] if password else [APP_PASSWORD],
@@ -281,7 +285,9 @@ def _write_recovered_credentials(
 
 
 def _format_recovery_result(context: Context, seen: RecoveredSecrets, password: Secret | None) -> list[Line]:
-    lines = [Line(f"wrote {context.inventory.credentials_path}; keep a copy of it", Style.GOOD)]
+    lines = [
+        Line(f"wrote {storage.locate(context.inventory.credentials_path)}; keep a copy of it", Style.GOOD)
+    ]
     if password is None:
         user = context.inventory.cluster.app_user
         lines.append(
@@ -511,7 +517,8 @@ class _RotationRunner:
         if self._resumed and ROTATED_SEPARATELY not in names:
             again = output.suggested_command(context, "credentials", "rotate", "raft")
             lines.append(Line(f"the Raft password is unchanged; to rotate it too: {again}"))
-        lines.append(Line(f"{self._old.path} has the new passwords; keep a copy of it"))
+        advice = "commit and push it" if self._old.is_encrypted else "keep a copy of it"
+        lines.append(Line(f"{self._old.path} has the new passwords; {advice}"))
         if "POSTGRES_APP_PASS" in names:
             lines.append(
                 Line("applications must use the new password from now on; to print it:", Style.WARNING)

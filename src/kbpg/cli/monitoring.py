@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -36,7 +35,7 @@ from kbpg.inventory.types import CA
 from kbpg.local import format_kbpg_command, parallel_map, replace_file
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis, render_metrics
 from kbpg.monitoring.services import dashboards, prometheus
-from kbpg.prompts import SUDO_PASSWORD_VARIABLE
+from kbpg.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 from kbpg.report.files import prepare_report_directory
 from kbpg.secret import mask_json_strings
 from kbpg.services.layout import host_paths
@@ -191,7 +190,7 @@ def check_and_export_periodically(options: Options) -> int:
 
 def _run_checks_in_subprocess(options: Options) -> None:
     """Run one round in a non-interactive kbpg subprocess, which reports its own errors."""
-    given, environment = options.passwords.given, dict(os.environ)
+    given, environment = options.passwords.given, subprocess_environment()
     if given:
         environment[SUDO_PASSWORD_VARIABLE] = given.reveal()
     # In its own process group, so that Ctrl-C reaches only this process

@@ -13,9 +13,10 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kbpg.errors import CredentialsError
+from kbpg.credentials import storage
+from kbpg.errors import CredentialsError, EncryptionError
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.local import EncodingError, decode_text, lock_directory, replace_file
+from kbpg.local import EncodingError, decode_text, lock_directory
 from kbpg.secret import Secret
 
 if TYPE_CHECKING:
@@ -183,7 +184,6 @@ def _join_pem_blocks(blocks: Iterable[str]) -> str:
 # --- Reading and writing the directory ---
 
 
-FILE_MODE = 0o600
 GROUP_AND_OTHER_BITS = 0o077
 """Group and other permissions, which neither a key nor its directory may have."""
 MAX_BYTES = 262_144
@@ -233,7 +233,11 @@ def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> StoredC
     if not stat.S_ISDIR(status.st_mode):
         kind = "a symbolic link" if stat.S_ISLNK(status.st_mode) else "a file"
         raise CredentialsError(f"{place}: expected a directory, found {kind}", hint="move it elsewhere")
-    if status.st_mode & GROUP_AND_OTHER_BITS:
+    # git does not keep modes, and encrypted keys need none
+    encrypted = storage.has_members(place.parent) or storage.is_encrypted(
+        storage.locate(place / key_file_name(CA))
+    )
+    if status.st_mode & GROUP_AND_OTHER_BITS and not encrypted:
         exposed[place] = stat.S_IMODE(status.st_mode)
     files = _read_directory(place, problems, exposed)
     if not lenient:
@@ -253,13 +257,16 @@ def describe_insecure_mode(path: Path, mode: int) -> str:
 
 def _read_directory(place: Path, problems: list[str], exposed: dict[Path, int]) -> dict[str, Secret]:
     try:
-        paths = sorted(path for path in place.iterdir() if path.suffix in SUFFIXES and path.stem[:1] != ".")
+        names = {storage.plain_path(path) for path in place.iterdir()}
+        paths = sorted(path for path in names if path.suffix in SUFFIXES and path.stem[:1] != ".")
     except OSError as error:
         raise CredentialsError(f"{place}: cannot be read: {_describe_os_error(error)}") from error
     found = {}
     for path in paths:
         try:
             found[path.name] = read_file(path, follow=False, exposed=exposed)
+        except EncryptionError:
+            raise
         except CredentialsError as error:
             problems.append(error.message)
     return found
@@ -273,6 +280,7 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
     `kind`: ".crt" or ".key", for a file whose name does not tell.
     """
     kind = kind or path.suffix
+    path = storage.locate(path)
     # O_NONBLOCK: opening a named pipe would wait for a writer.
     flags = os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | (0 if follow else os.O_NOFOLLOW)
     if not follow and path.is_symlink():
@@ -283,12 +291,12 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
             status = os.fstat(descriptor)
             if not stat.S_ISREG(status.st_mode):
                 raise CredentialsError(f"{path}: not a regular file")
-            if kind == ".key" and status.st_mode & GROUP_AND_OTHER_BITS:
+            if kind == ".key" and status.st_mode & GROUP_AND_OTHER_BITS and not storage.is_encrypted(path):
                 if exposed is None:
                     raise CredentialsError(describe_insecure_mode(path, stat.S_IMODE(status.st_mode)))
                 exposed[path] = stat.S_IMODE(status.st_mode)
             with open(descriptor, "rb", closefd=False) as stream:
-                data = stream.read(MAX_BYTES + 1)
+                data = storage.decode(path, stream.read(MAX_BYTES + 1))
         finally:
             os.close(descriptor)
     except FileNotFoundError:
@@ -317,13 +325,16 @@ def write(pki: Pki, stored: StoredCertificates) -> tuple[str, ...]:
     if not names:
         return ()
     contents = pki.file_contents()
+    keys = storage.recipients(stored.directory.parent, *map(stored.path, contents))
     try:
         with lock_directory(stored.directory):
             for name in sorted(names, key=_write_order):
                 path = stored.path(name)
                 if path.suffix == ".key":
                     path.with_suffix(".crt").unlink(missing_ok=True)
-                replace_file(path, contents[name].reveal().encode("ascii"), mode=FILE_MODE)
+                storage.write(
+                    path, contents[name].reveal().encode("ascii"), keys if path.suffix == ".key" else ()
+                )
     except BlockingIOError as error:
         raise CredentialsError(
             f"{stored.directory}: another kbpg process is writing to it",

@@ -40,7 +40,7 @@ from kbpg.credentials.certificate_store import (
     read_file,
     required_alt_names,
 )
-from kbpg.errors import CredentialsError
+from kbpg.errors import CredentialsError, EncryptionError
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.secret import Secret
 
@@ -800,6 +800,8 @@ class _UserCertificateReader:
         try:
             text = self._read_text(file)
             return text, parse_private_key(text)
+        except EncryptionError:
+            raise
         except CredentialsError as error:
             self.problems.append(error.message)
         except UnusablePemError as error:

@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from types import MappingProxyType
 
+from kbpg.credentials import storage
 from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load, render, write
 from kbpg.credentials.model import (
     BACKUP_KEY,
@@ -24,7 +25,7 @@ from kbpg.credentials.model import (
     role_password_name,
 )
 from kbpg.errors import CredentialsError, LockHeld, UsageError
-from kbpg.local import is_locked, poll, sync_directory
+from kbpg.local import is_locked, poll
 from kbpg.secret import Secret
 
 ROTATABLE_PASSWORDS = MappingProxyType(
@@ -86,8 +87,8 @@ def split_into_batches(names: Collection[str]) -> list[tuple[str, ...]]:
 
 def pending_file_path(path: str | os.PathLike[str]) -> Path:
     """Return the path of the new file: next to the old one, or next to its target if that is a symbolic link."""
-    file = Path(os.path.realpath(path))
-    return file.with_name(f"{file.name}.new")
+    file = Path(os.path.realpath(storage.plain_path(Path(path))))
+    return storage.locate(file.with_name(f"{file.name}.new"))
 
 
 def start_rotation(
@@ -105,7 +106,7 @@ def start_rotation(
         return _verify_pending_file(path, found, names)
     except CredentialsError:
         # The file would count as a rotation in progress, and none of its passwords is in use yet
-        path.unlink(missing_ok=True)
+        storage.locate(path).unlink(missing_ok=True)
         raise
 
 
@@ -199,10 +200,8 @@ def finish_rotation(old: ParsedCredentialsFile, new: ParsedCredentialsFile) -> N
                 f"{each.path}: was modified during the password rotation",
                 hint=f"check both files, then: {RESUME_COMMAND}",
             )
-    file = Path(os.path.realpath(old.path))
     try:
-        new.path.replace(file)
-        sync_directory(file.parent)
+        storage.rename(new.path, old.path)
     except OSError as exc:
         raise CredentialsError(
             f"{old.path}: cannot be replaced by {new.path.name}: {(exc.strerror or str(exc)).lower()}",

@@ -45,7 +45,7 @@ from kbpg.cluster.switchover import (
     checkpoint,
     wake_patroni_while_paused,
 )
-from kbpg.credentials import rotation
+from kbpg.credentials import rotation, storage
 from kbpg.credentials.model import PASSWORDS, Credentials, role_password_name
 from kbpg.credentials.rotation import RESUME_COMMAND, arguments_for_variables
 from kbpg.credentials.scram import verifier_matches
@@ -797,7 +797,7 @@ def rotation_blockers(report: Report) -> list[str]:
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork:
     """Return the warning and the error for a rotation that is in progress or was interrupted."""
-    path = context.inventory.credentials_path
+    path = storage.locate(context.inventory.credentials_path)
     new = rotation.pending_file_path(path)
     in_force = f"each password in effect is in either {path.name} or {new.name}"
     if rotation.is_in_progress(path):

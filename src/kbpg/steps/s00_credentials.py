@@ -381,7 +381,8 @@ class CredentialsFile(Resource):
         found = facts.get(self._fact)
         if found is None:
             return ABSENT
-        state = {"missing": ", ".join(found.missing_names) or "none", "mode": f"{found.mode or 0:04o}"}
+        mode = 0o600 if found.is_encrypted else found.mode or 0
+        state = {"missing": ", ".join(found.missing_names) or "none", "mode": f"{mode:04o}"}
         return state | self._encoding_state(facts, "not shell-compatible")
 
     def _encoding_state(self, facts: Facts, text: str) -> dict[str, str]:

@@ -10,7 +10,7 @@ import pytest
 from tests.worlds.pki_world import DAY, NOW, Store, inventory, parsed
 from tests.worlds.small_cluster import HOSTS
 
-from kbpg.credentials import certificate_store
+from kbpg.credentials import certificate_store, storage
 from kbpg.credentials.certificate_store import load, required_alt_names, write
 from kbpg.credentials.certificates import CA_LIFETIME, complete_pki
 from kbpg.errors import CredentialsError
@@ -246,7 +246,7 @@ def test_a_directory_a_binary_file_and_an_oversized_file_are_refused(kept: Store
 def test_the_next_run_completes_after_a_kill_at_any_write(
     tmp_path: Path, renew: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = certificate_store.replace_file
+    real = storage.replace_file
     left = 0
 
     class Killed(BaseException):
@@ -259,7 +259,7 @@ def test_the_next_run_completes_after_a_kill_at_any_write(
         left -= 1
         real(file, content, mode=mode)
 
-    monkeypatch.setattr(certificate_store, "replace_file", counted)
+    monkeypatch.setattr(storage, "replace_file", counted)
     for writes in range(len(ALL)):
         place = Store(tmp_path / f"{writes}")
         if renew:

@@ -205,6 +205,7 @@ def test_failed_installs_are_reported_but_not_fatal(machine: Machine) -> None:
         "could not install openssh-server: tests/contract will be skipped",
         "could not install tcsh: some of tests/contract will be skipped",
         "could not install openssh-client: tests that run ssh will be skipped",
+        "could not install age: the encryption tests will be skipped",
         "could not install chromium: the HTML report tests will be skipped",
     ]
     assert not (machine.directory / "policy-rc.d").exists()
@@ -215,7 +216,7 @@ def test_ssh_server_is_not_installed_under_systemd(machine: Machine) -> None:
     machine.has("ssh")
     ran = machine.run("need_test_programs", before="has_sshd() { false; }; has_systemd() { true; }")
     assert ran.code == 0
-    assert apt(ran) == ["apt-get update -q", f"{INSTALL} shellcheck", f"{INSTALL} chromium"]
+    assert apt(ran) == ["apt-get update -q", f"{INSTALL} shellcheck", f"{INSTALL} age", f"{INSTALL} chromium"]
     assert (
         ran.said[0]
         == "no SSH server is installed, and systemd would keep a new one running: tests/contract will be skipped"
@@ -226,7 +227,7 @@ def test_installed_programs_are_not_reinstalled(machine: Machine) -> None:
     root(machine)
     machine.has("chromium")
     machine.has("tcsh")
-    machine.has("shellcheck")
+    machine.has("shellcheck", "age")
     machine.has("ssh")
     ran = machine.run("need_test_programs", before="has_sshd() { true; }; has_systemd() { false; }")
     assert (ran.code, ran.said, apt(ran)) == (0, [], [])

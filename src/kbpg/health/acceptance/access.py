@@ -243,15 +243,16 @@ def check_credentials_file(subject: AcceptanceSubject) -> CheckVerdict:
     if found is None:
         return failed_verdict(f"{path}: no such file")
     problems = [f"{', '.join(found.missing_names)} missing"] if found.missing_names else []
-    if found.mode != 0o600:
+    if found.mode != 0o600 and not found.is_encrypted:
         problems.append(
             f"mode is {found.mode:04o}, expected 0600" if found.mode is not None else "mode unknown"
         )
     problems += [describe_insecure_mode(key, mode) for key, mode in subject.context.pki.exposed.items()]
     count = len(found.expected_names)
-    evidence = [f"{path}, {count - len(found.missing_names)} of {count} entries"]
+    evidence = [f"{found.path}, {count - len(found.missing_names)} of {count} entries"]
     evidence += [f"mode {found.mode:04o}"] if found.mode is not None else []
-    return verdict_from_problems(problems, f"all {count} entries present, mode 0600", evidence)
+    protection = "encrypted" if found.is_encrypted else "mode 0600"
+    return verdict_from_problems(problems, f"all {count} entries present, {protection}", evidence)
 
 
 def check_wrong_password_refused(subject: AcceptanceSubject) -> CheckVerdict:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import yaml
 
+from kbpg.credentials import storage
 from kbpg.errors import UsageError
 from kbpg.inventory.document import DocumentError, Node, format_value, parse_yaml
 from kbpg.monitoring.services.alerts import INHIBITIONS
@@ -54,7 +55,7 @@ def _load_receivers_file(file: Path) -> Node:
     """Read the receivers file and check its structure. Raises `UsageError`."""
     hint = "correct the file named by monitoring.receivers in the inventory; docs/monitoring.md has examples"
     try:
-        root, problems = parse_yaml(file.read_bytes())
+        root, problems = parse_yaml(storage.read(file))
     except OSError as error:
         raise UsageError(f"{file}: {(error.strerror or str(error)).lower()}", hint=hint) from error
     except DocumentError as error:

@@ -1,0 +1,226 @@
+"""The `kbpg credentials` commands that change only local files: set, unset, encrypt, decrypt and members."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.options import command_group
+from kbpg.credentials import edit, storage
+from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, NAMES, REQUIRED, ROLE_PASSWORD_PATTERN
+from kbpg.engine.options import Options
+from kbpg.errors import UsageError
+from kbpg.inventory.load import load
+from kbpg.local import EncodingError, decode_text
+from kbpg.secret import Secret
+
+if TYPE_CHECKING:
+    from kbpg.credentials.directory import CredentialsDirectory
+    from kbpg.credentials.members import Member
+
+app = command_group()
+members_app = command_group("List, add and remove those who can decrypt the credentials.")
+app.add_typer(members_app, name="members")
+
+_KEY_HELP = "An SSH or age public key, or a file of them."
+_Variable = Annotated[str, typer.Argument(metavar="NAME", help="A variable, such as BACKUP_S3_SECRET.")]
+AFTER_REMOVAL = (
+    "revoke their SSH access to the hosts",
+    "kbpg credentials rotate all",
+    "replace the CA and all keys: see docs/tls.md",
+    "replace any keys and tokens for backup storage, an external etcd and alert receivers",
+    f"revoke their access to any backup repository: {BACKUP_KEY} cannot be rotated",
+)
+
+
+# --- set and unset ---
+
+
+@app.command("set", context_settings={"allow_extra_args": True})  # a usage error would quote the secret
+def set_(ctx: typer.Context, name: _Variable) -> None:
+    """Set a password or key in the credentials file, from a prompt or standard input."""
+    known = (*NAMES, *sorted(EXTERNAL_SECRET_NAMES))
+    if ctx.args or "=" in name:
+        raise UsageError(
+            "the value must not be an argument, where other users can see it",
+            hint="enter it at the prompt, or pass it on standard input",
+        )
+    if name not in known and not ROLE_PASSWORD_PATTERN.fullmatch(name):
+        raise UsageError("unknown variable", hint=f"use one of {', '.join(known)}, POSTGRES_ROLE_…_PASS")
+    path = load(ctx.obj.inventory_path).credentials_path
+    if edit.has_variable(path, name) and name == BACKUP_KEY:
+        _confirm(ctx.obj, f"replace {name}, without which existing backups cannot be read")
+    _change_variable(ctx.obj, path, name, _read_value(ctx.obj, name))
+
+
+@app.command()
+def unset(ctx: typer.Context, name: _Variable) -> None:
+    """Remove a variable from the credentials file."""
+    path = load(ctx.obj.inventory_path).credentials_path
+    if name in REQUIRED:
+        raise UsageError(f"{name} is required", hint=f"to change it: kbpg credentials set {name}")
+    if not edit.has_variable(path, name):
+        raise UsageError(f"{storage.locate(path)}: no such variable", hint="kbpg credentials show")
+    _confirm(ctx.obj, f"remove {name}")
+    _change_variable(ctx.obj, path, name, None)
+
+
+def _read_value(options: Options, name: str) -> Secret:
+    if prompter := Console.from_options(options).prompter:
+        value = prompter.secret(f"{name}:")
+        if value and value != prompter.secret("enter it again:"):
+            raise UsageError("the values do not match")
+        return value or Secret("")
+    try:
+        return Secret(decode_text(sys.stdin.buffer.read()).removesuffix("\n"))
+    except EncodingError:
+        raise UsageError("standard input is not valid UTF-8") from None
+
+
+def _change_variable(options: Options, path: Path, name: str, value: Secret | None) -> None:
+    changed = edit.set_variable(path, name, value)
+    console, stored = Console.from_options(options), storage.locate(path)
+    if options.json:
+        console.print_json({"path": str(stored), "name": name, "changed": changed})
+    elif changed:
+        console.print_result([Line(f"wrote {stored}", Style.GOOD), Line("next: kbpg plan", Style.HINT)])
+    else:
+        console.print_result([Line(f"{name} already has this value")])
+
+
+def _confirm(options: Options, action: str) -> None:
+    require_confirmation(options, Console.from_options(options), f"{action}?", f"not confirmed: {action}")
+
+
+# --- encrypt, decrypt and members ---
+
+
+@app.command()
+def encrypt(
+    ctx: typer.Context,
+    keys: Annotated[list[str] | None, typer.Argument(metavar="KEY", help=_KEY_HELP)] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="Also re-encrypt files that seem up to date.")
+    ] = False,
+) -> None:
+    """Encrypt the passwords and private keys, so that they can be committed to git.
+
+    The files are encrypted in the age format, to the given keys and the existing members. One of them must be yours:
+    kbpg finds private keys in $KBPG_AGE_IDENTITY, or else in ~/.config/age/keys.txt and ~/.ssh/id_*.
+    """
+    directory = _open_directory(ctx.obj)
+    team = list(dict.fromkeys([*directory.members(), *_parse_keys(keys or [])]))
+    if not team:
+        raise UsageError("no public key to encrypt to", hint="kbpg credentials encrypt ~/.ssh/id_ed25519.pub")
+    changed = directory.encrypt(team, force=force)
+    leaked = changed and directory.was_committed_unencrypted()
+    warning = "git has unencrypted versions of these files: rotate the passwords and replace the CA"
+    _report(ctx.obj, directory, changed, warnings=[warning] if leaked else [])
+
+
+@app.command()
+def decrypt(ctx: typer.Context) -> None:
+    """Stop using encryption, and store plain files again. No other command needs this."""
+    directory = _open_directory(ctx.obj)
+    _confirm(ctx.obj, f"replace the encrypted files in {directory.path} with plain ones")
+    _report(ctx.obj, directory, directory.decrypt())
+
+
+@members_app.command("list")
+def list_(ctx: typer.Context) -> None:
+    """List the members' names and public keys."""
+    _report(ctx.obj, _open_directory(ctx.obj), [])
+
+
+@members_app.command()
+def add(
+    ctx: typer.Context,
+    keys: Annotated[list[str], typer.Argument(metavar="KEY", help=_KEY_HELP)],
+    name: Annotated[str, typer.Option("--name", help="The member's name. Default: the key's comment.")] = "",
+) -> None:
+    """Add members, and re-encrypt every file."""
+    from kbpg.credentials.members import clean_name
+
+    directory = _open_directory(ctx.obj, encrypted=True)
+    team = {member.key: member for member in directory.members()}
+    for member in _parse_keys(keys):
+        team[member.key] = replace(member, name=clean_name(name)) if name else team.get(member.key, member)
+    # Also for an existing member, who cannot read a file that was merged from another branch
+    _report(ctx.obj, directory, directory.encrypt(list(team.values()), force=True))
+
+
+@members_app.command()
+def remove(
+    ctx: typer.Context,
+    who: Annotated[list[str], typer.Argument(metavar="MEMBER", help="A name, a public key, or its file.")],
+) -> None:
+    """Remove members, re-encrypt every file, and list the secrets to replace."""
+    from kbpg.credentials.members import select
+
+    directory = _open_directory(ctx.obj, encrypted=True)
+    team = directory.members()
+    leaving = {member for word in who for member in select(team, word)}
+    staying = [member for member in team if member not in leaving]
+    if not staying:
+        raise UsageError(
+            "cannot remove the last member", hint="to stop using encryption: kbpg credentials decrypt"
+        )
+    _report(ctx.obj, directory, directory.encrypt(staying), todo=AFTER_REMOVAL)
+
+
+def _open_directory(options: Options, *, encrypted: bool = False) -> CredentialsDirectory:
+    from kbpg.credentials.directory import CredentialsDirectory  # imports the age library
+
+    directory = CredentialsDirectory(load(options.inventory_path))
+    if encrypted and not directory.members():
+        raise UsageError(f"{directory.path} has no members yet", hint="kbpg credentials encrypt KEY…")
+    return directory
+
+
+def _parse_keys(words: Sequence[str]) -> list[Member]:
+    from kbpg.credentials.members import from_argument
+
+    return [member for word in words for member in from_argument(word)]
+
+
+def _report(
+    options: Options,
+    directory: CredentialsDirectory,
+    changed: Sequence[Path],
+    *,
+    warnings: Sequence[str] = (),
+    todo: Sequence[str] = (),
+) -> None:
+    console, team = Console.from_options(options), directory.members()
+    warnings = [*warnings, *(directory.warnings() if team else ())]
+    if options.json:
+        console.print_json(
+            {
+                "directory": str(directory.path),
+                "members": [asdict(member) for member in team],
+                "changed": [str(file) for file in changed],
+                "warnings": warnings,
+                "next": todo,
+            }
+        )
+        return
+    lines = [Line(f"wrote {file}", Style.GOOD) for file in changed]
+    width = max((len(member.name) for member in team), default=0)
+    lines += [Line(f"{member.name or '-':<{width}}  {member.key}") for member in team]
+    if not team:
+        lines.append(Line(f"{directory.path} has no members: encryption is off"))
+    if todo:
+        lines.append(
+            Line("removed members can still read the current secrets in git's history:", Style.WARNING)
+        )
+        lines += [Line(f"  {number}. {text}") for number, text in enumerate(todo, 1)]
+    if team and changed:
+        lines.append(Line(f"next: commit {directory.path}", Style.HINT))
+    console.print_result(lines)
+    console.log(Line(f"warning: {text}", Style.WARNING) for text in warnings)
