@@ -55,9 +55,11 @@ from kbpg.resources.patroni import desired_configuration
 from kbpg.resources.preflight import PortsFact, PortsInUse
 from kbpg.resources.system import SysctlFact
 from kbpg.resources.userlist import AuthUserEntry, UserlistFact
+from kbpg.resources.virtual_ip import AddressUserFact
 from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
 from kbpg.services.data_directory import DataFact, DataState, ownership_record_path
+from kbpg.services.divergence import BranchFact
 from kbpg.services.docker import (
     DB_EXPORTERS,
     LABEL_INPUTS,
@@ -88,6 +90,7 @@ from kbpg.services.quorum import ConsensusMember
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
+from kbpg.services.virtual_ip import AddressesFact, ClientQueryFact, OtherHolderFact, ReachableFact
 from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.images import patroni_image, proxy_images
 from kbpg.steps.s00_credentials import CredentialsFact, StoredFact
@@ -357,6 +360,12 @@ class World:
             UnknownStatementsFact: (),
             ClockFact: ClockOffset(0.0, 0.01),
             NeighboursFact: (),
+            BranchFact: None,
+            AddressUserFact: "ours",
+            AddressesFact: {},
+            ReachableFact: True,
+            ClientQueryFact: "",
+            OtherHolderFact: None,
             PortsFact: PortsInUse(addresses=frozenset({"127.0.0.1", *self._address(host)})),
             DirectoryFact: ("0:0", 0o755),
             ListingFact: frozenset({"raft.journal"}),

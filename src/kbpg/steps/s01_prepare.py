@@ -17,6 +17,7 @@ from kbpg.resources.firewall import FirewallRules, FirewallUnit, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
 from kbpg.resources.preflight import HostRequirements, Preflight, RequiredPort
 from kbpg.resources.system import Docker, DockerAtBoot, Nftables, TimeService
+from kbpg.resources.virtual_ip import virtual_ip_requirement
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import (
@@ -51,6 +52,7 @@ def stages(context: Context) -> Sequence[Stage]:
             requirement=True,
         )
     ]
+    found += virtual_ip_requirement(context)
     if prepare.install_docker:
         found.append(Stage("docker", tuple(Placed(host.name, Docker()) for host in hosts)))
     found.append(
