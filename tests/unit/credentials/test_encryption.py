@@ -326,10 +326,10 @@ def test_files_that_the_inventory_names_are_encrypted(kbpg, keys):
         f"{INVENTORY}tls: {{mode: require, certificates: credentials/own}}\n"
         f"monitoring: {{server: p, receivers: {receivers}}}\n"
     )
-    before = secrets()
+    before = context().pki
     kbpg("encrypt", keys / "alice.pub")
     assert not plaintext()
-    assert secrets() == before
+    assert context().pki == before
     assert _load_receivers_file(receivers)
 
 

@@ -180,7 +180,7 @@ def test_dependencies_are_installed_without_starting_sshd(machine: Machine) -> N
         "apt-get update -q",
         *(
             f"{INSTALL} {name}"
-            for name in ("openssh-server", "tcsh", "openssh-client", "shellcheck", "chromium")
+            for name in ("openssh-server", "tcsh", "openssh-client", "shellcheck", "age", "chromium")
         ),
     ]
     assert "policy 101" in ran.called
@@ -227,7 +227,8 @@ def test_installed_programs_are_not_reinstalled(machine: Machine) -> None:
     root(machine)
     machine.has("chromium")
     machine.has("tcsh")
-    machine.has("shellcheck", "age")
+    machine.has("shellcheck")
+    machine.has("age")
     machine.has("ssh")
     ran = machine.run("need_test_programs", before="has_sshd() { true; }; has_systemd() { false; }")
     assert (ran.code, ran.said, apt(ran)) == (0, [], [])
