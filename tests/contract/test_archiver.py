@@ -61,7 +61,7 @@ def test_archiver_fact_reports_hanging_failing_and_working_archiving_after_promo
             assert time.monotonic() < deadline, found
             time.sleep(0.1)
 
-    assert ask(ArchiverFact) is None
+    assert ask(ArchiverFact).standby_stuck_reason(None) == ""
     time.sleep(2)  # separates the start from the promotion: file times have whole seconds
     before = int(time.time() - 0.1)
     connection.execute("select pg_promote()")

@@ -51,6 +51,7 @@ from kbpg.resources.firewall import LoadedRules, RulesFact, UnitFact, UnitState
 from kbpg.resources.grants import privileges_in_version
 from kbpg.resources.identity import RemovedFile, immutable_ports
 from kbpg.resources.live_restore import DaemonFile, DaemonFileFact
+from kbpg.resources.ownership import ForeignFileFact
 from kbpg.resources.patroni import desired_configuration
 from kbpg.resources.preflight import PortsFact, PortsInUse
 from kbpg.resources.system import SysctlFact
@@ -382,6 +383,7 @@ class World:
             MetricsFact: True,
             StanzasFact: {},
             ImportProgressFact: ImportProgress(0, False, False, None),
+            ForeignFileFact: "",
             ArchiverFact: Archiver(),
             RepositorySpaceFact: 80 * GB,
             SafeFact: DataLossWindow(40.0, 0.3),
@@ -493,6 +495,7 @@ class World:
             self.ask.extensions.key: (("plpgsql", "1.0"), ("vector", "0.8.1")),
         }
         by_name: dict[str, Any] = {
+            "unapplied parameters": (),
             "postmaster settings": (("max_connections", "100"),),
             "databases": (
                 ("postgres", "UTF8", True, ["public"], "kb_admin", "C.UTF-8"),

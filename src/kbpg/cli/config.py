@@ -20,7 +20,7 @@ from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.errors import Exit, Refused
+from kbpg.errors import Exit, NotConverged, Refused
 from kbpg.inventory.edit import Edit, SettingChange, parse_assignments, prepare_settings_edit
 from kbpg.inventory.model import Inventory
 from kbpg.operations import config
@@ -127,14 +127,22 @@ class _SettingsUpdate:
     def apply_and_report(self, options: Options) -> int:
         """Apply the settings, print the result and return the exit code."""
         steps = config.steps_for_settings(self._wanted)
-        trials = config.validate_settings(self._site, self._wanted)
+        corrected = False
+        try:
+            trials = config.validate_settings(self._site, self._wanted)
+        except NotConverged:  # there may be no primary because of the value that is being replaced
+            if not (corrected := config.correct_startup_parameters(self._site, self._edit)):
+                raise
+            trials = {}
         plan = self._create_run(self._new, quiet=True).plan(steps)
-        self._require_no_obstacles(config.blocking_outcomes(plan))
+        if not corrected and (obstacles := config.blocking_outcomes(plan)):
+            corrected = not plan.has_failures and config.correct_startup_parameters(self._site, self._edit)
+            self._require_no_obstacles(() if corrected else obstacles)
         if any(outcome.impact is Impact.SWITCHOVER for outcome in plan.outcomes):
             confirm_switchover(options, self._console, self._site)
         applied = config.apply_with_rollback(
             self._site,
-            self._edit,
+            replace(self._edit, before=self._edit.after) if corrected else self._edit,
             steps,
             lambda: self._create_run(self._new),
             lambda: self._create_run(self._old),

@@ -12,6 +12,7 @@ from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.patroni_change import OutcomeUnknown, request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import MIN_CLONE_RATE
+from kbpg.cluster.startup import read_startup_error, start_failure
 from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import POLL_INTERVAL, Site
@@ -171,9 +172,9 @@ def restart_postgresql(site: Site, pause_options: PauseOptions = LENIENT_PAUSE) 
     node = NodeFact(site.context.inventory.ports.patroni)
     status = site.refresh_facts({site.place: [node]}).get_or_none(node)
     if status is None or not status.is_primary:
-        _request_restart(site, START_TIMEOUT + _estimate_replay_seconds(site))
+        request_restart(site, START_TIMEOUT + _estimate_replay_seconds(site))
         return {}
-    return restart_primary_in_place(site, partial(_request_restart, site, START_TIMEOUT), pause_options)
+    return restart_primary_in_place(site, partial(request_restart, site, START_TIMEOUT), pause_options)
 
 
 def restart_primary_in_place(
@@ -208,11 +209,11 @@ def _estimate_replay_seconds(site: Site) -> int:
     return int(rows[0][0] or 0) // MIN_REPLAY_RATE if rows else 0
 
 
-def _request_restart(site: Site, seconds: int) -> None:
+def request_restart(site: Site, seconds: int) -> None:
     """Request the restart, and retry while Patroni is busy with another action, such as a demotion.
 
     PostgreSQL has `seconds` to start. If Patroni stops waiting for it, or does not respond, it is polled for that
-    long again. Raises `HostError` if it does not start.
+    long again. Raises `StartFailed` if PostgreSQL exits with an error, and otherwise `HostError`.
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     before = site.facts.get_or_none(node, site.place)
@@ -225,6 +226,8 @@ def _request_restart(site: Site, seconds: int) -> None:
             return
         except OutcomeUnknown as unknown:
             if not _await_new_postmaster(site, before.started if before else "", seconds):
+                if fatal := read_startup_error(site, site.place):
+                    raise start_failure(site.place, fatal) from unknown
                 unknown.hint = f"kbpg logs {site.place} patroni"
                 raise
             return

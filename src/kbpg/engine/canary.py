@@ -329,7 +329,13 @@ class RollbackLog:
 
         Return the changes that were rolled back, and a message for each one that was not.
         """
-        last = [each for each in self._made if not self._is_verified_safe(each, harmless)]
+        return self._roll_back([each for each in self._made if not self._is_verified_safe(each, harmless)])
+
+    def roll_back_items(self, items: Sequence[Placed]) -> tuple[list[RecordedChange], list[str]]:
+        """Roll back the changes of these resources. For the result, see `roll_back`."""
+        return self._roll_back([each for each in self._made if each.placed in items])
+
+    def _roll_back(self, last: Sequence[RecordedChange]) -> tuple[list[RecordedChange], list[str]]:
         problems = [f"{each.name}: this change cannot be undone" for each in last if not each.is_reversible]
         back = [each for each in last if each.is_reversible]
         by_place = {

@@ -13,10 +13,10 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from enum import Enum, IntEnum, StrEnum
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 from kbpg.engine.facts import Fact, Facts, FactsByHost
-from kbpg.errors import HostError
+from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
 from kbpg.local import poll
 
@@ -376,6 +376,19 @@ class Rollout(Protocol):
 
     def after_change(self, site: Site, impact: Impact) -> None:
         """Wait until the host is healthy again and the next one can be changed, or raise `KbpgError`."""
+        ...
+
+
+class StartFailed(NotConverged):
+    """A service rejects a change, or does not start with it."""
+
+
+@runtime_checkable
+class RecoveringRollout(Protocol):
+    """A rollout that has its own way back from `StartFailed`. For any other, the engine rolls the stage back."""
+
+    def recover(self, site: Site, error: StartFailed) -> None:
+        """Bring the service at this place back, and add the result to `error`. Never raises `KbpgError`."""
         ...
 
 

@@ -24,9 +24,11 @@ from kbpg.engine.model import (
     ParallelRollout,
     Placed,
     RecordingWriter,
+    RecoveringRollout,
     Rollout,
     Site,
     Stage,
+    StartFailed,
     Status,
     Step,
 )
@@ -66,6 +68,14 @@ class WriteOutageGuard:
         away = self.canary.error
         assert away is not None  # noqa: S101 (it is why this is called)
         back, problems = self.changes.roll_back(self.canary.writes_verified_until())
+        error = WriteOutage(away.message, detail=away.detail)
+        self.add_rollback_result(error, back, problems)
+        return error, back
+
+    def add_rollback_result(
+        self, error: KbpgError, back: Sequence[RecordedChange], problems: Sequence[str]
+    ) -> None:
+        """Wait for writes after a rollback, and report the result in `error`."""
         since = time.monotonic()
         silent = self.canary.wait_for_failing_routes(since, WRITE_RECOVERY_TIMEOUT)
         lines = [f"rolled back: {made.name}" for made in back]
@@ -74,9 +84,10 @@ class WriteOutageGuard:
             lines += [f"writes through {way.name} still fail: {way.seen}" for way in silent]
             hint = "kbpg diagnose"
         else:
-            lines.append(f"writes resumed {time.monotonic() - since:.1f} s after the rollback")
+            if self.canary.ways:
+                lines.append(f"writes resumed {time.monotonic() - since:.1f} s after the rollback")
             hint = "earlier changes remain in place; fix the inventory, then run kbpg plan to see what is left to do"
-        return WriteOutage(away.message, detail=[*away.detail, *lines], hint=hint), back
+        error.detail, error.hint = (*error.detail, *lines), hint
 
 
 def apply_fixes(
@@ -146,7 +157,11 @@ def _fix_resources_at_place(
         rollout.before_change(site, impact)
         if impact >= Impact.SWITCHOVER and not watch.canary.verify_writes_since(time.monotonic()):
             watch.canary.raise_on_write_outage()  # leave the old primary unchanged: writes do not reach the new one
-        made = watch.changes.save_state_before_changes(site, mine) if watch.canary.ways else {}
+        # The canary finds no route while a port is being changed, but the service may still fail to start
+        may_not_start = impact > Impact.NONE and not isinstance(rollout, (ParallelRollout, RecoveringRollout))
+        made = (
+            watch.changes.save_state_before_changes(site, mine) if watch.canary.ways or may_not_start else {}
+        )
         for current in mine:
             with watch.changes.record_change(made.get(current.placed)):
                 outcomes[current.placed] = _fix_resource(step, current, site, recorded)
@@ -311,7 +326,8 @@ class Run:
             self.listener.stage_started(step, stage)
             self.reading.gather(ahead)
             self._converge_stage(step, stage)
-            self._roll_back_on_write_outage(step)
+            if not self._roll_back_on_failed_start(stage):
+                self._roll_back_on_write_outage(step)
         if (
             last
             and not self.report.has_failures
@@ -330,13 +346,29 @@ class Run:
             CLUSTER, f"{self._watch.canary.error.message}: rolling back the last change"
         )
         error, back = self._watch.roll_back()
+        self._mark_rolled_back(back)
+        self._record_outcome(ResourceOutcome(step, CLUSTER, "writes", Status.FAILED, error=error))
+
+    def _roll_back_on_failed_start(self, stage: Stage) -> bool:
+        """If a service did not start in this stage, roll the change back on all hosts and return True."""
+        for failed in self.report.outcomes_with_status(Status.FAILED):
+            if isinstance(failed.error, StartFailed):
+                if isinstance(stage.rollout, RecoveringRollout):
+                    stage.rollout.recover(self.reading.make_site(failed.place), failed.error)
+                    return True
+                back, problems = self._watch.changes.roll_back_items(stage.items)
+                self._watch.add_rollback_result(failed.error, back, problems)
+                self._mark_rolled_back(back)
+                return True
+        return False
+
+    def _mark_rolled_back(self, back: Sequence[RecordedChange]) -> None:
         names = {(made.placed.place, made.placed.resource.id) for made in back}
         for at, outcome in enumerate(self.report.outcomes):
             if outcome.status is Status.CHANGED and (outcome.place, outcome.resource) in names:
                 self.report.outcomes[at] = replace(
                     outcome, status=Status.NOT_ATTEMPTED, lines=("rolled back",)
                 )
-        self._record_outcome(ResourceOutcome(step, CLUSTER, "writes", Status.FAILED, error=error))
 
     def _check_requirements(self, staged: Sequence[StepAndStage]) -> None:
         for step, stage in staged:

@@ -28,6 +28,7 @@ from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
 from kbpg.inventory.edit import Edit, SettingChange, raise_if_problems, suggest_similar_name
+from kbpg.resources.parameter_recovery import StartupParameters
 from kbpg.resources.patroni import UNMANAGED_KEYS, desired_configuration, flatten_config, sizing_facts
 from kbpg.services.files import content_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI
@@ -282,6 +283,17 @@ def _check_wal_keep_size(found: Mapping[str, ValueValidation]) -> list[str]:
     return [
         f"wal_keep_size: must be at least {MIN_WAL_KEEP_SIZE // MB}MB; Patroni replaces a smaller value with 128MB"
     ]
+
+
+def correct_startup_parameters(site: Site, edit: Edit) -> bool:
+    """In an unhealthy cluster, apply the edit if it removes a value that may be the cause. Return whether it did.
+
+    The inventory then keeps the edit whatever follows: a rollback would bring the cause back.
+    """
+    corrected = StartupParameters(site.context).correct(site)
+    if corrected:
+        edit.write()
+    return corrected
 
 
 def blocking_outcomes(report: Report) -> list[ResourceOutcome]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import restart_postgresql
-from kbpg.engine.model import Impact, Site
+from kbpg.engine.model import Impact, Site, StartFailed
 from kbpg.errors import Refused
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import RestartOrder
@@ -62,12 +62,16 @@ def restart_nodes(
     done = RestartResult()
     for (place,) in rollout.plan_batches(dict.fromkeys(chosen, Impact.RESTART), facts):
         there = site.for_place(place)
-        rollout.before_change(there, Impact.RESTART)
-        if not pending or _has_pending_restart(there, node):
-            site.say(f"{place}: restarting PostgreSQL")
-            done.problems |= restart_postgresql(there, pause_options)
-            done.hosts.append(place)
-        rollout.after_change(there, Impact.RESTART)
+        try:
+            rollout.before_change(there, Impact.RESTART)
+            if not pending or _has_pending_restart(there, node):
+                site.say(f"{place}: restarting PostgreSQL")
+                done.problems |= restart_postgresql(there, pause_options)
+                done.hosts.append(place)
+            rollout.after_change(there, Impact.RESTART)
+        except StartFailed as error:
+            rollout.recover(there, error)
+            raise
     done.problems |= rollout.problems
     return done
 

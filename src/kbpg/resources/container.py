@@ -12,8 +12,8 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, ShellFact
-from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, State, Undo, Want
-from kbpg.errors import HostError, NotConverged
+from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, StartFailed, State, Undo, Want
+from kbpg.errors import CommandFailed, HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.document import format_exact_size
 from kbpg.resources.files import File
@@ -22,6 +22,7 @@ from kbpg.services.files import FileFact
 from kbpg.services.layout import CONTAINER_UID
 from kbpg.services.machine import UNLIMITED, System, SystemFact, read_system_info
 from kbpg.services.saved_logs import remove_container_keeping_log
+from kbpg.services.startup_log import startup_error
 
 
 @dataclass(frozen=True)
@@ -449,7 +450,12 @@ class Container(Resource):
                 container = host.run(argv).stdout.strip()
             else:
                 with remove_container_keeping_log(site, name, self.spec.stop_timeout):
-                    container = host.run(argv).stdout.strip()
+                    try:
+                        container = host.run(argv).stdout.strip()
+                    except CommandFailed as error:
+                        raise StartFailed(
+                            f"could not start the new container {name}", detail=error.detail
+                        ) from error
         # It has just read its configuration files, which earlier resources have written
         host.write(self.config.marker, self.config.marker_content(container), owner="0:0", mode=0o600)
 
@@ -523,6 +529,9 @@ def read_log_tail(site: Site, name: str, host: str | None = None) -> list[str]:
         return []
     output = where.run(docker_logs_command(name), check=False)
     lines = filter_log_tail(output.stdout + output.stderr, LOG_LINES)
+    fatal = startup_error((output.stdout + output.stderr).splitlines())
+    if fatal and not any(fatal[0] in line for line in lines):  # Patroni logs a lot after each failed start
+        lines = [*fatal, "…", *lines]
     return ["last lines of the container's log:", *(f"  {line}" for line in lines)] if lines else []
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Mapping
 from typing import Any
 
 from kbpg.cluster.replicas import find_primary
@@ -11,14 +12,16 @@ from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Site, Want
 from kbpg.errors import Refused
 from kbpg.resources.collations import ALLOW_COMMAND, require_same_collations
+from kbpg.resources.container import run_command_from_inspect
 from kbpg.resources.extensions import preloaded_libraries, require_extensions_in_image
 from kbpg.resources.image import ImageSpec
 from kbpg.resources.patroni import DynamicConfig
-from kbpg.resources.rolling import OneNodeAtATime
+from kbpg.resources.rolling import JOIN_DEADLINE, OneNodeAtATime
 from kbpg.services.docker import DB_CONTAINERS, LABEL_INPUTS
-from kbpg.services.layout import PATRONI
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.postgres import PRELOAD_SETTING, preload_setting, split_libraries
+from kbpg.services.saved_logs import remove_container_keeping_log
 
 
 class ImageCheckedRollout(OneNodeAtATime):
@@ -28,13 +31,30 @@ class ImageCheckedRollout(OneNodeAtATime):
         super().__init__(context)
         self._image = image
         self._checked = False
+        self._working: Mapping[str, Any] | None = None
 
     def before_change(self, site: Site, impact: Impact) -> None:
         """Raises `Refused` if the image does not fit, or if that cannot be determined."""
         if not self._checked:
             self.check_image(site)
             self._checked = True
+        status, containers = site.facts.get_or_none(self._node), site.facts.get_or_none(DB_CONTAINERS) or {}
+        self._working = containers.get(PATRONI) if status and status.is_running else None
         super().before_change(site, impact)
+
+    def _roll_back(self, site: Site, previous: Mapping[str, Any] | None = None) -> list[str]:
+        """Also give the node its previous container back. Nodes that run with the new one keep it."""
+        context = self._context
+        if not self._working or context.adopting or context.split:  # it would not fit the host's files
+            return super()._roll_back(site, previous)
+        with remove_container_keeping_log(site, PATRONI, PATRONI_STOP_TIMEOUT):
+            started = site.host.run(run_command_from_inspect(self._working)).stdout.strip()[:12]
+        marker = host_paths(context).loaded_config_marker(PATRONI)
+        site.host.run(["sed", "-i", f"s/container=.*/container={started}/", marker], check=False)
+        for _ in site.poll(JOIN_DEADLINE, each=[site.place]):
+            if site.refresh_facts({site.place: (self._node,)}).get_or_none(self._node):
+                break
+        return [f"the container on {site.place}", *super()._roll_back(site, previous)]
 
     def check_image(self, site: Site) -> None:
         try:

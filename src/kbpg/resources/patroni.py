@@ -10,6 +10,7 @@ from kbpg.cdc.services.slots import managed_slot_names
 from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
 from kbpg.cluster.pooler_pause import LeftoverPause, clear_leftover_pause, parse_pause_state_file
 from kbpg.cluster.restart import restart_postgresql
+from kbpg.cluster.startup import require_startable
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Resource, Site, State, Undo, Value, Want
@@ -313,6 +314,8 @@ class DynamicConfig(Resource):
         query = "select pg_conf_load_time()::text, exists (select from pg_settings where pending_restart)"
         self._load = RowsFact(context.superuser_login(), "configuration load", query, live=True)
         self._leader = PrimarySettings(context)
+        self.replaced: Mapping[str, Any] | None = None
+        """The configuration that `fix` has replaced, if the primary was running with all of it."""
         self.facts = (self._node, self._config, self._leader.settings, *sizing_facts(context))
         # Extension parameters contain a dot: PostgreSQL accepts them before the extension is loaded
         self._own = [name for name in context.inventory.postgresql.parameters if "." not in name]
@@ -364,7 +367,10 @@ class DynamicConfig(Resource):
         return [*change.diff_lines(), *self._describe_unapplied_parameters(facts)]
 
     def _complete_config(self, facts: Facts) -> Mapping[str, Any]:
-        return facts.get(self._config, primary_from_facts(facts, self._node, self._context.db_names))
+        return facts.get(self._config, self._config_host(facts))
+
+    def _config_host(self, facts: Facts) -> str:
+        return primary_from_facts(facts, self._node, self._context.db_names)
 
     def _current_config(self, facts: Facts) -> dict[str, Any]:
         found = self._complete_config(facts)
@@ -396,6 +402,20 @@ class DynamicConfig(Resource):
         current, desired = self._current_config(site.facts), self._desired_config(site.facts)
         require_safe_preload_change(site, leader, preloaded_libraries(current), preloaded_libraries(desired))
         body = build_config_patch(current, desired)
+        self._require_startable(site, body.get("postgresql", {}).get("parameters") or {})
+        if not site.facts.get(self._node, leader).pending_restart:
+            self.replaced = current
+        self._send_patch(site, body)
+
+    def _require_startable(self, site: Site, changes: Mapping[str, Any]) -> None:
+        """Patroni ignores unknown names, so those of the inventory count only if PostgreSQL has confirmed them."""
+        known = site.facts.get_or_none(self.present, self._config_host(site.facts)) if self._own else None
+        checked = {n: v if n not in self._own or (n,) in (known or ()) else None for n, v in changes.items()}
+        if any(value is not None for value in checked.values()):
+            require_startable(site, self._context.db_names, checked)
+
+    def _send_patch(self, site: Site, body: Mapping[str, Any]) -> None:
+        leader = self._config_host(site.facts)
         previous, before = site.facts.get(self._config, leader), self._read_config_load_times(site)
         patch_dynamic_config(site, leader, body)
         if "parameters" in body.get("postgresql", ()):

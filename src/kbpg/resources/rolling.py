@@ -6,16 +6,20 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from typing import Any
 
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
-from kbpg.cluster.restart import REJOIN_TIMEOUT, CloneAwareTimeout, await_rewind
+from kbpg.cluster.restart import REJOIN_TIMEOUT, CloneAwareTimeout, await_rewind, restart_postgresql
+from kbpg.cluster.startup import raise_if_start_keeps_failing, require_startable
 from kbpg.cluster.switchover import switchover
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import POLL_INTERVAL, Impact, Site
-from kbpg.errors import NotConverged
-from kbpg.resources.patroni import PrimarySettings
+from kbpg.engine.lock import to_user_error
+from kbpg.engine.model import POLL_INTERVAL, Impact, Site, StartFailed
+from kbpg.errors import KbpgError, NotConverged
+from kbpg.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
+from kbpg.resources.patroni import DynamicConfig, PrimarySettings
 from kbpg.resources.probe import Probe
 from kbpg.services.consensus import consensus_store, member_addresses, member_status_fact
 from kbpg.services.patroni import (
@@ -57,6 +61,7 @@ class OneNodeAtATime:
         self._status = member_status_fact(context)
         self._members = member_addresses(context)
         self._joining = False
+        self._unapplied: Sequence[Sequence[Any]] = ()
         self.problems: dict[str, str] = {}
         """By proxy: problems during switchovers that may keep clients waiting longer."""
         self.facts: tuple[Fact[object], ...] = (self._node, self._status)
@@ -77,7 +82,11 @@ class OneNodeAtATime:
 
     def before_change(self, site: Site, impact: Impact) -> None:
         """Before a restart, require that all other nodes are healthy, and switch over. Raises `NotConverged`."""
-        if impact < Impact.RESTART or not self._context.inventory.has_failover:
+        if impact < Impact.RESTART:
+            return
+        fact = unapplied_parameters_fact(self._context)
+        self._unapplied = site.refresh_facts({site.place: (fact,)}).get_or_none(fact) or ()
+        if not self._context.inventory.has_failover:
             return
         began = time.monotonic()
         joining = CloneAwareTimeout(site, JOIN_DEADLINE) if self._joining else None
@@ -116,13 +125,49 @@ class OneNodeAtATime:
             return
         self._wait_until_healthy(site)
 
-    def _wait_until_healthy(self, site: Site) -> None:
-        """Raises `NotConverged` on timeout."""
+    def recover(self, site: Site, error: StartFailed) -> None:
+        """Roll back what kept this node from starting, and add the result to `error`."""
+        try:
+            if not (undone := self._roll_back(site)):
+                return
+            error.detail = (*error.detail, f"rolled back: {', '.join(undone)}")
+            self._wait_until_healthy(site, fail_early=False)
+            self._restart_pending_nodes(site)
+        except (KbpgError, NotKnown) as problem:
+            error.detail = (*error.detail, f"the rollback did not finish: {to_user_error(problem).message}")
+            error.hint = "correct the inventory, then run kbpg apply-all"
+        else:
+            error.detail = (*error.detail, "PostgreSQL is running on every node again")
+            error.hint = "correct the value, or prepare the hosts for it"
+
+    def _roll_back(self, site: Site, previous: Mapping[str, Any] | None = None) -> list[str]:
+        """Return what was rolled back."""
+        if not self._unapplied:
+            return []
+        site.say(f"PostgreSQL did not start on {site.place}: rolling the parameters back on all nodes")
+        return StartupParameters(self._context).roll_back(site, self._unapplied, previous)
+
+    def _restart_pending_nodes(self, site: Site) -> None:
+        """Restart the nodes that did start with parameters that have been rolled back."""
+        order = RestartOrder(self._context, self._manner)
+        facts = site.refresh_facts(order._facts_by_db_host())
+        names = [name for name in self._context.db_names if name not in self._context.db_names_outside_limit]
+        for (place,) in order.plan_batches(dict.fromkeys(names, Impact.RESTART), facts):
+            if facts.get(self._node, place).pending_restart:
+                there = site.for_place(place)
+                order.before_change(there, Impact.RESTART)
+                restart_postgresql(there, self._manner)
+                order.after_change(there, Impact.RESTART)
+
+    def _wait_until_healthy(self, site: Site, *, fail_early: bool = True) -> None:
+        """Raises `NotConverged` on timeout and, with `fail_early`, `StartFailed` if this node does not start."""
         problems: list[str] = []
         for _ in site.poll(REJOIN_TIMEOUT, each=self._context.db_names):
             problems = self._cluster_problems(site.refresh_facts(self._facts_by_db_host()), without=None)
             if not problems:
                 return
+            if fail_early:
+                raise_if_start_keeps_failing(site)
         raise NotConverged(
             f"timed out after {REJOIN_TIMEOUT:g} s waiting for the cluster to be healthy: {'; '.join(problems)}"
         )
@@ -211,9 +256,14 @@ class OneProxyAtATime:
         """Nothing is required: a proxy that is down may be the one being repaired."""
 
     def after_change(self, site: Site, impact: Impact) -> None:
-        """Wait until the proxy is serving. Raises `NotConverged`."""
-        if impact >= Impact.RESTART:
-            self._serves(site.place).wait_for_condition(site)
+        """Wait until the proxy is serving. Raises `StartFailed`."""
+        if impact < Impact.RESTART:
+            return
+        probe = self._serves(site.place)
+        try:
+            probe.wait_for_condition(site)
+        except NotConverged as error:
+            raise StartFailed(error.message, detail=probe.failure_details(site)) from error
 
 
 class RestartOrder(OneNodeAtATime):
@@ -224,10 +274,26 @@ class RestartOrder(OneNodeAtATime):
     before the primary for the increases, and after it for the decreases.
     """
 
-    def __init__(self, context: Context, pause_options: PauseOptions = LENIENT_PAUSE) -> None:
+    def __init__(
+        self,
+        context: Context,
+        pause_options: PauseOptions = LENIENT_PAUSE,
+        config: DynamicConfig | None = None,
+    ) -> None:
+        """`config` is the resource whose change makes the restarts necessary."""
         super().__init__(context, pause_options)
+        self._config = config
         self._leader = PrimarySettings(context)
         self.facts = (*self.facts, *self._leader.facts)
+
+    def before_change(self, site: Site, impact: Impact) -> None:
+        """Raises `Refused` instead of stopping a node that is known not to start again."""
+        if (status := site.facts.get_or_none(self._node)) and status.is_running:
+            require_startable(site, [site.place], {})
+        super().before_change(site, impact)
+
+    def _roll_back(self, site: Site, previous: Mapping[str, Any] | None = None) -> list[str]:
+        return super()._roll_back(site, self._config.replaced if self._config else previous)
 
     def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         """Return the hosts one by one; a host may appear twice."""

@@ -15,6 +15,7 @@ from kbpg.resources import firewall, system
 from kbpg.resources.files import DataDirectoryOwner, Directory, File
 from kbpg.resources.firewall import FirewallRules, FirewallUnit, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
+from kbpg.resources.ownership import ServiceFilesOwner
 from kbpg.resources.preflight import HostRequirements, Preflight, RequiredPort
 from kbpg.resources.system import Docker, DockerAtBoot, Nftables, TimeService
 from kbpg.resources.virtual_ip import virtual_ip_requirement
@@ -167,6 +168,7 @@ def _directory_resources(context: Context, host: Host) -> list[Placed]:
         # The container user must be able to enter these; the files with passwords are 0600 themselves.
         for path in (paths.haproxy_dir, paths.pgbouncer_dir):
             resources += [Directory(path), Directory(f"{path}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700)]
+    resources.append(ServiceFilesOwner(context, host.name))
     return [Placed(host.name, resource) for resource in resources]
 
 

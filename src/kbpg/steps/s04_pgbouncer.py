@@ -9,7 +9,7 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, State
+from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, StartFailed, State
 from kbpg.errors import HostError
 from kbpg.inventory.model import Host, Inventory
 from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
@@ -35,7 +35,7 @@ from kbpg.resources.roles import AuthQuery
 from kbpg.resources.rolling import OneProxyAtATime
 from kbpg.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
 from kbpg.services import pgbouncer
-from kbpg.services.docker import PROXY_CONTAINERS, signal_container_command
+from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import OWNER, PGBOUNCER, POOLER_USER, host_paths
 from kbpg.services.sql_facts import RowsFact
@@ -103,6 +103,7 @@ def _pgbouncer_resources(context: Context, host: Host) -> list[Placed]:
             ini.encode(),
             owner=OWNER,
             mode=0o600,
+            check=_validate_config,
             marker=marker,
             impact=Impact.RELOAD,
         ),
@@ -117,6 +118,22 @@ def _pgbouncer_resources(context: Context, host: Host) -> list[Placed]:
     return [
         Placed(host.name, r) for r in (*files, container, limit, loaded, NoLeftoverPgBouncerPause(context))
     ]
+
+
+def _validate_config(site: Site, content: bytes) -> None:
+    """Have a second PgBouncer read the file: a reload only logs an error, which would then stop the next start.
+
+    PgBouncer has no check mode, but exits when it has no address to listen on. Raises `StartFailed`.
+    """
+    if not is_container_running(site.facts.get_or_none(PROXY_CONTAINERS), PGBOUNCER) or site.context.adopting:
+        return
+    script = 'cat >"$0" && pgbouncer "$0" 2>&1; rm -f "$0"'
+    argv = ["docker", "exec", "--interactive", PGBOUNCER, "sh", "-c", script, "/run/pgbouncer/new.ini"]
+    output = site.host.run(
+        argv, stdin=content + b"\n[pgbouncer]\nlisten_addr =\nunix_socket_dir =\n", check=False
+    )
+    if "cannot load config file" in output.stdout or "TLS setup failed" in output.stdout:
+        raise StartFailed("PgBouncer rejected the new configuration", detail=output.stdout.splitlines()[-8:])
 
 
 def _tracks_search_path(context: Context) -> bool:

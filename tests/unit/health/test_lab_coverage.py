@@ -23,6 +23,7 @@ ELSEWHERE = {
     "docker-restart": "test_docker_settings.py",
     "docker-settings": "test_docker_settings.py",
     "haproxy-replica-down": "test_read_side.py",
+    "file-owner": "test_replica_trouble.py",
     "host-empty": "test_docker_settings.py",
     "import-in-progress": "test_import.py",
     "index-rebuild": "test_upgrade.py",

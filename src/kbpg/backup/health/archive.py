@@ -22,19 +22,23 @@ def check_archive_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_archiving_stuck(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the primary if its archive_command fails or hangs."""
-    primary = snapshot.primary
-    archiver = snapshot.facts.get_or_none(snapshot.ask.views.archiver, primary) if primary else None
-    if primary is None or archiver is None:
-        return
-    state = snapshot.backup_state(primary)
-    if reason := archiver.stuck_reason(state):
-        waiting = archiver.waiting + (state.archive.spooled if state else 0)
-        yield Observation(
-            primary,
-            f"{reason} (files waiting: {waiting}, last archived: {archiver.last_archived or 'none'})",
-            (*(state.archive.errors if state else ()), *last_log_lines(snapshot, primary, PATRONI)),
+    """Yield the nodes whose archive_command fails or hangs."""
+    for host in snapshot.connected_db_hosts:
+        archiver, state = (
+            snapshot.facts.get_or_none(snapshot.ask.views.archiver, host),
+            snapshot.backup_state(host),
         )
+        if archiver is None:
+            continue
+        is_primary = host == snapshot.primary
+        if reason := archiver.stuck_reason(state) if is_primary else archiver.standby_stuck_reason(state):
+            waiting = archiver.waiting + (state.archive.spooled if state else 0)
+            yield Observation(
+                host,
+                f"{reason} (files waiting: {waiting}, last archived: {archiver.last_archived or 'none'})",
+                (*(state.archive.errors if state else ()), *last_log_lines(snapshot, host, PATRONI)),
+                why="" if is_primary else "WAL accumulates on this replica's disk, and its shutdown is slow",
+            )
 
 
 def check_archive_gaps(snapshot: Snapshot) -> Iterable[Observation]:
@@ -85,7 +89,7 @@ ARCHIVE_CHECKS = (
         "unarchived WAL accumulates on the data disk, and the recovery window ends at the last archived segment",
         "{kbpg} logs {host} patroni",
         check_archiving_stuck,
-        explained_by=(*NODE_FAULT, "disk-full", "archive-conflict"),
+        explained_by=(*NODE_FAULT, "disk-full", "archive-conflict", "file-owner"),
     ),
     Check(
         "archive-discarded",

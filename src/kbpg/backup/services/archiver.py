@@ -1,4 +1,4 @@
-"""Whether WAL archiving on the primary is stuck. `kbpg status` and `kbpg diagnose` share this definition."""
+"""Whether WAL archiving is stuck. `kbpg status` and `kbpg diagnose` share this definition."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ MAX_FAILING = 15
 """Seconds for which archive_command may fail."""
 MAX_WAITING = 60
 """Seconds for which a segment may wait. A hanging command records no failure."""
+STANDBY_DELAY = 60
+"""Seconds for which a standby's archive_command waits for the primary to archive the same segment (archive.sh)."""
 INSTALL_GRACE = 90
 """Seconds for the first segment: archiving fails until step 07 is done, and PostgreSQL retries once a minute."""
 
@@ -26,7 +28,7 @@ carry over from its time as a standby."""
 
 @dataclass(frozen=True)
 class Archiver:
-    """The primary's archiver, with `waiting` files. Durations are in seconds, at most `primary_for`."""
+    """A node's archiver, with `waiting` files. Durations are in seconds, at most `primary_for`."""
 
     last_archived: str | None = None
     last_failed: str | None = None
@@ -34,6 +36,15 @@ class Archiver:
     waiting_for: float = 0.0
     failing_for: float = 0.0
     primary_for: float = 0.0
+
+    def standby_stuck_reason(self, state: BackupState | None) -> str:
+        """Like `stuck_reason`. A standby only copies to its spool, so the state of the repositories does not count."""
+        configured_for = math.inf if state is None or state.configured_for is None else state.configured_for
+        if min(self.failing_for, configured_for - INSTALL_GRACE) >= STANDBY_DELAY + MAX_FAILING:
+            return f"archive_command is failing on this replica, at {self.last_failed}"
+        if min(self.waiting_for, configured_for - INSTALL_GRACE) > STANDBY_DELAY + MAX_WAITING:
+            return f"a WAL segment has been waiting on this replica for {self.waiting_for:.0f} s"
+        return ""
 
     def stuck_reason(self, state: BackupState | None) -> str:
         """Return how archiving is stuck, or "". `state` is that of the primary's backup agent, if any."""
@@ -53,7 +64,7 @@ class Archiver:
 
 @dataclass(frozen=True)
 class ArchiverFact(SqlFact[Archiver | None]):
-    """The archiver's progress; None on a standby and with archive_mode=off."""
+    """The archiver's progress; None with archive_mode=off."""
 
     login: Login
     live = True
@@ -70,7 +81,7 @@ select last_archived_wal, last_failed_wal, waiting,
   from pg_catalog.pg_stat_archiver, (select {PRIMARY_SINCE} offset 0) as promotion (since),
        (select count(*), min(modification) from pg_catalog.pg_ls_archive_statusdir()
          where name like '%.ready') as ready (waiting, oldest)
- where not pg_is_in_recovery() and current_setting('archive_mode') <> 'off'"""  # noqa: S608 (a constant)
+ where current_setting('archive_mode') <> 'off'"""  # noqa: S608 (a constant)
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> Archiver | None:
         return Archiver(*rows[0]) if rows else None

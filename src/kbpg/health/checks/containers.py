@@ -21,6 +21,8 @@ from kbpg.resources.files import DataDirectoryOwner, File
 from kbpg.resources.identity import NotBlockedByPreRestoreData, RemovedFile
 from kbpg.resources.image import Images
 from kbpg.resources.live_restore import LiveRestore
+from kbpg.resources.ownership import ServiceFilesOwner
+from kbpg.resources.parameter_recovery import StartupParameters
 from kbpg.resources.patroni import (
     DynamicConfig,
     NoLeftoverPgBouncerPause,
@@ -319,6 +321,8 @@ CHECKED_ELSEWHERE: tuple[type[Resource], ...] = (
     CredentialsNotLost,
     CredentialsUnchanged,
     RecordedVersions,
+    ServiceFilesOwner,
+    StartupParameters,
 )
 """Resources that a more specific check covers, or another resource of the same step (a `File` for `RemovedFile`)."""
 MAX_DIFF_LINES = 12

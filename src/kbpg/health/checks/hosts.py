@@ -29,6 +29,7 @@ from kbpg.resources import preflight
 from kbpg.resources.files import DataDirectoryOwner, DirectoryFact, File
 from kbpg.resources.identity import is_adoption_in_progress
 from kbpg.resources.live_restore import LiveRestore, describe_daemon_json_problem
+from kbpg.resources.ownership import ServiceFilesOwner
 from kbpg.resources.preflight import (
     PortsInUse,
     PreflightSubject,
@@ -241,6 +242,14 @@ def check_data_directory_permissions(snapshot: Snapshot) -> Iterable[Observation
         )
 
 
+def check_service_file_owners(snapshot: Snapshot) -> Iterable[Observation]:
+    for _, found in snapshot.drifted_resources(ServiceFilesOwner):
+        host = found.placed.place
+        will = f"restore the owner of the files that the services on {host} write"
+        repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "01"})
+        yield Observation(host, found.lines[0].removesuffix(" → none"), repair=repair)
+
+
 def check_corrupt_replica_data(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas whose data belongs to this cluster but is unreadable, if the primary can replace it."""
     for host in snapshot.connected_db_hosts:
@@ -308,6 +317,15 @@ STORAGE_CHECKS = (
         "{kbpg} step 01 --limit {host}",
         check_data_directory_permissions,
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
+    ),
+    Check(
+        "file-owner",
+        "a service's files have the wrong owner",
+        Severity.WARNING,
+        "the service cannot write them, which breaks WAL archiving, backups, restores or its next start",
+        "{kbpg} step 01 --limit {host}",
+        check_service_file_owners,
+        explained_by=(*HOST_FAULT, "data-permissions"),
     ),
     Check(
         "data-unreadable",

@@ -1,0 +1,46 @@
+"""Explain why PostgreSQL does not start, and which command removes the cause."""
+
+from __future__ import annotations
+
+import shlex
+
+from kbpg.engine.model import CLUSTER
+from kbpg.health.check import Observation
+from kbpg.health.finding import Action, Repair
+from kbpg.health.snapshot import Snapshot
+from kbpg.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
+from kbpg.services.layout import PATRONI
+from kbpg.services.startup_log import startup_error
+
+_PARAMETERS_BY_TOPIC = {
+    "shared memory": "huge_pages huge_page_size shared_buffers shared_memory_type",
+    "could not access file": "shared_preload_libraries",
+    "cipher": "ssl_ciphers",
+}
+"""For errors that do not name their parameter."""
+
+
+def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
+    """Return the observation for a stopped PostgreSQL whose log shows a failed start."""
+    error = startup_error(snapshot.container_log(host, PATRONI))
+    if not error:
+        return None
+    remedy, repair = f"{{kbpg}} logs {host} patroni", None
+    if any(snapshot.drifted_resources(StartupParameters)):
+        remedy = "{kbpg} apply-all"
+        will, risk = "set the inventory's parameters", "the other nodes may be restarted, one at a time"
+        repair = Repair(Action.APPLY_STEP, CLUSTER, will, risk, {"step": "02"})
+    elif names := _suspected_parameters(snapshot, " ".join(error).lower()):
+        remedy = "{kbpg} config set " + " ".join(f"--unset {shlex.quote(name)}" for name in names)
+    return Observation(host, f"PostgreSQL does not start: {error[0]}", tuple(error), remedy, repair=repair)
+
+
+def _suspected_parameters(snapshot: Snapshot, error: str) -> list[str]:
+    """Return the inventory's parameters that no running node has applied, or else those that the error points to."""
+    own, fact = snapshot.inventory.postgresql.parameters, unapplied_parameters_fact(snapshot.context)
+    rows = [
+        row for name in snapshot.connected_db_hosts for row in snapshot.facts.get_or_none(fact, name) or ()
+    ]
+    related = " ".join(names for topic, names in _PARAMETERS_BY_TOPIC.items() if topic in error)
+    unapplied = [name for name in own if any(row[0] == name for row in rows)]
+    return unapplied or [name for name in own if name in (related or error)]

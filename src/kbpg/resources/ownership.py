@@ -1,0 +1,67 @@
+"""The owner of the files that services write: the WAL spool, copies, consensus data, backups and metrics."""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+
+from kbpg.backup.services import pgbackrest
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, ShellFact
+from kbpg.engine.model import Change, Resource, Site, Want
+from kbpg.hosts.host import Output
+from kbpg.resources.files import CHOWN_TIMEOUT
+from kbpg.services.layout import ALERTMANAGER, CONTAINER_UID, OWNER, PATRONI, PROMETHEUS, host_paths
+
+
+@dataclass(frozen=True)
+class ForeignFileFact(ShellFact[str]):
+    """The first file with another owner in `patterns`, which are shell words, or up to two levels below; or ""."""
+
+    patterns: str
+
+    @property
+    def script(self) -> str:
+        return f"find {self.patterns} -maxdepth 2 ! -type l ! -uid {CONTAINER_UID} -print -quit 2>/dev/null; true"
+
+    def parse(self, output: Output) -> str:
+        return output.stdout.strip()
+
+
+class ServiceFilesOwner(Resource):
+    """The containers' user owns what the services on a host have written. For pgdata, see `DataDirectoryOwner`.
+
+    Entries are listed by name, because these directories may be volumes with lost+found or an administrator's files.
+    """
+
+    id = "owner:service files"
+
+    def __init__(self, context: Context, host: str) -> None:
+        paths = host_paths(context)
+        entries = {
+            paths.data_mount: [".archive", ".archive/*/spool", "pgdata.*", "copy-*"],
+            paths.raft_dir: ["*.journal*", "*.dump*"],
+            paths.etcd_data_dir: ["data", "data/member", "peers"],
+            paths.backup_config_dir: ["state"],
+            paths.monitoring_service_dir(PROMETHEUS): ["data"],
+            paths.monitoring_service_dir(ALERTMANAGER): ["data"],
+        }
+        if context.inventory.is_repository_host(host):
+            entries.setdefault(pgbackrest.repository_path(context), []).extend(
+                ["archive", "backup", "stream"]
+            )
+        self._fact = ForeignFileFact(
+            " ".join(f"{shlex.quote(path)}/{name}" for path, names in entries.items() for name in names)
+        )
+        self.facts = (self._fact,)
+
+    def want(self, facts: Facts) -> Want:
+        return {"file with wrong owner": "none"}
+
+    def have(self, facts: Facts) -> Want:
+        return {"file with wrong owner": facts.get(self._fact) or "none"}
+
+    def fix(self, site: Site, change: Change) -> None:
+        """Missing entries are no error; the engine verifies the result. A reload makes the archiver retry now."""
+        script = f"chown -R -h {OWNER} {self._fact.patterns}; docker exec {PATRONI} pg_ctl reload"
+        site.host.run(["sh", "-c", script], timeout=CHOWN_TIMEOUT, check=False)
