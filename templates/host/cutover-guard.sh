@@ -11,6 +11,6 @@ program="docker exec pgbackrest python3 /etc/pgbackrest/backup.py"
 sleep "$4"  # Patroni's next round: a leader that was just stopped gives the lock up, and the copy takes it
 [ "$(sh -c "$5")" = led ] && exit 0
 [ "$($program holds-lock)" = true ] && exit 0
-docker exec patroni pg_ctl stop --mode=fast --wait
+docker exec patroni pg_ctl stop --mode=fast --wait || docker exec patroni pg_ctl stop --mode=immediate --wait
 $program give-back "$2" "$3"
 $program resume

@@ -162,24 +162,6 @@ def test_alter_system_override_is_reported(converged: Lab, inventory: Path) -> N
     assert lab.kbpg("config", "set", "jit=on", inventory=inventory).code == 0
 
 
-@pytest.mark.faults
-def test_setting_that_prevents_startup_is_rolled_back(converged: Lab, inventory: Path) -> None:
-    """The lab has no huge pages, so PostgreSQL fails to start. pg_settings could not have predicted that.
-
-    The rollback may cause a switchover: PostgreSQL keeps reporting a pending restart after a parameter that never
-    took effect is removed from the file (guc-file.l clears the flag only for parameters that are in the file).
-    """
-    lab = converged
-    lab.await_streaming(30)
-    ran = lab.kbpg("config", "set", "huge_pages=on", inventory=inventory, timeout=500)
-    assert ran.code == 1, ran.output
-    assert f"{inventory.name} and the cluster were rolled back" in ran.err
-    assert inventory.read_bytes() == lab.inventory.read_bytes()
-    assert "huge_pages" not in configuration(lab)["postgresql"]["parameters"]
-    assert everywhere(lab, "huge_pages") == {"try"}
-    settled(lab, inventory)
-
-
 def test_config_set_refuses_a_paused_cluster(converged: Lab, inventory: Path) -> None:
     lab = converged
     lab.sh(lab.leader(), "docker exec patroni patronictl -c /etc/patroni pause --wait")

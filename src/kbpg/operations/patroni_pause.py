@@ -14,7 +14,7 @@ from typing import NoReturn
 from kbpg.cluster.patroni_change import UNKNOWN_OUTCOME_TIMEOUT, OutcomeUnknown, patch_dynamic_config
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Site
-from kbpg.errors import ConnectionLost, KbpgError, NotConverged
+from kbpg.errors import ConnectionLost, HostError, KbpgError, NotConverged
 from kbpg.local import poll
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact
@@ -80,8 +80,10 @@ def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
         )
     changed = any(facts.get(node, name).paused is not paused for name in answering)
     marked = any(UNCONFIRMED_PAUSE_KEY in (facts.get_or_none(config, name) or ()) for name in answering)
-    if changed:
-        _request_pause_change(site, answering[0], paused=paused)
+    if changed and paused:
+        _request_pause(site, answering[0])
+    elif changed:
+        _request_resume(site, answering)
     for _ in poll(2 * site.context.inventory.timers.loop_wait + RELOAD_MARGIN, POLL_INTERVAL):
         odd, silent = find_pause_mismatches(site, node, paused)
         # A node that responded earlier may be busy applying this very change
@@ -100,15 +102,28 @@ def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
             _roll_back_pause(site, answering[0], error)
         raise error
     if marked or (changed and paused):
-        patch_dynamic_config(site, confirmed[0], {UNCONFIRMED_PAUSE_KEY: None})
+        try:
+            patch_dynamic_config(site, confirmed[0], {UNCONFIRMED_PAUSE_KEY: None})
+        except KbpgError as failure:
+            if changed and paused:
+                _roll_back_pause(site, confirmed[-1], failure)
+            raise
     return PauseObservation(paused, changed, confirmed, silent)
 
 
-def _request_pause_change(site: Site, host: str, *, paused: bool) -> None:
-    """Request the change. A pause whose outcome is unknown is rolled back."""
-    if not paused:
-        patch_dynamic_config(site, host, CLEAR_PAUSE_PATCH)
-        return
+def _request_resume(site: Site, hosts: list[str]) -> None:
+    """Request it from one node after another: one that rejects it must not keep failover disabled."""
+    for host in hosts:
+        try:
+            patch_dynamic_config(site, host, CLEAR_PAUSE_PATCH)
+            return
+        except HostError as error:
+            if host == hosts[-1] or isinstance(error, OutcomeUnknown):
+                raise
+
+
+def _request_pause(site: Site, host: str) -> None:
+    """A pause whose outcome is unknown is rolled back."""
     try:
         patch_dynamic_config(
             site, host, {"pause": True, UNCONFIRMED_PAUSE_KEY: _utc_timestamp()}, insist=False

@@ -19,7 +19,8 @@ from kbpg.services.postgres import PRELOAD_SETTING, split_libraries
 from kbpg.services.sql_facts import RowsFact
 
 _UNAPPLIED_SQL = """
-select lower(s.name), current_setting(s.name), s.source <> 'default', coalesce(bool_or(f.sourcefile ~ 'auto.conf$'), false)
+select lower(s.name), current_setting(s.name), s.source <> 'default',
+       coalesce(bool_or(f.sourcefile ~ 'auto.conf$'), false)
   from pg_catalog.pg_settings s left join pg_catalog.pg_file_settings f on lower(f.name) = lower(s.name)
  where s.pending_restart or f.error is not null group by s.name, s.source
 """

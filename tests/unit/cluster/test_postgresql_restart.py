@@ -101,6 +101,7 @@ def test_problems_of_all_restarts_and_switchovers_are_merged(
         rolling.PrimarySettings, "pending_limit_changes", lambda *_: SimpleNamespace(shrinks=[], grows=[])
     )
     monkeypatch.setattr(restart, "find_primary", lambda site: "db-1")
+    monkeypatch.setattr(rolling, "require_startable", lambda *_: None)
     done = restart_nodes(cluster([]), DATABASES)
     assert done.hosts == ["db-2", "db-3", "db-1"]
     assert done.problems == {**handed_over.problems, **LATE}

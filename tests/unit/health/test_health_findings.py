@@ -42,6 +42,7 @@ from kbpg.health.queries import (
 )
 from kbpg.resources.files import DataDirectory, DataDirectoryFact
 from kbpg.resources.live_restore import DaemonFileFact
+from kbpg.resources.ownership import ServiceFilesOwner
 from kbpg.resources.preflight import ListeningSocket, PortsFact, cluster_record_fact, data_directory_fact
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER, DB_EXPORTERS, LABEL_SPEC, STREAM_CONTAINER, ImagesFact
@@ -588,10 +589,19 @@ def test_corrupt_raft_log_does_not_suggest_a_rebuild_while_a_host_is_down() -> N
     assert (found.remedy, found.repair) == ("kbpg consensus status", None)
 
 
+def standby_archive_fails(world: World) -> None:
+    world.say("db-2", world.ask.views.archiver, Archiver(None, "0000000100000000000000A7", 1, 80, 80, 900))
+
+
+def spool_of_root(world: World) -> None:
+    standby_archive_fails(world)
+    world.say("db-2", *ServiceFilesOwner(world.context, "db-2").facts, "/opt/keybuzz/postgres/data/.archive")
+
+
 def archive_fails(world: World) -> None:
     segment = "0000000100000000000000A7"
     world.say("db-1", world.ask.views.archiver, Archiver(None, segment, 3, 20, 20, 900))
-    # Only the primary's archiver counts
+    # A standby first waits for the primary
     world.say("db-2", world.ask.views.archiver, Archiver(None, segment, 9, 20, 20, 900))
 
 
@@ -1404,6 +1414,8 @@ CASES: tuple[tuple[Break, list[tuple[str, str]], Severity, Action | None], ...] 
     (strange_plugin, [("cluster", "plugin-refused")], CRITICAL, None),
     (fsync_off, [("db-1", "unsafe-setting")], CRITICAL, None),
     (overridden, [("db-2", "setting-overridden")], WARNING, Action.RESET_PARAMETER),
+    (standby_archive_fails, [("db-2", "archive-failing")], WARNING, None),
+    (spool_of_root, [("db-2", "file-owner")], WARNING, Action.APPLY_STEP),
     (archive_fails, [("db-1", "archive-failing")], WARNING, None),
     (strange_slot, [("db-1", "slot-unused")], WARNING, None),
     (other_patroni, [("cluster", "versions-differ")], WARNING, None),

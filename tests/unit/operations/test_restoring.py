@@ -262,9 +262,7 @@ def test_restored_data_is_started_before_patroni_is_resumed(
     key = NodeFact(context().inventory.ports.patroni).key
     site = looking(noting("db-1", "db-2"), context(), lambda name: {key: status})
     monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout: "/restart" in asked)
-    monkeypatch.setattr(
-        restore, "request_patroni_change", lambda context, host, verb, path, *more: asked.append(path)
-    )
+    monkeypatch.setattr(restore, "request_restart", lambda site, seconds: asked.append("/restart"))
     assert restore._ensure_restored_primary(site, CHANGE) == "db-2"
     assert asked == ["/restart"]
 

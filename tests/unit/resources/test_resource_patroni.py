@@ -14,7 +14,7 @@ from os import statvfs
 from pathlib import Path
 from threading import Thread
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from hypothesis import given
@@ -547,7 +547,8 @@ def fixed(patroni: Patroni, config: dict[str, Any], looks: Sequence[Mapping[str,
     looking = Looking(answers(config), looks)
     there = looking.site(CLUSTER, world(patroni))
     change = Change(resource.have(there.facts), resource.want(there.facts))
-    resource.fix(there, change)
+    with patch("kbpg.resources.patroni.require_startable"):
+        resource.fix(there, change)
     return looking
 
 

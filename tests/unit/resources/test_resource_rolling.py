@@ -20,6 +20,7 @@ from kbpg.errors import ConnectionLost, HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
 from kbpg.resources import rolling
+from kbpg.resources.parameter_recovery import unapplied_parameters_fact
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus, StreamingReplica
@@ -148,7 +149,12 @@ class Watched:
     def site(self, place: str) -> Site:
         facts = Facts(self.knowledge, place)
         controller = FakeHost("controller")
-        return Site(place, self.hosts, controller, CONTEXT, facts, self.look, lambda text: None)
+
+        def refresh(wanted):
+            if wanted != {place: (unapplied_parameters_fact(CONTEXT),)}:
+                self.look(wanted)
+
+        return Site(place, self.hosts, controller, CONTEXT, facts, refresh, lambda text: None)
 
 
 def _answer(found: FactStore, host: str, fact: Fact[object]) -> object:

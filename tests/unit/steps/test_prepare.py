@@ -100,6 +100,7 @@ def test_directories_of_each_role() -> None:
         f"directory:{base}/patroni",
         f"directory:{base}/patroni/tls",
         f"data directory:{base}/postgres/data/pgdata",
+        "owner:service files",
     ]
     assert ids(stage, "px-1") == [
         *common,
@@ -107,6 +108,7 @@ def test_directories_of_each_role() -> None:
         f"directory:{base}/haproxy/tls",
         f"directory:{base}/pgbouncer",
         f"directory:{base}/pgbouncer/tls",
+        "owner:service files",
     ]
 
 

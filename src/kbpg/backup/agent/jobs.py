@@ -93,5 +93,7 @@ class Job:
 
 def describe_error(error: Exception) -> str:
     """Return an error as one line."""
+    if isinstance(error, OSError) and error.strerror:
+        return f'could not access "{error.filename}": {error.strerror}' if error.filename else error.strerror
     text = str(error) if isinstance(error, (AgentError, OSError)) else f"{type(error).__name__}: {error}"
     return " ".join(text.split())

@@ -14,7 +14,7 @@ import shlex
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 
 from kbpg.backup.operations.restore_placement import (
@@ -25,8 +25,15 @@ from kbpg.backup.operations.restore_placement import (
     run_agent_with_patroni_stopped,
 )
 from kbpg.backup.operations.restore_replicas import await_replicas, restart_pending_replicas
+from kbpg.backup.operations.restore_stop import (
+    POSTGRES_RUNNING_TEST,
+    stop_patroni,
+    stop_postgres_command,
+    stop_replica,
+)
 from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent, login_roles
 from kbpg.backup.services.restore_state import (
+    ABANDONED,
     COPYING,
     CUTTING_OVER,
     SERVING,
@@ -34,9 +41,9 @@ from kbpg.backup.services.restore_state import (
     cutovers_by_host,
     find_unfinished_restore,
 )
-from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.restart import request_restart
 from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint, wake_patroni_while_paused
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
@@ -48,8 +55,9 @@ from kbpg.hosts.host import BackgroundProcess
 from kbpg.local import load_host_script, parallel_map
 from kbpg.operations import patroni_pause
 from kbpg.operations.reinit import directory_timestamp
-from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
-from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.resources.ownership import repair_service_file_owners
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, host_paths
+from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import RESTORE_STATE
 from kbpg.steps.restored import LOGINS_STEP, ROLES_STEP
@@ -59,15 +67,8 @@ COPY = "restored"
 """The name of the copy; there is only one at a time."""
 ELECTION_TIMEOUT = 60.0
 """Seconds for another node to be promoted after the primary's host was lost."""
-# After a power loss postmaster.pid is stale, and its pid may now belong to a Patroni thread
-_POSTGRES_RUNNING_TEST = (
-    'exec 2>/dev/null; [ "$(cat "/proc/$(head -n 1 "$PGDATA/postmaster.pid")/comm")" = postgres ]'
-)
-STOP_POSTGRES_COMMAND = [
-    *("docker", "exec", PATRONI, "sh", "-c"),
-    f'({_POSTGRES_RUNNING_TEST}) || {{ echo "PostgreSQL is not running" >&2; exit 1; }}; '
-    f"exec pg_ctl stop --mode=fast --wait --timeout={PATRONI_STOP_TIMEOUT}",
-]
+COPY_START_TIMEOUT = 600
+STOP_POSTGRES_COMMAND = stop_postgres_command("fast")
 
 
 # --- The restored copy ---
@@ -148,11 +149,12 @@ def cut_over(site: Site, change: Cutover) -> CutoverResult:
     A state file stays on the db hosts until all is done, so the next kbpg command, from any machine, can finish the
     work. Raises `KbpgError`; then either the old primary continues, or the copy is already the primary.
     """
+    repair_service_file_owners(site)
     change = _prepare_copy_for_cutover(site, change)
     _pause_patroni_for_cutover(site, change)
     done = CutoverResult(change.to)
     site.say(f"{change.to}: replacing its data directory with the restored data")
-    with _run_cutover_guard(site, change) as guard:
+    with _resumed_if_rollback_fails(site, change), _run_cutover_guard(site, change) as guard:
         try:
             if not change.is_in_place:
                 _start_copy_with_roles(site, change, done)
@@ -171,8 +173,67 @@ def cut_over(site: Site, change: Cutover) -> CutoverResult:
         finally:
             guard.send(b"d")
     done.problems |= _apply_step_collecting_failures(site, site.context, LOGINS_STEP)
-    finish_cutover(site, change)
+    finish_cutover(site, change, set_aside=True)
     return done
+
+
+@contextmanager
+def _resumed_if_rollback_fails(site: Site, change: Cutover) -> Iterator[None]:
+    """If the block fails with Patroni paused and the old primary still serving, continue without the copy's host."""
+    try:
+        yield
+    except KbpgError as error:
+        # When an unreachable host returns, Patroni rewinds the copy. The data that an undo returns to must be kept
+        if _old_primary_serves_paused(site, change) and (
+            stop_patroni(site, change.to) or change.name == COPY
+        ):
+            _record_stage(site, replace(change, stage=ABANDONED), required=change.leaving)
+            patroni_pause.resume(site)
+            error.detail = (
+                *error.detail,
+                "nothing was restored: the original data is live, and Patroni was resumed",
+            )
+            error.hint = f"repair {change.to}, then run kbpg apply-all"
+        raise
+
+
+def _old_primary_serves_paused(site: Site, change: Cutover) -> bool:
+    if change.is_in_place or change.leaving not in site.hosts:
+        return False
+    port = site.context.inventory.ports.patroni
+    node, cluster = NodeFact(port), ClusterFact(port)
+    facts = site.refresh_facts({change.leaving: (node, cluster)}).for_place(change.leaving)
+    status, members = facts.get_or_none(node), facts.get_or_none(cluster) or ()
+    if not (status and status.paused and status.is_primary and status.timeline == change.timeline):
+        return False
+    return any(each.name == status.name and each.role in LEADER_ROLES for each in members)
+
+
+def _clean_up_abandoned_copy(site: Site, change: Cutover) -> None:
+    """Make the copy's host a replica again, once it is back. Raises `KbpgError`."""
+    if host := site.hosts.get(change.to):
+        location = _read_copy_location(site, change)
+        if location == "led":  # Patroni has rewound the copy, which follows the original data now
+            call_agent(host, "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
+        elif location != "beside":
+            run_agent_with_patroni_stopped(site, change.to, "give-back", change.name, change.stamp)
+        host.run(["docker", "start", PATRONI])
+        if change.name == COPY:
+            discard_copy(site, change.to)
+    elif change.to in site.context.db_names:
+        return
+    remove_state_files(site, change.to)
+    site.say("an interrupted restore was rolled back: the original data is live, and nothing was restored")
+    await_replicas(site)
+
+
+@contextmanager
+def _reported_only(site: Site) -> Iterator[None]:
+    """Do not let a replica's trouble stop the command, which may be the one that repairs it."""
+    try:
+        yield
+    except KbpgError as error:
+        site.say(f"warning: {error.message}")
 
 
 def _prepare_copy_for_cutover(site: Site, change: Cutover) -> Cutover:
@@ -309,16 +370,15 @@ def _start_copy(site: Site, change: Cutover) -> None:
     """Start the copy in place of the replica's data, without the leader lock. Raises `HostError`."""
     host = site.hosts[change.to]
     if change.leaving:
-        host.run(
-            STOP_POSTGRES_COMMAND,
-            timeout=PATRONI_STOP_TIMEOUT + 30,
-            check=not has_placeholder(site, change.to),
-        )
+        if change.is_in_place:
+            host.run(STOP_POSTGRES_COMMAND, timeout=PATRONI_STOP_TIMEOUT + 30)
+        elif not has_placeholder(site, change.to):
+            stop_replica(site, change.to)
         call_agent(host, "take-place", change.name, change.stamp, timeout=LONG_COMMAND_TIMEOUT)
     else:  # even a paused Patroni keeps trying to recover data that has crashed
         run_agent_with_patroni_stopped(site, change.to, "take-place", change.name, change.stamp)
         _await_paused_patroni(site, change.to)
-    request_patroni_change(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
+    request_restart(site.for_place(change.to), COPY_START_TIMEOUT)
     writable = RowsFact(
         site.context.superuser_login(), "writable", "select not pg_is_in_recovery()", live=True
     )
@@ -338,10 +398,10 @@ def _await_paused_patroni(site: Site, name: str) -> None:
     )
 
 
-_POSTGRES_STATE_COMMAND = f"{_POSTGRES_RUNNING_TEST} && echo runs || echo stopped"
+_POSTGRES_STATE_COMMAND = f"{POSTGRES_RUNNING_TEST} && echo runs || echo stopped"
 _SET_ASIDE = f"""\
 [ -e "$2" ] && exit 0
-if [ -e "$1/postmaster.pid" ]; then
+if [ -e "$1/postmaster.pid" ] && [ "$(docker inspect -f '{{{{.State.Running}}}}' {PATRONI} 2>&1)" != false ]; then
     said=$(docker exec {PATRONI} sh -c {shlex.quote(_POSTGRES_STATE_COMMAND)}) || exit
     [ "$said" = stopped ] || {{ echo "PostgreSQL is still running" >&2; exit 1; }}
 fi
@@ -418,7 +478,8 @@ def _roll_back_cutover(site: Site, change: Cutover) -> bool:
     if place != "beside":
         if call_agent(host, "holds-lock", timeout=30):
             return False
-        host.run(STOP_POSTGRES_COMMAND, timeout=PATRONI_STOP_TIMEOUT + 30, check=False)
+        if not host.run(STOP_POSTGRES_COMMAND, timeout=PATRONI_STOP_TIMEOUT + 30, check=False).ok:
+            host.run(stop_postgres_command("immediate"), timeout=PATRONI_STOP_TIMEOUT + 30, check=False)
     call_agent(host, "give-back", change.name, change.stamp, timeout=LONG_COMMAND_TIMEOUT)
     with suppress(HostError):  # it may have lost power; it then gets a clone, and its old data is kept
         _put_back_old_primary_data(site, change)
@@ -480,23 +541,56 @@ def _ensure_restored_primary(site: Site, change: Cutover) -> str:
                 return leading
         found = site.facts.get_or_none(node, change.to)
         if found and found.paused and not found.is_primary:
-            request_patroni_change(site.context, host, "POST", "/restart", {"timeout": 600}, 660.0)
+            request_restart(site.for_place(change.to), COPY_START_TIMEOUT)
     raise NotConverged("there is no primary for the restored data", hint="kbpg status")
 
 
-def finish_cutover(site: Site, change: Cutover) -> None:
-    """Finish after the copy became the primary: make the other nodes follow it, and clean up. Idempotent."""
-    _record_serving_stage(site, change)
-    call_agent(site.hosts[change.to], "let-archive")
-    if change.leaving and not change.is_in_place:
-        _retire_old_primary(site, change)
-    else:
-        _keep_old_data_for_undo(site, change, change.to)
+def finish_cutover(site: Site, change: Cutover, *, set_aside: bool = False) -> None:
+    """Finish after the copy became the primary: make the other nodes follow it, and clean up. Idempotent.
+
+    `set_aside` is whether this command has made the cutover, and so has moved the old primary's data aside. After a
+    failure Patroni stays paused only if it would otherwise overwrite that data.
+    """
+    _record_stage(site, replace(change, stage=SERVING), required=change.to)
+    has_old_primary = change.leaving and not change.is_in_place
+    try:
+        call_agent(site.hosts[change.to], "let-archive")
+        if has_old_primary:
+            _retire_old_primary(site, change)
+        else:
+            _keep_old_data_for_undo(site, change, change.to)
+    except KbpgError as error:
+        error.detail = (*error.detail, f"the restored data is live on {change.to}")
+        if not has_old_primary or _protect_old_data(site, change, set_aside=set_aside):
+            patroni_pause.resume(site)
+            error.detail = (*error.detail, "Patroni was resumed")
+        error.hint = error.hint or "repair that host, then run kbpg apply-all to finish the restore"
+        raise
     patroni_pause.resume(site)
-    await_replicas(site)
+    with nullcontext() if set_aside else _reported_only(site):
+        await_replicas(site)
     call_agent(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
     remove_state_files(site, change.to)
     restart_pending_replicas(site)
+
+
+def _protect_old_data(site: Site, change: Cutover, *, set_aside: bool) -> bool:
+    """Return whether Patroni can be resumed without harm to the old primary's data; stop it there if necessary."""
+    if leaving := site.hosts.get(change.leaving):
+        with suppress(HostError):
+            if _has_new_clone(site, change):
+                return True
+            aside = f"{host_paths(site.context).pgdata}.before-{change.stamp}"
+            set_aside = leaving.run(["test", "-e", aside], check=False).ok
+    # The agent moves the tablespaces, which a clone would overwrite
+    return (set_aside and not site.context.inventory.postgresql.mounts) or stop_patroni(site, change.leaving)
+
+
+def _has_new_clone(site: Site, change: Cutover) -> bool:
+    """Return whether an earlier run resumed Patroni: the old primary's host has the restored data now."""
+    pgdata = host_paths(site.context).pgdata
+    both = f"[ -e {pgdata}.before-{change.stamp} ] && [ -e {pgdata}/PG_VERSION ]"
+    return site.hosts[change.leaving].run(["sh", "-c", both], check=False).ok
 
 
 def _keep_old_data_for_undo(site: Site, change: Cutover, name: str) -> None:
@@ -512,11 +606,13 @@ def _keep_old_data_for_undo(site: Site, change: Cutover, name: str) -> None:
         *flags,
         timeout=LONG_COMMAND_TIMEOUT,
     )
+
+    def record(host: str) -> None:
+        with nullcontext() if host == change.to else _reported_only(site):
+            call_agent(site.hosts[host], "record-cutover", marker)
+
     if marker:  # on every host: the next restore needs it even if the repository is read-only
-        parallel_map(
-            lambda each: call_agent(site.hosts[each], "record-cutover", marker),
-            _db_hosts_with_copy_host_first(site, change.to),
-        )
+        parallel_map(record, _db_hosts_with_copy_host_first(site, change.to))
 
 
 def _retire_old_primary(site: Site, change: Cutover) -> None:
@@ -525,12 +621,13 @@ def _retire_old_primary(site: Site, change: Cutover) -> None:
         raise HostError(
             change.leaving,
             "is unreachable, and holds the data from before the restore",
-            hint="bring it back, then run kbpg resume; until then Patroni stays paused, or that data would be lost",
+            hint="bring it back, then run kbpg resume; resuming Patroni earlier could destroy that data",
         )
     pgdata = host_paths(site.context).pgdata
-    # Both exist if an earlier run resumed Patroni: that host now follows the restored data, or is even the primary
-    cloned = f"[ -e {pgdata}.before-{change.stamp} ] && [ -e {pgdata}/PG_VERSION ]"
-    if not leaving.run(["sh", "-c", cloned], check=False).ok:
+    if _has_new_clone(site, change):
+        with _reported_only(site):  # it may have failed in that run
+            _keep_old_data_for_undo(site, change, change.leaving)
+    else:
         leaving.run(STOP_POSTGRES_COMMAND, timeout=PATRONI_STOP_TIMEOUT + 30, check=False)
         leaving.run(move_data_aside_command(pgdata, change.stamp))
         _keep_old_data_for_undo(site, change, change.leaving)
@@ -538,6 +635,7 @@ def _retire_old_primary(site: Site, change: Cutover) -> None:
             site.say(
                 f"{change.leaving} has no disk space for a clone next to the old data, so it is not a replica"
             )
+        leaving.run(["docker", "start", PATRONI], check=False)
 
 
 # --- Data kept from before a restore ---
@@ -605,15 +703,14 @@ def write_state_files(site: Site, change: Cutover) -> None:
         _write_state_file(site, name, change)
 
 
-def _record_serving_stage(site: Site, change: Cutover) -> None:
-    """Record on every responding db host that the copy has been the primary; from now on there is no rollback.
+def _record_stage(site: Site, change: Cutover, *, required: str) -> None:
+    """Record on every responding db host which data is live, before Patroni is resumed.
 
-    Patroni stays paused until then, so no node takes over from the copy earlier. Raises `HostError` only for the
-    copy's host.
+    Raises `HostError` only for the host `required`.
     """
     for name in _db_hosts_with_copy_host_first(site, change.to):
-        with suppress(*(() if name == change.to else (HostError,))):
-            _write_state_file(site, name, replace(change, stage=SERVING))
+        with suppress(*(() if name == required else (HostError,))):
+            _write_state_file(site, name, change)
 
 
 def _write_state_file(site: Site, name: str, change: Cutover) -> None:
@@ -638,8 +735,14 @@ def _read_state_files(site: Site) -> dict[str, Cutover | None]:
 
 
 def pending_restore(site: Site) -> Cutover | None:
-    """Return the restore that has begun and not finished, if any."""
-    return find_unfinished_restore(_read_state_files(site))
+    """Return the restore that has begun and not finished, if any. Raises `Refused` if its record must be kept."""
+    change = find_unfinished_restore(_read_state_files(site))
+    if change and change.stage == ABANDONED:
+        raise Refused(
+            f"{change.to} still has the copy of a failed restore",
+            hint="repair that host or remove it from the inventory, then run kbpg apply-all",
+        )
+    return change
 
 
 def resolve_interrupted_restore(site: Site) -> None:
@@ -662,14 +765,26 @@ def resolve_interrupted_restore(site: Site) -> None:
 def _finish_or_roll_back(site: Site, change: Cutover, say: Callable[[str], None]) -> None:
     if change.stage == COPYING:  # the copy stays, for the same command or --discard
         return
-    host = site.hosts.get(change.to)
-    if host is None:
-        raise HostError(change.to, "is unreachable, and a restore on it was interrupted")
-    if not _copy_may_have_been_primary(site, change) and _roll_back_cutover(site, change):
+    # This runs before the command that would repair the hosts
+    repair_service_file_owners(site)
+    for name in _db_hosts_with_copy_host_first(site, change.to):
+        with suppress(HostError):
+            site.hosts[name].run(["docker", "start", PGBACKREST], check=False)
+    if change.stage == ABANDONED:
+        with _reported_only(site):
+            _clean_up_abandoned_copy(site, change)
+        return
+    with _resumed_if_rollback_fails(site, change):
+        host = site.hosts.get(change.to)
+        if host is None:
+            raise HostError(change.to, "is unreachable, and a restore on it was interrupted")
+        rolled_back = not _copy_may_have_been_primary(site, change) and _roll_back_cutover(site, change)
+    if rolled_back:
         remove_state_files(site, change.to)
         say("an interrupted restore was rolled back: the original data is live, and nothing was restored")
         call_agent(host, "holds-lock", timeout=30)  # waits until there is a primary
-        await_replicas(site)
+        with _reported_only(site):
+            await_replicas(site)
     else:
         serving = _ensure_restored_primary(site, change)
         say(f"finishing an interrupted restore: the restored data is live on {serving}")

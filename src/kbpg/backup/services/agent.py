@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -30,6 +31,13 @@ OnProgress = Callable[[str, float], None]
 
 class AgentFailed(HostError):
     """The agent reported an error; the connection to the host is intact."""
+
+    def __init__(self, host: str, message: str) -> None:
+        message = re.sub(
+            r"\[Errno \d+\] ([^:]+): '([^']*)'( -> '[^']*')?", r'could not access "\2": \1', message
+        )
+        hint = "kbpg diagnose --repair restores file owners" if "Permission denied" in message else None
+        super().__init__(host, re.sub(r"\[Errno -?\d+\] ", "", message), hint=hint)
 
 
 def agent_command_line(*words: str, container: str = PGBACKREST) -> list[str]:

@@ -38,7 +38,7 @@ class Archiver:
     primary_for: float = 0.0
 
     def standby_stuck_reason(self, state: BackupState | None) -> str:
-        """Like `stuck_reason`. A standby only copies to its spool, so the state of the repositories does not count."""
+        """Like `stuck_reason`. A standby only copies to its spool, so the repositories do not count."""
         configured_for = math.inf if state is None or state.configured_for is None else state.configured_for
         if min(self.failing_for, configured_for - INSTALL_GRACE) >= STANDBY_DELAY + MAX_FAILING:
             return f"archive_command is failing on this replica, at {self.last_failed}"

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 COPYING, CUTTING_OVER, SERVING = "copying", "changing", "serving"
 """The stages of a restore: copying next to the live data; the cutover; the restored data has become the primary."""
+ABANDONED = "abandoned"
+"""Patroni was resumed with the original data, although the copy's host could not be given its own data back."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +73,9 @@ def find_unfinished_restore(noted: dict[str, Cutover | None]) -> Cutover | None:
     for change in filter(None, noted.values()):
         same = {name: each for name, each in noted.items() if each and _is_same_restore(each, change)}
         if len(same) == len(noted) or change.to in same:
-            return max(same.values(), key=lambda each: (each.stage == SERVING, each.stage != COPYING))
+            return max(
+                same.values(), key=lambda each: (each.stage in (SERVING, ABANDONED), each.stage != COPYING)
+            )
     return None
 
 

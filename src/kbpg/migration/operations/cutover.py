@@ -253,8 +253,11 @@ def resume_old_cluster(sides: Sides) -> None:
     """Let the old cluster serve clients again, after an upgrade in place has failed or is undone."""
     old = sides.serving
     for name in (each for each in old.context.db_names if each in old.hosts):
-        old.hosts[name].run(["docker", "start", PATRONI], check=False)
-        await_patroni(old, name)
+        try:
+            old.hosts[name].run(["docker", "start", PATRONI], check=False)
+            await_patroni(old, name)
+        except KbpgError as error:  # the other nodes must not stay paused because of this one
+            sides.say(f"warning: {error.message}")
     route_to(old)
     patroni_pause.resume(old)
     if (
