@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(600)]
 
 FATAL = "FATAL:  could not map anonymous shared memory"
 """The lab has no huge pages."""
+MOUNT = "/srv/certificates"
 
 
 @contextmanager
@@ -153,22 +154,25 @@ class TestFiveHosts(AnyLayout):
         assert FATAL in run(nodes, "restart", "--host", host, code=1)
         assert_recovered(nodes)
 
-    def test_container_that_does_not_start_is_rolled_back(self, nodes):
-        """The mount hides PostgreSQL's libraries."""
-        path = nodes.sh(DB[0], "docker exec patroni find /usr/lib/postgresql -name plpgsql.so -printf %h")
-        nodes.everywhere(f"install -d -o 999 -g 999 {path}", DB)
-        try:
-            with edited(nodes, "postgresql", mounts=[path]):
-                assert "rolled back: the container" in run(nodes, "apply-all", code=1)
-        finally:
-            nodes.everywhere(f"rmdir {path}", DB)
-        nodes.assert_healthy()
-
 
 class TestOneHost(AnyLayout):
     @pytest.fixture(scope="class")
     def nodes(self, lab):
         with empty_hosts(lab, ports={"postgresql": 5434}) as cluster:
             cluster.list_hosts(HOSTS[:1], HOSTS[:1])
+            cluster.sh(HOSTS[0], f"install -d -o 999 -g 999 {MOUNT}")
+            cluster.set("postgresql", mounts=[MOUNT])
             cluster.apply()
             yield cluster
+        lab.sh(HOSTS[0], f"rm -r {MOUNT}")
+
+    def test_container_without_a_required_mount_is_rolled_back(self, nodes):
+        nodes.sh(HOSTS[0], f"cp -p /opt/keybuzz/patroni/tls/ca.crt {MOUNT}")
+        with nodes.connect(HOSTS[0], 5432, admin=True) as connection:
+            connection.execute(f"alter system set ssl_ca_file = '{MOUNT}/ca.crt'")
+        with edited(nodes, "postgresql", mounts=[]):
+            output = run(nodes, "apply-all", code=1)
+        assert "FATAL:  could not load root certificate file" in output
+        assert "rolled back: the container" in output
+        assert nodes.one(HOSTS[0], 6432, "select pg_current_xact_id()")
+        run(nodes, "plan")

@@ -384,7 +384,7 @@ class StartFailed(NotConverged):
 
 
 @runtime_checkable
-class RecoveringRollout(Protocol):
+class RecoveringRollout(Rollout, Protocol):
     """A rollout that has its own way back from `StartFailed`. For any other, the engine rolls the stage back."""
 
     def recover(self, site: Site, error: StartFailed) -> None:

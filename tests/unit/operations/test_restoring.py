@@ -21,11 +21,16 @@ from kbpg.hosts.host import Output
 from kbpg.operations.patroni_pause import PauseObservation
 from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import host_paths
-from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.services.patroni import ClusterFact, Member, NodeFact, NodeStatus
 from kbpg.services.sql_facts import RolesFact
 from kbpg.services.state_file import RESTORE_STATE
 
 CHANGE = Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)
+
+
+@pytest.fixture(autouse=True)
+def correct_owners(monkeypatch):
+    monkeypatch.setattr(restore, "repair_service_file_owners", lambda site: None, raising=False)
 
 
 def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -317,3 +322,57 @@ def test_a_copy_gets_the_live_verifiers_and_needs_a_new_timeline() -> None:
     assert roles["kb_admin"]["verifier"].startswith("SCRAM-SHA-256$")
     with pytest.raises(Refused, match="would reuse timeline 2"):
         restore._prepare_copy_for_cutover(site, replace(CHANGE, timeline=2))
+
+
+# --- Trouble on one node
+
+
+@pytest.mark.parametrize(
+    ("broken", "set_aside", "stopped", "finished"),
+    [("db-3", True, False, True), ("db-1", True, False, False), ("db-1", False, True, False)],
+)
+def test_a_failing_agent_does_not_leave_patroni_paused(monkeypatch, broken, set_aside, stopped, finished):
+    hosts, resumed, said = noting("db-1", "db-2", "db-3"), [], []
+    denied = Output(1, "", "[Errno 13] Permission denied: '/data/.archive/7'")
+    for host in hosts.values():
+        host.programs["docker"] = lambda host, words, stdin: (
+            denied if host.name == broken and "python3" in words else Output(0, '"marker"')
+        )
+    hosts["db-1"].programs["sh"] = lambda host, words, stdin: Output(int("PG_VERSION" in words[1]), "")
+    hosts["db-1"].programs["test"] = lambda *_: Output(int(not set_aside), "")
+    monkeypatch.setattr(restore.patroni_pause, "resume", resumed.append)
+    for name in ("add_placeholder_if_disk_full", "await_replicas", "restart_pending_replicas"):
+        monkeypatch.setattr(restore, name, lambda *_: None)
+    site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: said.append(text))
+    try:
+        restore.finish_cutover(site, replace(CHANGE, new_timeline=2))
+    except HostError as error:
+        said.append(error.message)
+    assert resumed
+    assert f'{broken}: could not access "/data/.archive/7": Permission denied' in said[-1]
+    assert any(tuple(words[:2]) == ("docker", "stop") for words in hosts["db-1"].journal) == stopped
+    assert (not stages(hosts)) == finished
+
+
+@pytest.mark.parametrize(
+    ("name", "leader", "resumes"),
+    [(restore.COPY, "db-1", True), (restore.COPY, "db-2", False), ("before-20261223T000000Z", "db-1", False)],
+)
+def test_patroni_is_resumed_without_the_copys_host_unless_it_has_unique_data(
+    monkeypatch, name, leader, resumes
+):
+    hosts, resumed, port = noting("db-1", "db-3"), [], context().inventory.ports.patroni
+    answers = {
+        NodeFact(port).key: NodeStatus(
+            "running", "primary", 1, "4", "7", False, True, False, (), name="db-1"
+        ),
+        ClusterFact(port).key: (Member(leader, "leader", "running", "", 1, 0, False),),
+    }
+    for host in hosts.values():
+        host.programs["docker"] = lambda *_: Output(0, "")
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: resumed.append(stages(hosts)))
+    with pytest.raises(HostError, match="is unreachable"):
+        restore._finish_or_roll_back(
+            looking(hosts, context(), lambda _: answers), replace(CHANGE, name=name), print
+        )
+    assert resumed == [dict.fromkeys(hosts, "abandoned")] * resumes

@@ -183,10 +183,7 @@ def _resumed_if_rollback_fails(site: Site, change: Cutover) -> Iterator[None]:
     try:
         yield
     except KbpgError as error:
-        # When an unreachable host returns, Patroni rewinds the copy. The data that an undo returns to must be kept
-        if _old_primary_serves_paused(site, change) and (
-            stop_patroni(site, change.to) or change.name == COPY
-        ):
+        if _old_primary_serves_paused(site, change) and _isolate_copy(site, change):
             _record_stage(site, replace(change, stage=ABANDONED), required=change.leaving)
             patroni_pause.resume(site)
             error.detail = (
@@ -195,6 +192,15 @@ def _resumed_if_rollback_fails(site: Site, change: Cutover) -> Iterator[None]:
             )
             error.hint = f"repair {change.to}, then run kbpg apply-all"
         raise
+
+
+def _isolate_copy(site: Site, change: Cutover) -> bool:
+    """Keep Patroni away from the copy, and return whether it can be resumed."""
+    with suppress(HostError):
+        if change.to in site.hosts and _read_copy_location(site, change) == "beside":
+            return True
+    # When an unreachable host returns, Patroni rewinds the copy. The data that an undo returns to must be kept
+    return stop_patroni(site, change.to) or change.name == COPY
 
 
 def _old_primary_serves_paused(site: Site, change: Cutover) -> bool:
@@ -625,8 +631,10 @@ def _retire_old_primary(site: Site, change: Cutover) -> None:
         )
     pgdata = host_paths(site.context).pgdata
     if _has_new_clone(site, change):
-        with _reported_only(site):  # it may have failed in that run
-            _keep_old_data_for_undo(site, change, change.leaving)
+        # This may have failed in that run. With tablespaces it must not be repeated: they are the clone's now
+        if not site.context.inventory.postgresql.mounts:
+            with _reported_only(site):
+                _keep_old_data_for_undo(site, change, change.leaving)
     else:
         leaving.run(STOP_POSTGRES_COMMAND, timeout=PATRONI_STOP_TIMEOUT + 30, check=False)
         leaving.run(move_data_aside_command(pgdata, change.stamp))

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 from kbpg.backup import agent
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.host import SMALLEST_RESERVE, AgentSettings
+from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.errors import CredentialsError
@@ -199,7 +200,7 @@ def _db_host_common_names(context: Context) -> list[str]:
 def _read_key_file(context: Context, path: str) -> bytes:
     file = context.inventory.resolve_path(path)
     try:
-        return file.read_bytes()
+        return storage.read(file)
     except OSError as error:
         raise CredentialsError(
             f"{file}: {(error.strerror or str(error)).lower()}",
