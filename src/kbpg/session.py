@@ -34,14 +34,15 @@ from kbpg.engine.gather import gather
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.lock import underlying_connection_error
 from kbpg.engine.model import CONTROLLER
-from kbpg.errors import CredentialsError, HostError, Refused
+from kbpg.errors import CredentialsError, HostError, KbpgError, Refused
 from kbpg.hosts.connect import connect_all, raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
-from kbpg.inventory.load import load
+from kbpg.inventory.load import load, read_inventory_bytes
 from kbpg.local import YesNoPrompt, current_username
 from kbpg.migration.services.state import read_state_files, serving_context
+from kbpg.records.keeper import Records, applied_facts
 from kbpg.services.consensus_record import describe_migration, find_record, record_facts, with_installed_store
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.workflow import (
@@ -171,6 +172,91 @@ def with_unfinished_rotation(context: Context, found: ParsedCredentialsFile | No
     return replace(context, credentials=complete_credentials(new), former=context.credentials)
 
 
+# --- Outdated files ---
+
+
+COMMANDS_THAT_APPLY_NOTHING = frozenset(
+    {
+        "backup",
+        "failover",
+        "pause",
+        "queries",
+        "reboot",
+        "reconnect",
+        "reinit",
+        "restart",
+        "resume",
+        "switchover",
+    }
+)
+"""They take the lock, but do not configure the hosts from the inventory, so an outdated one gets only a warning."""
+COMMANDS_THAT_EDIT_INVENTORY = frozenset({"config set", "upgrade"})
+"""They edit the file and apply that edit within one session."""
+BACKGROUND_READ_TIMEOUT = 2.0
+"""Seconds; no longer than `kbpg status` waits for its own queries."""
+
+
+def _applies_inventory(doing: str, needs: SessionRequirements) -> bool:
+    return needs.lock and doing.partition(" ")[0] not in COMMANDS_THAT_APPLY_NOTHING
+
+
+def _check_local_files(
+    opening: OpeningSession,
+    doing: str,
+    needs: SessionRequirements,
+    read_records: Callable[[Facts], Records],
+    known: FactStore,
+) -> Records | None:
+    """Refuse a change from outdated files, or warn about them. `plan` and `inventory` report them on their own."""
+    facts = Facts(known, CONTROLLER)
+    if needs.salvaging:
+        gather(opening.hosts, known, applied_facts(opening.context))
+    if needs.salvaging or needs == PLAN:
+        return read_records(facts)
+    if not needs.lock:
+        if not needs.lenient:
+            _warn_about_local_files(opening, read_records, facts)
+        return None
+    records = read_records(facts)
+    if opening.options.initial_data:  # it requires empty db hosts, and these may be the only files left
+        records.warn(records.superseded, records.stale)
+        return records
+    records.require_current_secrets()
+    if _applies_inventory(doing, needs):
+        records.require_current_inventory()
+    else:
+        records.warn(records.stale)
+    return records
+
+
+def _warn_about_local_files(
+    opening: OpeningSession, read_records: Callable[[Facts], Records], facts: Facts
+) -> None:
+    try:
+        records = read_records(facts)
+        records.warn(records.superseded, records.stale)
+    except Refused as error:
+        opening.say(f"warning: {error.message}")
+
+
+def _warn_in_background(
+    opening: OpeningSession, read_records: Callable[[Facts], Records]
+) -> threading.Thread:
+    """Read the db hosts' record alongside the command's own queries."""
+    from kbpg.health.batch import query_hosts
+
+    def warn() -> None:
+        context = opening.context
+        wanted = {name: facts for name, facts in applied_facts(context).items() if name in context.db_names}
+        with contextlib.suppress(KbpgError, OSError):  # the command reports these itself
+            facts = query_hosts(opening.hosts, wanted, deadline=BACKGROUND_READ_TIMEOUT)
+            _warn_about_local_files(opening, read_records, facts)
+
+    thread = threading.Thread(target=warn, name="check local files", daemon=True)
+    thread.start()
+    return thread
+
+
 # --- Opening a session ---
 
 
@@ -180,7 +266,7 @@ class Session:
 
     `unknown` are the passwords found neither in the file nor on a host; None if the hosts were not searched. `learn`
     registers more secrets for masking in the journal, before they are used. `known` holds the facts requested by
-    `first`.
+    `first`. `records` is None for commands that do not wait for the hosts' record.
     """
 
     context: Context
@@ -192,6 +278,7 @@ class Session:
     unknown: tuple[str, ...] | None = None
     learn: Callable[[Iterable[Secret]], None] = lambda secrets: None
     known: FactStore = field(default_factory=FactStore)
+    records: Records | None = None
 
 
 OtherProblemsCallback = Callable[[Context, Mapping[str, Writer], Writer], Sequence[str]]
@@ -346,6 +433,7 @@ def open_session(
     context, found = _load_inventory_and_credentials(
         options, early=needs.renewing, lenient=needs.lenient, salvaging=needs.salvaging
     )
+    source = read_inventory_bytes(options.inventory_path)
     for note in context.pki.notes:
         talk.tell(note)
     left = find_unfinished_on_controller(context, options)
@@ -380,16 +468,22 @@ def open_session(
             others = functools.partial(besides, context, hosts, LocalHost(recorder))
             raise_if_unreachable(unreachable, options.limit, others)
         opening, interrupted, known = replace(opening, hosts=hosts), list[Workflow](), FactStore()
-        records = dict.fromkeys(context.db_names, record_facts(context))
+        state = merge_facts(dict.fromkeys(context.db_names, record_facts(context)), applied_facts(context))
         if needs.lock:
             stack.enter_context(_acquire_cluster_lock(hosts.values(), doing))
             interrupted = find_interrupted_on_hosts(
-                opening, known, merge_facts(first(context), records), pauses=needs.pauses
+                opening, known, merge_facts(first(context), state), pauses=needs.pauses
             )
         elif not (needs.lenient or needs.salvaging):
-            gather(hosts, known, merge_facts(UPGRADE_STATE.facts_by_host(context), records))
+            gather(hosts, known, merge_facts(UPGRADE_STATE.facts_by_host(context), state))
         getting_ready.join()
+        read_records = functools.partial(Records, opening, doing, source, ask=talk.ask)
+        if needs.lenient:
+            stack.callback(_warn_in_background(opening, read_records).join)
+        records = _check_local_files(opening, doing, needs, read_records, known)
         context = _with_installed_store(context, Facts(known, CONTROLLER), needs)
+        if records and _applies_inventory(doing, needs) and doing != "destroy" and not options.initial_data:
+            records.confirm_guarded(records.guarded_changes(context))
         whole, context = context, serving_context(context, Facts(known, CONTROLLER))
         if context.split and not needs.during_upgrade:
             raise Refused(
@@ -411,13 +505,25 @@ def open_session(
         controller = LocalHost(recorder)
         try:
             yield Session(
-                context, found, hosts, controller, recorder, unreachable, unknown, redactor.add, known
+                context,
+                found,
+                hosts,
+                controller,
+                recorder,
+                unreachable,
+                unknown,
+                redactor.add,
+                known,
+                records,
             )
         except HostError as error:
             ended = underlying_connection_error(error, hosts)
             if ended is None:
                 raise
             raise ended from error
+        finally:
+            if records and needs.lock and doing in COMMANDS_THAT_EDIT_INVENTORY:
+                records.record_edit()
 
 
 def _with_installed_store(context: Context, facts: Facts, needs: SessionRequirements) -> Context:

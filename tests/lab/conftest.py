@@ -87,7 +87,7 @@ class Lab:
         return CommandResult(process.returncode, out, err, time.monotonic() - started)
 
     def apply(self, inventory: Path | None = None, timeout: float = 300) -> CommandResult:
-        ran = self.kbpg("apply-all", inventory=inventory, timeout=timeout)
+        ran = self.kbpg("apply-all", "--yes", inventory=inventory, timeout=timeout)
         assert ran.code == 0, ran.output
         return ran
 
@@ -321,13 +321,20 @@ EARLIER = "1d8b9d5"
 """The last commit that wrote format 2."""
 
 
-def install_earlier_version(inventory, directory):
+def without_protect(settings: dict[str, Any]) -> None:
+    """Earlier commits reject the key."""
+    settings["cluster"].pop("protect", None)
+
+
+def install_earlier_version(inventory, directory, commit=EARLIER):
     root = Path(__file__).parents[2]
-    source = subprocess.run(["git", "-C", root, "archive", EARLIER], stdout=subprocess.PIPE, check=True)
+    source = subprocess.run(["git", "-C", root, "archive", commit], stdout=subprocess.PIPE, check=True)
     subprocess.run(["tar", "-x", "-C", directory], input=source.stdout, check=True)
     environment = {**ENVIRONMENT, "PYTHONPATH": str(directory / "src")}
-    argv = [sys.executable, "-m", "kbpg", "-i", inventory, "apply-all"]
+    earlier = Lab(inventory.parent, inventory).edited(inventory.with_name("earlier.yaml"), without_protect)
+    argv = [sys.executable, "-m", "kbpg", "-i", earlier, "apply-all"]
     subprocess.run(argv, env=environment, cwd=directory, check=True, timeout=600)
+    earlier.unlink()
 
 
 @contextmanager

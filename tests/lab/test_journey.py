@@ -6,6 +6,7 @@ Each step builds on the previous ones. Steps check exit codes, JSON and data: no
 from __future__ import annotations
 
 import json
+import shutil
 import socket
 import ssl
 import urllib.parse
@@ -35,6 +36,7 @@ ORDERS = [1, 2, 3]
 def cluster(lab: Lab) -> Iterator[Lab]:
     """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
     settings = {
+        "cluster": {**lab.settings["cluster"], "protect": True},
         # With shorter timeouts, a busy machine makes HAProxy or Patroni give up on a healthy primary
         "failover": "balanced",
         "haproxy": {"check_interval": 2000},
@@ -222,11 +224,25 @@ def test_reboot_of_the_primarys_host(cluster: Lab) -> None:
 
 def test_password_rotation(cluster: Lab) -> None:
     old_uri = kbpg(cluster, "uri", "--show-password")["uri"]
+    shutil.copytree(cluster.directory / "credentials", cluster.directory / "outdated", dirs_exist_ok=True)
     with undisturbed_clients(cluster):
         assert kbpg(cluster, "credentials", "rotate", "app")["rotated"] == ["app"]
     assert orders(cluster) == ORDERS
     with pytest.raises(psycopg.OperationalError, match="authentication failed"):
         psycopg.connect(old_uri)
+
+
+def test_outdated_files_are_refused(cluster: Lab) -> None:
+    path = cluster.directory / "outdated.yaml"
+    for change in ({"credentials": "outdated/postgres.env"}, {"backup": None}):
+        cluster.edited(path, lambda settings, change=change: settings.update(change))
+        assert cluster.kbpg("apply-all", inventory=path).code == 1
+    path.unlink()
+    shutil.rmtree(cluster.directory / "outdated")
+    history = kbpg(cluster, "inventory", "history")["revisions"]
+    assert [each["command"] for each in history] == ["apply-all", "app shop", "config set"]
+    assert kbpg(cluster, "inventory", "diff")["changes"] == []
+    assert orders(cluster) == ORDERS
 
 
 def test_certificate_rotation(cluster: Lab) -> None:

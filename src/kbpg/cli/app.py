@@ -31,7 +31,7 @@ HELP_SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
         "plan": CommandEntry("install", "show what apply-all would change"),
         "apply-all": CommandEntry("install", "install or update the cluster to match the inventory"),
         "step": CommandEntry("install", "run one step of apply-all"),
-        "inventory": CommandEntry("inventory", "validate the inventory, or print its schema"),
+        "inventory": CommandEntry("inventory", "validate the inventory, compare it with the applied ones"),
         "credentials": CommandEntry("credentials", "show, rotate and recover passwords, renew certificates"),
         "config": CommandEntry("config", "show and change PostgreSQL and Patroni settings"),
     },

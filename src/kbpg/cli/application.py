@@ -15,6 +15,7 @@ from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confi
 from kbpg.cli.install import READING_HOSTS_MESSAGE, apply_with_tls_transition
 from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
+from kbpg.cli.records import run_and_record
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cli.uri import FormatOption, require_one_of
 from kbpg.credentials.certificate_store import require_saved_to_disk
@@ -139,7 +140,9 @@ def _create_database_and_role(
         require_saved_to_disk(context.pki, context.inventory.pki_path)
         console.show_spinner("checking for changes that need a restart")
         _require_no_restart(Run(context, hosts, controller).plan(steps), context)
-        report = apply_with_tls_transition(session, Progress(console), steps, before, part)
+        report = run_and_record(
+            session, steps, lambda: apply_with_tls_transition(session, Progress(console), steps, before, part)
+        )
         if report.has_failures:
             return context, report, []
         console.show_spinner("checking for remaining changes")

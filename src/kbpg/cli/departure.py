@@ -17,6 +17,7 @@ from kbpg.hosts.address_book import read_address_book
 from kbpg.hosts.connect import connect_all
 from kbpg.inventory.model import Host
 from kbpg.operations.departure import DepartingHost, Removal, with_departing_hosts
+from kbpg.records.applied import APPLIED_STATE, read_copies
 from kbpg.services.haproxy import ConfiguredServersFact
 from kbpg.services.membership import Departure
 from kbpg.services.patroni import NO_PRIMARY
@@ -123,9 +124,14 @@ def remove_hosts(
         done = _outcomes(removal, Status.CHANGED)
         console.log([Line(f"{each.place}: {line}", Style.WARNING) for each in done for line in each.lines])
         names = ", ".join(each.place for each in done)
-        if console.prompter and not options.yes and not console.confirm(f"remove {names} from the cluster?"):
+        records, change = session.records, f"remove {names} from the cluster"
+        confirmed = options.yes or (records and records.protected and records.confirm_guarded([change]))
+        if console.prompter and not confirmed and not console.confirm(f"{change}?"):
             raise Refused("nothing was changed")
         if any(each.impact is Impact.SWITCHOVER for each in done):
             confirm_switchover(options, console, site)
         removal.run()
+        if records:  # an outdated inventory may list only these hosts
+            copies = read_copies(site.context, APPLIED_STATE.read_all(site))
+            records.copy_to({name: site.hosts[name] for name in copies if name not in session.hosts})
         return done

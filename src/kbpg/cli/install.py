@@ -16,6 +16,7 @@ from kbpg.cli import output
 from kbpg.cli.console import Console
 from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
+from kbpg.cli.records import plan_outcomes, run_and_record
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ProgressListener, Report, ResourceOutcome
@@ -67,6 +68,12 @@ def apply_all(
             help="Roll out an image that changes collation versions. Rebuild the affected indexes afterwards.",
         ),
     ] = False,
+    allow_revert: Annotated[
+        bool, typer.Option("--allow-revert", help="Revert changes that were applied from elsewhere.")
+    ] = False,
+    allow_superseded: Annotated[
+        bool, typer.Option("--allow-superseded", help="Return to passwords or a CA that have been replaced.")
+    ] = False,
 ) -> None:
     """Install or update the cluster to match the inventory.
 
@@ -75,6 +82,7 @@ def apply_all(
 
     _set_adopt_option(ctx, adopt)
     ctx.obj.allow_collation_change = allow_collation_change
+    ctx.obj.allow_revert, ctx.obj.allow_superseded = allow_revert, allow_superseded
     raise typer.Exit(
         apply_steps(
             ctx.obj,
@@ -209,9 +217,10 @@ def apply_steps(
             if session.context.next_consensus:
                 from kbpg.cli.consensus_migration import apply_with_migration  # seldom needed
 
-                report = apply_with_migration(options, console, session, apply)
+                run = partial(apply_with_migration, options, console, session, apply)
             else:
-                report = apply(session)
+                run = partial(apply, session)
+            report = run_and_record(session, steps, run)
         seconds = time.monotonic() - started
         console.stop_spinner()
         if options.json:
@@ -310,6 +319,7 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
 
                 removal = plan_removal(options, console, session, departures)
                 report.outcomes = prepend_removal(removal, report.outcomes)
+            report.outcomes[:0] = plan_outcomes(session)
             _add_switchover_warning(report, site_for_session(session, console))
             unmet = report.outcomes_with_status(Status.FAILED)
         if options.json:

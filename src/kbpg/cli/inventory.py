@@ -1,8 +1,8 @@
-"""`kbpg inventory`: validate the inventory or print its schema, without contacting a host."""
+"""`kbpg inventory`: validate the inventory, print its schema, and compare it with those that were applied."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -11,7 +11,12 @@ from kbpg.cli.options import command_group
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
-app = command_group("Validate the inventory, or print its schema.")
+app = command_group("Validate the inventory, print its schema, and compare it with those that were applied.")
+
+RevisionArgument = Annotated[
+    int | None,
+    typer.Argument(metavar="[REVISION]", help="A number from kbpg inventory history; default: the latest."),
+]
 
 
 @app.command()
@@ -30,6 +35,33 @@ def schema() -> None:
     from kbpg.inventory.reference import json_schema
 
     typer.echo(json.dumps(json_schema(), indent=2, ensure_ascii=False))
+
+
+@app.command()
+def history(ctx: typer.Context) -> None:
+    """List the inventories that were applied to the cluster: by whom, when, and what they changed."""
+    from kbpg.cli.records import show_history
+
+    show_history(ctx.obj)
+
+
+@app.command()
+def diff(ctx: typer.Context, revision: RevisionArgument = None) -> None:
+    """Compare the applied inventory with the file.
+
+    Exit code 0: the same settings; 3: they differ.
+    """
+    from kbpg.cli.records import show_diff
+
+    raise typer.Exit(show_diff(ctx.obj, revision))
+
+
+@app.command()
+def pull(ctx: typer.Context, revision: RevisionArgument = None) -> None:
+    """Replace the file with the applied inventory. Asks first if the file has edits that were never applied."""
+    from kbpg.cli.records import pull_inventory
+
+    pull_inventory(ctx.obj, revision)
 
 
 def print_inventory_summary(inventory: Inventory, how: str, *, as_json: bool) -> None:

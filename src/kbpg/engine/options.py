@@ -42,6 +42,8 @@ class Options(ConnectOptions):
     initial_data: InitialData | None = None
     renew_tls: bool = False
     forced_undo: bool = False
+    allow_revert: bool = False
+    allow_superseded: bool = False
     mask: Callable[[str], str] = field(default=_mask_nothing, repr=False)
     words: tuple[str, ...] = ()
     journals: list[Journal] = field(default_factory=list, repr=False)

@@ -226,6 +226,11 @@ class Cluster(Section):
         description="whether the primary keeps accepting writes without a quorum in the consensus store, as long as "
         "it reaches Patroni on every other db host",
     )
+    protect: bool = Field(
+        False,
+        description="whether removing hosts, backups or the virtual IP address, changing the consensus store, and "
+        "turning this off need a confirmation or --yes, and an outdated inventory is refused (docs/teams.md)",
+    )
 
 
 class Versions(Section):

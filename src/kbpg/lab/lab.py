@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import shutil
 import time
 from collections.abc import Callable, Iterable, Mapping
@@ -18,6 +17,8 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from kbpg.errors import KbpgError, Refused, UsageError
 from kbpg.hosts.host import quote_ssh_option_path
+from kbpg.inventory.document import DocumentError, parse_yaml
+from kbpg.inventory.edit import prepare_edit, set_value
 from kbpg.lab.docker import (
     LABEL,
     NETWORK,
@@ -138,6 +139,7 @@ def ssh_arguments(directory: Path, address: str, command: Iterable[str]) -> list
 # --- Up, down and status ---
 
 
+_MAJOR_KEY = ("versions", "postgresql")
 READY_SECONDS = 60.0
 # Prints the host key, and succeeds only once the Docker daemon and sshd are running.
 READY_CHECK_SCRIPT = (
@@ -184,7 +186,7 @@ def up(
     major: int | None = None,
     report: Report = _ignore_progress,
 ) -> Path:
-    """Bring up the lab of `directory` and return the path of its inventory.
+    """Bring up the lab of `directory` and return the path of its inventory, which an existing lab keeps.
 
     Running hosts are kept, stopped ones started and missing ones created. Each name in `extra` adds a plain host
     that is not in the inventory. `subnet` is a free private /24 and applies only to a new lab. `major` is
@@ -201,6 +203,7 @@ def up(
         raise UsageError(
             f"the lab is already running on subnet {network.subnet}", hint=f"kbpg lab down --dir {directory}"
         )
+    keeps_inventory = network is not None and (directory / INVENTORY).exists()
     ensure_base_images(report, major)
     ensure_host_image(report)
     directory.mkdir(parents=True, exist_ok=True)
@@ -215,16 +218,19 @@ def up(
             zip((host.address for host in placed), pool.map(_wait_for_ssh_host_key, placed), strict=True)
         )
     write_file_atomically(directory / KNOWN_HOSTS, render_known_hosts(keys), mode=0o600)
-    write_file_atomically(
-        directory / INVENTORY, render_inventory(placed, settings.result(), major), mode=0o644
-    )
+    if not keeps_inventory:
+        write_file_atomically(
+            directory / INVENTORY, render_inventory(placed, settings.result(), major), mode=0o644
+        )
+    elif major != _major_version_of_existing_lab(directory):
+        prepare_edit(directory / INVENTORY, lambda text: set_value(text, _MAJOR_KEY, str(major))).write()
     return directory / INVENTORY
 
 
 def _major_version_of_existing_lab(directory: Path) -> int:
-    with suppress(OSError):
-        if found := re.search(rb"^ +postgresql: (\d+)", (directory / INVENTORY).read_bytes(), re.MULTILINE):
-            return int(found[1])
+    with suppress(OSError, ValueError, DocumentError):
+        if found := parse_yaml((directory / INVENTORY).read_bytes())[0].find(_MAJOR_KEY)[1]:
+            return int(str(found.value))
     return DEFAULT_MAJOR
 
 

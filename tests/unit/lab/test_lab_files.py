@@ -29,7 +29,7 @@ FULL = BuildSettings(
 
 def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
     assert yaml.safe_load(render_inventory(HOSTS, PLAIN)) == {
-        "cluster": {"name": "keybuzz", "database": "keybuzz"},
+        "cluster": {"name": "keybuzz", "database": "keybuzz", "protect": True},
         "credentials": "credentials/postgres.env",
         "failover": "instant",
         "ssh": {"user": "root", "key": "id_ed25519", "known_hosts": "known_hosts"},

@@ -16,6 +16,7 @@ LAYERS = (
     {"engine"},
     {"services"},
     {"workflow"},
+    {"records"},
     {"cluster"},
     {"resources"},
     {"steps"},

@@ -38,8 +38,9 @@ from kbpg.errors import (
     Unreachable,
     UsageError,
 )
-from kbpg.hosts.host import Writer
+from kbpg.hosts.host import Output, Writer
 from kbpg.inventory.load import load
+from kbpg.services.files import NOT_FOUND_STATUS, FileFact
 from kbpg.session import (
     READ_ALL_HOSTS,
     RECOVER_CREDENTIALS,
@@ -200,7 +201,7 @@ def test_secrets_are_masked_before_the_first_connection(tmp_path: Path) -> None:
 def test_error_caused_by_a_lost_connection_is_reported_as_connection_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    host = FakeHost("db-1")
+    host = FakeHost("db-1", answers={FileFact: lambda host, fact: Output(NOT_FOUND_STATUS, "")})
     monkeypatch.setattr(session_module, "connect_all", lambda *args: ({"db-1": host}, {}))
     for host.ended in (None, ConnectionLost("db-1", "the SSH connection was lost")):
         error = HostError("db-1", "could not pause PgBouncer")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 
 from psycopg.sql import SQL
 
 from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import host_faults
-from kbpg.drills.soak import checks, cluster, inventory_changes, logical_slot
+from kbpg.drills.soak import checks, cluster, inventory_changes, logical_slot, outdated_files
 from kbpg.drills.soak.ledger import Cutover, format_timestamp
 from kbpg.drills.soak.state import Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
@@ -256,6 +257,13 @@ EVENTS = (
         needs_healthy=True,
         needs_repository=True,
         unavailable=inventory_changes.skip_reason_for_shrinking,
+    ),
+    Event(
+        "outdated-files",
+        partial(outdated_files.apply_outdated_files, _rotate_passwords),
+        needs_healthy=True,
+        needs_repository=True,
+        unavailable=outdated_files.skip_reason,
     ),
     Event(
         "logical-slot",

@@ -1,0 +1,178 @@
+"""The hosts' record in commands: `inventory history`, `diff` and `pull`, and its part in `plan` and `apply-all`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from kbpg import steps as catalogue
+from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.output import format_diff_line
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
+from kbpg.engine.compare import Report, ResourceOutcome
+from kbpg.engine.model import CLUSTER, Status, Step
+from kbpg.engine.options import Options
+from kbpg.errors import Exit, KbpgError, UsageError
+from kbpg.inventory.document import escape_unprintable, parse_yaml
+from kbpg.inventory.edit import prepare_edit, remove_key, set_string_value
+from kbpg.local import replace_file
+from kbpg.records.applied import Revision
+from kbpg.records.keeper import Records
+from kbpg.records.snapshot import PERSONAL_KEYS, Settings, changed_keys, take_snapshot
+from kbpg.session import RECOVER_CREDENTIALS, Session
+
+ROLES_STEP = 5
+"""The step that sets passwords in PostgreSQL."""
+BEFORE_PULL = "inventory.before-pull.yaml"
+
+
+def run_and_record(session: Session, steps: Sequence[Step], run: Callable[[], Report]) -> Report:
+    """Call `run`, which applies `steps`. Step 00 alone changes no host, and is not recorded."""
+    numbers, context = {step.number for step in steps}, session.context
+    if session.records is None or numbers == {0}:
+        return run()
+    whole = len(steps) == len(catalogue.ALL) and not context.limit
+    if whole:
+        session.records.print_notices()
+    return session.records.record_run(context, run, whole=whole, passwords=ROLES_STEP in numbers)
+
+
+def plan_outcomes(session: Session) -> list[ResourceOutcome]:
+    """Return what a plan says about outdated files and `cluster.protect`."""
+    records, found = session.records, []
+    if records is None:
+        return []
+    records.print_notices()
+    outcome = partial(ResourceOutcome, catalogue.ALL[0], CLUSTER)
+    if records.superseded:
+        found.append(outcome("credentials:superseded", Status.FAILED, tuple(records.superseded.lines())))
+    lines = records.stale.lines() if records.stale else []
+    if deliberate := [f"  {each}" for each in records.reverts if each.deliberate]:
+        lines = ["this reverts changes made from elsewhere", *deliberate, *lines]
+    if lines:
+        found.append(outcome("inventory:reverts", Status.DIFFERS, tuple(lines)))
+    changes = records.guarded_changes(session.context) if records.protected else []
+    lines = [f"needs a confirmation or --yes: {each}" for each in changes]
+    if records.protected and not records.was_protected:
+        lines.append("turn cluster.protect on")
+    if lines:
+        found.append(outcome("inventory:protection", Status.DIFFERS, tuple(lines)))
+    return found
+
+
+def _read_records(options: Options, console: Console, doing: str) -> Records:
+    """Read the record from the reachable hosts; no credentials are needed."""
+    options.patience = CONNECT_DEADLINE
+    with open_session_with_spinner(options, console, doing, RECOVER_CREDENTIALS) as session:
+        if not session.hosts or session.records is None:
+            raise KbpgError("no host is reachable")
+        return session.records
+
+
+def _find_revision(records: Records, number: int | None) -> Revision:
+    revisions = records.record.revisions
+    if not revisions:
+        raise KbpgError("the hosts have not recorded an inventory yet", hint="kbpg apply-all records it")
+    for each in reversed(revisions):
+        if number in (None, each.number):
+            return each
+    raise UsageError(f"no revision {number}: the hosts have {revisions[0].number} to {revisions[-1].number}")
+
+
+def _describe(revision: Revision) -> str:
+    origin = revision.origin
+    commit = f", commit {origin.commit[:8]}" if origin.commit else ""
+    return escape_unprintable(
+        f"revision {revision.number}: {revision.result}, {origin} ({origin.command}, kbpg {origin.kbpg}{commit})"
+    )
+
+
+def _format_changes(old: Settings, new: Settings) -> list[Line]:
+    return [
+        format_diff_line(escape_unprintable(f"{sign}{key}: {side[key]}"), 2)
+        for key in changed_keys(old, new)
+        for sign, side in (("-", old), ("+", new))
+        if key in side
+    ]
+
+
+def _changes_to_json(old: Settings, new: Settings) -> list[dict[str, str | None]]:
+    return [{"key": key, "old": old.get(key), "new": new.get(key)} for key in changed_keys(old, new)]
+
+
+def show_history(options: Options) -> None:
+    with Console.from_options(options) as console:
+        revisions = _read_records(options, console, "inventory history").record.revisions
+        entries, lines = [], []
+        for before, each in zip([*revisions[:1], *revisions], revisions, strict=False):
+            entries.append(
+                {
+                    "revision": each.number,
+                    "result": each.result,
+                    **each.origin.model_dump(exclude={"checkout"}),
+                    "changes": _changes_to_json(before.settings, each.settings),
+                }
+            )
+            lines += [Line(_describe(each), Style.TITLE), *_format_changes(before.settings, each.settings)]
+        if options.json:
+            console.print_json({"revisions": entries})
+        else:
+            console.print_result(lines or [Line("no inventory is recorded yet; kbpg apply-all records it")])
+
+
+def show_diff(options: Options, number: int | None) -> int:
+    with Console.from_options(options) as console:
+        records = _read_records(options, console, "inventory diff")
+        revision, local = _find_revision(records, number), records.snapshot.settings
+        lines = _format_changes(revision.settings, local)
+        if options.json:
+            changes = _changes_to_json(revision.settings, local)
+            console.print_json(
+                {"revision": revision.number, "changes": changes, "outdated": bool(records.stale)}
+            )
+        else:
+            head = [Line(f"--- {_describe(revision)}"), Line(f"+++ {options.inventory_path}")]
+            console.print_result([*head, *(lines or [Line("the settings are the same", Style.GOOD)])])
+            records.warn(records.stale)
+    return int(Exit.DIFFERS if lines else Exit.OK)
+
+
+def pull_inventory(options: Options, number: int | None) -> None:
+    path, saved = options.inventory_path, options.state_directory / BEFORE_PULL
+    with Console.from_options(options) as console:
+        records = _read_records(options, console, "inventory pull")
+        revision, local = _find_revision(records, number), records.snapshot
+        differs, text = revision.settings != local.settings, local.reveal_in(revision.text)
+        if differs:
+            edit = prepare_edit(path, partial(_with_personal_keys, text))
+            console.log(_format_changes(local.settings, revision.settings))
+            if all(each.settings != local.settings for each in records.record.revisions):
+                refusal = f"{path} has edits that were never applied, and was not replaced"
+                require_confirmation(options, console, f"discard the edits in {path}?", refusal)
+            try:
+                saved.parent.mkdir(mode=0o700, exist_ok=True)
+                replace_file(saved, edit.before, mode=0o600)
+            except OSError as error:
+                raise KbpgError(f"{saved}: cannot be written: {error.strerror}") from error
+            edit.write()
+        records.checkout.mark_seen(records.record.revisions[-1].id)
+        missing = take_snapshot(text, records.record.fingerprint).unresolved_keys
+        if options.json:
+            console.print_json({"revision": revision.number, "written": differs, "redacted": missing})
+        else:
+            kept = [Line(f"the previous file is {saved}")] if differs else []
+            console.print_result([Line(f"{path} matches {_describe(revision)}"), *kept])
+        console.log(
+            Line(f"warning: fill in {key}: the hosts record no secrets", Style.WARNING) for key in missing
+        )
+        records.warn(records.superseded)
+
+
+def _with_personal_keys(pulled: str, local: str) -> str:
+    for key in PERSONAL_KEYS:
+        theirs, own = (
+            node.value if (node := parse_yaml(each)[0].find(key)[1]) else None for each in (pulled, local)
+        )
+        if theirs != own:
+            pulled = remove_key(pulled, key) if own is None else set_string_value(pulled, key, str(own))
+    return pulled

@@ -1,0 +1,1 @@
+"""What the hosts record about applied inventories and secrets, and how outdated files are recognized."""

@@ -1,0 +1,147 @@
+"""The record of what was applied: inventories, and fingerprints of secrets. Every host has a copy."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import lzma
+import secrets
+import time
+from collections.abc import Mapping
+from functools import cache
+from typing import Literal
+
+from pydantic import BaseModel, Field
+
+from kbpg import __version__
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts
+from kbpg.errors import Refused
+from kbpg.services.data_directory import parse_json_object
+from kbpg.services.state_file import StateFile
+
+APPLIED_STATE = StateFile("applied.json")
+STATE_FORMAT = 1
+"""The format of everything that kbpg stores on hosts. Raise it with any change that an older kbpg would misread."""
+MAX_REVISIONS = 100
+MAX_SUPERSEDED = 100
+"""How many earlier values of each secret are recognized."""
+
+Result = Literal["applied", "partial", "failed", "unfinished"]
+
+
+class Origin(BaseModel):
+    """Who ran a command. `checkout` identifies the controller and the inventory's directory."""
+
+    who: str
+    at: str
+    command: str
+    kbpg: str
+    checkout: str
+    commit: str | None
+
+    def __str__(self) -> str:
+        return f"{self.who} at {self.at}"
+
+
+class Revision(BaseModel):
+    """An applied inventory. Unlike `number`, `id` is unique. For `guarded`, see `outdated.guarded_parts`."""
+
+    number: int
+    id: str
+    origin: Origin
+    result: Result
+    text: str
+    settings: dict[str, str]
+    guarded: dict[str, str]
+
+
+class SecretHistory(BaseModel):
+    """The fingerprints of one secret, and who changed it last."""
+
+    current: str
+    superseded: list[str]
+    changed_by: str
+
+
+class AppliedRecord(BaseModel):
+    """The copy with the highest `serial` counts. `rotation` started a password rotation that has not ended.
+
+    `all_secrets` is one fingerprint of all secrets, which usually saves computing the others.
+    """
+
+    cluster: str
+    serial: int = 0
+    salt: str = Field(default_factory=lambda: secrets.token_hex(16))
+    all_secrets: str = ""
+    secrets: dict[str, SecretHistory] = {}
+    rotation: Origin | None = None
+    revisions: list[Revision] = []
+
+    def fingerprint(self, value: str) -> str:
+        return _scrypt(value, self.salt)
+
+    def changed_secrets(self, values: Mapping[str, str]) -> dict[str, str]:
+        """Return the fingerprints of those `values` that are not recorded as current."""
+        if self.all_secrets and self.all_secrets == self.fingerprint(json.dumps(values, sort_keys=True)):
+            return {}
+        found = {name: self.fingerprint(f"{name}={value}") for name, value in values.items()}
+        return {
+            n: each for n, each in found.items() if n not in self.secrets or self.secrets[n].current != each
+        }
+
+    def set_secrets(self, values: Mapping[str, str], changed_by: str) -> None:
+        for name, new in self.changed_secrets(values).items():
+            old = self.secrets.get(name)
+            earlier = [each for each in (*old.superseded, old.current) if each != new] if old else []
+            self.secrets[name] = SecretHistory(
+                current=new, superseded=earlier[-MAX_SUPERSEDED:], changed_by=changed_by
+            )
+        self.all_secrets = self.fingerprint(json.dumps(values, sort_keys=True))
+
+    def advance_serial(self) -> None:
+        """The time orders copies that were written without seeing each other."""
+        self.serial = max(self.serial + 1, int(time.time()))
+
+    def to_text(self) -> str:
+        """Every command reads the file, so the revisions, which are almost alike, are compressed."""
+        fields = {"format": STATE_FORMAT, "kbpg": __version__, **self.model_dump()}
+        revisions = json.dumps(fields["revisions"][-MAX_REVISIONS:]).encode()
+        fields["revisions"] = base64.b64encode(lzma.compress(revisions, preset=2)).decode()
+        return json.dumps(fields) + "\n"
+
+
+@cache
+def _scrypt(value: str, salt: str) -> str:
+    """A guess costs more than one against the SCRAM verifier that the same hosts store."""
+    data = value.encode(errors="surrogatepass")
+    return hashlib.scrypt(data, salt=salt.encode(), n=2**14, r=8, p=1, dklen=8).hex()
+
+
+def read_copies(context: Context, facts: Facts) -> dict[str, AppliedRecord | None]:
+    """Return this cluster's record by host; None where it is damaged. Raises `Refused` for a newer format."""
+    found, parsed = {}, dict[str, AppliedRecord | None]()
+    for host in context.inventory.hosts:
+        if file := facts.get_or_none(APPLIED_STATE.fact(context), host.name):
+            if file.digest not in parsed:
+                parsed[file.digest] = _parse(file.text or "", host.name)
+            found[host.name] = parsed[file.digest]
+    return {
+        n: each for n, each in found.items() if not each or each.cluster == context.inventory.cluster.name
+    }
+
+
+def _parse(text: str, host: str) -> AppliedRecord | None:
+    fields = parse_json_object(text)
+    if isinstance(fields.get("format"), int) and fields["format"] > STATE_FORMAT:
+        raise Refused(
+            f"{host} has state format {fields['format']}, written by kbpg {fields.get('kbpg')}, but this kbpg "
+            f"{__version__} supports only format {STATE_FORMAT}",
+            hint="upgrade kbpg on this machine",
+        )
+    try:
+        revisions = json.loads(lzma.decompress(base64.b64decode(fields["revisions"])))
+        return AppliedRecord.model_validate({**fields, "revisions": revisions})
+    except (KeyError, TypeError, ValueError, lzma.LZMAError):
+        return None

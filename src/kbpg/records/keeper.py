@@ -1,0 +1,289 @@
+"""A session's use of the hosts' record: refuse outdated files, enforce `cluster.protect`, record what is applied."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime
+from functools import cached_property
+
+from kbpg import __version__
+from kbpg.engine.compare import Report
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, FactsByHost, merge_facts
+from kbpg.engine.journal import run_metadata
+from kbpg.engine.model import CONTROLLER, Status
+from kbpg.errors import HostError, InputError, KbpgError, Refused, UsageError
+from kbpg.hosts.host import Writer
+from kbpg.inventory.document import decode_inventory
+from kbpg.inventory.load import parse, read_inventory_bytes
+from kbpg.inventory.model import Inventory
+from kbpg.local import YesNoPrompt, format_kbpg_command, parallel_map
+from kbpg.records import outdated
+from kbpg.records.applied import APPLIED_STATE, AppliedRecord, Origin, Result, Revision, read_copies
+from kbpg.records.checkout import Checkout
+from kbpg.records.snapshot import Snapshot, take_snapshot
+from kbpg.workflow import OpeningSession
+
+UNPROTECTED_NOTICE = (
+    "notice: set cluster.protect: true, so that an outdated inventory cannot remove hosts or backups "
+    "(docs/teams.md)"
+)
+
+
+def applied_facts(context: Context) -> FactsByHost:
+    return merge_facts(
+        dict.fromkeys(context.host_names, (APPLIED_STATE.fact(context),)),
+        dict.fromkeys(context.db_names, (outdated.installed_ca_fact(context),)),
+    )
+
+
+class Records:
+    """`source` is the inventory file as the session read it, and `facts` has the results of `applied_facts`.
+
+    Raises `Refused` if a host has a newer state format.
+    """
+
+    def __init__(
+        self, opening: OpeningSession, doing: str, source: bytes, facts: Facts, ask: YesNoPrompt | None = None
+    ) -> None:
+        self._opening, self._doing, self._source, self._facts, self._ask = opening, doing, source, facts, ask
+        self._context, self._options, self._say = opening.context, opening.options, opening.say
+        self._inventory = opening.context.inventory
+        self._confirmed = False
+        copies, name = read_copies(self._context, facts), self._inventory.cluster.name
+        self._serials = {host: each.serial if each else -1 for host, each in copies.items()}
+        self.record = max(
+            filter(None, copies.values()), key=lambda each: each.serial, default=AppliedRecord(cluster=name)
+        )
+        self._stored = self.record.model_dump()
+        self.checkout = Checkout(self._inventory.path, name)
+        self._in_effect = outdated.parts_in_effect(self.record.revisions)
+        if copies and not any(copies.values()):
+            self._say(f"{APPLIED_STATE.path(self._context)} is damaged: outdated files cannot be recognized")
+            self._in_effect = {outdated.PROTECTION: "turn cluster.protect off, if it was on"}
+        self.was_protected = outdated.PROTECTION in self._in_effect
+        self.protected = self.was_protected or self._inventory.cluster.protect
+
+    @cached_property
+    def snapshot(self) -> Snapshot:
+        return take_snapshot(decode_inventory(self._source), self.record.fingerprint)
+
+    def _command(self, *words: str) -> str:
+        return format_kbpg_command(self._inventory.path, *words)
+
+    # --- Checks ---
+
+    @cached_property
+    def superseded(self) -> Refused | None:
+        found = outdated.superseded_secrets(self._context, self.record, self._facts)
+        if not found:
+            return None
+        return Refused(
+            f"the credentials in {self._inventory.credentials_path.parent} are superseded",
+            detail=list(found.values()),
+            hint="get the current files, for example with git pull (docs/teams.md); to return to these on purpose: "
+            + self._command("apply-all", "--allow-superseded"),
+        )
+
+    @cached_property
+    def reverts(self) -> list[outdated.Revert]:
+        found = outdated.find_reverts(self.record, self.snapshot.settings, self.checkout)
+        if self.record.revisions and not found:
+            self.checkout.mark_seen(self.record.revisions[-1].id)
+        return found
+
+    @cached_property
+    def stale(self) -> Refused | None:
+        lines = [str(each) for each in self.reverts if not each.deliberate]
+        advice = f"catch up with git pull, or with {self._command('inventory', 'pull')}"
+        rotation = self.record.rotation
+        if rotation and rotation.checkout != self.checkout.id and not self._context.former:
+            lines.append(f"the password rotation by {rotation} has not finished, and would be aborted")
+            advice = "have it finished there with kbpg credentials rotate --resume, and get the current files"
+        if not lines:
+            return None
+        return Refused(
+            f"{self._inventory.path} is outdated: applying it would revert changes made from elsewhere",
+            detail=lines,
+            hint=f"{advice}; to revert them on purpose: {self._command('apply-all', '--allow-revert')}",
+        )
+
+    def guarded_changes(self, installed: Context) -> list[str]:
+        """Return the changes that `cluster.protect` covers. `installed` has the consensus store in use."""
+        wanted = outdated.guarded_parts(self._inventory)
+        found = [text for part, text in self._in_effect.items() if part not in wanted]
+        if installed.inventory.consensus != self._inventory.consensus:
+            found.append(outdated.describe_store_change(installed.inventory))
+        return list(dict.fromkeys(found))
+
+    def warn(self, *problems: KbpgError | None) -> None:
+        for problem in filter(None, problems):
+            self._say("warning: " + "\n".join(problem.lines()))
+
+    def require_current_secrets(self) -> None:
+        if self.superseded and not self._options.allow_superseded:
+            raise self.superseded
+
+    def require_current_inventory(self) -> None:
+        """`--yes` does not answer this question, because pipelines always pass it."""
+        if keys := self.snapshot.unresolved_keys:
+            raise UsageError(
+                f"{self._inventory.path} has placeholders from kbpg inventory pull: {', '.join(keys)}",
+                hint="fill in their values, which the hosts do not record",
+            )
+        if self.stale is None or self._options.allow_revert:
+            return
+        if not self.protected:
+            self.warn(self.stale)
+        elif self._options.yes or not self._confirm(self.stale, "revert them?"):
+            raise self.stale
+
+    def confirm_guarded(self, changes: Sequence[str]) -> bool:
+        """Raise `Refused` if these changes need a confirmation and get none. Return whether one was given."""
+        if not changes or self._confirmed:
+            return self._confirmed
+        if not self.protected or self._options.yes:
+            self.warn(KbpgError("this inventory will:", detail=changes))
+            return False
+        refusal = Refused(
+            f"cluster {self._inventory.cluster.name} is protected, and this inventory would:",
+            detail=changes,
+            hint=f"nothing was changed; check {self._command('inventory', 'diff')}, then use --yes to proceed",
+        )
+        if not self._confirm(refusal, "continue?"):
+            raise refusal
+        self._confirmed = True
+        return True
+
+    def _confirm(self, refusal: Refused, question: str) -> bool:
+        return bool(self._ask and self._ask("\n".join((*refusal.lines()[:-1], question))))
+
+    def print_notices(self) -> None:
+        if not self.protected and "protect" not in self._inventory.cluster.model_fields_set:
+            self._say(UNPROTECTED_NOTICE)
+        if self.record.secrets and not (self.superseded or self._context.former):
+            credentials = self._context.credentials
+            changed = self.record.changed_secrets(outdated.secret_values(self._context, credentials))
+            if names := sorted(changed.keys() & self.record.secrets.keys() - credentials.generated):
+                self._say(f"notice: changed since the last run: {', '.join(names)}")
+
+    # --- Recording ---
+
+    def record_run(
+        self, context: Context, run: Callable[[], Report], *, whole: bool, passwords: bool
+    ) -> Report:
+        """Record the inventory before `run`, which may be killed, and its result afterwards.
+
+        `whole`: it applies all steps to all hosts. `passwords`: if it succeeds, the context's secrets are in effect.
+        """
+        before, seen = list(self.record.revisions), self.checkout.last_seen()
+
+        def withdraw() -> None:
+            self.record.revisions = before
+            self._save()
+            self.checkout.mark_seen(seen)
+
+        self._set_revision(self._inventory, self.snapshot, "unfinished")
+        self._save()
+        try:
+            report = run()
+        except (Refused, InputError):
+            withdraw()
+            raise
+        changed = any(each.place != CONTROLLER for each in report.outcomes_with_status(Status.CHANGED))
+        if report.has_failures and not changed:
+            withdraw()
+            return report
+        result: Result = "failed" if report.has_failures else "applied" if whole else "partial"
+        self._set_revision(self._inventory, self.snapshot, result)
+        if passwords and (not report.has_failures or context.initial_data):
+            self._set_secrets(context)
+        self._save(everywhere=True)
+        return report
+
+    def record_edit(self) -> None:
+        """Record the inventory if this command has edited it, and has not rolled that back."""
+        try:
+            source = read_inventory_bytes(self._inventory.path)
+            if source == self._source:
+                return
+            inventory = parse(source, self._inventory.path)
+        except InputError:
+            return
+        if not self.record.revisions:  # the value from before identifies outdated copies
+            self._set_revision(self._inventory, self.snapshot, "partial")
+        self._set_revision(
+            inventory, take_snapshot(decode_inventory(source), self.record.fingerprint), "partial"
+        )
+        self._save(everywhere=True)
+
+    def record_rotation(self, context: Context) -> None:
+        """Record that a rotation starts, if `context` has former credentials, or else that it has finished."""
+        self._set_secrets(context)
+        self._save(everywhere=True)
+
+    def copy_to(self, hosts: Mapping[str, Writer]) -> None:
+        """A host that cannot store the record, such as one with a full disk, does not fail the command."""
+        text = self.record.to_text()
+
+        def write(name: str) -> None:
+            try:
+                APPLIED_STATE.write(self._context, hosts[name], text)
+                self._serials[name] = self.record.serial
+            except HostError as error:
+                self._say(f"warning: {name}: could not record this run: {(error.reason, *error.detail)[-1]}")
+
+        parallel_map(write, hosts)
+
+    @cached_property
+    def _origin(self) -> Origin:
+        about = run_metadata((), self._inventory.path)
+        return Origin(
+            who=f"{about['who']}" + (f" ({about['sudo_user']})" if "sudo_user" in about else ""),
+            at=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
+            command=self._doing,
+            kbpg=__version__,
+            checkout=self.checkout.id,
+            commit=self.checkout.commit,
+        )
+
+    def _set_secrets(self, context: Context) -> None:
+        values = outdated.secret_values(context, context.former or context.credentials)
+        self.record.set_secrets(values, str(self._origin))
+        self.record.rotation = self._origin if context.former else None
+
+    def _set_revision(self, inventory: Inventory, snapshot: Snapshot, result: Result) -> None:
+        """Add a revision, or improve the result of the last one if it has the same settings."""
+        revisions = self.record.revisions
+        if revisions and revisions[-1].settings == snapshot.settings:
+            best = min(result, revisions[-1].result, key=("applied", "partial", "failed", "unfinished").index)
+            revisions[-1] = revisions[-1].model_copy(update={"result": best})
+        else:
+            revisions.append(
+                Revision(
+                    number=revisions[-1].number + 1 if revisions else 1,
+                    id=secrets.token_hex(8),
+                    origin=self._origin,
+                    result=result,
+                    text=snapshot.text,
+                    settings=dict(snapshot.settings),
+                    guarded=outdated.guarded_parts(inventory),
+                )
+            )
+        self.checkout.mark_seen(revisions[-1].id)
+
+    def _save(self, *, everywhere: bool = False) -> None:
+        """Update the older copies. Until the preflight checks have passed, a host without one may be foreign."""
+        if self.record.model_dump() != self._stored:
+            self.record.advance_serial()
+            self._stored = self.record.model_dump()
+        limit, serial = self._context.limit, self.record.serial
+        behind = {
+            name: host
+            for name, host in self._opening.hosts.items()
+            if (not limit or name in limit)
+            and self._serials.get(name, -1 if everywhere else serial) != serial
+        }
+        if behind:
+            self.copy_to(behind)

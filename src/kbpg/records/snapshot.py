@@ -1,0 +1,125 @@
+"""An inventory as the hosts record it: its text without secrets, and its settings in a form that can be compared.
+
+Nothing here validates, so it also works on inventories of other kbpg versions.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+
+from kbpg.inventory.document import Loc, Node, parse_yaml
+from kbpg.secret import MASK, should_mask_setting_value
+
+REDACTED = "kbpg-redacted-"
+"""The prefix of the placeholder for a value that may be a secret."""
+PERSONAL_KEYS = (("ssh", "user"), ("ssh", "key"), ("ssh", "known_hosts"), ("credentials",))
+"""Keys that may differ between the members of a team."""
+PRESENT = "present"
+
+Settings = Mapping[str, str]
+"""Values by key, such as `db[db-1].address`."""
+
+_PLACEHOLDER = re.compile(rf"{REDACTED}\w+")
+_CONTROLLER_ONLY = re.compile(
+    r"((db|proxies)\[.*\]\.)?ssh|credentials|drills|build\.(on|network|ca_bundle|wheels)"
+)
+_USERINFO = re.compile(r"[^\s/@\"']+:[^\s/@]+@|(?<=://)[^\s/@]+@")
+_SECRET_NAME = re.compile(r"(?i)pass|secret|token|[._]key\b|auth|conninfo|_command|power_o")
+_COMMENTED_VALUE = re.compile(r"([\w.]+)[\"']?(?:: +|=)(?!null\b)")
+_COMMENT = re.compile(r"(?<!\S)#.*")
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """`hidden` has the YAML that each placeholder in `text` stands for."""
+
+    text: str
+    settings: Settings
+    hidden: Mapping[str, str] = field(repr=False)
+
+    def reveal_in(self, text: str) -> str:
+        """Replace those placeholders of another snapshot's `text` whose values this one has."""
+        known = {f"{REDACTED}power_off": "null", f"{REDACTED}power_on": "null", **self.hidden}
+        return _PLACEHOLDER.sub(lambda found: known.get(found[0], found[0]), text)
+
+    @property
+    def unresolved_keys(self) -> list[str]:
+        """The keys that already had a placeholder in the file."""
+        return [k for k, value in self.settings.items() if REDACTED in value and value not in self.hidden]
+
+
+def take_snapshot(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
+    """Raises `DocumentError` if `text` is not YAML."""
+    root, hidden, parts, position = parse_yaml(text)[0], dict[str, str](), [], 0
+    for loc, node, secret in _leaves(root, ()):
+        last = node
+        while last.children and text[last.start] not in "[{":  # a block ends with its last value
+            last = list(last.children.values())[-1]
+        start, end = node.key if secret else node.start, len(text[: last.end].rstrip())
+        parts.append(_COMMENT.sub(_redact_comment, text[position:start]))
+        position = max(start, end)
+        if secret:
+            value = json.dumps(node.value, ensure_ascii=False)
+            placeholder = f"{REDACTED}{loc[-1] if loc[0] == 'drills' else fingerprint(value)}"
+            hidden[placeholder] = node.raw if node.raw and not isinstance(node.value, str) else value
+            node.value, node.children = placeholder, {}
+            parts.append(f"{loc[-1]}: {placeholder}")
+        else:
+            parts.append(text[start:position])
+    parts.append(_COMMENT.sub(_redact_comment, text[position:]))
+    return Snapshot("".join(parts), dict(_flatten(root, "")), hidden)
+
+
+def _leaves(node: Node, loc: Loc) -> Iterator[tuple[Loc, Node, bool]]:
+    """Yield the scalars and the secrets in the order of the text, and whether each is a secret."""
+    secret = _may_be_secret(loc, node.value)
+    if secret or not node.children:
+        yield loc, node, secret
+    else:
+        for key, child in node.children.items():
+            yield from _leaves(child, (*loc, key))
+
+
+def _may_be_secret(loc: Loc, value: object) -> bool:
+    section = loc[-2] if len(loc) > 1 else None
+    if section not in ("drills", "args", "parameters", "settings") or value is None:
+        return False
+    name, text = str(loc[-1]), str(value)
+    if isinstance(value, bool) or text.startswith(REDACTED):
+        return False
+    return bool(_USERINFO.search(text) or _SECRET_NAME.search(name)) or should_mask_setting_value(name, text)
+
+
+def _redact_comment(found: re.Match[str]) -> str:
+    """Mask what looks like a secret that was commented out."""
+    comment = _USERINFO.sub(f"{MASK}@", found[0])
+    key = next((each for each in _COMMENTED_VALUE.finditer(comment) if _SECRET_NAME.search(each[1])), None)
+    is_prose = key and re.search(r"\w $", comment[: key.start()]) and not key[0].endswith("=")
+    return f"{comment[: key.end()]}{MASK}" if key and not is_prose else comment
+
+
+def _flatten(node: Node, key: str) -> Iterator[tuple[str, str]]:
+    """List entries are keyed by name or value, so that two people's additions to a list are separate changes."""
+    if node.value is None or _CONTROLLER_ONLY.fullmatch(key):
+        return
+    if isinstance(node.value, dict):
+        if key == "monitoring":  # an empty section enables it
+            yield key, PRESENT
+        for name, child in node.children.items():
+            yield from _flatten(child, f"{key}.{name}" if key else str(name))
+    elif isinstance(node.value, list) and ".settings." not in key:
+        for index, child in node.children.items():
+            if isinstance(child.value, dict):
+                label = next((child.value[n] for n in ("name", "type", "on") if n in child.value), index)
+                yield from _flatten(child, f"{key}[{label}]")
+            else:
+                yield f"{key}[{child.value}]", PRESENT
+    else:
+        yield key, str(node.value) if isinstance(node.value, str) else json.dumps(node.value)
+
+
+def changed_keys(old: Settings, new: Settings) -> list[str]:
+    return [key for key in {**old, **new} if old.get(key) != new.get(key)]

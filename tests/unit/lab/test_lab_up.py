@@ -1,0 +1,48 @@
+"""`lab up` and an inventory that already exists."""
+
+from ipaddress import IPv4Network
+from unittest.mock import Mock
+
+import pytest
+
+from kbpg.inventory.load import load
+from kbpg.lab import lab
+from kbpg.lab.images import BuildSettings
+
+SUBNET = IPv4Network("172.29.77.0/24")
+
+
+@pytest.fixture
+def edited(tmp_path, monkeypatch):
+    results = {
+        **dict.fromkeys(
+            ("require_daemon", "ensure_base_images", "ensure_host_image", "_start_host_containers")
+        ),
+        "find_network_of_lab": Mock(subnet=SUBNET),
+        "create_network": SUBNET,
+        "_existing_hosts_by_container": {},
+        "detect_build_settings": BuildSettings(),
+        "_wait_for_ssh_host_key": "ssh-ed25519 AAAA",
+    }
+    for name, result in results.items():
+        monkeypatch.setattr(lab, name, Mock(return_value=result))
+    path = lab.up(tmp_path)
+    path.write_text(path.read_text() + "consensus: etcd\n")
+    return path
+
+
+@pytest.mark.parametrize("more", ["", "ports:\n  postgresql: 5434\n", "not: [yaml\n"])
+def test_running_lab_keeps_its_inventory(edited, more):
+    text = edited.read_text() + more
+    edited.write_text(text)
+    assert lab.up(edited.parent).read_text() == text
+
+
+def test_another_major_version_changes_only_that_key(edited):
+    inventory = load(lab.up(edited.parent, major=17))
+    assert (inventory.versions.postgresql, inventory.consensus) == (17, "etcd")
+
+
+def test_new_lab_replaces_a_leftover_inventory(edited):
+    lab.find_network_of_lab.return_value = None
+    assert load(lab.up(edited.parent)).consensus == "raft"
