@@ -81,7 +81,7 @@ class Cluster:
 
     def apply(self, *changes: Change) -> None:
         write_inventory(self.lab, *changes)
-        self.ok("apply-all")
+        self.ok("apply-all", "--yes")
 
     def back_up(self, *options: str) -> str:
         running = "pgrep -f '^[^ ]*pgbackrest .* (backup|expire)( |$)' || true"
@@ -315,7 +315,7 @@ def shared_cluster(lab: Lab) -> Cluster:
             lab.await_streaming(30)
             if any(lab.everywhere(f"ls {DATA} | grep -vx pgdata || true", DB).values()):
                 cluster.ok("restore", "--discard", "--yes")
-            cluster.ok("apply-all")
+            cluster.ok("apply-all", "--yes")
             cluster.await_primary()
             cluster.back_up()
             return cluster

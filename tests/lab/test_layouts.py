@@ -108,7 +108,7 @@ def test_a_removed_host_that_returns_is_removed_again(cluster):
 def test_a_live_majority_is_not_replaced_at_once(cluster):
     before = cluster.started()
     cluster.list_hosts([A, D, E], [A])
-    refused = cluster.kbpg("apply-all")
+    refused = cluster.kbpg("apply-all", "--yes")
     cluster.list_hosts([A, B, C], [A, B, C])
     assert refused.code == 1, refused.output
     assert "only 1 of the 3 db hosts" in refused.err

@@ -105,7 +105,7 @@ def follow_the_procedure(move: Move, source: Lab, target: Lab) -> None:
     (away if come == move.new else home)(move)
     planned = target.kbpg("plan")
     assert planned.code == 3, planned.output
-    applied = target.kbpg("apply-all", timeout=400)
+    applied = target.kbpg("apply-all", "--yes", timeout=400)
     assert applied.code == 0, applied.output
     print(f"\n{move.host} from {gone} to {come}: {applied.seconds:.1f} s")
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.lab.conftest import Lab
+from tests.lab.conftest import Lab, without_protect
 
 pytestmark = pytest.mark.lab
 
@@ -114,6 +114,7 @@ def older(bare: Lab, tmp_path: Path) -> Iterator[Lab]:
     with tarfile.open(packed) as archive:
         archive.extractall(tmp_path / "older", filter="data")
     path = bare.edited(bare.directory / "older.yaml", lambda settings: settings.update(failover="fast"))
+    Lab(bare.directory, path).edited(path, without_protect)
     environment = {**os.environ, "PYTHONPATH": str(tmp_path / "older" / "src")}
     try:
         ran = subprocess.run(

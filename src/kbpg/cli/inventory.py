@@ -15,7 +15,7 @@ app = command_group("Validate the inventory, print its schema, and compare it wi
 
 RevisionArgument = Annotated[
     int | None,
-    typer.Argument(metavar="[REVISION]", help="A number from kbpg inventory history; default: the latest."),
+    typer.Argument(metavar="REVISION", help="A number from kbpg inventory history; default: the latest."),
 ]
 
 

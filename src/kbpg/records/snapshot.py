@@ -26,7 +26,7 @@ _PLACEHOLDER = re.compile(rf"{REDACTED}\w+")
 _CONTROLLER_ONLY = re.compile(
     r"((db|proxies)\[.*\]\.)?ssh|credentials|drills|build\.(on|network|ca_bundle|wheels)"
 )
-_USERINFO = re.compile(r"[^\s/@\"']+:[^\s/@]+@|(?<=://)[^\s/@]+@")
+_USERINFO = re.compile(r"[^\s/@\"']+:[^\s/@]+@(?!sha256:)|(?<=://)[^\s/@]+@")
 _SECRET_NAME = re.compile(r"(?i)pass|secret|token|[._]key\b|auth|conninfo|_command|power_o")
 _COMMENTED_VALUE = re.compile(r"([\w.]+)[\"']?(?:: +|=)(?!null\b)")
 _COMMENT = re.compile(r"(?<!\S)#.*")

@@ -49,8 +49,9 @@ def hosts(world, monkeypatch):
     for host in found.values():
         host.directories[STATE] = FakeDirectory()
 
-    def connect(*args):
-        return {n: each for n, each in found.items() if n not in world.unreachable}, world.unreachable
+    def connect(inventory, *args):
+        up = {each.name: found[each.name] for each in inventory.hosts if each.name not in world.unreachable}
+        return up, world.unreachable
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", session.open_session)
     monkeypatch.setattr(session, "connect_all", connect)
