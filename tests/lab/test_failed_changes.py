@@ -143,6 +143,15 @@ class TestFiveHosts(AnyLayout):
         assert nodes.inventory.read_bytes() == before
         assert_recovered(nodes)
 
+    def test_value_that_prevents_logins_is_removed(self, nodes):
+        nodes.sh(
+            DB[0], "docker exec patroni patronictl edit-config --force -p session_preload_libraries=nope"
+        )
+        login = "docker exec patroni psql -U kb_admin -h /run/postgresql postgres -c 'select' || true"
+        nodes.until(lambda: not any(nodes.everywhere(login, DB).values()), 30, "logins fail")
+        run(nodes, "apply-all")
+        nodes.assert_healthy()
+
     def test_restart_rolls_back(self, nodes):
         set_huge_pages_without_restart(nodes)
         assert FATAL in run(nodes, "restart", "--pending", code=1)

@@ -59,8 +59,9 @@ def _await_running(site: Site, hosts: Collection[str], seconds: float) -> list[s
 class StartupParameters(DynamicConfig):
     """Parameters that may keep PostgreSQL from starting get the inventory's values before any health check.
 
-    These are the ones that a running node has not applied. While a node fails to start, all differences are tried,
-    and kept only if they help: no restart could verify them in a degraded cluster. No primary is needed.
+    Suspect are those that a running node has not applied, or that can prevent logins if none works. While a node
+    fails to start, all differences are tried, and kept only if they help: no restart could verify them in a
+    degraded cluster. No primary is needed.
     """
 
     id = "patroni:startup"
@@ -86,11 +87,11 @@ class StartupParameters(DynamicConfig):
         return [name for name, status in statuses.items() if status and status.state in states]
 
     def corrections(self, facts: Facts, *, everything: bool) -> dict[str, Any]:
-        """Return the inventory's values of `everything` that differs, or only of the unapplied parameters."""
-        rows = [
-            row for name in self._context.db_names for row in facts.get_or_none(self._unapplied, name) or ()
-        ]
-        if not (rows or everything):
+        """Return the inventory's values of `everything` that differs, or only of the suspect parameters."""
+        answers = [facts.get_or_none(self._unapplied, name) for name in self._context.db_names]
+        suspects = {row[0] for rows in answers for row in rows or ()}
+        no_login = all(rows is None for rows in answers)
+        if not (suspects or everything or no_login):
             return {}
         try:
             current, desired = (
@@ -103,8 +104,10 @@ class StartupParameters(DynamicConfig):
             loaded, wanted = (split_libraries(each.get(PRELOAD_SETTING, "")) for each in (current, desired))
             kept = ",".join(entry for name, entry in loaded.items() if name in wanted)
             desired[PRELOAD_SETTING] = kept if loaded.keys() - wanted.keys() else current[PRELOAD_SETTING]
-        patch, unapplied = build_config_patch(current, desired), {row[0] for row in rows}
-        return {name: value for name, value in patch.items() if everything or name.lower() in unapplied}
+        if no_login:
+            suspects = current.keys() & {"session_preload_libraries", "local_preload_libraries"}
+        patch = build_config_patch(current, desired)
+        return {name: value for name, value in patch.items() if everything or name.lower() in suspects}
 
     def _pending(self, facts: Facts) -> dict[str, Any]:
         return self.corrections(facts, everything=not self._tried and bool(self._stopped_nodes(facts)))

@@ -1,6 +1,7 @@
 """After an interrupted cutover, kbpg opens a cluster only if the other one cannot have accepted writes."""
 
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -60,3 +61,18 @@ def test_nothing_is_opened_while_the_cluster_that_may_have_the_last_commits_is_d
         settle(clusters, monkeypatch)
     assert not any(clusters.open.values())
     assert (clusters.routed, clusters.state.phase) == (None, CUTTING_OVER)
+
+
+def test_an_unresponsive_replica_does_not_keep_the_old_cluster_paused(monkeypatch):
+    def await_patroni(site, name):
+        if name == "db-2":
+            raise HostError(name, "Patroni is not responding")
+
+    sides, resumed = Mock(), []
+    sides.serving.hosts = sides.serving.context.db_names = {name: Mock() for name in ("db-1", "db-2", "db-3")}
+    monkeypatch.setattr(cutover, "await_patroni", await_patroni)
+    monkeypatch.setattr(cutover, "route_to", Mock())
+    monkeypatch.setattr(cutover, "require_writes_through_proxies", Mock())
+    monkeypatch.setattr(cutover.patroni_pause, "resume", resumed.append)
+    cutover.resume_old_cluster(sides)
+    assert resumed == [sides.serving]

@@ -5,11 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 from tests.unit.operations.test_leaderless import GONE, REPLICA, SEEN
+from tests.worlds.small_cluster import context, looking
 
 from kbpg.cli.console import to_plain_text
 from kbpg.cli.operate import _format_maintenance_mode, format_data_loss, format_wal_positions
+from kbpg.cluster.patroni_change import PatroniUnauthorized
 from kbpg.operations import patroni_pause
 from kbpg.operations.position import WalPosition
+from kbpg.services.patroni import NodeFact
 
 
 def test_all_most_advanced_nodes_are_marked() -> None:
@@ -55,3 +58,17 @@ def test_maintenance_mode_lists_confirming_and_unconfirmed_nodes() -> None:
         to_plain_text(_format_maintenance_mode(patroni_pause.PauseObservation(False, True, ("db-1",), {})))
         == "maintenance mode is off, confirmed by db-1\n"
     )
+
+
+def test_resume_tries_the_next_node_if_one_rejects_it(monkeypatch):
+    accepted = []
+
+    def patch(site, host, body):
+        if host == "db-1":
+            raise PatroniUnauthorized(host, "HTTP 401")
+        accepted.append(host)
+
+    monkeypatch.setattr(patroni_pause, "patch_dynamic_config", patch)
+    key = NodeFact(context().inventory.ports.patroni).key
+    patroni_pause.resume(looking({}, context(), lambda _: {key: replace(REPLICA, paused=not accepted)}))
+    assert accepted == ["db-2"]
