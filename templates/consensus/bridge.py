@@ -174,6 +174,12 @@ class Bridge:
         if not all(written):
             sys.exit("could not write to the new store")
 
+    def forget(self) -> None:
+        """Delete the copied keys of nodes that never moved. The primary would retain WAL for them indefinitely."""
+        for key, each in self._new.read().items():
+            if key.startswith(MEMBERS) and not each.expires and not self._new.delete(key, each):
+                sys.exit("could not write to the new store")
+
     def step(self, *, mirror: bool) -> bool:
         """Do what is due, and return whether the reservation may still stand."""
         old = self._old.read()
@@ -249,7 +255,7 @@ def main(command: str) -> None:
         (Raft if name == "raft" else Etcd)(settings["prefix"], settings[name]) for name in settings["stores"]
     )
     bridge = Bridge(old, new, settings["name"])
-    bridge.seed() if command == "seed" else bridge.run()
+    {"seed": bridge.seed, "run": bridge.run, "forget": bridge.forget}[command]()
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ AREAS = {
     "config": "config config_load restarts without_quorum",
     "clients": "drivers moving_in pooled_clients read_side roles virtual_address",
     "failover": "switchover unlogged failover_time raft short_ttl watchdog failsafe",
-    "etcd": "etcd external_etcd consensus_migration",
+    "etcd": "etcd external_etcd consensus_*",
     "layouts": "single_host layouts virtual_ip",
     "extensions": "extensions",
     "cdc": "cdc",

@@ -97,7 +97,7 @@ def no_leader(lab: Lab) -> str:
 
 
 def patroni(signal: str) -> str:
-    return f"kill -{signal} $(pgrep -f '[b]in/patroni /etc/patroni' | head -1)"
+    return f"kill -{signal} $(pgrep -x patroni | head -1)"
 
 
 def stopped_patroni(lab: Lab) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import statistics
 
 import pytest
@@ -117,6 +118,29 @@ def test_a_replica_takes_over_if_the_primary_loses_power_while_kbpg_is_not_runni
     assert cluster.leader() != primary
     assert_migrated(cluster, store)
     cluster.assert_healthy()
+
+
+@pytest.mark.parametrize("role", ["replica", "primary"])
+def test_a_migration_is_finished_without_a_lost_host(cluster, role):
+    cluster.apply(timeout=600)
+    cluster.await_streaming(60)
+    primary = cluster.leader()
+    lost = primary if role == "primary" else [name for name in DB if name != primary][-1]
+    remaining = [name for name in DB if name != lost]
+    with writing(cluster, PROXIES, 4) as load:
+        store = interrupt_at(cluster, "restarting Patroni", 2)
+        power("kill", lost)
+        try:
+            limit = re.search(r"--limit (\S+)", cluster.kbpg("apply-all").err)[1]
+            cluster.json("apply-all", "--limit", limit)
+            load.keep_writing_for(1)
+            assert [each["name"] for each in cluster.rest(remaining[0], "/cluster")["members"]] == remaining
+        finally:
+            power("start", lost)
+        cluster.until(lambda: cluster.kbpg("plan").code == 3, 90, "the host is back")
+        cluster.apply(timeout=600)
+    print(f"\nto {store}: {load.result}")
+    assert_migrated(cluster, store)
 
 
 def test_clients_wait_as_for_a_switchover(cluster, speed_limit):

@@ -12,6 +12,7 @@ AS_PATRONI = r"""
 login=$(sed -n '/^etcd3:/,/^$/s/.*: "\(.*\)"/\1/p' /opt/keybuzz/patroni/secrets.yml | paste -sd:)
 docker exec etcd /usr/bin/etcdctl --endpoints=https://{address}:2379 --cacert=/etc/etcd/tls/ca.crt {options} 2>&1
 """
+CORRUPT = "echo not a log record | tee /opt/keybuzz/postgres/etcd/data/member/wal/*.wal"
 CERTIFICATE = "--cert=/etc/etcd/tls/server.crt --key=/etc/etcd/tls/server.key"
 
 
@@ -59,12 +60,35 @@ def test_the_password_and_the_certificates_are_rotated_without_a_restart(cluster
     assert (len(now), set(now) & set(users)) == (2, {"root"})
 
 
+@pytest.mark.parametrize("port", [2379, 2380])
+def test_the_certificate_of_a_proxy_is_rejected(cluster, port):
+    def request(host, service):
+        tls = f"/opt/keybuzz/{service}/tls"
+        options = f"--http1.1 --cacert {tls}/ca.crt --cert {tls}/server.crt --key {tls}/server.key"
+        return cluster.sh(
+            host, f"curl -s -m 5 {options} https://{cluster.addresses[DB[0]]}:{port}/version; true"
+        )
+
+    cluster.sh(DB[0], "nft delete table inet kbpg")
+    responses = request(DB[1], "etcd"), request(PROXIES[0], "pgbouncer")
+    cluster.apply()
+    assert ["etcdserver" in each for each in responses] == [True, False]
+
+
+def test_a_member_with_corrupt_data_is_replaced(cluster):
+    cluster.sh(DB[1], f"docker stop etcd; {CORRUPT}")
+    cluster.apply()
+    assert cluster.json("consensus", "status")["healthy"]
+
+
 def test_a_member_that_lost_its_data_is_replaced(cluster):
+    """It is the one that joined last, so the list of members that it started with is still current."""
     with writing(cluster, PROXIES, 4) as load:
-        cluster.sh(DB[0], "docker kill etcd; rm -r /opt/keybuzz/postgres/etcd/data; docker start etcd")
+        cluster.sh(DB[1], "docker kill etcd; rm -r /opt/keybuzz/postgres/etcd/data; docker start etcd")
         # The election uses part of Patroni's retry_timeout. `diagnose` saturates the CPUs that all lab hosts share.
         load.keep_writing_for(5)
-        assert cluster.findings()["etcd-down"]["host"] == DB[0]
+        assert cluster.findings()["etcd-down"]["host"] == DB[1]
+        assert "panic" not in cluster.sh(DB[1], "docker logs etcd 2>&1")
         cluster.apply()
     assert load.result.errors == ()
     assert cluster.json("consensus", "status")["healthy"]
@@ -85,12 +109,13 @@ def test_a_live_primary_and_a_dead_host_are_removed_again(cluster):
     assert cluster.containers(DB[1]) == set()
 
 
-def test_a_lost_quorum_is_rebuilt_from_one_member(cluster):
+def test_a_lost_quorum_is_rebuilt_and_the_old_data_is_kept(cluster):
     with writing(cluster, PROXIES, 4) as load:
-        cluster.everywhere("docker rm -f etcd; rm -r /opt/keybuzz/postgres/etcd/data", PROXIES)
+        cluster.everywhere(f"docker stop etcd; {CORRUPT}", PROXIES)
         cluster.until(lambda: "etcd-no-quorum" in cluster.findings(), 30, "the lost quorum is reported")
         assert cluster.json("consensus", "rebuild")["healthy"]
         load.keep_writing_for(1, deadline=90)
+    cluster.everywhere("ls /opt/keybuzz/postgres/etcd/data.before-*/member/snap/db", cluster.db)
     cluster.assert_healthy()
 
 

@@ -204,7 +204,7 @@ def test_an_upgrade_requires_the_permission_for_its_namespace(external):
     assert (ran.code, "grant-permission" in ran.err) == (1, True), ran.output
 
 
-def test_a_live_primary_and_a_dead_host_are_removed(external):
+def test_a_live_primary_and_a_dead_host_are_removed(external, etcd):
     with writing(external, PROXIES, 4) as load:
         if external.leader() != DB[1]:
             external.json("switchover", "--to", DB[1])
@@ -215,18 +215,20 @@ def test_a_live_primary_and_a_dead_host_are_removed(external):
     assert len(external.containers(HOST) - {"haproxy", "pgbouncer"}) == 4
     print(f"\n{load.result}")
     power("start", DB[2])
-    external.until(lambda: external.sh(DB[2], "docker ps -q", check=False), 60, "the host has booted")
+    log = "docker logs --tail 50 patroni 2>&1"
+    external.until(lambda: "not joining" in external.sh(DB[2], log, check=False), 60, "it is kept out")
+    assert etcd.keys().isdisjoint(DB[2:])
     external.list_hosts(DB, PROXIES)
     external.apply(timeout=600)
     external.assert_healthy()
 
 
-def test_after_the_loss_of_all_keys_the_user_chooses_the_primary(external, etcd):
+def test_after_the_loss_of_all_keys_only_the_most_advanced_node_may_start(external, etcd):
     primary = external.leader()
     external.json("destroy", "--keep-images")
     etcd.ctl("del --prefix /service/")
-    ran = external.kbpg("apply-all")
-    assert (ran.code, "--limit LAST_PRIMARY" in ran.output) == (1, True), ran.output
+    ran = external.kbpg("apply-all", "--limit", next(name for name in DB if name != primary))
+    assert (ran.code, f"{primary} must be the primary" in ran.output) == (1, True), ran.output
     ran = external.kbpg("apply-all", "--limit", primary)
     assert ran.code == 0, ran.output
     external.apply()

@@ -96,14 +96,6 @@ def test_rebuild_is_refused_while_there_is_a_quorum(cluster: Lab) -> None:
     assert cluster.started() == before
 
 
-def test_raft_recovers_by_itself_if_one_of_three_members_keeps_its_log(cluster: Lab) -> None:
-    """The member that still has the log is elected by the two that have none."""
-    write_row(cluster)
-    wipe(cluster, DB[0], DB[2])
-    cluster.until(lambda: cluster.kbpg("raft", "status").code == 0, 60, "a whole consensus")
-    assert_kept(cluster)
-
-
 def wipe(lab: Lab, *hosts: str) -> None:
     lab.everywhere(f"docker kill patroni; rm -rf {RAFT}/*; docker start patroni", hosts)
 

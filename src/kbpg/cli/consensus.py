@@ -18,10 +18,10 @@ from kbpg.cluster import consensus_members
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.load import load
-from kbpg.operations import etcd
+from kbpg.operations import store_rebuild
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
+from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import Consensus, ConsensusMember
 from kbpg.session import READ_REACHABLE_HOSTS, REPAIR, Session
@@ -66,7 +66,7 @@ def rebuild(
 ) -> None:
     """Rebuild the consensus store after a permanent loss of quorum.
 
-    Raft is rebuilt on the node with the most WAL, which stops PostgreSQL on all nodes; etcd from its newest member.
+    The running primary gets the leader lock, or else the node with the most WAL. With Raft, all nodes restart.
     PostgreSQL's data is not touched. If interrupted, run it again. An unreachable host may still be running as a
     primary: power it off first, or you risk split brain.
     """
@@ -132,10 +132,8 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
             options, console, "consensus rebuild", replace(REPAIR, during_upgrade=False)
         ) as session:
             site = site_for_session(session, console)
-            if inventory.consensus == EXTERNAL_ETCD:
-                raise Refused("kbpg does not manage an external etcd", hint="repair it with etcd's own tools")
-            if inventory.consensus == "etcd":
-                return _rebuild_etcd(options, console, site, without)
+            if not consensus_store(site.context).embedded or store_rebuild.has_lost_only_keys(site):
+                return _rebuild_empty(options, console, site, without)
             work = Rebuild(site, without)
             before = work.read_state()
             console.stop_spinner()
@@ -160,24 +158,34 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
     return int(Exit.OK)
 
 
-def _rebuild_etcd(options: Options, console: Console, site: Site, without: tuple[str, ...]) -> int:
-    survivor = etcd.choose_survivor(site, without)
+def _rebuild_empty(options: Options, console: Console, site: Site, without: tuple[str, ...]) -> int:
+    plan = store_rebuild.plan_rebuild(site, without)
     console.stop_spinner()
     lines = [*format_members(consensus_members.read_consensus(site)), Line()]
-    lines.append(Line(f"etcd is rebuilt from the data on {survivor}; that of the other members is removed"))
+    lines += [Line("the members' data is moved aside, and they start empty")] * plan.reset
+    lines.append(Line(f"{plan.primary} will be the primary, and write the cluster's keys again"))
     if without:
         risk = f"{', '.join(without)} must stay powered off: a primary there would cause split brain"
         lines.append(Line(risk, Style.WARNING))
     console.log(lines)
-    if not options.yes and not _prompt_for_confirmation_word():
-        raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
-    etcd.rebuild(site, etcd.choose_survivor(site, without))  # a host may have come back meanwhile
+    if not options.yes:
+        if not _prompt_for_confirmation_word():
+            raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
+        plan = store_rebuild.plan_rebuild(site, without)  # a host may have come back meanwhile
+    promoted = store_rebuild.rebuild(site, plan)
     found = consensus_members.read_consensus(site)
     if options.json:
-        console.print_json({"leader": None, **found.to_json()})
-    else:
-        advice = "if kbpg status shows no primary after a minute, promote a node with kbpg failover"
-        console.print_result([*format_members(found), Line(advice, Style.HINT)])
+        console.print_json({"leader": plan.primary if promoted else None, **found.to_json()})
+        return int(Exit.OK)
+    limit = f" --limit {','.join(site.hosts)}" if without else ""
+    result = (
+        Line(f"{plan.primary} is the primary", Style.GOOD)
+        if promoted
+        else Line(
+            f"there is no primary until {plan.primary} is started: kbpg apply-all{limit}", Style.WARNING
+        )
+    )
+    console.print_result([*format_members(found), result])
     return int(Exit.OK)
 
 

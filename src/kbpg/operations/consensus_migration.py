@@ -22,8 +22,6 @@ from kbpg.errors import NotConverged, Refused
 from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import ConsensusName, Host
-from kbpg.operations.raft import move_raft_directory_aside
-from kbpg.operations.reinit import directory_timestamp
 from kbpg.resources.container import (
     ALL_CAPABILITIES,
     PROXY_PIDS_LIMIT,
@@ -39,9 +37,11 @@ from kbpg.services import etcd, external_etcd
 from kbpg.services.consensus import member_addresses
 from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import BRIDGE_CONTAINERS, DB_CONTAINERS, LABEL_SPEC
-from kbpg.services.files import make_directory
+from kbpg.services.files import directory_timestamp, make_directory
 from kbpg.services.layout import BRIDGE, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER, host_paths
+from kbpg.services.membership import find_departures, is_listening, membership_facts
 from kbpg.services.patroni import NodeFact
+from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import templates_directory
@@ -75,11 +75,14 @@ class Migration:
         """Return the new record. Raises `KbpgError`."""
         rollout = OneNodeAtATime(self._old)
         if self._record.leaving:
+            self._require_same_hosts()
             self._recover()
         else:
             ImageCheckedRollout(self._old, patroni_image(self._new)).check_image(self._at(self._hosts[0]))
             rollout.after_change(self._site, Impact.RESTART)
             self._begin()
+        if self._hosts != self._old.db_names:
+            self._finish_without_lost_hosts()
         while unmoved := self._unmoved_hosts():
             facts = self._site.refresh_facts(dict.fromkeys(self._hosts, rollout.facts))
             (name,) = rollout.plan_batches(dict.fromkeys(unmoved, Impact.RESTART), facts)[0]
@@ -120,6 +123,34 @@ class Migration:
             replace(self._record, leaving=self._new.inventory.consensus, serial=self._record.serial + 1)
         )
 
+    def _require_same_hosts(self) -> None:
+        facts = self._site.refresh_facts(membership_facts(self._old))
+        if unlisted := [each.address for each in find_departures(self._old, facts) if "db" in each.roles]:
+            raise Refused(
+                f"cannot remove {', '.join(unlisted)} during the migration of the consensus store",
+                hint="list the same db hosts as before, finish the migration with kbpg apply-all (and --limit, if a "
+                "host is lost), and then change them",
+            )
+        asking, port = self._site.hosts[self._hosts[0]], self._old.inventory.ports.patroni
+        for host in self._old.db_hosts:
+            if host.name not in self._hosts and is_listening(asking, host.address, port):
+                raise Refused(
+                    f"cannot finish the migration without {host.name}: Patroni is running there",
+                    hint="restore the SSH connection to it, or power it off",
+                )
+
+    def _finish_without_lost_hosts(self) -> None:
+        """A host that returns cannot become a primary: the old store's lock is taken for good."""
+        names = ", ".join(name for name in self._old.db_names if name not in self._hosts)
+        self._site.say(f"finishing without {names}; writes are interrupted while the other nodes restart")
+        while unmoved := self._unmoved_hosts():
+            primary = self._require_primary()
+            self._move(self._at(min(unmoved, key=lambda name: name == primary)))
+            self._await_moved_nodes()
+        site = self._at(self._require_primary())
+        self._write_bridge_files(site)  # an earlier kbpg may have started the migration
+        site.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, "forget"], timeout=SEED_TIMEOUT)
+
     def _recover(self) -> None:
         """Get a primary again, if the interrupted run has left none, and let the moved nodes follow it."""
         self._site.say("resuming the migration of the consensus store")
@@ -131,14 +162,10 @@ class Migration:
             # A replica on the old store cannot be promoted if one on the new store has more WAL
             for name in self._unmoved_hosts():
                 self._move(self._at(name))
-            if not self._await_primary(REJOIN_TIMEOUT):
-                detail = read_log_tail(self._site, BRIDGE, self._hosts[0])
-                raise NotConverged("there is no primary", detail=detail, hint="kbpg diagnose")
-        if away := [name for name in self._old.db_names if name not in self._hosts]:
-            raise NotConverged(
-                f"the cluster has a primary, but the migration cannot finish without {', '.join(away)}",
-                hint="bring it back, and run kbpg apply-all",
-            )
+            self._require_primary()
+        self._await_moved_nodes()
+
+    def _await_moved_nodes(self) -> None:
         moved = set(self._hosts) - set(self._unmoved_hosts())
         for _ in self._site.poll(REJOIN_TIMEOUT, each=moved):
             facts = self._site.refresh_facts(dict.fromkeys(moved, (self._node,)))
@@ -147,11 +174,17 @@ class Migration:
             ):
                 break
 
-    def _await_primary(self, seconds: float) -> bool:
+    def _require_primary(self) -> str:
+        if primary := self._await_primary(REJOIN_TIMEOUT):
+            return primary
+        detail = read_log_tail(self._site, BRIDGE, self._hosts[0])
+        raise NotConverged("there is no primary", detail=detail, hint="kbpg diagnose")
+
+    def _await_primary(self, seconds: float) -> str:
         for _ in self._site.poll(seconds, some=self._hosts):
             with suppress(Refused):
-                return bool(find_primary(self._site))
-        return False
+                return find_primary(self._site)
+        return ""
 
     def _patroni_container(self, name: str) -> Container:
         found = patroni_container_resources(self._new, self._new.inventory.host(name))[0].resource
@@ -180,7 +213,7 @@ class Migration:
             if self._old.inventory.consensus == "raft":
                 self._start(site, RAFT_VOTER, "vote")
             for file in patroni_file_resources(self._new, self._new.inventory.host(site.place)):
-                if file.path.endswith(".yml"):
+                if file.path.endswith((".yml", ".py")):
                     site.host.write(
                         file.path, file.desired_content(site.facts), owner=file.owner, mode=file.mode
                     )

@@ -20,20 +20,19 @@ from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.model import DbHost, Host, Inventory, ProxyHost
 from kbpg.operations import removal
-from kbpg.operations.raft import move_raft_directory_aside
-from kbpg.operations.reinit import directory_timestamp
 from kbpg.resources.etcd import discard_member
 from kbpg.services.consensus import consensus_store
+from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, PGBACKREST_SERVER, host_paths
-from kbpg.services.membership import Departure
+from kbpg.services.membership import Departure, is_listening
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
 from kbpg.services.quorum import Consensus, keeps_quorum_without
+from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.virtual_ip import AddressesFact
 
 SLOT_MARGIN = 40.0
 """Seconds, on top of `ttl`, for Patroni to drop a slot. That of a dead host stays active for wal_sender_timeout."""
-LISTEN_TIMEOUT = 3.0
 _SLOTS = "select slot_name::text, active from pg_catalog.pg_replication_slots where slot_type = 'physical'"
 
 
@@ -107,11 +106,8 @@ class Removal:
         """Ask from the primary or another db host, since kbpg may not be able to log in at `address`."""
         asking = self.primary or next((n for n in self._target.db_names if n in self._site.hosts), "")
         if address not in self._listening:
-            self._listening[address] = False
-            with suppress(ConnectionError, TimeoutError, KeyError):
-                port = self._target.inventory.ports.patroni
-                self._site.hosts[asking].open_tcp(port, address=address, timeout=LISTEN_TIMEOUT).close()
-                self._listening[address] = True
+            port, host = self._target.inventory.ports.patroni, self._site.hosts.get(asking)
+            self._listening[address] = host is not None and is_listening(host, address, port)
         return self._listening[address]
 
     def _reachable_as(self, host: DepartingHost) -> str:
@@ -189,7 +185,7 @@ class Removal:
         if not self._reachable_as(host):
             return [
                 *lines,
-                "it is unreachable, and stays as it is; if it comes back, run kbpg apply-all again",
+                "it is unreachable, and stays as it is; for its return, see docs/growing.md#remove-hosts",
             ]
         lines.append(
             "remove its containers and configuration; clients that are connected to it must reconnect"

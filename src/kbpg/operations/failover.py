@@ -12,11 +12,14 @@ from kbpg.cluster.replicas import recovery_state_fact
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.local import parallel_map
-from kbpg.operations.position import NO_DATA, WalPosition, most_advanced_host, read_wal_position
 from kbpg.resources.container import read_log_tail
-from kbpg.services.data_directory import DataFact
-from kbpg.services.layout import PATRONI, host_paths
+from kbpg.resources.wal_position import (
+    NO_DATA,
+    WalPosition,
+    most_advanced_host,
+    read_wal_positions,
+)
+from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.quorum import Consensus
 
@@ -198,7 +201,7 @@ REJECTION_STATUSES = (400, 401, 403, 412)
 def read_failover_state(site: Site, host: str) -> FailoverState:
     """Read the state of the cluster for a failover to `host`. Changes nothing."""
     consensus, nodes, writable = _read_node_roles(site)
-    return FailoverState(host, consensus, nodes, writable, _read_wal_positions(site))
+    return FailoverState(host, consensus, nodes, writable, read_wal_positions(site))
 
 
 def _read_node_roles(site: Site) -> tuple[Consensus, dict[str, NodeStatus | str], tuple[str, ...]]:
@@ -223,23 +226,6 @@ def _node_status_or_error(facts: Facts, node: NodeFact, name: str) -> NodeStatus
         return f"Patroni is not responding: {reason.reason}"
 
 
-def _read_wal_positions(site: Site) -> dict[str, WalPosition | str]:
-    """Return each node's WAL position, or why it is unknown. May take minutes (`position.TIMEOUT`)."""
-    data = DataFact(host_paths(site.context).data_mount)
-    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (data,)))
-
-    def read_host_position(name: str) -> WalPosition | str:
-        if name not in site.hosts:
-            return "host is unreachable"
-        found = facts.get_or_none(data, name)
-        if found is not None and not found.present:
-            return NO_DATA
-        return read_wal_position(site.context, site.hosts[name])
-
-    names = site.context.db_names
-    return dict(zip(names, parallel_map(read_host_position, names), strict=True))
-
-
 def fail_over(site: Site, seen: FailoverState, *, accept_loss: bool) -> int:
     """Promote `seen.host` and return its new timeline.
 
@@ -254,7 +240,7 @@ def fail_over(site: Site, seen: FailoverState, *, accept_loss: bool) -> int:
         raise refusal
     site.say(f"promoting {seen.host} at {seen.positions[seen.host]}")
     _request_failover(site, seen.host, seen.responding_nodes[seen.host].name or seen.host)
-    return _await_promotion(site, seen.host)
+    return await_promotion(site, seen.host)
 
 
 def _refresh_node_roles(site: Site, seen: FailoverState) -> FailoverState:
@@ -286,7 +272,7 @@ def _request_failover(site: Site, host: str, member: str) -> None:
         )
 
 
-def _await_promotion(site: Site, host: str) -> int:
+def await_promotion(site: Site, host: str) -> int:
     context = site.context
     node, self_ = NodeFact(context.inventory.ports.patroni), recovery_state_fact(context)
     for _ in site.poll(PROMOTION_TIMEOUT, each=[host]):

@@ -23,32 +23,31 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.local import parallel_map, poll
-from kbpg.operations.position import (
+from kbpg.operations.reinit import (
+    CLONE_BASE_TIMEOUT,
+    describe_manual_command,
+    patroni_stopped,
+)
+from kbpg.resources.container import read_log_tail
+from kbpg.resources.first_primary import allow_first_primary
+from kbpg.resources.wal_position import (
     NO_DATA,
     WalPosition,
     describe_unknown_positions,
     most_advanced_host,
     read_wal_position,
 )
-from kbpg.operations.reinit import (
-    CLONE_BASE_TIMEOUT,
-    describe_manual_command,
-    directory_timestamp,
-    patroni_stopped,
-)
-from kbpg.resources.container import read_log_tail
 from kbpg.services.consensus import Raft, member_addresses
 from kbpg.services.data_directory import DataFact, ownership_record_path, parse_json_object
 from kbpg.services.docker import DB_CONTAINERS
-from kbpg.services.files import FileFact, make_directory
+from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
 from kbpg.services.quorum import Consensus
-from kbpg.services.raft import rebuild_start_time, run_raft_command
+from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time, run_raft_command
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
@@ -80,20 +79,6 @@ def reset_raft_log(site: Site, host: str) -> str:
     _await_member_rejoined(site, host)
     gone = describe_manual_command(site, host, f"rm -rf {aside}")
     return f"{host} has rejoined Raft with a log from the other members; to remove the old log later: {gone}"
-
-
-def move_raft_directory_aside(host: Writer, raft: str, when: str) -> str:
-    """Move the Raft directory aside, once per `when`, and create an empty one. Return the old one's new path."""
-    aside = f"{raft}.before-{when}"
-
-    def directory_exists(path: str) -> bool:
-        return host.run(["test", "-d", path], check=False).ok
-
-    # The directory is missing if an earlier run was killed between moving it and creating the new one
-    if directory_exists(raft) and not directory_exists(aside):
-        host.run(["mv", "-T", raft, aside])
-    make_directory(host, raft, OWNER, 0o700)
-    return aside
 
 
 def _require_log_resettable(site: Site, watch: ReplicaInspector, host: str) -> None:
@@ -205,13 +190,10 @@ def why_not_rebuild(seen: BeforeRebuild) -> str | None:
         return (
             f"{' and '.join(seen.leaders)} are both primaries; stop the {PATRONI} container on the wrong one"
         )
-    if missing := [name for name in seen.lost if name not in seen.without]:
-        return (
-            f"{', '.join(missing)} is unreachable, and its data may be the most advanced; bring it back or, if it "
-            "is permanently lost and powered off, proceed with --without " + " --without ".join(missing)
-        )
-    if why := _check_nodes_can_be_stopped(seen) or (
-        None if seen.only_joins_remain else _check_excluded_hosts_are_down(seen)
+    if (
+        why := check_lost_hosts_are_excluded(seen)
+        or _check_nodes_can_be_stopped(seen)
+        or (None if seen.only_joins_remain else check_excluded_hosts_are_down(seen))
     ):
         return why
     stopped = [
@@ -224,6 +206,15 @@ def why_not_rebuild(seen: BeforeRebuild) -> str | None:
     return _check_system_identifiers(seen) or (
         None if seen.only_joins_remain else describe_unknown_positions(seen.positions, seen.without)
     )
+
+
+def check_lost_hosts_are_excluded(seen: BeforeRebuild) -> str | None:
+    if missing := [name for name in seen.lost if name not in seen.without]:
+        return (
+            f"{', '.join(missing)} is unreachable, and its data may be the most advanced; bring it back or, if it "
+            "is permanently lost and powered off, proceed with --without " + " --without ".join(missing)
+        )
+    return None
 
 
 def _check_nodes_can_be_stopped(seen: BeforeRebuild) -> str | None:
@@ -246,7 +237,7 @@ def _check_nodes_can_be_stopped(seen: BeforeRebuild) -> str | None:
     return None
 
 
-def _check_excluded_hosts_are_down(seen: BeforeRebuild) -> str | None:
+def check_excluded_hosts_are_down(seen: BeforeRebuild) -> str | None:
     """Return a message if the proxies or replicas show that a host that cannot be stopped is alive, or None.
 
     It may be the primary, with a quorum among nodes that kbpg cannot reach. A rebuild would then cause split brain.
@@ -311,7 +302,7 @@ def render_full_patroni_config(context: Context, host: str) -> str:
     return render_patroni_config(context, context.inventory.host(host))
 
 
-def _patroni_container_state(containers: Mapping[str, Mapping[str, Any]] | None) -> str:
+def patroni_container_state(containers: Mapping[str, Mapping[str, Any]] | None) -> str:
     """Return the state of the Patroni container: "missing" if there is none, `UNKNOWN` if Docker did not respond."""
     if containers is None:
         return UNKNOWN
@@ -347,7 +338,7 @@ class Rebuild:
         facts = site.refresh_facts(dict.fromkeys(self.names, (DB_CONTAINERS, note, self._record)))
         states, recorded, started = {}, {}, ""
         for name in self.names:
-            states[name] = _patroni_container_state(facts.get_or_none(DB_CONTAINERS, name))
+            states[name] = patroni_container_state(facts.get_or_none(DB_CONTAINERS, name))
             record, left = facts.get_or_none(self._record, name), facts.get_or_none(note, name)
             recorded[name] = str(
                 parse_json_object(record.text if record else None).get("system_identifier") or ""
@@ -451,6 +442,7 @@ class Rebuild:
         self._write_patroni_config(
             chosen, config_without_partners(render_full_patroni_config(self._context, chosen))
         )
+        allow_first_primary(self._context, site.hosts[chosen])
         site.hosts[chosen].run(["docker", "start", PATRONI])
         site.say(f"starting {chosen} as the only Raft member")
         self._await_condition(
@@ -511,7 +503,7 @@ class Rebuild:
     def _start_and_join_member(self, name: str, leader: str, started: str) -> None:
         """Start a partner and wait until it is a Raft member and is streaming."""
         site = self.site
-        state = _patroni_container_state(
+        state = patroni_container_state(
             site.refresh_facts({name: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, name)
         )
         if state == UNKNOWN:

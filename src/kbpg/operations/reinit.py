@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from typing import Any
 
 from kbpg.cluster.clone_size import read_clone_by_file_system
@@ -28,6 +27,7 @@ from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespace
 from kbpg.resources.container import read_log_tail
 from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
+from kbpg.services.files import directory_timestamp as directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, streaming_replicas
 from kbpg.services.raft import require_no_unfinished_rebuild
@@ -125,11 +125,6 @@ def reinitialize_keeping_old_data(site: Site, host: str) -> str:
         f"{host} was reinitialized from {seen.single_primary}; "
         f"to remove the old data when no longer needed: {gone}"
     )
-
-
-def directory_timestamp() -> str:
-    """Return the current UTC time as used in the names of directories that are moved aside: 20261123T154501Z."""
-    return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
 
 
 @contextmanager

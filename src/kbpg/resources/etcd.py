@@ -11,9 +11,8 @@ from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
 from kbpg.engine.model import ABSENT, Absent, Change, Impact, ParallelRollout, Resource, Site, Want
 from kbpg.errors import NotConverged, Refused
 from kbpg.resources.container import BackgroundContainer, ContainerConfiguration, ContainerSpec
-from kbpg.resources.files import ListingFact
 from kbpg.services import etcd
-from kbpg.services.consensus import member_addresses, member_status_fact
+from kbpg.services.consensus import NEW_CLUSTER_FLAG, Etcd, member_addresses, member_status_fact
 from kbpg.services.docker import ETCD_CONTAINER
 from kbpg.services.files import FileFact
 from kbpg.services.layout import ETCD, OWNER, host_paths
@@ -21,8 +20,9 @@ from kbpg.services.quorum import ConsensusMember, keeps_quorum_without
 
 DEADLINE = 30.0
 """Seconds for a member to start, for an election, or for a learner to catch up."""
+MAX_RESTARTS = 3
 NO_QUORUM_HINT = "bring the other db hosts back or, if they are lost and powered off: kbpg consensus rebuild"
-PEERS_FILE, NEW_CLUSTER_FLAG, FORCE_FLAG = "peers", "new-cluster", "force-new-cluster"
+PEERS_FILE, JOIN_FLAG = "peers", "join-cluster"
 """Files in `Layout.etcd_data_dir`, which templates/etcd/start.sh reads."""
 
 
@@ -31,7 +31,7 @@ class EtcdMembership:
 
     def __init__(self, context: Context) -> None:
         self.addresses, self.status = member_addresses(context), member_status_fact(context)
-        self._files = ListingFact(f"{host_paths(context).etcd_data_dir}/data/member")
+        self._files = Etcd(context).data_fact()
         self.facts: tuple[Fact[object], ...] = (self.status, self._files)
 
     @property
@@ -40,7 +40,7 @@ class EtcdMembership:
 
     def has_data(self, facts: Facts, host: str) -> bool:
         """Raises `NotKnown`."""
-        return "wal" in facts.get(self._files, host)
+        return facts.get(self._files, host)
 
     def with_quorum(self, facts: Facts) -> dict[str, ConsensusMember]:
         found = {name: facts.get_or_none(self.status, name) for name in self.addresses}
@@ -78,7 +78,8 @@ def administer(site: Site, host: str) -> Iterator[etcd.EtcdClient]:
 def discard_member(site: Site) -> None:
     """Remove etcd's container and data from the host."""
     site.host.run(["docker", "rm", "--force", "--volumes", ETCD], check=False)
-    site.host.run(["rm", "-rf", f"{host_paths(site.context).etcd_data_dir}/data"])
+    directory = host_paths(site.context).etcd_data_dir
+    site.host.run(["rm", "-rf", *(f"{directory}/{name}" for name in ("data", NEW_CLUSTER_FLAG, JOIN_FLAG))])
 
 
 def write_data_file(site: Site, name: str, text: str = "") -> None:
@@ -119,7 +120,21 @@ class EtcdContainer(BackgroundContainer):
             super().fix(site, change)
             self._members.await_quorum(site, [site.place])
         else:
+            others_have_quorum = bool(self._members.with_quorum(facts))
             super().fix(site, change)
+            if others_have_quorum:
+                self._replace_if_it_keeps_exiting(site)
+
+    def _replace_if_it_keeps_exiting(self, site: Site) -> None:
+        """etcd exits at every start if its data is corrupt, or lacks entries that it has acknowledged."""
+        for _ in site.poll(DEADLINE):
+            facts = site.refresh_facts({site.place: (self._members.status, ETCD_CONTAINER)})
+            if site.place in self._members.with_quorum(facts):
+                return
+            if (facts.get_or_none(ETCD_CONTAINER) or {}).get(ETCD, {}).get("RestartCount", 0) >= MAX_RESTARTS:
+                site.say(f"{site.place}: etcd does not start with its data; replacing the member")
+                self._join(site)
+                return
 
     def prepare_undo(self, site: Site, change: Change) -> None:
         """Do not roll back: the quorum may need this member."""
@@ -161,6 +176,7 @@ class EtcdContainer(BackgroundContainer):
             added = client.change(
                 "cluster/member/add", {"peerURLs": [f"https://{address}"], "isLearner": True}
             )
+            write_data_file(site, JOIN_FLAG)
             self._start(site, (each.address for each in etcd.parse_members(added)))
             for _ in site.poll(DEADLINE):
                 with suppress(etcd.EtcdError):  # until it has caught up

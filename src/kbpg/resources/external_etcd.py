@@ -91,16 +91,12 @@ class ExternalEtcdKeys(_Requirement):
             return None
         nodes = {name: node for name in names if (node := facts.get_or_none(self._node, name))}
         primaries = {node.name or name for name, node in nodes.items() if node.is_primary}
-        if primaries and not primaries & view.nodes.keys():
+        running = primaries or {node.name or name for name, node in nodes.items() if not view.has_keys}
+        if running and not running & view.nodes.keys():
             return (
-                f"the primary {', '.join(sorted(primaries))} is not registered in this etcd",
-                "restore external_etcd.endpoints; to move to another etcd, first migrate to consensus: etcd",
-            )
-        chosen = len(self._context.limit.intersection(names)) == 1 or len(names) == 1
-        if recorded and view.system_identifier is None and not primaries and not chosen:
-            return (
-                f"there is no primary, and no keys under {prefix} in etcd: a lagging node could be promoted",
-                "check external_etcd.endpoints; if the keys are lost: kbpg apply-all --limit LAST_PRIMARY",
+                f"Patroni on {', '.join(sorted(running))} is not registered in this etcd",
+                "restore external_etcd.endpoints; to move to another etcd, first migrate to consensus: etcd; if the "
+                "old one is lost, run docker stop patroni on all db hosts, then kbpg apply-all",
             )
         return None
 

@@ -16,8 +16,13 @@ from kbpg.hosts.host import Reader, Writer
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.secret import Secret
 from kbpg.services import etcd, raft
-from kbpg.services.external_etcd import ExternalEtcdFact
+from kbpg.services.external_etcd import ExternalEtcdFact, key_prefix
+from kbpg.services.files import AnyEntryFact
+from kbpg.services.layout import ETCD, OWNER, host_paths
 from kbpg.services.quorum import Consensus, ConsensusMember, MemberFact
+
+NEW_CLUSTER_FLAG = "new-cluster"
+"""A file that lets a member without data start a new store, once."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +50,22 @@ class ConsensusStore(ABC):
     @abstractmethod
     def status_fact(self) -> MemberFact: ...
 
+    @property
+    def warnings(self) -> list[str]:
+        """The risks of running the store as the inventory describes it."""
+        return []
+
+    @abstractmethod
+    def data_fact(self) -> AnyEntryFact | None:
+        """Return the query for whether a host has its member's data; None if the db hosts have no members."""
+
+    @abstractmethod
+    def reset_member(self, host: Writer, when: str) -> str:
+        """Prepare the host for a new, empty store. Return where its member's data is kept, or "" without any.
+
+        An `embedded` member must be stopped first.
+        """
+
     @abstractmethod
     def request_removal(self, host: Writer, address: str) -> str:
         """Ask the host's member to remove the one at `address`, and return its response."""
@@ -71,6 +92,23 @@ class Raft(ConsensusStore):
     def status_fact(self) -> MemberFact:
         return raft.RaftFact(self.member_port, *self.passwords)
 
+    @property
+    def warnings(self) -> list[str]:
+        inventory = self.context.inventory
+        if inventory.build.patch_patroni or not inventory.has_failover:
+            return []
+        return [f"Raft is unsafe with build.patch_patroni: false: {raft.UNPATCHED_RISK}; set consensus: etcd"]
+
+    def data_fact(self) -> AnyEntryFact:
+        return AnyEntryFact(host_paths(self.context).raft_dir, ("*.journal", NEW_CLUSTER_FLAG))
+
+    def reset_member(self, host: Writer, when: str) -> str:
+        directory, fact = host_paths(self.context).raft_dir, self.data_fact()
+        has_data = fact.parse(host.read([fact])[fact.key])
+        aside = raft.move_raft_directory_aside(host, directory, when) if has_data else ""
+        host.write(f"{directory}/{NEW_CLUSTER_FLAG}", b"", owner=OWNER, mode=0o600)
+        return aside
+
     def request_removal(self, host: Writer, address: str) -> str:
         password, former = self.passwords
         return str(
@@ -93,7 +131,19 @@ class Etcd(ConsensusStore):
         return self.context.inventory.ports.etcd_peer
 
     def status_fact(self) -> MemberFact:
-        return etcd.EtcdFact(self.context.inventory.ports.etcd, self.passwords[0])
+        inventory = self.context.inventory
+        return etcd.EtcdFact(inventory.ports.etcd, self.passwords[0], key_prefix(inventory))
+
+    def data_fact(self) -> AnyEntryFact:
+        return AnyEntryFact(f"{host_paths(self.context).etcd_data_dir}/data/member", ("wal",))
+
+    def reset_member(self, host: Writer, when: str) -> str:
+        data = f"{host_paths(self.context).etcd_data_dir}/data"
+        host.run(["docker", "rm", "--force", "--volumes", ETCD], check=False)
+        if not host.run(["test", "-e", data], check=False).ok:
+            return ""
+        host.run(["mv", "-T", data, f"{data}.before-{when}"])
+        return f"{data}.before-{when}"
 
     def request_removal(self, host: Writer, address: str) -> str:
         with etcd.connect_as_root(self.context, host) as client:
@@ -115,6 +165,12 @@ class ExternalEtcd(ConsensusStore):
 
     def status_fact(self) -> MemberFact:
         return ExternalEtcdFact.from_context(self.context)
+
+    def data_fact(self) -> None:
+        return None
+
+    def reset_member(self, host: Writer, when: str) -> str:
+        raise NotKnown("kbpg does not manage the members of an external etcd")
 
     def request_removal(self, host: Writer, address: str) -> str:
         raise NotKnown("kbpg does not manage the members of an external etcd")

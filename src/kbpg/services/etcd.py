@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import http.client
 import json
@@ -180,7 +181,11 @@ def parse_status(status: Mapping[str, Any], members: Sequence[EtcdMember]) -> Co
 class EtcdFact(MemberFact):
     port: int
     password: Secret
-    key = "etcd:status"
+    prefix: str
+
+    @property
+    def key(self) -> str:
+        return f"etcd:status:{self.prefix}"
 
     def fetch(self, reader: Reader) -> ConsensusMember:
         with connect(reader, self.port, patroni_user(self.password), self.password, TIMEOUT) as client:
@@ -189,7 +194,14 @@ class EtcdFact(MemberFact):
                 status = replace(status, partners=self._probe_partners(reader, list(status.partners)))
                 if not status.disconnected_partners:
                     break
-            return status
+            return replace(status, has_keys=self._has_keys(client)) if status.has_quorum else status
+
+    def _has_keys(self, client: EtcdClient) -> bool | None:
+        key = base64.b64encode(f"{self.prefix}config".encode()).decode()
+        try:
+            return "kvs" in client.query("kv/range", {"key": key, "serializable": True, "keys_only": True})
+        except (EtcdError, TimeoutError):  # the login needs Patroni's user, and a leader
+            return None
 
     def _probe_partners(self, reader: Reader, partners: Sequence[str]) -> dict[str, bool]:
         reaches = partial(

@@ -174,6 +174,7 @@ def parse_keys(response: Mapping[str, Any], prefix: str) -> ExternalEtcdView:
         commit_index=int(response["header"].get("revision", 0)),
         log_length=0,
         partners={},
+        has_keys="config" in values,
         system_identifier=values.get("initialize"),
         nodes={key.removeprefix("members/"): urlsplit(url).hostname or "" for key, url in urls.items()},
     )

@@ -7,6 +7,7 @@ import secrets
 import shlex
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import ClassVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
@@ -124,3 +125,26 @@ def make_directory(host: Writer, path: str, owner: str, mode: int) -> None:
     """Create a directory unless it exists, and set its mode and its owner ("uid:gid"). Raises `HostError`."""
     host.run(["install", "-d", "-m", f"{mode:04o}", path])
     host.run(["chown", owner, path])  # `install -o` of Rust coreutils refuses a uid that has no name
+
+
+def directory_timestamp() -> str:
+    """Return the current UTC time as used in the names of directories that are moved aside: 20261123T154501Z."""
+    return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+
+
+@dataclass(frozen=True)
+class AnyEntryFact(ShellFact[bool]):
+    """Whether the directory has an entry that matches one of the shell patterns."""
+
+    directory: str
+    patterns: tuple[str, ...]
+
+    @property
+    def script(self) -> str:
+        paths = " ".join(f"{shlex.quote(self.directory)}/{each}" for each in self.patterns)
+        return f'for each in {paths}; do [ ! -e "$each" ] || exit 0; done; exit {NOT_FOUND_STATUS}'
+
+    def parse(self, output: Output) -> bool:
+        if output.status not in (0, NOT_FOUND_STATUS):
+            raise NotKnown(f"could not read {self.directory}: {output.stderr.strip()}")
+        return output.ok

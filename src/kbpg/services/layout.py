@@ -85,6 +85,11 @@ class Layout:
         return f"{self.base}/postgres/raft"
 
     @property
+    def first_primary_file(self) -> str:
+        """Lets this node take the leader lock in an empty consensus store (templates/patroni/guard.py)."""
+        return f"{self.raft_dir}/first-primary"
+
+    @property
     def etcd_data_dir(self) -> str:
         """etcd's data, and its root password."""
         return f"{self.base}/postgres/etcd"
@@ -181,3 +186,7 @@ class Layout:
 def host_paths(context: Context) -> Layout:
     """Return the paths for the inventory's base_dir."""
     return Layout(context.inventory.cluster.base_dir)
+
+
+def patroni_image_name(major: int) -> str:
+    return f"patroni-pg{major}-raft:latest"

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
+from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Role
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.files import FileFact
@@ -73,3 +74,12 @@ def find_departures(context: Context, facts: Facts) -> list[Departure]:
         Departure(address, frozenset(role for role in left if address in left[role]), moved.get(address, ""))
         for address in sorted(left["db"] | left["proxy"])
     ]
+
+
+def is_listening(asking: Reader, address: str, port: int) -> bool:
+    """Test a port from another host, for a machine that kbpg cannot log in to."""
+    try:
+        asking.open_tcp(port, address=address, timeout=3.0).close()
+    except (ConnectionError, TimeoutError):
+        return False
+    return True

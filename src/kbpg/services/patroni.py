@@ -225,11 +225,14 @@ class ConfigFact(RestFact[Mapping[str, Any]]):
     live = True
 
     def parse(self, status: int, body: Any) -> Mapping[str, Any]:
+        if status == 502:
+            raise NotKnown(NO_CONFIGURATION)
         if status != 200 or not isinstance(body, dict):
             raise NotKnown(f"Patroni returned HTTP {status} for /config")
         return body
 
 
+NO_CONFIGURATION = "Patroni returned HTTP 502 for /config: the consensus store has none"
 NO_PRIMARY = "there is no primary"
 
 

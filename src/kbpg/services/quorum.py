@@ -31,6 +31,8 @@ class ConsensusMember:
     state: str = ""
     alarms: tuple[str, ...] = ()
     endpoints: Mapping[str, str] = field(default_factory=dict)
+    has_keys: bool | None = None
+    """Whether a primary has written Patroni's configuration to the store; None if the member does not report it."""
 
     @property
     def endpoint_errors(self) -> list[str]:

@@ -25,13 +25,14 @@ from cryptography.fernet import Fernet, InvalidToken
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 
-from kbpg.engine.facts import NotKnown
+from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.errors import HostError, Refused
-from kbpg.hosts.host import Reader, journaled_change
+from kbpg.hosts.host import Output, Reader, Writer, journaled_change
 from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services.data_directory import parse_json_object
-from kbpg.services.files import FileState
+from kbpg.services.files import FileState, make_directory
+from kbpg.services.layout import OWNER, PATRONI
 from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 
@@ -274,3 +275,40 @@ class _RaftConnection:
                 raise EOFError
             data += piece
         return data
+
+
+def move_raft_directory_aside(host: Writer, raft: str, when: str) -> str:
+    """Move the Raft directory aside, once per `when`, and create an empty one. Return the old one's new path."""
+    aside = f"{raft}.before-{when}"
+
+    def directory_exists(path: str) -> bool:
+        return host.run(["test", "-d", path], check=False).ok
+
+    # The directory is missing if an earlier run was killed between moving it and creating the new one
+    if directory_exists(raft) and not directory_exists(aside):
+        host.run(["mv", "-T", raft, aside])
+    make_directory(host, raft, OWNER, 0o700)
+    return aside
+
+
+@dataclass(frozen=True)
+class RaftPatchFact(ShellFact[bool]):
+    """Whether the running Patroni has `RAFT_PATCH`."""
+
+    asks_docker = True
+
+    @property
+    def script(self) -> str:
+        return f"docker exec {PATRONI} sh -c 'ls /usr/local/share/kbpg; true'"
+
+    def parse(self, output: Output) -> bool:
+        if not output.ok:
+            raise NotKnown(f"the container {PATRONI} is not running")
+        return RAFT_PATCH in output.stdout.split()
+
+
+RAFT_PATCH = "raft-resent-entries.patch"
+UNPATCHED_RISK = (
+    "a busy Raft member can drop entries that it has acknowledged, such as the leader lock or the list of "
+    "synchronous standbys, so a failover may lose commits"
+)

@@ -21,9 +21,12 @@ from kbpg.resources.container import (
 from kbpg.resources.etcd import EtcdContainer, EtcdUser, NoFormerEtcdUsers, OneMemberAtATime
 from kbpg.resources.external_etcd import ExternalEtcdAccess, ExternalEtcdKeys
 from kbpg.resources.files import Directory, File
+from kbpg.resources.first_primary import FirstPrimary
+from kbpg.resources.identity import RemovedFile
 from kbpg.resources.image import Images
 from kbpg.services import external_etcd
 from kbpg.services.consensus_record import ConsensusRecord, find_record, record_facts
+from kbpg.services.etcd_revocation import CRL_FILE, Revocations
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import BRIDGE, ETCD, OWNER, RAFT_VOTER, host_paths
 from kbpg.services.state_file import CONSENSUS_STATE
@@ -49,7 +52,13 @@ def stages_before_nodes(context: Context) -> Sequence[Stage]:
         "consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)
     )
     # An external etcd is checked first, so that a new cluster is not recorded as using one that does not work
-    return (*_external_etcd_stages(context), record, *_managed_etcd_stages(context))
+    return (
+        *_external_etcd_stages(context),
+        record,
+        _unused_store_stage(context),
+        Stage("first primary", (Placed(CLUSTER, FirstPrimary(context)),)),
+        *_managed_etcd_stages(context),
+    )
 
 
 def etcd_stages(context: Context) -> Sequence[Stage]:
@@ -99,8 +108,8 @@ def _managed_etcd_stages(context: Context) -> Sequence[Stage]:
     )
 
 
-def stages_after_nodes(context: Context) -> Sequence[Stage]:
-    """Return the stages that remove what a migration or a password rotation has left behind."""
+def _unused_store_stage(context: Context) -> Stage:
+    """This precedes the nodes: on a host that missed the end of a migration, a voter still has Raft's port."""
     paths, uses_etcd = host_paths(context), context.inventory.consensus == "etcd"
     names = (BRIDGE, RAFT_VOTER, *(() if uses_etcd else (ETCD,)))
     directories = (paths.bridge_dir, *(() if uses_etcd else (paths.etcd_dir, paths.etcd_data_dir)))
@@ -108,8 +117,17 @@ def stages_after_nodes(context: Context) -> Sequence[Stage]:
     unused = RemovedContainers(
         "consensus:unused", {n: paths.loaded_config_marker(n) for n in names}, directories
     )
+    return Stage("unused consensus store", tuple(Placed(name, unused) for name in context.db_names))
+
+
+def stages_after_nodes(context: Context) -> Sequence[Stage]:
+    """Return the stages that remove what the loss of the store or a password rotation has left behind."""
+    chosen, uses_etcd = (
+        RemovedFile(host_paths(context).first_primary_file),
+        context.inventory.consensus == "etcd",
+    )
     return (
-        Stage("unused consensus store", tuple(Placed(name, unused) for name in context.db_names)),
+        Stage("finish first primary", tuple(Placed(name, chosen) for name in context.db_names)),
         *([Stage(FORMER_USERS, (Placed(CLUSTER, NoFormerEtcdUsers(context)),))] if uses_etcd else ()),
     )
 
@@ -129,12 +147,14 @@ def _record_file(context: Context) -> File:
 
 def _files(context: Context, host: Host) -> list[Resource]:
     """etcd reads its certificate for each new connection, so a renewed one needs no reload."""
-    paths = host_paths(context)
+    paths, revoked = host_paths(context), Revocations(context)
     directories = (paths.etcd_data_dir, paths.etcd_dir, f"{paths.etcd_dir}/{TLS_DIRECTORY}")
     client = render("etcd/etcdctl.j2", host=host, port=context.inventory.ports.etcd)
     return [
         *(Directory(path, owner=OWNER, mode=0o700) for path in directories),
         *tls_file_resources(context, host, paths.etcd_dir, None),
+        File(revoked.record.path, revoked.record_content, owner=OWNER, sources=revoked.sources),
+        CertificateFile(f"{paths.etcd_dir}/{CRL_FILE}", revoked.crl_content, sources=revoked.sources),
         File(f"{paths.etcd_dir}/start.sh", (templates_directory() / "etcd/start.sh").read_bytes()),
         File(f"{paths.etcd_dir}/etcdctl", client.encode(), mode=0o755),
     ]
@@ -146,7 +166,6 @@ def _container(context: Context, host: Host) -> EtcdContainer:
     tls = {"cert-file": "server.crt", "key-file": "server.key", "trusted-ca-file": "ca.crt"}
     options = {
         "name": peers,
-        "initial-cluster-token": context.inventory.cluster.name,
         "listen-client-urls": f"https://{clients}",
         "advertise-client-urls": f"https://{clients}",
         "listen-peer-urls": f"https://{peers}",
@@ -155,6 +174,7 @@ def _container(context: Context, host: Host) -> EtcdContainer:
         # uses would reject every certificate that has a common name.
         **{f"{kind}{key}": f"/etc/etcd/tls/{file}" for kind in ("", "peer-") for key, file in tls.items()},
         "peer-client-cert-auth": "true",
+        **{f"{kind}-crl-file": f"/etc/etcd/{CRL_FILE}" for kind in ("client", "peer")},
         "strict-reconfig-check": "false",  # it delays each join by 5 s, and a learner cannot cost the quorum
         "bcrypt-cost": 4,  # the passwords are random, and Patroni logs in again whenever it changes members
         "quota-backend-bytes": QUOTA,

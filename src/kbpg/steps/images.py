@@ -14,6 +14,7 @@ from kbpg.errors import CredentialsError
 from kbpg.inventory.model import Inventory
 from kbpg.local import EncodingError
 from kbpg.resources.image import ImageSpec
+from kbpg.services.layout import patroni_image_name as patroni_image_name
 from kbpg.services.templates import render, templates_directory
 
 HAPROXY_IMAGE = "kbpg-haproxy:latest"
@@ -22,10 +23,6 @@ KEEPALIVED_IMAGE = "kbpg-keepalived:latest"
 ETCD_IMAGE = "kbpg-etcd:latest"
 EXPORTERS_IMAGE = "kbpg-exporters:latest"
 PROMETHEUS_IMAGE = "kbpg-prometheus:latest"
-
-
-def patroni_image_name(major: int) -> str:
-    return f"patroni-pg{major}-raft:latest"
 
 
 def patroni_image(context: Context) -> ImageSpec:

@@ -45,7 +45,7 @@ from kbpg.services.files import combined_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import REST_USER, NodeFact
 from kbpg.services.postgres import container_shm_size, max_connections
-from kbpg.services.scripts import WATCHDOG
+from kbpg.services.scripts import GUARD, WATCHDOG
 from kbpg.services.templates import render
 from kbpg.steps.images import patroni_image
 
@@ -169,6 +169,8 @@ def is_or_are(names: list[str]) -> str:
 SECRETS_FILE = "secrets.yml"
 """The only file with passwords. Patroni merges all files in its configuration directory."""
 RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
+IS_START_DELAYED = ("docker", "exec", PATRONI, "test", "-e", "/run/postgresql/waiting")
+"""Succeeds while templates/patroni/guard.py keeps Patroni from starting."""
 HA_LOOP_MARGIN = 1.0
 """Seconds by which Patroni's HA loop may be late before a requested reload counts as done."""
 TLS_MARGIN = 10.0
@@ -244,6 +246,7 @@ def _config_file_contents(context: Context, host: Host) -> dict[str, bytes]:
         "patroni.yml": render_patroni_config(context, host).encode(),
         SECRETS_FILE: render_patroni_secrets(context, host).encode(),
         WATCHDOG.name: WATCHDOG.content,
+        GUARD.name: GUARD.content,
     }
 
 
@@ -289,7 +292,14 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
         name=PATRONI,
         image=image.name,
         inputs=image.inputs,
-        command=("python3", f"/etc/patroni/{WATCHDOG.name}", "patroni", "/etc/patroni"),
+        command=(
+            "python3",
+            f"/etc/patroni/{WATCHDOG.name}",
+            "python3",
+            f"/etc/patroni/{GUARD.name}",
+            "patroni",
+            "/etc/patroni",
+        ),
         mounts=(
             f"{paths.data_mount}:{CONTAINER_DATA_PATH}:rw",
             f"{paths.raft_dir}:/var/lib/raft:rw",
@@ -326,7 +336,7 @@ def _pg_isready_command(address: str, superuser: str) -> str:
 
 
 def _startup_settings_digest(context: Context, host: Host) -> str:
-    """Return a digest of what is read only at startup: name, scope, address and the watchdog.
+    """Return a digest of what is read only at startup: name, scope, address and the scripts.
 
     The other members of the consensus store are not part of it: Patroni learns of changes from the store. The
     endpoints of an external etcd are, since all members that Patroni knows may have been replaced.
@@ -339,6 +349,7 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
         ports.patroni,
         *context.inventory.consensus_ports,
         WATCHDOG.revision,
+        GUARD.revision,
     ]
     if (external := context.inventory.external_etcd) and context.inventory.consensus == EXTERNAL_ETCD:
         parts += [external.members, bool(external.certificate)]
@@ -360,7 +371,9 @@ def _reload_patroni(context: Context, site: Site) -> None:
     except HostError as error:
         if isinstance(error.__cause__, ssl.SSLCertVerificationError):
             site.host.run(signal_container_command(PATRONI, "HUP"))
-        elif isinstance(error.__cause__, OSError) and _started_after_files_written(context, site):
+        elif isinstance(error.__cause__, OSError) and (
+            _started_after_files_written(context, site) or site.host.run(IS_START_DELAYED, check=False).ok
+        ):
             return
         else:
             error.detail = (*error.detail, *read_log_tail(site, PATRONI))

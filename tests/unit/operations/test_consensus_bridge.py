@@ -101,6 +101,13 @@ def test_a_replica_on_the_old_store_may_take_over_and_is_followed():
     assert (cluster.old.value("leader"), bridge.api_url(cluster.new.keys[bridge.STAND_IN])) == ("c", "c")
 
 
+def test_a_node_that_never_moved_is_forgotten():
+    cluster = Cluster()
+    cluster.move("b")
+    cluster.bridges["b"].forget()
+    assert [key for key in cluster.new.keys if key.startswith(bridge.MEMBERS)] == ["members/b"]
+
+
 @pytest.mark.parametrize("seed", range(20))
 def test_the_two_stores_never_both_have_a_primary_and_one_remains_possible(seed):
     cluster, chance = Cluster(), random.Random(seed)  # noqa: S311

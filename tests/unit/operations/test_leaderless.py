@@ -13,7 +13,7 @@ from kbpg.operations.failover import (
     describe_possible_loss,
     why_not_fail_over,
 )
-from kbpg.operations.position import NO_DATA, WalPosition
+from kbpg.resources.wal_position import NO_DATA, WalPosition
 from kbpg.services.patroni import NodeStatus
 from kbpg.services.quorum import Consensus, ConsensusMember
 

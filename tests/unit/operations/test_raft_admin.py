@@ -9,13 +9,13 @@ import pytest
 import yaml
 from tests.worlds.small_cluster import DATABASES, context
 
-from kbpg.operations.position import NO_DATA, WalPosition
 from kbpg.operations.raft import (
     BeforeRebuild,
     config_without_partners,
     render_full_patroni_config,
     why_not_rebuild,
 )
+from kbpg.resources.wal_position import NO_DATA, WalPosition
 from kbpg.services.consensus import member_addresses
 from kbpg.services.quorum import Consensus, ConsensusMember, keeps_quorum_without, removal_refusal_reason
 

@@ -22,8 +22,8 @@ from kbpg.engine.options import Options
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.operations import raft
-from kbpg.operations.position import NO_DATA, WalPosition
 from kbpg.operations.raft import BeforeRebuild, Rebuild, render_full_patroni_config, why_not_rebuild
+from kbpg.resources.wal_position import NO_DATA, WalPosition
 from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.docker import DB_CONTAINERS

@@ -162,10 +162,8 @@ def test_the_keys_may_be_used(view, situation):
         (CLONE, {"store": "raft"}, "running on 198.51.100.1"),
         (VIEW, {"primary": "db-1"}, "not registered"),
         (replace(OURS, nodes={}), {"primary": "db-1"}, "not registered"),
-        (VIEW, {}, "a lagging node could be promoted"),
-        (VIEW, {"limit": ["db-2", "db-3"]}, "a lagging node could be promoted"),
     ],
-    ids=["new", "migrating", "clone", "another etcd", "copy of etcd", "keys lost", "no primary chosen"],
+    ids=["new", "migrating", "clone", "another etcd", "copy of etcd"],
 )
 def test_the_keys_must_not_be_used(view, situation, problem):
     assert problem in keys_problem(view, **situation)

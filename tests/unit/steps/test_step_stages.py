@@ -429,7 +429,9 @@ def test_bootstrap_file_is_removed_after_the_cluster_is_recorded(cluster: Contex
     assert titles.index("files") < titles.index("identity") < titles.index("finish bootstrap")
     removed = [(i.place, i.resource.id) for i in items(cluster) if isinstance(i.resource, RemovedFile)]
     path = f"{cluster.inventory.cluster.base_dir}/patroni/bootstrap.yml"
-    assert removed == [(cluster.inventory.db[0].name, f"removed:{path}")]
+    assert [each for each in removed if "bootstrap" in each[1]] == [
+        (cluster.inventory.db[0].name, f"removed:{path}")
+    ]
     assert f"file:{path}" in {item.resource.id for item in items(cluster)}
 
 

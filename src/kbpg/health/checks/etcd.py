@@ -1,4 +1,4 @@
-"""Health checks for etcd, and for a migration between the consensus stores."""
+"""Health checks for etcd, and for the migration or loss of any consensus store."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.resources.etcd import EtcdContainer
+from kbpg.resources.first_primary import StoreInspector
 from kbpg.services.consensus_record import describe_migration, find_record
 from kbpg.services.layout import ETCD
 from kbpg.services.quorum import ConsensusMember
@@ -25,6 +26,16 @@ def check_migration(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             CLUSTER, describe_migration(snapshot.context, find_record(snapshot.context, snapshot.facts))
         )
+
+
+def check_store_lost(snapshot: Snapshot) -> Iterable[Observation]:
+    if loss := StoreInspector(snapshot.context).find_loss(snapshot.facts):
+        down = [name for name in snapshot.context.db_names if name in snapshot.unreachable]
+        remedy = (
+            f"bring {', '.join(down)} back, then: {{kbpg}} apply-all. If it is permanently lost and powered off, "
+            f"give up any commits on it: {{kbpg}} consensus rebuild --without {' --without '.join(down)}"
+        )
+        yield Observation(CLUSTER, str(loss), remedy=remedy if down else "")
 
 
 def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
@@ -94,6 +105,15 @@ MIGRATION_CHECKS = (
         check_migration,
         explained_by=(),
     ),
+    Check(
+        "consensus-lost",
+        "the consensus store has lost its data",
+        Severity.CRITICAL,
+        "there is no record of which nodes have every commit, so none is promoted until kbpg has compared them",
+        "{kbpg} apply-all",
+        check_store_lost,
+        explained_by=("raft-rebuild-unfinished",),
+    ),
 )
 CHECKS = raft.only_for_store(
     "etcd",
@@ -104,7 +124,7 @@ CHECKS = raft.only_for_store(
         "a member that is down does not count toward the quorum",
         "{kbpg} step 02 --limit {host}",
         check_members_running,
-        explained_by=(*HOST_FAULT, "certificate-expires"),
+        explained_by=(*HOST_FAULT, "certificate-expires", "consensus-lost"),
         part=ETCD,
     ),
     Check(

@@ -17,6 +17,7 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.model import ConsensusName
 from kbpg.services.consensus import consensus_state, consensus_store, member_addresses
 from kbpg.services.layout import PATRONI
+from kbpg.services.raft import RAFT_PATCH, UNPATCHED_RISK, RaftPatchFact
 
 MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "raft-silent", "patroni-silent")
 """Findings that explain why a member is disconnected from its peers."""
@@ -230,6 +231,15 @@ def check_missing_members(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(host, f"its member list lacks {', '.join(lacking)}", tuple(status.partners))
 
 
+def check_raft_patch(snapshot: Snapshot) -> Iterable[Observation]:
+    hosts = [
+        h for h in snapshot.connected_db_hosts if snapshot.facts.get_or_none(RaftPatchFact(), h) is False
+    ]
+    if hosts and snapshot.inventory.has_failover:
+        remedy = "{kbpg} apply-all" if snapshot.inventory.build.patch_patroni else ""
+        yield Observation(CLUSTER, f"Patroni on {', '.join(hosts)} lacks {RAFT_PATCH}", remedy=remedy)
+
+
 def report_raft_deprecation(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that Patroni's authors have deprecated its Raft support."""
     yield Observation(
@@ -275,7 +285,7 @@ CHECKS = only_for_store(
         "this node does not count toward the quorum",
         "docker logs --tail 50 patroni",
         check_raft_responding,
-        explained_by=(*CONTAINER_FAULT, "raft-rebuild-unfinished", "patroni-silent"),
+        explained_by=(*CONTAINER_FAULT, "raft-rebuild-unfinished", "consensus-lost", "patroni-silent"),
     ),
     Check(
         "raft-no-quorum",
@@ -323,6 +333,15 @@ CHECKS = only_for_store(
         "{kbpg} consensus status",
         check_missing_members,
         explained_by=(*MEMBER_FAULT, "raft-no-quorum"),
+    ),
+    Check(
+        "raft-unpatched",
+        "Raft can lose acknowledged entries",
+        Severity.WARNING,
+        UNPATCHED_RISK,
+        "set build.patch_patroni: true or consensus: etcd in the inventory, then: {kbpg} apply-all",
+        check_raft_patch,
+        explained_by=("cluster-unmanaged",),
     ),
     Check(
         "raft-deprecated",

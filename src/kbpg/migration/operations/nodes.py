@@ -16,6 +16,7 @@ from kbpg.local import load_host_script
 from kbpg.migration.operations.sides import Sides, apply_stages, apply_step, await_primary
 from kbpg.migration.services import agent
 from kbpg.resources.container import ONE_OFF_OPTIONS, tmpfs_mount
+from kbpg.resources.first_primary import allow_first_primary
 from kbpg.resources.identity import claim_record
 from kbpg.resources.image import Images
 from kbpg.resources.patroni import UNMANAGED_KEYS
@@ -34,6 +35,7 @@ from kbpg.services.machine import read_system_info
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
 from kbpg.services.quorum import keeps_quorum_without
 from kbpg.services.saved_logs import remove_container_keeping_log
+from kbpg.services.scripts import GUARD
 from kbpg.steps import s02_patroni
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import patroni_container_spec, render_patroni_config
@@ -156,6 +158,9 @@ def prepare_conversion(
         mode=0o600,
     )
     host.write(record + STAGED, claim_record(context), owner="0:0", mode=0o600)
+    # The new container needs this script, which a cluster from an earlier kbpg lacks
+    host.write(f"{paths.patroni_dir}/{GUARD.name}", GUARD.content, owner=OWNER, mode=0o600)
+    allow_first_primary(context, host)
     convert = [
         *agent.install_agent(host, CONVERTER),
         "convert",

@@ -1,0 +1,75 @@
+"""Rebuild an etcd that has lost its quorum, or any store that has lost its keys. For Raft's quorum, see `raft.py`.
+
+The store starts empty, and the primary writes Patroni's keys again.
+A remaining member's keys are not used: they may be outdated, and name a leader or a synchronous standby that lacks
+later commits.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from kbpg import steps
+from kbpg.engine.model import Site
+from kbpg.engine.run import Run
+from kbpg.errors import NotConverged, Refused
+from kbpg.operations.failover import await_promotion
+from kbpg.operations.raft import (
+    Rebuild,
+    check_excluded_hosts_are_down,
+    check_lost_hosts_are_excluded,
+    patroni_container_state,
+)
+from kbpg.resources.first_primary import StoreInspector, choose_first_primary, prepare_empty_store
+from kbpg.services.consensus import consensus_store
+from kbpg.services.docker import DB_CONTAINERS
+from kbpg.services.state_file import RAFT_REBUILD_STATE
+from kbpg.steps import consensus
+
+
+@dataclass(frozen=True)
+class RebuildPlan:
+    """`reset`: the members are replaced, because they have no quorum."""
+
+    primary: str
+    reset: bool
+
+
+def has_lost_only_keys(site: Site) -> bool:
+    loss = StoreInspector(site.context).read_loss(site)
+    interrupted = RAFT_REBUILD_STATE.hosts_having(site.context, RAFT_REBUILD_STATE.read_all(site))
+    return bool(loss and not loss.lost and not interrupted)
+
+
+def plan_rebuild(site: Site, without: tuple[str, ...]) -> RebuildPlan:
+    """Raises `Refused` if the store must not be rebuilt."""
+    store, reset = consensus_store(site.context), not has_lost_only_keys(site)
+    if reset and store.external:
+        raise Refused("kbpg does not manage an external etcd", hint="repair it with etcd's own tools")
+    seen, refusal = Rebuild(site, without).read_state(), f"cannot rebuild {store.title}"
+    if reset and seen.consensus.hosts_with_quorum:
+        raise Refused(f"{refusal}: it has a quorum", hint="kbpg apply-all replaces single members")
+    if why := check_lost_hosts_are_excluded(seen) or check_excluded_hosts_are_down(seen):
+        raise Refused(f"{refusal}: {why}")
+    return RebuildPlan(choose_first_primary(site, without), reset)
+
+
+def rebuild(site: Site, plan: RebuildPlan) -> bool:
+    """Return whether the chosen node is the primary now; False if its Patroni is stopped. Raises `KbpgError`."""
+    prepare_empty_store(site, plan.primary, reset=plan.reset)
+    if plan.reset:
+        _create_etcd_on_connected_hosts(site)
+    containers = site.refresh_facts({plan.primary: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, plan.primary)
+    if patroni_container_state(containers) != "running":
+        return False
+    await_promotion(site, plan.primary)
+    return True
+
+
+def _create_etcd_on_connected_hosts(site: Site) -> None:
+    inventory = site.context.inventory
+    connected = inventory.model_copy(update={"db": tuple(h for h in inventory.db if h.name in site.hosts)})
+    step = replace(steps.PATRONI, stages=consensus.etcd_stages)
+    run = Run(replace(site.context, inventory=connected), site.hosts, site.controller, watched=False)
+    if errors := [each.error for each in run.apply([step]).outcomes if each.error]:
+        raise NotConverged(f"could not rebuild etcd: {errors[0].message}", detail=errors[0].detail)
