@@ -9,7 +9,7 @@ from pathlib import Path
 AREAS = {
     "journey": "journey",
     "install": "install interrupted drift canary adoption docker_settings non_root servers",
-    "config": "config config_load restarts without_quorum",
+    "config": "config config_load failed_changes restarts without_quorum",
     "clients": "drivers moving_in pooled_clients read_side roles virtual_address",
     "failover": "switchover unlogged failover_time raft short_ttl watchdog failsafe",
     "etcd": "etcd external_etcd consensus_*",
@@ -18,7 +18,7 @@ AREAS = {
     "cdc": "cdc",
     "import": "import",
     "drills": "drills",
-    "backup": "backup* restore* archive soak* clone",
+    "backup": "backup* restore* archive soak* clone replica_trouble",
     "monitoring": "monitoring alarms dashboards",
     "health": "status validate findings repair",
     "security": "tls certificate_expiry rotate secrets firewall keys containers",

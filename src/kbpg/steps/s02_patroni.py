@@ -37,6 +37,7 @@ from kbpg.resources.image_rollout import ImageCheckedRollout, NoObsoleteLibrarie
 from kbpg.resources.locales import ImageLocales
 from kbpg.resources.locales import required_locales as wanted_locales
 from kbpg.resources.new_servers import HaproxyNewServers
+from kbpg.resources.parameter_recovery import StartupParameters
 from kbpg.resources.patroni import (
     DynamicConfig,
     NotPaused,
@@ -71,7 +72,7 @@ RESTARTS, ROLES = "restarts", "roles"
 
 
 def stages(context: Context) -> Sequence[Stage]:
-    names = context.db_names
+    names, config = context.db_names, DynamicConfig(context)
     node = NodeFact(context.inventory.ports.patroni)
     image, needed = patroni_image(context), wanted_locales(context.inventory)
     # The repository host needs the image in step 07, and it is cheaper to transfer it now
@@ -90,6 +91,11 @@ def stages(context: Context) -> Sequence[Stage]:
         ),
         Stage(RAFT_PASSWORD, tuple(Placed(n, SameRaftPassword(context)) for n in names), requirement=True),
         *([_initial_restore_requirement(context)] if context.inventory.backup else ()),
+        *(
+            []
+            if context.adopting
+            else [Stage("startup parameters", (Placed(CLUSTER, StartupParameters(context)),))]
+        ),
         Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
         *(
             [Stage("locales", (Placed(names[0], ImageLocales(image.name, image.inputs, needed)),))]
@@ -108,9 +114,11 @@ def stages(context: Context) -> Sequence[Stage]:
         *consensus.stages_after_nodes(context),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),  # before any stage that logs in
         *leftover_stages(context),
-        Stage(CONFIGURATION, (Placed(CLUSTER, DynamicConfig(context)),)),
+        Stage(CONFIGURATION, (Placed(CLUSTER, config),)),
         Stage(
-            RESTARTS, tuple(Placed(name, PendingRestart(context)) for name in names), RestartOrder(context)
+            RESTARTS,
+            tuple(Placed(name, PendingRestart(context)) for name in names),
+            RestartOrder(context, config=config),
         ),
         Stage(ROLES, tuple(Placed(CLUSTER, role) for role in _patroni_roles(context))),
         Stage("rewind", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),

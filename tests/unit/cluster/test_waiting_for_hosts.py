@@ -97,7 +97,7 @@ def clone(where: Site) -> object:
 
 WAITS: dict[str, tuple[Callable[[Site], object], str, tuple[str, ...]]] = {
     "a clone": (clone, "db-1", ("db-2",)),
-    "a failover": (lambda where: failover._await_promotion(where, "db-2"), "", ("db-2",)),
+    "a failover": (lambda where: failover.await_promotion(where, "db-2"), "", ("db-2",)),
     "a rebuild": (
         lambda where: raft.Rebuild(where)._await_condition("db-2", "lead", LONG, ["db-2"], lambda: False),
         "",
