@@ -21,9 +21,9 @@ AREAS = {
     "backup": "backup* restore* archive soak* clone replica_trouble",
     "monitoring": "monitoring alarms dashboards",
     "health": "status validate findings repair",
-    "security": "tls certificate_expiry rotate secrets firewall keys containers",
+    "security": "tls certificate_expiry rotate secrets encrypted_credentials teams firewall keys containers",
     "operations": "operations host_away leaving moved_host renamed_hosts reboot",
-    "upgrade": "upgrade major_versions major_upgrade* collations image_change images patroni33",
+    "upgrade": "upgrade takeover major_versions major_upgrade* collations image_change images patroni33",
 }
 """Each word is a glob for NAME in `test_NAME.py`. Every file belongs to exactly one area."""
 

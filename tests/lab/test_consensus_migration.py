@@ -37,7 +37,7 @@ def interrupt_at(cluster, message, count=1):
     """Start a migration to the other store, kill kbpg when it has printed `message`, and return that store."""
     store = OTHER[store_in_use(cluster)]
     cluster.edit(consensus=store)
-    with killed_on_exit(cluster.start("apply-all")) as process:
+    with killed_on_exit(cluster.start("apply-all", "--yes")) as process:
         for _ in range(count):
             assert any(message in line for line in process.stderr), f"kbpg exited before: {message}"
     return store
@@ -55,7 +55,7 @@ def test_the_update_from_the_earlier_version_restarts_pgbouncer_as_planned(clust
 
 def test_other_changes_are_refused_until_the_migration(cluster):
     cluster.edit(consensus="etcd")
-    for words in (("step", "02"), ("switchover", "--yes"), ("apply-all", "--limit", DB[1])):
+    for words in (("step", "02"), ("switchover", "--yes"), ("apply-all", "--yes", "--limit", DB[1])):
         refused = cluster.kbpg(*words)
         assert (refused.code, "set consensus: raft" in refused.err) == (1, True), refused.output
     assert "consensus-migration" in cluster.findings()
@@ -131,7 +131,7 @@ def test_a_migration_is_finished_without_a_lost_host(cluster, role):
         store = interrupt_at(cluster, "restarting Patroni", 2)
         power("kill", lost)
         try:
-            limit = re.search(r"--limit (\S+)", cluster.kbpg("apply-all").err)[1]
+            limit = re.search(r"--limit (\S+)", cluster.kbpg("apply-all", "--yes").err)[1]
             cluster.json("apply-all", "--limit", limit)
             load.keep_writing_for(1)
             assert [each["name"] for each in cluster.rest(remaining[0], "/cluster")["members"]] == remaining

@@ -114,7 +114,7 @@ def external(cluster, etcd):
 
 
 def assert_refused(cluster, message):
-    started, ran = cluster.started(), cluster.kbpg("apply-all")
+    started, ran = cluster.started(), cluster.kbpg("apply-all", "--yes")
     assert (ran.code, message in " ".join(ran.output.split())) == (1, True), ran.output
     assert cluster.started() == started
 
@@ -133,7 +133,7 @@ def test_a_wrong_login_or_the_keys_of_another_cluster_prevent_the_migration(clus
 def test_a_killed_migration_from_the_managed_etcd_is_resumed(cluster, etcd):
     cluster.edit(consensus="external-etcd", external_etcd=etcd.settings)
     with writing(cluster, PROXIES, 4) as load:
-        with killed_on_exit(cluster.start("apply-all")) as process:
+        with killed_on_exit(cluster.start("apply-all", "--yes")) as process:
             assert any("switchover from" in line for line in process.stderr)
         cluster.apply(timeout=600)
     assert load.result.errors == ()
@@ -152,7 +152,7 @@ def test_the_endpoints_of_another_etcd_are_refused(external, etcd):
     external.edit(external_etcd=etcd.other)
     assert_refused(external, "is not registered in this etcd")
     external.edit(consensus="raft", external_etcd=None)
-    assert "keep that section" in external.kbpg("apply-all").err
+    assert "keep that section" in external.kbpg("apply-all", "--yes").err
 
 
 def test_a_failover_works_while_a_member_is_down(external, etcd):

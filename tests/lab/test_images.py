@@ -185,6 +185,7 @@ def test_oldest_and_unpatched_patroni_fail_over(bare, version, patches):
         "rest-shutdown.patch"
     }
     assert set(applied) == (fitting if patches else set())
+    assert ("raft-unpatched" in cluster.findings()) is not patches
     table, primary = cluster.create_table(1), lab.leader()
     assert lab.rest(primary)["patroni"]["version"] == version
     with cluster.powered_off(primary):
