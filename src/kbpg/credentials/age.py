@@ -101,9 +101,9 @@ def decrypt(path: Path, data: bytes) -> bytes:
     try:
         if not data.startswith(_BINARY_START):
             data = decode_text(data).strip().encode() + b"\n"
-        _try_decrypt(data, [])  # a damaged header is reported as such, even without a key
+        _try_decrypt(data)  # a damaged header is reported as such, even without a key
         for identities in _find_identities(_header_tags(data), tried):
-            if (content := _try_decrypt(data, identities)) is not None:
+            if (content := _try_decrypt(data, *identities)) is not None:
                 return content
     except (pyrage.DecryptError, OSError, ValueError, EncodingError):
         raise EncryptionError(
@@ -118,7 +118,8 @@ def decrypt(path: Path, data: bytes) -> bytes:
     )
 
 
-def _try_decrypt(data: bytes, identities: list[object]) -> bytes | None:
+@cache  # a command reads each file several times, and RSA is slow
+def _try_decrypt(data: bytes, *identities: object) -> bytes | None:
     try:
         return bytes(pyrage.decrypt(data, identities))
     except pyrage.DecryptError as error:

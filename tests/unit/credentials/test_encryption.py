@@ -333,6 +333,17 @@ def test_files_that_the_inventory_names_are_encrypted(kbpg, keys):
     assert _load_receivers_file(receivers)
 
 
+def test_a_repository_key_is_encrypted(kbpg, keys):
+    from kbpg.backup.services.pgbackrest import _read_key_file
+
+    (key := DIRECTORY / "gcs.json").write_text("PRIVATE KEY")
+    repository = f"{{type: gcs, bucket: backups, key: {key}}}"
+    Path("inventory.yaml").write_text(f"{INVENTORY}backup: {{repositories: [{repository}]}}\n")
+    kbpg("encrypt", keys / "alice.pub")
+    assert not plaintext()
+    assert _read_key_file(context(), str(key)) == b"PRIVATE KEY"
+
+
 def test_git_warnings(kbpg, keys):
     commit()
     Path(".gitignore").write_text("credentials/\n")
