@@ -476,6 +476,8 @@ class _RotationRunner:
         self._session.learn(all_secrets(credentials))
         self._record_in_journal("written", str(new.path))
         self._context = replace(context, credentials=credentials, former=context.credentials)
+        if self._session.records:
+            self._session.records.record_rotation(self._context)
         return new
 
     def _create_site(self) -> Site:
@@ -505,6 +507,8 @@ class _RotationRunner:
         rotation.finish_rotation(self._old, new)
         self._record_in_journal("replaced", str(self._old.path))
         self._context = replace(self._context, former=None)
+        if self._session.records:
+            self._session.records.record_rotation(self._context)
         self._old = file.load(self._old.path, self._old.wanted) or new
 
     def _record_in_journal(self, *words: str) -> None:
