@@ -70,7 +70,7 @@ from kbpg.services.docker import (
     Image,
     ImagesFact,
 )
-from kbpg.services.files import FileFact, FileState, content_digest
+from kbpg.services.files import AnyEntryFact, FileFact, FileState, content_digest
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.machine import (
@@ -88,6 +88,7 @@ from kbpg.services.machine import (
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
 from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import RaftPatchFact
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
@@ -384,6 +385,8 @@ class World:
             StanzasFact: {},
             ImportProgressFact: ImportProgress(0, False, False, None),
             ForeignFileFact: "",
+            AnyEntryFact: True,
+            RaftPatchFact: True,
             ArchiverFact: Archiver(),
             RepositorySpaceFact: 80 * GB,
             SafeFact: DataLossWindow(40.0, 0.3),

@@ -51,6 +51,7 @@ NO_SINGLE_PRIMARY = (
     "raft-no-quorum",
     "etcd-no-quorum",
     "external-etcd-unusable",
+    "consensus-lost",
     "no-leader",
     "two-leaders",
 )

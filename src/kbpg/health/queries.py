@@ -25,20 +25,29 @@ from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.versions import versions_fact
 from kbpg.services import pgbouncer
-from kbpg.services.consensus import member_status_fact
+from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.divergence import BranchFact
 from kbpg.services.docker import PROXY_CONTAINERS, ContainersFact, ImagesFact, main_containers
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
-from kbpg.services.layout import HAPROXY, PATRONI, PGBACKREST, PGBACKREST_BACKUP, PGBOUNCER, POOLER_USER
+from kbpg.services.layout import (
+    HAPROXY,
+    PATRONI,
+    PGBACKREST,
+    PGBACKREST_BACKUP,
+    PGBOUNCER,
+    POOLER_USER,
+    patroni_image_name,
+)
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.quorum import MemberFact
+from kbpg.services.raft import RaftPatchFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import IMPORT_STATE, RAFT_REBUILD_STATE, RESTORE_STATE, UPGRADE_STATE
 from kbpg.services.virtual_ip import virtual_ip_queries
-from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE, patroni_image_name
+from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
 
 LOG_LINES = 250
@@ -498,6 +507,7 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> QueriesBy
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [ask.node, ask.cluster, ask.config, ask.member, ask.roles, ask.extensions]
         found[name].append(BranchFact(context.superuser_login()))
+        found[name] += [RaftPatchFact()] if consensus_store(context).embedded else []
         found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.db_host_queries()]
         found[name] += [*no_identity_facts(context), *_queries_for_any_host(context, name, ask)]
     for name in context.proxy_names:

@@ -49,9 +49,10 @@ from kbpg.services.docker import BACKUP_CONTAINER, DB_EXPORTERS, LABEL_SPEC, STR
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import REPLICATION_USER
 from kbpg.services.machine import ClockFact, ClockOffset, DockerDaemon, Hardware, HardwareFact, SystemFact
-from kbpg.services.patroni import LEADER_ROLES
+from kbpg.services.patroni import LEADER_ROLES, NO_CONFIGURATION
 from kbpg.services.postgres import UNLISTED_CONNECTIONS
 from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import RaftPatchFact
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
 from kbpg.steps.s00_credentials import CredentialsFact
 
@@ -587,6 +588,15 @@ def test_corrupt_raft_log_does_not_suggest_a_rebuild_while_a_host_is_down() -> N
     world.change("db-1", world.ask.node, role="replica", replicas=())
     (found,) = world.diagnose().findings_with_ids("raft-log-damaged")
     assert (found.remedy, found.repair) == ("kbpg consensus status", None)
+
+
+def raft_unpatched(world: World) -> None:
+    world.say("db-2", RaftPatchFact(), False)
+
+
+def consensus_lost(world: World) -> None:
+    for host in world.context.db_names:
+        world.silence(host, world.ask.config, NO_CONFIGURATION)
 
 
 def standby_archive_fails(world: World) -> None:
@@ -1414,6 +1424,8 @@ CASES: tuple[tuple[Break, list[tuple[str, str]], Severity, Action | None], ...] 
     (strange_plugin, [("cluster", "plugin-refused")], CRITICAL, None),
     (fsync_off, [("db-1", "unsafe-setting")], CRITICAL, None),
     (overridden, [("db-2", "setting-overridden")], WARNING, Action.RESET_PARAMETER),
+    (raft_unpatched, [("cluster", "raft-unpatched")], WARNING, None),
+    (consensus_lost, [("cluster", "consensus-lost")], CRITICAL, None),
     (standby_archive_fails, [("db-2", "archive-failing")], WARNING, None),
     (spool_of_root, [("db-2", "file-owner")], WARNING, Action.APPLY_STEP),
     (archive_fails, [("db-1", "archive-failing")], WARNING, None),

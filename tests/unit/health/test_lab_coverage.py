@@ -16,6 +16,8 @@ ELSEWHERE = {
     "backup-stream": "test_backup.py",
     "cluster-unmanaged": "test_adoption.py",
     "collation-version": "test_collations.py",
+    "consensus-lost": "test_consensus_loss.py",
+    "raft-unpatched": "test_images.py",
     "consensus-migration": "test_consensus_migration.py",
     **dict.fromkeys(("etcd-down", "etcd-no-quorum"), "test_etcd.py"),
     **dict.fromkeys(("external-etcd-unusable", "external-etcd-endpoint"), "test_external_etcd.py"),

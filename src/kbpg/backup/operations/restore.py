@@ -54,8 +54,8 @@ from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.host import BackgroundProcess
 from kbpg.local import load_host_script, parallel_map
 from kbpg.operations import patroni_pause
-from kbpg.operations.reinit import directory_timestamp
 from kbpg.resources.ownership import repair_service_file_owners
+from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, host_paths
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact

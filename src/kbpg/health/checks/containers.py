@@ -18,6 +18,7 @@ from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.container import Container, LoadedConfiguration
 from kbpg.resources.databases import Database, Extension, Role
 from kbpg.resources.files import DataDirectoryOwner, File
+from kbpg.resources.first_primary import FirstPrimary
 from kbpg.resources.identity import NotBlockedByPreRestoreData, RemovedFile
 from kbpg.resources.image import Images
 from kbpg.resources.live_restore import LiveRestore
@@ -304,6 +305,7 @@ CHECKED_ELSEWHERE: tuple[type[Resource], ...] = (
     DataDirectoryOwner,
     Docker,
     Extension,
+    FirstPrimary,
     Images,
     LiveRestore,
     LoadedConfiguration,
