@@ -1,0 +1,59 @@
+"""With two real primaries, the remedy that `diagnose` prints leads back to health and keeps the data of both."""
+
+from __future__ import annotations
+
+import json
+import shlex
+
+import pytest
+from tests.lab.conftest import DB, PROXIES
+from tests.lab.faults import psql
+from tests.lab.layouts import empty_hosts
+
+pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def cluster(lab):
+    with empty_hosts(lab, backup={"repositories": [{"type": "host"}], "restore_test_every": 0}) as found:
+        found.apply(timeout=900)
+        found.until(lambda: found.json("backup", "list")["backups"], 120, "the first backup")
+        yield found
+
+
+def insert(cluster, host, rows):
+    psql(cluster, host, "set synchronous_commit = local;" + "insert into split default values;" * rows)
+
+
+def rows_in_directory(cluster, host, path):
+    inside = f"/var/lib/postgresql/data/{path.rpartition('/')[2]}"
+    single = f"docker exec -i patroni postgres --single -D {inside} postgres"
+    return int(cluster.sh(host, f"echo 'select count(*) from split' | {single}").split('"')[1])  # noqa: S608
+
+
+@pytest.mark.parametrize("busier", ["older timeline", "without the lock"])
+def test_the_remedy_keeps_the_primary_that_has_written_more(cluster, busier):
+    cluster.await_streaming(60)
+    old = cluster.leader()
+    promoted = next(name for name in DB if name != old)
+    psql(cluster, old, "drop table if exists split; create table split ()")
+    cluster.json("pause")
+    psql(cluster, promoted, "select pg_promote()")
+    keep, other = (old, promoted) if busier == "older timeline" else (promoted, old)
+    insert(cluster, keep, 50)
+    insert(cluster, other, 3)
+    psql(cluster, other, "select pg_switch_wal()")
+
+    finding = cluster.findings()["two-leaders"]
+    assert "they diverged at " in finding["evidence"][0]
+    assert cluster.kbpg("resume").code != 0
+    ran = cluster.kbpg(*shlex.split(finding["remedy"])[3:], "--yes", "--json")
+    assert ran.code == 0, ran.output
+
+    cluster.assert_healthy()
+    assert cluster.leader() == keep
+    assert {psql(cluster, name, "select count(*) from split") for name in DB} == {"50"}
+    assert cluster.one(PROXIES[0], 6432, "select host(inet_server_addr())") == cluster.addresses[keep]
+    assert rows_in_directory(cluster, other, json.loads(ran.out)["kept"][other][0]) == 3
+    assert cluster.rest(keep)["timeline"] > 2  # the archive's newest timeline is not the abandoned one
+    cluster.json("backup", "check")
