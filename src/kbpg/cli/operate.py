@@ -39,9 +39,9 @@ from kbpg.operations.failover import (
     read_failover_state,
     why_not_fail_over,
 )
-from kbpg.operations.position import most_advanced_host
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
+from kbpg.resources.wal_position import most_advanced_host
 from kbpg.services.divergence import describe_divergence
 from kbpg.services.patroni import NodeStatus
 from kbpg.session import (

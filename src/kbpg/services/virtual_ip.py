@@ -10,6 +10,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotConnected, NotKnown, ShellFact
 from kbpg.hosts import sql
 from kbpg.hosts.host import Output, Reader
+from kbpg.hosts.sql import Login
 from kbpg.services.layout import KEEPALIVED
 
 CONNECT_TIMEOUT = 1.5
@@ -52,7 +53,7 @@ class ClientQueryFact(CallFact[str]):
     """Why a query from the host to PgBouncer at `address` fails, or "" if it works."""
 
     address: str
-    login: sql.Login
+    login: Login
     live = True
 
     def fetch(self, reader: Reader) -> str:

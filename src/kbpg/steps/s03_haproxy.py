@@ -10,8 +10,8 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Site, Stage, State
-from kbpg.errors import HostError, LockLost, NotConverged
+from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Site, Stage, StartFailed, State
+from kbpg.errors import HostError, LockLost
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory.model import Host
 from kbpg.inventory.rules import haproxy_memory_limit
@@ -218,7 +218,7 @@ def _validate_config(context: Context, site: Site, content: bytes) -> None:
     """Validate a new configuration with `haproxy -c` before the running HAProxy sees it.
 
     The check runs in the existing container if that is up to date, which saves 0.3 s, or else in a temporary
-    container without a network. Raises `NotConverged` with HAProxy's output.
+    container without a network. Raises `StartFailed` with HAProxy's output.
     """
     image, _ = proxy_images(context)
     running, spec = site.facts.get(PROXY_CONTAINERS).get(HAPROXY), _container_spec(context)
@@ -226,10 +226,10 @@ def _validate_config(context: Context, site: Site, content: bytes) -> None:
     files = f"--volume={host_paths(context).haproxy_dir}:/etc/haproxy:ro"
     apart = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, files, image.name]
     argv = ["docker", "exec", "--interactive", HAPROXY] if beside else apart
-    output = site.host.run([*argv, "haproxy", "-c", "-q", "-f", "/dev/stdin"], stdin=content, check=False)
+    output = site.host.run([*argv, "haproxy", "-c", "-f", "/dev/stdin"], stdin=content, check=False)
     if not output.ok:
         said = (output.stdout + output.stderr).strip().splitlines()[-8:]
-        raise NotConverged("HAProxy rejected the new configuration", detail=said)
+        raise StartFailed("HAProxy rejected the new configuration", detail=said)
 
 
 def _reload_command(context: Context, anyway: bool) -> list[str]:
@@ -242,7 +242,8 @@ def reload_haproxy_config(context: Context, site: Site) -> None:
 
     The old worker keeps its connections but stops checking servers (haproxy issue 3330), so PgBouncer connections
     must not stay on it. That applies to the local PgBouncer, and to any that came here while its HAProxy was down.
-    Raises `HostError`, also if the local PgBouncer fails to reconnect: once the marker is written, nothing would move
+    Raises `StartFailed` if HAProxy keeps its old worker.
+    Raises `HostError` if the local PgBouncer fails to reconnect: once the marker is written, nothing would move
     its connections. A failure on another proxy is only reported, since a proxy does not depend on the others.
     """
     ends = time.monotonic() + RELOAD_DEADLINE
@@ -251,11 +252,9 @@ def reload_haproxy_config(context: Context, site: Site) -> None:
         output = site.host.run(_reload_command(context, anyway=late), check=False, timeout=30.0)
         if "Success=1" in output.stdout:
             break
-        if late:
+        if late or "Success=0" in output.stdout:
             said = (output.stdout + output.stderr).strip().splitlines()[-8:]
-            raise HostError(
-                site.place, "could not reload HAProxy", detail=[*said, *read_log_tail(site, HAPROXY)]
-            )
+            raise StartFailed("could not reload HAProxy", detail=[*said, *read_log_tail(site, HAPROXY)])
         time.sleep(0.2)
     for name in context.proxy_names:
         if name in site.hosts and is_container_running(

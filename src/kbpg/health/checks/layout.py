@@ -73,7 +73,7 @@ def check_virtual_ip(snapshot: Snapshot) -> Iterable[Observation]:
         remedy = "check that the network delivers packets for this address: docs/virtual-ip.md"
         seen = f"{found[0]} has {address}, but {', '.join(failing)} cannot connect to it"
         yield Observation(CLUSTER, seen, remedy=remedy, about=(*found, *failing))
-    elif found and snapshot.facts.get_or_none(snapshot.ask.views.pooled, found[0]):
+    elif found and not snapshot.query_error(snapshot.ask.views.pooled, found[0]):
         # Only if the same query works on the proxy's own address: other checks report why it does not
         errors = {name: why for name, why in client_errors(context, snapshot.facts).items() if results[name]}
         if errors:

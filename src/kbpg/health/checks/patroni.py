@@ -8,6 +8,7 @@ from kbpg.engine.model import CLUSTER
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
 from kbpg.health.checks.containers import last_log_lines
 from kbpg.health.checks.remedies import acting_primaries, alter_system_settings, reset_parameter_remedy
+from kbpg.health.checks.startup import observe_start_failure
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
@@ -154,6 +155,9 @@ def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
                 severity=Severity.WARNING,
             )
             continue
+        if not node.paused and (failure := observe_start_failure(snapshot, host)):
+            yield failure
+            continue
         yield Observation(
             host,
             f"Patroni reports `{node.state}`"
@@ -202,7 +206,7 @@ PATRONI_CHECKS = (
         "this node's role is unknown, even to HAProxy, so it receives no clients and cannot take part in a failover",
         "docker logs --tail 50 patroni",
         check_patroni_responding,
-        explained_by=(*CONTAINER_FAULT, "raft-rebuild-unfinished", "data-unreadable"),
+        explained_by=(*CONTAINER_FAULT, "consensus-lost", "raft-rebuild-unfinished", "data-unreadable"),
     ),
     Check(
         "two-leaders",
@@ -222,6 +226,7 @@ PATRONI_CHECKS = (
         check_no_primary,
         explained_by=(
             *NODE_FAULT,
+            "consensus-lost",
             "raft-rebuild-unfinished",
             "raft-no-quorum",
             "etcd-no-quorum",
