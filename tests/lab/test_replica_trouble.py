@@ -52,10 +52,11 @@ def files_of_root(nodes, host):
     ("command", "path"), [("diagnose --repair", f"{BASE}/postgres/data"), ("apply-all", BASE)]
 )
 def test_owners_are_repaired(nodes, command, path):
-    hosts = (replicas(nodes)[0], *PROXIES[1:] * (path == BASE))
+    hosts = (replicas(nodes)[0], PROXIES[1])
     before = [files_of_root(nodes, host) for host in hosts]
     nodes.sh(hosts[0], "docker stop patroni")
-    nodes.everywhere(f"chown -R 0:0 {path}", hosts)
+    nodes.sh(hosts[0], f"chown -R 0:0 {path}")
+    nodes.sh(hosts[1], f"chown -R 0:0 {BASE}/backup/repository")
     run(nodes, *command.split())
     assert [files_of_root(nodes, host) for host in hosts] == before
     nodes.assert_healthy()

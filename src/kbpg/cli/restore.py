@@ -28,6 +28,7 @@ from kbpg.engine.context import Context, InitialData
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
+from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, read_context
 from kbpg.steps import ALL
 
@@ -137,6 +138,7 @@ def restore_cluster(
         missing = [host.name for host in site.context.inventory.hosts if host.name not in site.hosts]
         if missing and not (discard or part or database):
             raise Refused(f"cannot restore while {', '.join(missing)} is unreachable", hint="kbpg diagnose")
+        repair_service_file_owners(site)
         if discard:
             _discard_pre_restore_data(options, console, site)
         elif undo:

@@ -33,6 +33,7 @@ from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.snapshot import Snapshot, take_snapshot
 from kbpg.migration.health.checks import MIGRATION_CHECKS
 from kbpg.monitoring.health import alerts, exporters
+from kbpg.services.layout import PATRONI
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -240,6 +241,8 @@ def _can_explain(cause: Finding, finding: Finding) -> bool:
     """
     if cause.id == "certificate-expires":
         return cause.severity is Severity.CRITICAL
+    if (cause.id, finding.id) == ("data-permissions", "container-stopped"):
+        return finding.part == PATRONI
     if cause.id == "disk-full":
         return not cause.subject
     return cause.id not in CONTAINER_FAULT or not cause.part or finding.part in ("", cause.part)

@@ -244,6 +244,13 @@ def wrong_mode(world: World) -> None:
     world.log("db-2", "patroni", f'FATAL:  data directory "{PGDATA}" has invalid permissions')
 
 
+def test_the_owner_is_repaired_before_patroni_is_started() -> None:
+    world = World()
+    wrong_mode(world)
+    world.stop("db-2", "patroni", "exited")
+    assert world.diagnose().findings[0].id == "data-permissions"
+
+
 def wrong_mode_still_running(world: World) -> None:
     world.say("db-2", DataDirectoryFact(PGDATA, 999), DataDirectory("999:999", 0o755, ""))
 

@@ -149,7 +149,6 @@ def cut_over(site: Site, change: Cutover) -> CutoverResult:
     A state file stays on the db hosts until all is done, so the next kbpg command, from any machine, can finish the
     work. Raises `KbpgError`; then either the old primary continues, or the copy is already the primary.
     """
-    repair_service_file_owners(site)
     change = _prepare_copy_for_cutover(site, change)
     _pause_patroni_for_cutover(site, change)
     done = CutoverResult(change.to)

@@ -247,7 +247,8 @@ CONTAINER_CHECKS = (
         "it was stopped manually, or it exited and Docker did not restart it; it stays down until it is started",
         "{kbpg} apply-all --limit {host}",
         check_stopped_containers,
-        explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
+        # Patroni takes a data directory that it cannot reach for an empty one, so the owner is repaired first
+        explained_by=(*HOST_FAULT, "raft-rebuild-unfinished", "data-permissions"),
     ),
     Check(
         "container-restarting",

@@ -231,7 +231,7 @@ def check_data_directory_permissions(snapshot: Snapshot) -> Iterable[Observation
             host,
             f"{snapshot.paths.pgdata}: {'; '.join(found.lines)}",
             evidence,
-            f"{{kbpg}} step 01 --limit {host}",
+            f"{{kbpg}} {'step 01' if node else 'apply-all'} --limit {host}",
             severity=Severity.WARNING if works else Severity.CRITICAL,
             repair=Repair(
                 Action.OWN_DATA,
