@@ -29,6 +29,7 @@ from kbpg.inventory.document import validate_identifier
 from kbpg.inventory.edit import Edit, append_list_entry, prepare_edit
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
+from kbpg.records.keeper import OutdatedFiles
 from kbpg.secret import mask_json_strings
 from kbpg.services.connection_strings import FORMATS, Endpoint
 from kbpg.session import SessionRequirements, read_context
@@ -74,6 +75,9 @@ def add_application(options: Options, name: str, form: str) -> int:
             edit.write()
         try:
             context, report, left = _create_database_and_role(options, console, name)
+        except OutdatedFiles:
+            edit.restore()
+            raise
         except KbpgError:
             console.stop_spinner()
             console.log(_format_state_after_failure(edit, name, context))

@@ -10,7 +10,7 @@ from functools import cached_property
 from kbpg import __version__
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactsByHost, merge_facts
+from kbpg.engine.facts import Facts, FactsByHost, NotKnown, merge_facts
 from kbpg.engine.journal import run_metadata
 from kbpg.engine.model import CONTROLLER, Status
 from kbpg.errors import HostError, InputError, KbpgError, Refused, UsageError
@@ -29,6 +29,10 @@ UNPROTECTED_NOTICE = (
     "notice: set cluster.protect: true, so that an outdated inventory cannot remove hosts or backups "
     "(docs/teams.md)"
 )
+
+
+class OutdatedFiles(Refused):
+    """The controller's files are older than what was applied to the cluster."""
 
 
 def applied_facts(context: Context) -> FactsByHost:
@@ -79,7 +83,7 @@ class Records:
         found = outdated.superseded_secrets(self._context, self.record, self._facts)
         if not found:
             return None
-        return Refused(
+        return OutdatedFiles(
             f"the credentials in {self._inventory.credentials_path.parent} are superseded",
             detail=list(found.values()),
             hint="get the current files, for example with git pull (docs/teams.md); to return to these on purpose: "
@@ -103,7 +107,7 @@ class Records:
             advice = "have it finished there with kbpg credentials rotate --resume, and get the current files"
         if not lines:
             return None
-        return Refused(
+        return OutdatedFiles(
             f"{self._inventory.path} is outdated: applying it would revert changes made from elsewhere",
             detail=lines,
             hint=f"{advice}; to revert them on purpose: {self._command('apply-all', '--allow-revert')}",
@@ -132,12 +136,25 @@ class Records:
                 f"{self._inventory.path} has placeholders from kbpg inventory pull: {', '.join(keys)}",
                 hint="fill in their values, which the hosts do not record",
             )
+        if not self._serials:
+            self._require_absent()
+        if deliberate := [str(each) for each in self.reverts if each.deliberate]:
+            self.warn(KbpgError("this reverts changes made from elsewhere", detail=deliberate))
         if self.stale is None or self._options.allow_revert:
             return
         if not self.protected:
             self.warn(self.stale)
         elif self._options.yes or not self._confirm(self.stale, "revert them?"):
             raise self.stale
+
+    def _require_absent(self) -> None:
+        """A record that could not be read must not pass for an unprotected cluster."""
+        for name in self._opening.hosts:
+            try:
+                self._facts.get(APPLIED_STATE.fact(self._context), name)
+            except NotKnown as error:
+                if not self._context.limit or name in self._context.limit:
+                    raise HostError(name, error.reason) from error
 
     def confirm_guarded(self, changes: Sequence[str]) -> bool:
         """Raise `Refused` if these changes need a confirmation and get none. Return whether one was given."""

@@ -155,14 +155,15 @@ def find_reverts(record: AppliedRecord, settings: Settings, checkout: Checkout) 
             max((at + 1 for at, each in enumerate(recorded) if each != recorded[-1]), default=0)
         ]
         was_seen = source.number <= seen and not is_behind(source.origin.commit)
-        if was_seen and source.origin.checkout == checkout.id:
+        if was_seen and (source.origin.checkout == checkout.id or value not in recorded):
             continue
         committed = [each.get(key) for each in history()]
         # A value that went back and forth must have done so in git too, or the checkout is from an earlier turn
         in_git = recorded[-1] in committed and (
             _count_changes(committed, value, recorded[-1]) >= _count_changes(recorded, value, recorded[-1])
         )
-        if value not in recorded and (in_git or was_seen or not checkout.has_full_history):
+        predates_record = (key, value) == ("cluster.protect", None)
+        if value not in recorded and (in_git or not (checkout.has_full_history or predates_record)):
             continue  # a new value
         # Git knows better than the marker, which also survives `git stash` and a change of branch
         edited_here = was_seen and not checkout.is_committed

@@ -142,9 +142,10 @@ def test_superseded_password_is_refused_before_any_change(alice, hosts):
         "credentials rotate app",
         "destroy",
     )
-    for command in (*changing, "plan", "status"):
+    for command in (*changing, "app shop", "plan", "status"):
         assert "POSTGRES_APP_PASS was replaced by" in alice.kbpg(f"{command} --yes", 1)
     assert commands(hosts) == before
+    alice.git("diff --exit-code")
     alice.kbpg(printed_command(alice.kbpg("apply-all --allow-revert", 1)))
     alice.kbpg("apply-all")
 
@@ -305,6 +306,14 @@ def test_old_commit_in_the_same_directory_is_outdated(alice, bob):
     alice.kbpg("apply-all --yes", 1)
 
 
+def test_inventory_from_before_the_record_is_outdated(alice, hosts):
+    old = alice.clone("old", "--depth 1")
+    for host in hosts.values():
+        del host.files[RECORD]
+    alice.publish(cluster=PROTECTED)
+    assert "is outdated" in old.kbpg("apply-all --yes", 1)
+
+
 def test_edit_by_a_command_is_recorded(alice, bob):
     with session.open_session(Options(chosen=alice.inventory), "config set", session.CHANGE_ALL_HOSTS):
         alice.edit(failover="tolerant")
@@ -347,6 +356,11 @@ def test_newest_copy_counts_and_replaces_the_others(alice, bob, hosts, world):
     bob.kbpg("apply-all --yes", 1)
     alice.kbpg("apply-all")
     assert len({host.files[RECORD].content for host in hosts.values()}) == 1
+
+
+def test_unreadable_record_does_not_count_as_absent(alice, hosts):
+    hosts["db-1"].answers[FileFact] = lambda host, fact: Output(1, "", "Input/output error")
+    assert RECORD in alice.kbpg("apply-all", 1)
 
 
 def test_newer_format_is_refused(alice, hosts):

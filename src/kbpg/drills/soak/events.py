@@ -11,7 +11,7 @@ from psycopg.sql import SQL
 
 from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import host_faults
-from kbpg.drills.soak import checks, cluster, inventory_changes, logical_slot, outdated_files
+from kbpg.drills.soak import checks, cluster, inventory_changes, logical_slot, outdated_files, store_loss
 from kbpg.drills.soak.ledger import Cutover, format_timestamp
 from kbpg.drills.soak.state import Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
@@ -264,6 +264,13 @@ EVENTS = (
         needs_healthy=True,
         needs_repository=True,
         unavailable=outdated_files.skip_reason,
+    ),
+    Event(
+        "store-loss",
+        store_loss.lose_store,
+        needs_healthy=True,
+        needs_repository=True,
+        unavailable=store_loss.skip_reason,
     ),
     Event(
         "logical-slot",
