@@ -6,6 +6,7 @@ import time
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import datetime
+from itertools import pairwise
 from math import inf
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -156,14 +157,18 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
     assert (len(result["events"]), len(result["restores"])) == (60, 30)
     assert result["restores"][0]["detail"] == f"latest: {len(cluster.rows)} rows"
     assert result["acknowledged"] == len(cluster.history)
-    assert (set(cluster.applied[::2]), set(cluster.applied[1::2])) == (
-        {("etcd", 3), ("raft", 1)},
-        {"original"},
-    )
+    changes = {pair for pair in pairwise(cluster.applied) if pair[0] != "original"}
+    assert changes == {(("etcd", 3), "original"), (("raft", 1), "original")}
     assert not (tmp_path / COPY_NAME).exists()
     refusals = {(each["detail"], each["degraded"]) for each in result["events"] if each["outcome"] != "ok"}
     assert refusals == {("error: not now", "the repository is down")}
     assert (cluster.dropped, cluster.kept, undo.read_state_file(tmp_path / ".kbpg")) == (True, None, None)
+
+
+def test_accepting_outdated_files_fails_the_test(cluster, capsys, tmp_path):
+    (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb, protect: true}}\n{BACKUP}{HOSTS}")
+    assert soak("--events", str(sum(event.count for event in EVENTS))) == 1
+    assert "accepted outdated files" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
