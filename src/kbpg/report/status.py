@@ -57,7 +57,7 @@ def describe_outage_advice(status: ClusterStatus) -> str:
     if status.accepts_writes:
         return ""
     if status.leader is None and any(member.is_primary for member in status.members):
-        return "Writes may go to more than one primary. Run kbpg diagnose to find out which is wrong."
+        return "More than one node is a primary. Run kbpg diagnose to compare them."
     if all([member.problem for member in status.members] + [proxy.problem for proxy in status.proxies]):
         return "All hosts are unreachable. Check the network of the machine that runs kbpg first."
     if all(proxy.routes_to is None for proxy in status.proxies):

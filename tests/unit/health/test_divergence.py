@@ -15,11 +15,11 @@ def branch(timeline: int, lsn: int, history: str = "", xid: int = 700) -> Branch
 
 def diagnose(first: Branch | None, second: Branch) -> Finding:
     world = World()
-    world.change("db-3", world.ask.node, role="primary", receiving=False, paused=True)
+    world.change("db-3", world.ask.node, role="primary", receiving=False)
     fact = BranchFact(world.context.superuser_login())
     world.say("db-1", fact, first)
     world.say("db-3", fact, second)
-    (finding,) = (each for each in world.diagnose().findings if each.id in ("two-leaders", "patroni-paused"))
+    (finding,) = world.diagnose().findings_with_ids("two-leaders")
     return finding
 
 

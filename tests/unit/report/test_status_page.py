@@ -61,7 +61,7 @@ LONE = replace(GONE, raft=ConsensusSummary(None, False, 5, 3, 1))
         (replace(GONE, proxies=(proxy(1), proxy(2))), "HAProxy still sends writes to db-master-01"),
         (replace(GONE, proxies=(LATE, LATE)), "hosts may just be slow"),
         (ALL["nothing-answers"][0], "All hosts are unreachable"),
-        (ALL["two-leaders"][0], "Writes may go to more than one primary"),
+        (ALL["two-leaders"][0], "More than one node is a primary"),
         (ALL["still-read-only"][0], "Writes are unavailable. If this persists"),
     ],
 )

@@ -53,7 +53,7 @@ class World:
         self.step = Step(3, "haproxy", "", lambda _: [Stage("nodes", items)])
 
     def _docker(self, host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
-        if list(argv[-5:]) == ["haproxy", "-c", "-q", "-f", "/dev/stdin"]:
+        if list(argv[-4:]) == ["haproxy", "-c", "-f", "/dev/stdin"]:
             self.checked.append(stdin)
             return Output(1, "", self.refuses) if self.refuses else Output(0, "")
         if argv[0] == "exec":

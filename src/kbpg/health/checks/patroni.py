@@ -311,6 +311,7 @@ def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
         CLUSTER,
         "Patroni is paused",
         (f"reported by {', '.join(nodes)}", *([unconfirmed] if asked else [])),
+        "resolve the split brain first; its remedy ends the pause" if two else "",
         why="two nodes are accepting writes; on resume, Patroni rewinds one and discards its unreplicated writes"
         if two
         else "",
@@ -390,7 +391,7 @@ SETTINGS_CHECKS = (
         "there is no automatic failover: if the primary fails, writes stop until an operator intervenes",
         "{kbpg} resume",
         check_maintenance_mode,
-        explained_by=("restore-unfinished", "two-leaders"),
+        explained_by=("restore-unfinished",),
     ),
     Check(
         "setting-overridden",
