@@ -75,7 +75,7 @@ def test_maintenance_mode_is_not_ended_while_there_are_two_primaries() -> None:
     two_leaders(world)
     assert one(world, "patroni-paused").repair is None
     assert "rewinds" in one(world, "patroni-paused").why
-    assert "save them first" in one(world, "two-leaders").evidence[-1]
+    assert "do not restart or resume" in one(world, "two-leaders").evidence[-1]
 
 
 def test_remedy_for_no_primary_in_maintenance_mode_is_resume() -> None:
