@@ -36,7 +36,7 @@ def run(cluster, *words, code=0):
 
 def set_huge_pages_without_restart(cluster):
     """Leave what a kbpg does that is killed after it has changed the dynamic configuration."""
-    cluster.sh(cluster.db[0], "docker exec patroni patronictl edit-config --force -p huge_pages=on")
+    cluster.sh(cluster.db[0], "docker exec patroni patronictl edit-config -q --force -p huge_pages=on")
     cluster.until(
         lambda: all(cluster.rest(h).get("pending_restart") for h in cluster.db), 30, "pending restarts"
     )
@@ -87,7 +87,8 @@ class AnyLayout:
 
 class TestFiveHosts(AnyLayout):
     @pytest.fixture(scope="class")
-    def nodes(self, lab):
+    @classmethod
+    def nodes(cls, lab):
         with empty_hosts(lab) as cluster:
             cluster.apply()
             yield cluster
@@ -145,7 +146,7 @@ class TestFiveHosts(AnyLayout):
 
     def test_value_that_prevents_logins_is_removed(self, nodes):
         nodes.sh(
-            DB[0], "docker exec patroni patronictl edit-config --force -p session_preload_libraries=nope"
+            DB[0], "docker exec patroni patronictl edit-config -q --force -p session_preload_libraries=nope"
         )
         login = "docker exec patroni psql -U kb_admin -h /run/postgresql postgres -c 'select' || true"
         nodes.until(lambda: not any(nodes.everywhere(login, DB).values()), 30, "logins fail")
@@ -166,7 +167,8 @@ class TestFiveHosts(AnyLayout):
 
 class TestOneHost(AnyLayout):
     @pytest.fixture(scope="class")
-    def nodes(self, lab):
+    @classmethod
+    def nodes(cls, lab):
         with empty_hosts(lab, ports={"postgresql": 5434}) as cluster:
             cluster.list_hosts(HOSTS[:1], HOSTS[:1])
             cluster.sh(HOSTS[0], f"install -d -o 999 -g 999 {MOUNT}")

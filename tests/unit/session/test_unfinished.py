@@ -72,6 +72,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
         return dict(hosts), {}
 
     monkeypatch.setattr(session_module, "connect_all", connect_all)
+    monkeypatch.setattr(restore, "repair_service_file_owners", lambda site: None)
     monkeypatch.setattr(
         host_faults, "power_on_hosts", lambda context, controller, *names: found.order.append(f"on {names}")
     )
