@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import shlex
 import signal
 import subprocess
@@ -16,7 +15,7 @@ from typing import Any
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused
 from kbpg.inventory.model import Inventory
-from kbpg.prompts import SUDO_PASSWORD_VARIABLE
+from kbpg.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 
 PROGRAM = (sys.executable, "-m", "kbpg")
 TIMEOUT = 900.0
@@ -33,7 +32,7 @@ class Commands:
         self._argv = [*PROGRAM, "--inventory", str(options.inventory_path), "--json", "--yes"]
         self._argv += ["--verbose"] * options.verbose
         self._argv += ["--accept-new-host-keys"] * options.accept_new_host_keys
-        self._environment = dict(os.environ)
+        self._environment = subprocess_environment()
         user = inventory.ssh_settings_for(inventory.db[0]).user or ""
         if password := options.passwords.given or options.passwords.accepted_password(user):
             self._environment[SUDO_PASSWORD_VARIABLE] = password.reveal()
