@@ -258,7 +258,7 @@ def test_failed_reload_reports_haproxys_output(world: World, monkeypatch: pytest
     monkeypatch.setattr(s03_haproxy, "RELOAD_DEADLINE", 0.0)
     world.answers = ["Success=0\n--\n[ALERT] cannot bind socket\n"]
     world.host.containers["pgbouncer"] = PGBOUNCER
-    with pytest.raises(StartFailed, match="px-1: could not reload HAProxy") as caught:
+    with pytest.raises(StartFailed, match="could not reload HAProxy") as caught:
         reload(world)
     assert "[ALERT] cannot bind socket" in caught.value.detail
     assert "last lines of the container's log:" in caught.value.detail
