@@ -36,7 +36,7 @@ def run(cluster, *words, code=0):
 
 def set_huge_pages_without_restart(cluster):
     """Leave what a kbpg does that is killed after it has changed the dynamic configuration."""
-    cluster.sh(cluster.db[0], "docker exec patroni patronictl edit-config -q --force -p huge_pages=on")
+    cluster.sh(cluster.db[0], "docker exec patroni patronictl edit-config -q --force -p huge_pages=\\'on\\'")
     cluster.until(
         lambda: all(cluster.rest(h).get("pending_restart") for h in cluster.db), 30, "pending restarts"
     )

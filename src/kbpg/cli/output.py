@@ -11,7 +11,7 @@ from typing import Any
 from kbpg.cli.console import Console, Line, Style, align_columns
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
-from kbpg.engine.model import Impact, Stage, Status, Step
+from kbpg.engine.model import Impact, Stage, StartFailed, Status, Step
 from kbpg.errors import HostError, WriteOutage
 from kbpg.local import format_kbpg_command
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
@@ -226,11 +226,13 @@ def format_failure_report(report: Report) -> list[Line]:
 
 
 def _hint_after_failure(report: Report) -> str:
-    outages = [
-        o.error for o in report.outcomes_with_status(Status.FAILED) if isinstance(o.error, WriteOutage)
+    rolled_back = [
+        o.error
+        for o in report.outcomes_with_status(Status.FAILED)
+        if isinstance(o.error, (WriteOutage, StartFailed))
     ]
-    if outages:
-        return outages[0].hint or "kbpg diagnose"
+    if rolled_back:
+        return rolled_back[0].hint or "kbpg diagnose"
     if report.outcomes_with_status(Status.CHANGED):
         return "completed changes are kept; run the same command again to continue"
     return "nothing was changed; fix the cause and run the same command again"

@@ -12,7 +12,7 @@ from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.patroni_change import OutcomeUnknown, request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import MIN_CLONE_RATE
-from kbpg.cluster.startup import read_startup_error, start_failure
+from kbpg.cluster.startup import raise_if_start_keeps_failing, read_startup_error, start_failure
 from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import POLL_INTERVAL, Site
@@ -186,6 +186,7 @@ def restart_primary_in_place(
         site, site.place, f"restart of PostgreSQL on {site.place}", pause_options, stays=True
     ) as clients:
         restart()
+        _await_start(site, clients.since + pause_time_limit(site.context) - time.monotonic())
         search = ProxyWriteProbe(site, site.place, clients.resume_clients)
         late = search.wait_for_writes(list(clients.each), clients.since + pause_time_limit(site.context))
         site.say(
@@ -195,6 +196,15 @@ def restart_primary_in_place(
     for name, problem in problems.items():
         site.say(f"{name}: {problem}")
     return problems
+
+
+def _await_start(site: Site, seconds: float) -> None:
+    """Wait for PostgreSQL in a new container. Raises `StartFailed`, so that clients do not wait in vain."""
+    node = NodeFact(site.context.inventory.ports.patroni)
+    for _ in site.poll(seconds, each=[site.place]):
+        if (status := site.refresh_facts({site.place: [node]}).get_or_none(node)) and status.is_running:
+            return
+        raise_if_start_keeps_failing(site)
 
 
 def _estimate_replay_seconds(site: Site) -> int:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import shlex
+from collections.abc import Mapping
 
-from kbpg.engine.model import CLUSTER
+from kbpg.engine.model import CLUSTER, Change
 from kbpg.health.check import Observation
 from kbpg.health.finding import Action, Repair
 from kbpg.health.snapshot import Snapshot
@@ -26,13 +27,19 @@ def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
     if not error:
         return None
     remedy, repair = f"{{kbpg}} logs {host} patroni", None
-    if any(snapshot.drifted_resources(StartupParameters)):
+    names = _suspected_parameters(snapshot, " ".join(error).lower())
+    changes = [found.change for _, found in snapshot.drifted_resources(StartupParameters) if found.change]
+    if any(not names or {*names} & {*change.changed_keys()} or _removes_any(change) for change in changes):
         remedy = "{kbpg} apply-all"
         will, risk = "set the inventory's parameters", "the other nodes may be restarted, one at a time"
         repair = Repair(Action.APPLY_STEP, CLUSTER, will, risk, {"step": "02"})
-    elif names := _suspected_parameters(snapshot, " ".join(error).lower()):
+    elif names:
         remedy = "{kbpg} config set " + " ".join(f"--unset {shlex.quote(name)}" for name in names)
     return Observation(host, f"PostgreSQL does not start: {error[0]}", tuple(error), remedy, repair=repair)
+
+
+def _removes_any(change: Change) -> bool:
+    return isinstance(change.want, Mapping) and any(name not in change.want for name in change.changed_keys())
 
 
 def _suspected_parameters(snapshot: Snapshot, error: str) -> list[str]:
