@@ -29,8 +29,12 @@ local function claimants()
     return found
 end
 
-core.register_fetches("has_primary", function()
-    return next(claimants()) and 1 or 0
+core.register_fetches("primaries", function()
+    local count = 0
+    for _ in pairs(claimants()) do
+        count = count + 1
+    end
+    return count
 end)
 
 -- Close a node's sessions as soon as another claims to be the primary. After a reload, old_worker.lua does that.
