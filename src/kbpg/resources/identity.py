@@ -14,7 +14,7 @@ from typing import Any
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Resource, Site, Want
-from kbpg.errors import Refused
+from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import Inventory
 from kbpg.services.data_directory import DataFact, Ownership, ownership_record_path, parse_json_object
 from kbpg.services.files import FileFact
@@ -130,6 +130,9 @@ class RemovedFile(Resource):
 
 
 NOT_RECORDED = "not recorded"
+NOT_REPORTED = "not reported by the primary yet"
+BOOTSTRAP_TIMEOUT = 180.0
+"""Seconds for Patroni to finish its bootstrap once PostgreSQL accepts writes."""
 
 
 def is_adoption_in_progress(record: Mapping[str, Any]) -> bool:
@@ -242,9 +245,7 @@ class RecordedSystemIdentifier(ClusterRecord):
 
     def want(self, facts: Facts) -> Want:
         leader = primary_from_facts(facts, self._node, self._hosts)
-        identifier = facts.get(self._node, leader).system_identifier
-        if not identifier:
-            raise NotKnown(f"{leader} does not report its system identifier yet")
+        identifier = facts.get(self._node, leader).system_identifier or NOT_REPORTED
         return {"system_identifier": identifier, "ports": _format_ports(self._ports)}
 
     def have(self, facts: Facts) -> Want:
@@ -259,7 +260,10 @@ class RecordedSystemIdentifier(ClusterRecord):
         """Add what is missing. Raises `Refused` if a different identifier or port is recorded."""
         assert isinstance(change.have, Mapping)  # noqa: S101 (`have` above)
         assert isinstance(change.want, Mapping)  # noqa: S101 (`want` above)
-        if change.have["system_identifier"] not in (NOT_RECORDED, change.want["system_identifier"]):
+        identifier = str(change.want["system_identifier"])
+        if identifier == NOT_REPORTED:
+            identifier = self._await_identifier(site)
+        if change.have["system_identifier"] not in (NOT_RECORDED, identifier):
             raise Refused(
                 f"the data on this host belongs to another cluster: {'; '.join(change.diff_lines())}"
             )
@@ -267,7 +271,16 @@ class RecordedSystemIdentifier(ClusterRecord):
             raise Refused(
                 f"ports cannot be changed after the cluster is created: {'; '.join(change.diff_lines())}"
             )
-        self._write_record(site, str(change.want["system_identifier"]))
+        self._write_record(site, identifier)
+
+    def _await_identifier(self, site: Site) -> str:
+        """Patroni reports none during its bootstrap. Without replicas, no earlier stage waits for that to end."""
+        primary = primary_from_facts(site.facts, self._node, self._hosts)
+        for _ in site.poll(BOOTSTRAP_TIMEOUT, each=[primary]):
+            node = site.refresh_facts({primary: (self._node,)}).get_or_none(self._node, primary)
+            if node and node.is_running and node.system_identifier:
+                return node.system_identifier
+        raise NotConverged(f"{primary} does not report its system identifier", hint="kbpg diagnose")
 
 
 def _format_ports(ports: Mapping[str, object]) -> str:

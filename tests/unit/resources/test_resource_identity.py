@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import Mock
 
 import pytest
 from tests.worlds.fake_docker import with_docker
@@ -147,16 +148,19 @@ def test_another_identifier_is_refused_and_not_touched() -> None:
     assert on.journal == []
 
 
-@pytest.mark.parametrize(
-    ("leader", "identifier", "why"),
-    [(None, MINE, "there is no primary"), ("db-1", "", "db-1 does not report its system identifier yet")],
-)
-def test_identifier_is_unknown_until_a_primary_reports_it(
-    leader: str | None, identifier: str, why: str
-) -> None:
-    facts, _ = identified(None, leader=leader, identifier=identifier)
-    with pytest.raises(NotKnown, match=why):
+def test_identifier_is_unknown_without_a_primary() -> None:
+    facts, _ = identified(None, leader=None)
+    with pytest.raises(NotKnown, match="there is no primary"):
         RecordedSystemIdentifier(CONTEXT, NODE).want(facts)
+
+
+def test_identifier_is_recorded_once_the_bootstrap_has_finished() -> None:
+    (facts, on), later = identified(None, identifier=""), identified(None)[0]
+    resource = RecordedSystemIdentifier(CONTEXT, NODE)
+    waiting = Mock(facts=facts, host=on, refresh_facts=Mock(side_effect=[facts, later]))
+    waiting.poll.return_value = range(2)
+    resource.fix(waiting, compare(Placed("db-2", resource), facts).change)
+    assert kept(on)["system_identifier"] == MINE
 
 
 def test_required_facts_are_the_local_record_and_every_node() -> None:
