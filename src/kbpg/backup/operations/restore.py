@@ -221,6 +221,9 @@ def _clean_up_abandoned_copy(site: Site, change: Cutover) -> None:
         if location == "led":  # Patroni has rewound the copy, which follows the original data now
             call_agent(host, "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
         elif location != "beside":
+            if location == "instead" and change.name == COPY:
+                # Patroni hangs if it is stopped while it starts, and this data needs no clean shutdown
+                host.run(["docker", "stop", "--time", "5", PATRONI], check=False)
             run_agent_with_patroni_stopped(site, change.to, "give-back", change.name, change.stamp)
         host.run(["docker", "start", PATRONI])
         if change.name == COPY:
