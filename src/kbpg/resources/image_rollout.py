@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.startup import require_startable
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Site, Want
@@ -128,4 +129,8 @@ class NoObsoleteLibraries(DynamicConfig):
             raise Refused(
                 f"could not list the installed extensions: {error.reason}", hint="kbpg diagnose"
             ) from error
+        containers = site.refresh_facts({primary: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, primary) or {}
+        labels = containers.get(PATRONI, {}).get("Config", {}).get("Labels") or {}
+        if labels.get(LABEL_INPUTS) == self._image.inputs:  # no new image will bring a missing library
+            require_startable(site, [primary], {PRELOAD_SETTING: preload_setting(self._context.inventory)})
         super().fix(site, change)
