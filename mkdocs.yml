@@ -33,6 +33,7 @@ nav:
       - restore.md
       - monitoring.md
       - drills.md
+      - teams.md
       - credentials.md
       - tls.md
       - firewall.md

@@ -9,7 +9,7 @@ from kbpg.credentials.file import complete_credentials
 from kbpg.credentials.file import load as load_credentials
 from kbpg.inventory.load import load
 from kbpg.lab.lab import running_addresses
-from kbpg.steps.images import patroni_image_name
+from kbpg.services.layout import patroni_image_name
 
 IMAGE = patroni_image_name(16)
 """It has pgbench, and is on this machine after an apply-all."""

@@ -13,7 +13,8 @@ from collections.abc import Iterator, Mapping
 from tests.worlds.small_cluster import context
 
 from kbpg.lab.images import configured_ca_bundle
-from kbpg.steps.images import PROMETHEUS_IMAGE, patroni_image_name, prometheus_image
+from kbpg.services.layout import patroni_image_name
+from kbpg.steps.images import PROMETHEUS_IMAGE, prometheus_image
 
 PATRONI_IMAGE = patroni_image_name(16)
 OWNER = 999

@@ -27,7 +27,7 @@ from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespace
 from kbpg.resources.container import read_log_tail
 from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
-from kbpg.services.files import directory_timestamp as directory_timestamp
+from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, streaming_replicas
 from kbpg.services.raft import require_no_unfinished_rebuild

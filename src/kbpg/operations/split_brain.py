@@ -16,10 +16,11 @@ from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.local import load_host_script
 from kbpg.operations import patroni_pause
-from kbpg.operations.reinit import await_streaming, directory_timestamp
+from kbpg.operations.reinit import await_streaming
 from kbpg.operations.tablespaces import clear_tablespaces, read_tablespace_locations
 from kbpg.resources.container import read_log_tail
 from kbpg.services.divergence import Branch, BranchFact
+from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, streaming_replicas
 

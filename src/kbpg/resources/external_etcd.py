@@ -91,7 +91,7 @@ class ExternalEtcdKeys(_Requirement):
             return None
         nodes = {name: node for name in names if (node := facts.get_or_none(self._node, name))}
         primaries = {node.name or name for name, node in nodes.items() if node.is_primary}
-        running = primaries or {node.name or name for name, node in nodes.items() if not view.has_keys}
+        running = primaries or {each.name or name for name, each in nodes.items() if not view.has_keys}
         if running and not running & view.nodes.keys():
             return (
                 f"Patroni on {', '.join(sorted(running))} is not registered in this etcd",

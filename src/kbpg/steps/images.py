@@ -14,7 +14,7 @@ from kbpg.errors import CredentialsError
 from kbpg.inventory.model import Inventory
 from kbpg.local import EncodingError
 from kbpg.resources.image import ImageSpec
-from kbpg.services.layout import patroni_image_name as patroni_image_name
+from kbpg.services.layout import patroni_image_name
 from kbpg.services.templates import render, templates_directory
 
 HAPROXY_IMAGE = "kbpg-haproxy:latest"

@@ -27,7 +27,8 @@ from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.operations.reinit import directory_timestamp, start_container
+from kbpg.operations.reinit import start_container
+from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
