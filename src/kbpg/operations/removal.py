@@ -79,6 +79,7 @@ from kbpg.services.layout import (
     REPLICATION_USER,
     SHUTDOWN_UNIT,
     host_paths,
+    patroni_image_name,
 )
 from kbpg.services.patroni import NodeFact
 from kbpg.services.saved_logs import remove_retired_containers
@@ -87,7 +88,6 @@ from kbpg.steps.images import (
     etcd_image,
     exporters_image,
     keepalived_image,
-    patroni_image_name,
     prometheus_image,
     proxy_images,
 )

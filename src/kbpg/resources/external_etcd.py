@@ -91,10 +91,10 @@ class ExternalEtcdKeys(_Requirement):
             return None
         nodes = {name: node for name in names if (node := facts.get_or_none(self._node, name))}
         primaries = {node.name or name for name, node in nodes.items() if node.is_primary}
-        running = primaries or {each.name or name for name, each in nodes.items() if not view.has_keys}
-        if running and not running & view.nodes.keys():
+        clients = primaries or {each.name or name for name, each in nodes.items() if not view.has_keys}
+        if clients and not clients & view.nodes.keys():
             return (
-                f"Patroni on {', '.join(sorted(running))} is not registered in this etcd",
+                f"Patroni on {', '.join(sorted(clients))} is not registered in this etcd",
                 "restore external_etcd.endpoints; to move to another etcd, first migrate to consensus: etcd; if the "
                 "old one is lost, run docker stop patroni on all db hosts, then kbpg apply-all",
             )

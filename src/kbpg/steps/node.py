@@ -109,11 +109,16 @@ def cluster_healthy_probe(context: Context) -> Probe:
     names, left = context.db_names, context.db_names_outside_limit
     node = NodeFact(context.inventory.ports.patroni)
 
+    def is_following(facts: Facts, name: str, leader: str) -> bool:
+        """A replica that still streams an earlier timeline is about to stop for the switch."""
+        status = facts.get_or_none(node, name)
+        return bool(status and status.receiving and status.timeline >= facts.get(node, leader).timeline)
+
     def replicas_not_streaming(facts: Facts) -> list[str]:
         """Return the replicas that are not streaming. Raises `NotKnown`."""
         leader = patroni.primary_from_facts(facts, node, names)
         streaming = patroni.streaming_replicas(facts, node, leader, names)
-        receiving = [name for name in names if name in left or patroni.is_receiving_wal(facts, node, name)]
+        receiving = [name for name in names if name in left or is_following(facts, name, leader)]
         return [name for name in names if name != leader and not (name in streaming and name in receiving)]
 
     def read_state(facts: Facts) -> State:
