@@ -91,6 +91,12 @@ class Diagnosis:
         return self._cluster.kbpg("diagnose").output
 
 
+def raise_etcd_term(cluster):
+    """Hold some elections, so that a new etcd has a lower term."""
+    for member in cluster.sh(cluster.db[0], "docker exec etcd etcdctl member list").splitlines() * 2:
+        cluster.everywhere(f"docker exec etcd etcdctl move-leader {member.split(',')[0]} || true", cluster.db)
+
+
 def power(verb, host):
     """`verb` is kill or start."""
     subprocess.run(["docker", verb, f"kbpg-{host}"], check=True, capture_output=True)

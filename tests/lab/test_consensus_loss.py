@@ -10,7 +10,7 @@ import subprocess
 import pytest
 from tests.lab.conftest import DB, PROXIES
 from tests.lab.every_node import direct_access, writing_directly
-from tests.lab.layouts import empty_hosts, power
+from tests.lab.layouts import empty_hosts, power, raise_etcd_term
 
 pytestmark = [pytest.mark.lab, pytest.mark.faults]
 
@@ -97,8 +97,7 @@ def test_apply_all_keeps_the_primary_in_failsafe_mode(cluster):
     if cluster.settings["consensus"] == "raft":
         pytest.skip("Raft cannot lose its log while Patroni runs")
     primary, _, behind = roles(cluster)
-    for member in cluster.sh(primary, "docker exec etcd etcdctl member list").splitlines():  # raises the term
-        cluster.everywhere(f"docker exec etcd etcdctl move-leader {member.split(',')[0]} || true", DB)
+    raise_etcd_term(cluster)
     with writing_directly(cluster) as await_writes:
         cluster.sh(behind, "docker stop patroni")
         cluster.until(lambda: behind not in cluster.rest(primary, "/failsafe"), 30, "the replica has left")

@@ -95,14 +95,13 @@ def test_the_primary_and_a_dead_host_are_removed(cluster):
     assert cluster.addresses[D] not in cluster.sh(A, "cat /opt/keybuzz/haproxy/haproxy.cfg")
 
 
-def test_a_removed_host_that_returns_is_removed_again(cluster):
+def test_a_removed_host_that_returns_is_harmless(cluster):
     cluster.set("prepare", firewall="off")  # it would keep the host out
     cluster.apply()
     power("start", E)
-    cluster.until(lambda: "raft-ghost" in cluster.findings(), 90, "the host has joined Raft")
-    plan, seen = change_layout(cluster, [A, B, C], [A, B, C])
-    assert (removals(plan), seen.errors) == ({E: "restart"}, ())
-    assert cluster.containers(E) == set()
+    log = "docker logs --tail 5 patroni 2>&1"
+    cluster.until(lambda: "not joining" in cluster.sh(E, log, check=False), 90, "the host stays out of Raft")
+    cluster.assert_healthy()
 
 
 def test_a_live_majority_is_not_replaced_at_once(cluster):

@@ -183,6 +183,7 @@ def rows(name: str, answer: object) -> Callable[[Answers], object]:
 only_one = (StreamingReplica("db-2", "streaming", "quorum"), StreamingReplica("db-3", "catchup", "async"))
 WRONG: list[tuple[int, str, Callable[[Answers], object], str]] = [
     (2, "1 leader, 2 streaming", become("db-1", replicas=only_one), "streaming: 1 → 2"),
+    (2, "1 leader, 2 streaming", become("db-2", timeline=2), "streaming: 1 → 2"),
     # The primary still lists the connection of a replica that has vanished, or has been started anew
     (2, "1 leader, 2 streaming", lambda answers: answers.pop("db-3"), "streaming: 1 → 2"),
     (2, "1 leader, 2 streaming", become("db-3", receiving=False), "streaming: 1 → 2"),
