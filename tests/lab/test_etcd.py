@@ -75,6 +75,13 @@ def test_the_certificate_of_a_proxy_is_rejected(cluster, port):
     assert ["etcdserver" in each for each in responses] == [True, False]
 
 
+def test_a_token_from_a_former_etcd_is_rejected_instead_of_hanging(cluster):
+    tls, url = "/opt/keybuzz/etcd/tls", f"https://{cluster.addresses[DB[0]]}:2379/v3/kv/range"
+    options = f"--cacert {tls}/ca.crt --cert {tls}/server.crt --key {tls}/server.key"
+    request = """-H 'Authorization: token.99999999' -d '{"key": "Lw=="}'"""
+    assert "invalid auth token" in cluster.sh(DB[0], f"curl -s -m 5 {options} {request} {url}")
+
+
 def test_a_member_with_corrupt_data_is_replaced(cluster):
     cluster.sh(DB[1], f"docker stop etcd; {CORRUPT}")
     cluster.apply()

@@ -26,6 +26,7 @@ from kbpg.resources.identity import RemovedFile
 from kbpg.resources.image import Images
 from kbpg.services import external_etcd
 from kbpg.services.consensus_record import ConsensusRecord, find_record, record_facts
+from kbpg.services.etcd import ROOT_PASSWORD_FILE
 from kbpg.services.etcd_revocation import CRL_FILE, Revocations
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import BRIDGE, ETCD, OWNER, RAFT_VOTER, host_paths
@@ -175,6 +176,8 @@ def _container(context: Context, host: Host) -> EtcdContainer:
         **{f"{kind}{key}": f"/etc/etcd/tls/{file}" for kind in ("", "peer-") for key, file in tls.items()},
         "peer-client-cert-auth": "true",
         **{f"{kind}-crl-file": f"/etc/etcd/{CRL_FILE}" for kind in ("client", "peer")},
+        # The default tokens name a log index, and a re-created etcd makes their requests wait until it gets there
+        "auth-token": f"jwt,sign-method=HS256,priv-key=/var/lib/etcd/{ROOT_PASSWORD_FILE},ttl=24h",
         "strict-reconfig-check": "false",  # it delays each join by 5 s, and a learner cannot cost the quorum
         "bcrypt-cost": 4,  # the passwords are random, and Patroni logs in again whenever it changes members
         "quota-backend-bytes": QUOTA,
