@@ -34,6 +34,8 @@ MAX_WORKERS = 32
 """Maximum number of threads. They wait for I/O and use almost no CPU."""
 READ_TIMEOUT = 60.0
 """Seconds for one host's whole shell script."""
+POOLED_TIMEOUT = 10.0
+"""Seconds for queries through PgBouncer. It holds them while there is no primary, which must not delay a repair."""
 
 FactResults = dict[str, object]
 Job = Callable[[], FactResults]
@@ -167,8 +169,9 @@ def _connect_and_query(
     import psycopg  # takes 0.1 s, which commands without SQL should not pay
 
     answers: FactResults = {}
+    seconds = POOLED_TIMEOUT if pooled else sql.SESSION_DEADLINE
     try:
-        with sql.connect(reader, login, pooled=pooled, catalog=not pooled) as connection:
+        with sql.connect(reader, login, pooled=pooled, catalog=not pooled, seconds=seconds) as connection:
             for fact in facts:
                 answers[fact.key] = _run_fact_query(connection, fact)
     except HostError as error:
