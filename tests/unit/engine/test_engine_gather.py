@@ -311,8 +311,11 @@ class Database:
         self.refuses_once: Exception | None = None
 
     @contextmanager
-    def connect(self, reader: Reader, login: Login, *, pooled: bool, catalog: bool) -> Iterator[Database]:
+    def connect(
+        self, reader: Reader, login: Login, *, pooled: bool, catalog: bool, seconds: float
+    ) -> Iterator[Database]:
         assert catalog is not pooled
+        assert seconds == (10 if pooled else 60)  # PgBouncer holds queries while there is no primary
         self.connections.append((reader.name, login.user, pooled))
         if error := self.refuses_once:
             self.refuses_once = None

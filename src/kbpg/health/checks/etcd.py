@@ -135,7 +135,7 @@ CHECKS = raft.only_for_store(
         "{kbpg} consensus status; restart or reconnect the unreachable hosts. As a last resort, if they are "
         "permanently gone and powered off: {kbpg} consensus rebuild",
         raft.check_quorum,
-        explained_by=HOST_FAULT,
+        explained_by=(*HOST_FAULT, "consensus-lost"),
     ),
     Check(
         "etcd-unreachable",
