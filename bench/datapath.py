@@ -20,8 +20,8 @@ from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 
-from datapath_figures import FEW, MANY, WAYS, WORKLOADS, Cell, Figures, goals, judge, summary, table
 from datapath_lab import IMAGE, Lab
+from datapath_results import FEW, MANY, WAYS, WORKLOADS, Cell, Measurements, goals, judge, summary, table
 from install import machine
 from kbpg.errors import KbpgError
 
@@ -56,16 +56,18 @@ class Bench:
                 return Cell(number, workload, clients, way, why=why)
         return Cell(number, workload, clients, way, *self.run(workload, clients, way, self.options.seconds))
 
-    def run(self, workload: str, clients: int, way: str, seconds: int) -> tuple[Figures | None, int, str]:
+    def run(
+        self, workload: str, clients: int, way: str, seconds: int
+    ) -> tuple[Measurements | None, int, str]:
         """Run pgbench so that it counts about `seconds`, and learn from it how long a login takes."""
         again = "--connect" in WORKLOADS[workload]
         limit = seconds if again else seconds + math.ceil(clients * self.login)
         done = self.lab.pgbench(way, limit, *arguments(workload, clients, limit))
-        figures, errors, why = judge(way, done.returncode, done.stdout, done.stderr)
-        if figures and not again:
-            seen = 1.5 * figures.connect_ms / 1000 / clients
+        measurements, errors, why = judge(way, done.returncode, done.stdout, done.stderr)
+        if measurements and not again:
+            seen = 1.5 * measurements.connect_ms / 1000 / clients
             self.login = min(max(self.login, seen), SLOWEST_LOGIN)
-        return figures, errors, why
+        return measurements, errors, why
 
     def prepare(self) -> None:
         """Make the tables, and take every way once: it works, and all is warm."""
@@ -92,9 +94,9 @@ def counts(text: str) -> list[int]:
 
 def say(cell: Cell) -> None:
     """Tell whoever waits how far it is."""
-    figures = cell.figures
-    said = f"{figures.tps:.0f} tps in {figures.seconds:.1f} s" if figures else cell.why
-    errors = f", {cell.errors} errors: {cell.why}" if figures and cell.errors else ""
+    measurements = cell.measurements
+    said = f"{measurements.tps:.0f} tps in {measurements.seconds:.1f} s" if measurements else cell.why
+    errors = f", {cell.errors} errors: {cell.why}" if measurements and cell.errors else ""
     print(f"round {cell.round}: {cell.workload}, {cell.clients}, {cell.way}: {said}{errors}", file=sys.stderr)
 
 

@@ -40,15 +40,15 @@ def main() -> int:
     parser.add_argument("--images", action="store_true", help="measure building and sending the images too")
     options = parser.parse_args()
     bench = Bench(options.lab, options.runs)
-    figures = {}
+    measurements = {}
     if options.images:
         bench.everywhere(f"{WIPE}; docker rmi -f {IMAGES} >/dev/null 2>&1; docker image prune -f >/dev/null")
         run("docker", "rmi", "-f", *IMAGES.split())
-        figures["build and distribute the images, then install"] = bench.measure(
+        measurements["build and distribute the images, then install"] = bench.measure(
             bench.apply, bench.wipe, runs=1
         )
-    figures |= bench.figures()
-    json.dump({"machine": machine(), "unit": "seconds", "figures": figures}, sys.stdout, indent=2)
+    measurements |= bench.measurements()
+    json.dump({"machine": machine(), "unit": "seconds", "figures": measurements}, sys.stdout, indent=2)
     print()
     return 0
 
@@ -61,7 +61,7 @@ class Bench:
         self.inventory = lab / "inventory.yaml"
         self.changed = lab / "bench.yaml"
 
-    def figures(self) -> dict[str, dict[str, float]]:
+    def measurements(self) -> dict[str, dict[str, float]]:
         """Return each figure's minimum, median and maximum."""
         self.apply()  # writes the bytecode of what is measured
         self.kbpg("plan")
@@ -136,7 +136,7 @@ def must(*argv: str) -> None:
 
 
 def machine() -> dict[str, object]:
-    """Return what the figures were measured on."""
+    """Return what the measurements were measured on."""
     return {"cores": os.cpu_count(), "kernel": platform.release(), "python": platform.python_version()}
 
 

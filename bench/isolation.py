@@ -23,8 +23,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from datapath import arguments
-from datapath_figures import FEW, Figures, judge
 from datapath_lab import IMAGE, Lab, run
+from datapath_results import FEW, Measurements, judge
 from install import machine
 
 PORT = 16432
@@ -136,13 +136,13 @@ class Bench:
             self.lab.proxy.address, port, self.seconds, *arguments(workload, FEW, self.seconds), *more
         )
         used = processor(self.files) - before - idle * (time.monotonic() - began)
-        figures, errors, why = judge("pgbouncer", done.returncode, done.stdout, done.stderr)
-        if not isinstance(figures, Figures) or errors:
+        measurements, errors, why = judge("pgbouncer", done.returncode, done.stdout, done.stderr)
+        if not isinstance(measurements, Measurements) or errors:
             raise SystemExit(f"port {port}: {errors} errors: {why}")
         return {
-            "tps": figures.tps,
-            "latency_ms": figures.latency_ms,
-            "processor_us": used / figures.transactions * 1e6,
+            "tps": measurements.tps,
+            "latency_ms": measurements.latency_ms,
+            "processor_us": used / measurements.transactions * 1e6,
         }
 
 

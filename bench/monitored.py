@@ -1,4 +1,4 @@
-"""A lab's cluster with Prometheus on its last proxy, for bench/alarms.py and bench/monitoring.py."""
+"""A lab's cluster with Prometheus on its last proxy, for bench/alerts.py and bench/monitoring.py."""
 
 from __future__ import annotations
 

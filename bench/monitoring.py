@@ -25,8 +25,8 @@ from pathlib import Path
 from typing import Any
 
 from datapath import arguments
-from datapath_figures import FEW, Figures, judge
 from datapath_lab import IMAGE, Lab, run
+from datapath_results import FEW, Measurements, judge
 from install import machine
 from isolation import at_rest, processor, processor_files
 from kbpg.lab.docker import PREFIX
@@ -116,14 +116,14 @@ def by_turns(lab: Lab, number: int) -> Iterator[bool]:
             yield watched
 
 
-def measured(lab: Lab, workload: str, seconds: int) -> Figures:
+def measured(lab: Lab, workload: str, seconds: int) -> Measurements:
     """Return what pgbench measured through PgBouncer."""
     time.sleep(SETTLE)
     done = lab.pgbench("pgbouncer", seconds, *arguments(workload, FEW, seconds))
-    figures, errors, why = judge("pgbouncer", done.returncode, done.stdout, done.stderr)
-    if figures is None or errors:
+    measurements, errors, why = judge("pgbouncer", done.returncode, done.stdout, done.stderr)
+    if measurements is None or errors:
         raise SystemExit(f"{workload}: {errors} errors: {why}")
-    return figures
+    return measurements
 
 
 def rest(lab: Lab, rounds: int, seconds: int) -> Row:
@@ -147,8 +147,8 @@ class Pair:
     """Two runs, one right after the other: with monitoring, and without."""
 
     workload: str
-    watched: Figures
-    alone: Figures
+    watched: Measurements
+    alone: Measurements
 
 
 def pairs(lab: Lab, programs: Programs, rounds: int, seconds: int) -> Iterator[Pair]:

@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
-from tests.worlds.clock import clock  # noqa: F401 (a fixture)
-from tests.worlds.ports import reserved_port
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.clock import clock  # noqa: F401 (a fixture)
+from tests.fakes.ports import reserved_port
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.local import poll
 

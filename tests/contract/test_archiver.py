@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psycopg
 import pytest
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.backup.services.archiver import ArchiverFact
 from kbpg.backup.services.wal_stream import SafeFact

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.lock import HostLocks
 from kbpg.errors import CommandFailed, LockHeld

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.agent_host import SETTINGS
+from tests.fakes.agent_host import SETTINGS
 
 from kbpg.backup.agent import cluster, host, instance, partial
 

@@ -20,8 +20,8 @@ from typing import Any
 import paramiko
 import pytest
 from tests.contract.conftest import Sshd, start_sshd, stop
-from tests.worlds.clock import Clock
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.clock import Clock
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.journal import Journal, Redactor
 from kbpg.errors import CommandFailed, CommandTimeout, ConnectionLost, HostError

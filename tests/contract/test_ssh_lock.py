@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from tests.contract.conftest import Sshd
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.lock import HostLocks
 from kbpg.errors import HostError, LockHeld, LockLost

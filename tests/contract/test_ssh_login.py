@@ -18,8 +18,8 @@ from typing import Any
 import paramiko
 import pytest
 from tests.contract.conftest import Sshd, make_key, start_sshd, stop
-from tests.worlds.ports import reserved_port
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.ports import reserved_port
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import AccessDenied, HostKeyError, Unreachable
 from kbpg.hosts.settings import HostSshSettings

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 from tests.contract.conftest import Settings, make_key
-from tests.worlds.ports import reserved_port
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.ports import reserved_port
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.lock import HostLocks
 from kbpg.errors import AccessDenied, CommandTimeout, Unreachable

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 from tests.contract.conftest import Settings, make_key, require_sshd, stop, wait_for
-from tests.worlds.ports import reserved_port
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.ports import reserved_port
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.lock import HostLocks
 from kbpg.errors import AccessDenied, CommandFailed, CommandTimeout, HostError

@@ -10,7 +10,7 @@ import tarfile
 import time
 from collections.abc import Iterator, Mapping
 
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.lab.images import configured_ca_bundle
 from kbpg.services.layout import patroni_image_name

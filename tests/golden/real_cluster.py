@@ -11,9 +11,9 @@ from typing import Any
 
 import psycopg
 import pytest
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, wait_for
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, context
 
 from kbpg.engine import gather
 from kbpg.engine.compare import compare

@@ -18,11 +18,11 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 from psycopg.sql import SQL, Identifier, Literal
+from tests.fakes import hostile, hostile_scenario
 from tests.golden.cases import other_files
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 from tests.golden.test_programs import UNREACHABLE
 from tests.unit.services.test_hostile_files import SPOKEN, checked
-from tests.worlds import hostile, hostile_world
 
 from kbpg.credentials import scram
 from kbpg.credentials.model import Credentials
@@ -68,15 +68,15 @@ class Example:
 
     @property
     def files(self) -> dict[str, str]:
-        return hostile_world.files(self.inventory, self.credentials, self.tls)
+        return hostile_scenario.files(self.inventory, self.credentials, self.tls)
 
 
 @pytest.fixture(scope="module")
 def examples() -> list[Example]:
-    made = st.tuples(hostile_world.inventories(), hostile_world.accepted_credentials)
+    made = st.tuples(hostile_scenario.inventories(), hostile_scenario.accepted_credentials)
     # Each state of TLS equally often
     return [
-        Example(*each, hostile_world.TRANSPORTS[at % len(hostile_world.TRANSPORTS)])
+        Example(*each, hostile_scenario.TRANSPORTS[at % len(hostile_scenario.TRANSPORTS)])
         for at, each in enumerate(drawn(made, FILES))
     ]
 
@@ -247,7 +247,7 @@ def test_pgbouncer_configuration_matches_the_inventory(examples: list[Example]) 
 def test_pgbouncer_reads_quoted_values_as_they_are() -> None:
     databases = [short(each, 60) for each in drawn(hostile.one_line, VALUES)]
     names = list(dict.fromkeys(short(each, 60) for each in drawn(hostile.one_line, VALUES)))
-    passwords = drawn(hostile_world.passwords, VALUES)
+    passwords = drawn(hostile_scenario.passwords, VALUES)
     users = [f"u{at}" for at in range(len(passwords))]
     lines = [f"d{at} = host=127.0.0.1 dbname={pgbouncer_ini(each)}" for at, each in enumerate(databases)]
     listed = {
@@ -276,7 +276,9 @@ class Postgresql:
     def __init__(self, examples: list[Example]) -> None:
         self.values = [each[:2000] for each in drawn(hostile.anything, VALUES)]
         self.names = [f"{short(each, 56)}.{at}" for at, each in enumerate(drawn(hostile.anything, VALUES))]
-        self.passwords = drawn(hostile_world.accepted_credentials.map(lambda made: made.app_password), VALUES)
+        self.passwords = drawn(
+            hostile_scenario.accepted_credentials.map(lambda made: made.app_password), VALUES
+        )
         # This would end the function's body; inventory names cannot contain it
         self.superusers = [
             short(each, 60) for each in drawn(hostile.anything, VALUES) if "$kbpg$" not in each
@@ -410,5 +412,5 @@ def test_postgresql_reads_what_patroni_writes_for_it(examples: list[Example], po
 
 
 def _dynamic(inventory: Inventory) -> dict[str, Any]:
-    parameters = postgres.compute_parameters(hostile_world.MEMORY, hostile_world.CORES, inventory)
+    parameters = postgres.compute_parameters(hostile_scenario.MEMORY, hostile_scenario.CORES, inventory)
     return patroni.build_dynamic_config(inventory, parameters)

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
-from tests.worlds.small_cluster import context
 
 from kbpg.hosts.trust import TlsState
 from kbpg.local import poll

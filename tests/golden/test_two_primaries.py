@@ -6,9 +6,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 from tests.golden.test_leaderless import HAPROXY
-from tests.worlds.small_cluster import context
 
 from kbpg.hosts.trust import TlsState
 from kbpg.services.templates import render

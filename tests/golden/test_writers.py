@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 import pytest
+from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
-from tests.worlds.small_cluster import context
 
 from kbpg.hosts.trust import TlsState
 from kbpg.local import poll

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from tests.lab.conftest import Lab
 
-pytestmark = [pytest.mark.lab, pytest.mark.figures, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.lab, pytest.mark.benchmark, pytest.mark.timeout(1200)]
 
 RUNS = 5
 GOAL = 12.5

@@ -5,11 +5,11 @@ import re
 import subprocess
 
 import pytest
+from tests.fakes.ports import reserved_port
 from tests.golden.containers import log
 from tests.lab.backups import MARKS, Cluster, new_cluster, shared_cluster, until
 from tests.lab.conftest import DB, HOSTS, PROXIES
 from tests.lab.load import writing
-from tests.worlds.ports import reserved_port
 
 from kbpg.lab.images import DEBIAN, PGVECTOR, PYTHON
 from kbpg.operations.images import parse_dpkg_status

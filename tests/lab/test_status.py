@@ -49,7 +49,7 @@ def test_healthy_status_fits_on_one_screen(cluster: Lab) -> None:
         assert max(map(len, lines)) <= 100
 
 
-@pytest.mark.figures
+@pytest.mark.benchmark
 def test_healthy_status_meets_its_time_limit(cluster: Lab) -> None:
     cluster.await_streaming(30)
     seconds = sorted(cluster.kbpg("status").seconds for _ in range(5))

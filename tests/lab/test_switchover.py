@@ -418,7 +418,7 @@ def test_restart_pending_reports_when_no_restart_is_pending(converged: Lab) -> N
     assert "no restart is pending" in ran.out
 
 
-# --- the figures -----------------------------------------------------------------------------------------
+# --- benchmarks ------------------------------------------------------------------------------------------
 
 
 def report(what: str, runs: list[Seen]) -> None:

@@ -68,7 +68,7 @@ def test_repeated_runs_pass(cluster: Lab) -> None:
         assert ran.code == 0, ran.output
 
 
-@pytest.mark.figures
+@pytest.mark.benchmark
 def test_validate_meets_its_time_limit(cluster: Lab) -> None:
     cluster.await_streaming(deadline=30)
     seconds = sorted(cluster.kbpg("validate").seconds for _ in range(5))

@@ -1,4 +1,4 @@
-"""Keep speed limits out of ordinary test runs: only `--benchmarks` (`script/test figures`) enforces them."""
+"""Keep speed limits out of ordinary test runs: only `--benchmarks` (`script/test benchmarks`) enforces them."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--benchmarks",
         action="store_true",
-        help="run only the tests that are marked `figures` or use `speed_limit`, and enforce their limits",
+        help="run only the tests that are marked `benchmark` or use `speed_limit`, and enforce their limits",
     )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Function]) -> None:
     def is_benchmark(item: pytest.Function) -> bool:
-        return bool(item.get_closest_marker("figures")) or "speed_limit" in item.fixturenames
+        return bool(item.get_closest_marker("benchmark")) or "speed_limit" in item.fixturenames
 
     if config.option.benchmarks:
         config.hook.pytest_deselected(items=[item for item in items if not is_benchmark(item)])

@@ -2,7 +2,7 @@
 
 import gc
 
-from tests.worlds.clock import clock  # noqa: F401 (a fixture)
+from tests.fakes.clock import clock  # noqa: F401 (a fixture)
 
 
 def pytest_configure() -> None:

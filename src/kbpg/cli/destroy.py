@@ -14,8 +14,8 @@ from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, site_for_session
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
-from kbpg.operations import removal
-from kbpg.operations.removal import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
+from kbpg.operations import uninstall
+from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
 from kbpg.services.layout import host_paths
 from kbpg.session import CHANGE_REACHABLE_HOSTS, Session, read_context
 
@@ -77,7 +77,7 @@ def _confirm_and_destroy(
 ) -> RemovedItems:
     site = site_for_session(session, console)
     console.show_spinner("reading the hosts")
-    before = removal.read_state_before_removal(site)
+    before = uninstall.read_state_before_removal(site)
     console.stop_spinner()
     console.log(format_removal_plan(session, before, wanted))
     if refusal := why_not_destroy(site, before, wanted):
@@ -85,7 +85,7 @@ def _confirm_and_destroy(
     _confirm_removal(session, console, options, wanted, confirm)
     console.show_spinner("destroy")
     # Inspect again: the prompt has no time limit, so the primary may have changed or clients reconnected
-    return removal.destroy(site, removal.read_state_before_removal(site), wanted)
+    return uninstall.destroy(site, uninstall.read_state_before_removal(site), wanted)
 
 
 def _confirm_removal(

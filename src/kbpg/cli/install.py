@@ -30,7 +30,7 @@ from kbpg.errors import Exit, UsageError
 from kbpg.hosts.address_book import update_address_book
 from kbpg.hosts.host import Writer
 from kbpg.services.layout import PATRONI
-from kbpg.services.membership import Departure, find_departures, membership_facts
+from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
 from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN, OtherProblemsCallback, Session
 
 app = command_group()
@@ -245,21 +245,21 @@ def _remove_unlisted_hosts(
 ) -> list[ResourceOutcome]:
     """Nothing is removed if a requirement is not met, which the run then reports."""
     update_address_book(options.state_directory, session.context.inventory)
-    departures = _find_departures(session)
-    if not departures or _create_run(session, None, ahead).unmet_requirements(steps):
+    unlisted_hosts = _find_unlisted_hosts(session)
+    if not unlisted_hosts or _create_run(session, None, ahead).unmet_requirements(steps):
         return []
-    from kbpg.cli.departure import remove_hosts  # seldom needed
+    from kbpg.cli.host_removal import remove_hosts  # seldom needed
     from kbpg.services import tls_change
 
     tls_change.is_tls_mode_changing(session.context, session.hosts, session.known)  # allows both modes
-    return remove_hosts(options, console, session, departures)
+    return remove_hosts(options, console, session, unlisted_hosts)
 
 
-def _find_departures(session: Session) -> list[Departure]:
+def _find_unlisted_hosts(session: Session) -> list[UnlistedHost]:
     if session.context.split:  # an upgrade has already refused other db hosts
         return []
     gather(session.hosts, session.known, membership_facts(session.context))
-    return find_departures(session.context, Facts(session.known, CONTROLLER))
+    return find_unlisted_hosts(session.context, Facts(session.known, CONTROLLER))
 
 
 def apply_with_tls_transition(
@@ -314,10 +314,10 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
             ahead=ahead.compute,
         ) as session:
             report = _plan_steps_and_migration(session, steps, ahead)
-            if not (options.limit or options.adopt) and (departures := _find_departures(session)):
-                from kbpg.cli.departure import plan_removal, prepend_removal  # seldom needed
+            if not (options.limit or options.adopt) and (unlisted_hosts := _find_unlisted_hosts(session)):
+                from kbpg.cli.host_removal import plan_removal, prepend_removal  # seldom needed
 
-                removal = plan_removal(options, console, session, departures)
+                removal = plan_removal(options, console, session, unlisted_hosts)
                 report.outcomes = prepend_removal(removal, report.outcomes)
             report.outcomes[:0] = plan_outcomes(session)
             _add_switchover_warning(report, site_for_session(session, console))

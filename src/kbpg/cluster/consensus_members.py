@@ -1,4 +1,4 @@
-"""Permanently remove a stale member of the consensus store, or a departing one."""
+"""Permanently remove a stale member of the consensus store, or an unlisted one."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import BRIDGE_CONTAINERS, DB_CONTAINERS, LABEL_SPEC
 from kbpg.services.files import directory_timestamp, make_directory
 from kbpg.services.layout import BRIDGE, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER, host_paths
-from kbpg.services.membership import find_departures, is_listening, membership_facts
+from kbpg.services.membership import find_unlisted_hosts, is_listening, membership_facts
 from kbpg.services.patroni import NodeFact
 from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.saved_logs import remove_container_keeping_log
@@ -125,7 +125,7 @@ class Migration:
 
     def _require_same_hosts(self) -> None:
         facts = self._site.refresh_facts(membership_facts(self._old))
-        if unlisted := [each.address for each in find_departures(self._old, facts) if "db" in each.roles]:
+        if unlisted := [each.address for each in find_unlisted_hosts(self._old, facts) if "db" in each.roles]:
             raise Refused(
                 f"cannot remove {', '.join(unlisted)} during the migration of the consensus store",
                 hint="list the same db hosts as before, finish the migration with kbpg apply-all (and --limit, if a "

@@ -21,7 +21,7 @@ def stale_after_seconds(every: int) -> int:
 @functools.cache
 def load_stale_page_script() -> str:
     """Return the JavaScript that marks an auto-refreshing page as stale."""
-    return (templates_directory() / "report" / "old_news.js").read_text("utf-8")
+    return (templates_directory() / "report" / "stale_banner.js").read_text("utf-8")
 
 
 def render_html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: float | None = None) -> str:

@@ -22,7 +22,7 @@ from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
-from kbpg.services.membership import find_departures, membership_facts
+from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact
 from kbpg.services.scripts import GUARD
 
@@ -132,8 +132,8 @@ def _may_be_ahead(hosts: list[str], detail: list[str]) -> Refused:
 
 
 def _require_all_nodes_listed(site: Site) -> None:
-    departures = find_departures(site.context, site.refresh_facts(membership_facts(site.context)))
-    if unlisted := [each.address for each in departures if "db" in each.roles and not each.moved]:
+    unlisted_hosts = find_unlisted_hosts(site.context, site.refresh_facts(membership_facts(site.context)))
+    if unlisted := [each.address for each in unlisted_hosts if "db" in each.roles and not each.moved]:
         raise Refused(
             f"cannot choose the primary: the inventory lacks the db host {', '.join(unlisted)}, which may have "
             "commits that the other nodes lack",

@@ -25,7 +25,7 @@ _PROXY_ADDRESS = re.compile(r" all replicator,rewind_user ([0-9.]+)/32 reject")
 
 
 @dataclass(frozen=True)
-class Departure:
+class UnlistedHost:
     """The `roles` that an address no longer has. `moved` is the inventory's host that had this address before."""
 
     address: str
@@ -52,8 +52,8 @@ def membership_facts(context: Context) -> FactsByHost:
     )
 
 
-def find_departures(context: Context, facts: Facts) -> list[Departure]:
-    """Return the departures, sorted by address, from the results of `membership_facts`."""
+def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
+    """Return the unlisted hosts, sorted by address, from the results of `membership_facts`."""
     inventory = context.inventory
     db, proxies, moved = set[str](), set[str](), dict[str, str]()
     for host in context.hosts:
@@ -71,7 +71,9 @@ def find_departures(context: Context, facts: Facts) -> list[Departure]:
         "proxy": proxies - {host.address for host in inventory.proxies},
     }
     return [
-        Departure(address, frozenset(role for role in left if address in left[role]), moved.get(address, ""))
+        UnlistedHost(
+            address, frozenset(role for role in left if address in left[role]), moved.get(address, "")
+        )
         for address in sorted(left["db"] | left["proxy"])
     ]
 

@@ -3,7 +3,7 @@
 import shutil
 
 import pytest
-from tests.worlds.agent_host import STANZA, configure
+from tests.fakes.agent_host import STANZA, configure
 
 from kbpg.backup.agent import cluster, host
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of

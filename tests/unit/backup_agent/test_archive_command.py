@@ -5,7 +5,7 @@ import shutil
 import subprocess
 
 import pytest
-from tests.worlds.agent_host import STANZA, data, segment
+from tests.fakes.agent_host import STANZA, data, segment
 
 from kbpg.backup.agent import host
 from kbpg.backup.agent.spool import Spool

@@ -1,6 +1,6 @@
 """Where a replica's replay starts, and so which WAL it needs from the archive."""
 
-from tests.worlds.agent_host import data
+from tests.fakes.agent_host import data
 
 from kbpg.backup.agent import catchup, host
 

@@ -4,7 +4,7 @@ import subprocess
 from types import SimpleNamespace
 
 import pytest
-from tests.worlds.agent_host import SIZE, STAMP, STANZA, backup, data, history, records_in, segment, write_wal
+from tests.fakes.agent_host import SIZE, STAMP, STANZA, backup, data, history, records_in, segment, write_wal
 
 from kbpg.backup.agent import AgentError, datadirs, recovery
 from kbpg.backup.agent.catalog import Catalog

@@ -4,8 +4,8 @@ import shutil
 import subprocess
 
 import pytest
-from tests.worlds.agent_host import STAMP, data
-from tests.worlds.shell_answers import answers_of
+from tests.fakes.agent_host import STAMP, data
+from tests.fakes.shell_answers import answers_of
 
 from kbpg.backup.agent import AgentError, cluster, datadirs, host, promotion
 from kbpg.services.data_directory import DataFact

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.backup import agent
 from kbpg.backup.agent import host

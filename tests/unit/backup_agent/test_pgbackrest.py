@@ -4,7 +4,7 @@ import json
 import subprocess
 
 import pytest
-from tests.worlds.agent_host import STANZA, configure
+from tests.fakes.agent_host import STANZA, configure
 
 from kbpg.backup.agent import AgentError, host, repository
 from kbpg.backup.agent.catalog import OTHER_KEY

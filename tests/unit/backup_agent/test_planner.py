@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.worlds.agent_host import SIZE, at, backup, history, segment
+from tests.fakes.agent_host import SIZE, at, backup, history, segment
 
 from kbpg.backup.agent import AgentError
 from kbpg.backup.agent.catalog import Catalog, Cutover, Position

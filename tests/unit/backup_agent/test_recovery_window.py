@@ -1,8 +1,8 @@
 """The restore guarantee, on random histories: a target gives exactly the commits served then, or an error."""
 
 import pytest
-from tests.worlds.agent_host import at
-from tests.worlds.wal_history import SimulatedCluster
+from tests.fakes.agent_host import at
+from tests.fakes.wal_history import SimulatedCluster
 
 from kbpg.backup.agent import AgentError
 from kbpg.backup.agent.planner import Target

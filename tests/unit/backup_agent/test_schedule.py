@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.worlds.agent_host import NOON, SETTINGS, STANZA, at, backup, history
+from tests.fakes.agent_host import NOON, SETTINGS, STANZA, at, backup, history
 
 from kbpg.backup.agent import AgentError, backups
 from kbpg.backup.agent.repository import Repo

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from tests.worlds.agent_host import SIZE, STANZA, at, history, records_in, segment, write_wal
+from tests.fakes.agent_host import SIZE, STANZA, at, history, records_in, segment, write_wal
 
 from kbpg.backup.agent import host
 from kbpg.backup.agent.planner import WalRecord

@@ -8,7 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.worlds.agent_host import STAMP, configure, data
+from tests.fakes.agent_host import STAMP, configure, data
 
 from kbpg.backup.agent import AgentError, datadirs, host, tablespaces
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from tests.worlds.agent_host import STANZA, configure, data, records_in, segment, write_wal
+from tests.fakes.agent_host import STANZA, configure, data, records_in, segment, write_wal
 
 from kbpg.backup.agent import cluster, host, uploader
 from kbpg.backup.agent.repository import Repo

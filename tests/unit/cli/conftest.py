@@ -67,7 +67,7 @@ Fix = Callable[[Site, Change], None]
 
 
 @dataclass
-class World:
+class Scenario:
     """The current state, by place and resource. A missing entry is absent, and a NotKnown one is unreadable."""
 
     states: dict[tuple[str, str], State | NotKnown] = field(default_factory=dict)
@@ -90,16 +90,16 @@ def _run(site: Site, *argv: str) -> None:
 
 
 class Thing(Resource):
-    """A resource of the world at one place."""
+    """A resource of the scenario at one place."""
 
-    def __init__(self, world: World, place: str, name: str, want: State, impact: Impact) -> None:
-        self.id, self._world, self._place, self._want, self._impact = name, world, place, want, impact
+    def __init__(self, scenario: Scenario, place: str, name: str, want: State, impact: Impact) -> None:
+        self.id, self._scenario, self._place, self._want, self._impact = name, scenario, place, want, impact
 
     def want(self, facts: Facts) -> Want:
         return self._want
 
     def have(self, facts: Facts) -> Want:
-        state = self._world.states.get((self._place, self.id), ABSENT)
+        state = self._scenario.states.get((self._place, self.id), ABSENT)
         if isinstance(state, NotKnown):
             raise state
         return state
@@ -114,11 +114,11 @@ class Thing(Resource):
         return lines
 
     def fix(self, site: Site, change: Change) -> None:
-        broken = self._world.broken.get((self._place, self.id))
+        broken = self._scenario.broken.get((self._place, self.id))
         if broken:
             broken(site, change)
         else:
-            self._world.states[self._place, self.id] = self._want
+            self._scenario.states[self._place, self.id] = self._want
 
     def failure_details(self, site: Site) -> list[str]:
         if not self.id.startswith("container:"):
@@ -126,9 +126,9 @@ class Thing(Resource):
         return ["last lines of the container's log:", "  FATAL:  data directory has invalid permissions"]
 
 
-def _stages(world: World) -> dict[str, Callable[[Any], list[Stage]]]:
+def _stages(scenario: Scenario) -> dict[str, Callable[[Any], list[Stage]]]:
     def placed(names: tuple[str, ...], what: str, want: State, impact: Impact = Impact.NONE) -> list[Placed]:
-        return [Placed(name, Thing(world, name, what, want, impact)) for name in names]
+        return [Placed(name, Thing(scenario, name, what, want, impact)) for name in names]
 
     hosts = DATABASES + PROXIES
     return {
@@ -162,14 +162,14 @@ NUMBERS = {"credentials": 0, "prepare": 1, "patroni": 2, "haproxy": 3, "diagnost
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
-    """An empty world, steps that build it, and an inventory in the current directory."""
-    world = World()
+def scenario(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Scenario:
+    """An empty scenario, steps that build it, and an inventory in the current directory."""
+    scenario = Scenario()
     steps = tuple(
-        Step(NUMBERS[name], name, f"summary of {name}", stages) for name, stages in _stages(world).items()
+        Step(NUMBERS[name], name, f"summary of {name}", stages) for name, stages in _stages(scenario).items()
     )
     for place in DATABASES + PROXIES:
-        world.states[place, "require:disk"] = {"fit": True}
+        scenario.states[place, "require:disk"] = {"fit": True}
     monkeypatch.setattr("kbpg.steps.ALL", steps)
     monkeypatch.chdir(tmp_path)
     Path("inventory.yaml").write_text(INVENTORY)
@@ -189,24 +189,26 @@ def world(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> World:
         besides: Any = None,
         **more: Any,
     ) -> Iterator[Session]:
-        world.opened.append((doing, needs))
+        scenario.opened.append((doing, needs))
         context, found = read_context(options, credentials_exist=needs.credentials_exist)
         options.mask = Redactor.from_context(context).mask
-        hosts = {name: LocalHost(name=name) for name in DATABASES + PROXIES if name not in world.unreachable}
+        hosts = {
+            name: LocalHost(name=name) for name in DATABASES + PROXIES if name not in scenario.unreachable
+        }
         controller = LocalHost()
         if besides:
             raise_if_unreachable(
-                world.unreachable, options.limit, lambda: besides(context, hosts, controller)
+                scenario.unreachable, options.limit, lambda: besides(context, hosts, controller)
             )
-        yield Session(context, found, hosts, controller, NullRecorder(), world.unreachable)
+        yield Session(context, found, hosts, controller, NullRecorder(), scenario.unreachable)
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
-    return world
+    return scenario
 
 
 @pytest.fixture
-def whole(world: World) -> World:
-    """A world without any difference."""
+def whole(scenario: Scenario) -> Scenario:
+    """A scenario without any difference."""
     assert run_command_line(["apply-all", "--json"]) == 0
-    world.opened.clear()
-    return world
+    scenario.opened.clear()
+    return scenario

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.cli.conftest import Thing, World
+from tests.unit.cli.conftest import Scenario, Thing
 
 from kbpg import steps
 from kbpg.__main__ import run_command_line
@@ -20,12 +20,12 @@ INVENTORY, CREDENTIALS = Path("inventory.yaml"), Path("credentials/postgres.env"
 
 
 @pytest.fixture
-def cluster(world: World, monkeypatch: pytest.MonkeyPatch) -> World:
-    """A world whose step 00 writes the real credentials file, and with steps 04 and 05."""
+def cluster(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Scenario:
+    """A scenario whose step 00 writes the real credentials file, and with steps 04 and 05."""
 
     def made(name: str) -> Any:
         return lambda context: [
-            Stage(name, (Placed(CLUSTER, Thing(world, CLUSTER, name, {"there": True}, Impact.NONE)),))
+            Stage(name, (Placed(CLUSTER, Thing(scenario, CLUSTER, name, {"there": True}, Impact.NONE)),))
         ]
 
     def file(context: Any) -> list[Stage]:
@@ -39,8 +39,8 @@ def cluster(world: World, monkeypatch: pytest.MonkeyPatch) -> World:
     monkeypatch.setattr("kbpg.steps.ALL", tuple(sorted([*others, *mine.values()], key=lambda s: s.number)))
     assert run_command_line(["apply-all", "--json"]) == 0
     for name in ("pgbouncer", "pgvector"):
-        del world.states[CLUSTER, name]
-    return world
+        del scenario.states[CLUSTER, name]
+    return scenario
 
 
 def variables(text: str) -> dict[str, str]:
@@ -48,7 +48,7 @@ def variables(text: str) -> dict[str, str]:
 
 
 def test_app_creates_database_and_role_and_prints_connection_settings(
-    cluster: World, capsys: pytest.CaptureFixture[str]
+    cluster: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     capsys.readouterr()
     assert run_command_line(["app", "shop", "--yes"]) == 0
@@ -70,7 +70,7 @@ def test_app_creates_database_and_role_and_prints_connection_settings(
     assert "changed" not in err
 
 
-def test_nothing_changes_without_confirmation(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_nothing_changes_without_confirmation(cluster: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     before = INVENTORY.read_text()
     capsys.readouterr()
     cluster.opened.clear()
@@ -83,7 +83,7 @@ def test_nothing_changes_without_confirmation(cluster: World, capsys: pytest.Cap
 
 
 def test_failure_reports_current_state_and_how_to_continue(
-    cluster: World, capsys: pytest.CaptureFixture[str]
+    cluster: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster.fails(CLUSTER, "pgvector")
     capsys.readouterr()
@@ -97,14 +97,14 @@ def test_failure_reports_current_state_and_how_to_continue(
     assert capsys.readouterr().out.startswith("postgresql://shop:")
 
 
-def test_other_pending_changes_are_reported(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_pending_changes_are_reported(cluster: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.states["db-1", "container:patroni"] = {"state": "exited"}
     assert run_command_line(["app", "shop", "--yes"]) == 0
     assert "apply-all would change 1 other resource (impact: restart): kbpg plan" in capsys.readouterr().err
 
 
 def test_pending_restart_is_not_applied_as_a_side_effect(
-    cluster: World, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    cluster: Scenario, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With a kbpg newer than the cluster, PgBouncer's image would change, which disconnects all clients."""
     pooler = Thing(cluster, "proxy-1", "container:pgbouncer", {"image": "new"}, Impact.RESTART)
@@ -121,7 +121,7 @@ def test_pending_restart_is_not_applied_as_a_side_effect(
     assert cluster.states == before
 
 
-def test_json(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_json(cluster: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     capsys.readouterr()
     assert run_command_line(["app", "shop", "--yes", "--json", "--format", "node"]) == 0
     document = json.loads(capsys.readouterr().out)
@@ -147,17 +147,17 @@ def test_json(cluster: World, capsys: pytest.CaptureFixture[str]) -> None:
     ],
 )
 def test_unusable_names_are_rejected(
-    world: World, capsys: pytest.CaptureFixture[str], name: str, more: str, problem: str
+    scenario: Scenario, capsys: pytest.CaptureFixture[str], name: str, more: str, problem: str
 ) -> None:
     before = f"{INVENTORY.read_text()}{more}\n"
     INVENTORY.write_text(before)
     assert run_command_line(["app", name, "--yes"]) == 2
     assert problem in capsys.readouterr().err
     assert INVENTORY.read_text() == before
-    assert not world.opened
+    assert not scenario.opened
 
 
-def test_app_requires_an_existing_cluster(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+def test_app_requires_an_existing_cluster(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     CREDENTIALS.unlink()
     assert run_command_line(["app", "shop", "--yes"]) == 2
     assert "build the cluster first: kbpg apply-all" in capsys.readouterr().err
@@ -165,21 +165,23 @@ def test_app_requires_an_existing_cluster(world: World, capsys: pytest.CaptureFi
 
 
 @pytest.mark.parametrize("command", ["uri", "app"])
-def test_the_help_names_every_format(world: World, capsys: pytest.CaptureFixture[str], command: str) -> None:
+def test_the_help_names_every_format(
+    scenario: Scenario, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
     assert run_command_line([command, "--help"]) == 0
     words = re.findall(r"\w+", capsys.readouterr().out)
     assert set(FORMATS) <= set(words)
 
 
 def test_unknown_format_is_rejected_with_a_suggestion(
-    world: World, capsys: pytest.CaptureFixture[str]
+    scenario: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_command_line(["uri", "--format", "jbdc"]) == 2
     assert "unknown format jbdc, did you mean jdbc?" in capsys.readouterr().err
 
 
 def test_uri_for_single_address_driver_prints_a_note(
-    world: World, capsys: pytest.CaptureFixture[str]
+    scenario: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run_command_line(["uri", "--format", "node", "--json"]) == 0
     out, err = capsys.readouterr()

@@ -33,11 +33,11 @@ def said(capsys: Capture) -> str:
     return re.sub(r"\d+\.\d+(?= s\b|  )", "N.N", text)
 
 
-def test_first_apply_creates_everything(world: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
+def test_first_apply_creates_everything(scenario: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
     assert run_command_line(["apply-all"]) == 0
     assert said(capsys) == snapshot
-    assert world.states["db-3", "container:patroni"] == {"state": "running"}
-    assert world.opened == [("apply-all", replace(INSTALL, migrates=True))]
+    assert scenario.states["db-3", "container:patroni"] == {"state": "running"}
+    assert scenario.opened == [("apply-all", replace(INSTALL, migrates=True))]
 
 
 def test_a_second_apply_changes_nothing(whole: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
@@ -79,38 +79,38 @@ def test_ineffective_fix_shows_its_command_and_the_log(
 
 
 def test_an_unmet_requirement_stops_before_any_change(
-    world: Any, capsys: Capture, snapshot: SnapshotAssertion
+    scenario: Any, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     for database in ("db-1", "db-3"):
-        world.states[database, "require:disk"] = {"fit": False}
-    before = dict(world.states)
+        scenario.states[database, "require:disk"] = {"fit": False}
+    before = dict(scenario.states)
     assert run_command_line(["apply-all"]) == 1
     assert said(capsys) == snapshot
-    assert world.states == before
+    assert scenario.states == before
 
 
 def test_error_in_a_later_step_is_raised_before_any_change_even_during_a_tls_change(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     *steps, last = catalogue.ALL
     broken = replace(last, stages=Mock(side_effect=InputError("a template is missing")))
     monkeypatch.setattr("kbpg.steps.ALL", (*steps, broken))
-    before = dict(world.states)
+    before = dict(scenario.states)
     for changes in (False, True):
         monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, now=changes: now)
         assert run_command_line(["apply-all"]) == 2
         assert "error: a template is missing" in capsys.readouterr().err
-    assert world.states == before
+    assert scenario.states == before
 
 
 @pytest.mark.parametrize("command", [["apply-all"], ["step", "prepare"], ["step", "haproxy"], ["plan"]])
 def test_unreachable_host_does_not_hide_unmet_requirements_on_others(
-    world: Any, command: list[str], capsys: Capture
+    scenario: Any, command: list[str], capsys: Capture
 ) -> None:
     for place in ("db-1", "db-3", "proxy-1"):
-        world.states[place, "require:disk"] = {"fit": False}
-    world.unreachable["db-3"] = AccessDenied("db-3", "sudo wants a password", hint="NOPASSWD")
-    before = dict(world.states)
+        scenario.states[place, "require:disk"] = {"fit": False}
+    scenario.unreachable["db-3"] = AccessDenied("db-3", "sudo wants a password", hint="NOPASSWD")
+    before = dict(scenario.states)
     assert run_command_line(command) == 1
     err = capsys.readouterr().err.splitlines()
     assert err[-5:] == [
@@ -120,13 +120,13 @@ def test_unreachable_host_does_not_hide_unmet_requirements_on_others(
         "      fit: False → True",
         "hint: NOPASSWD",
     ]
-    assert world.states == before
+    assert scenario.states == before
 
 
-def test_unreachable_hosts_and_unmet_requirements_are_one_error(world: Any, capsys: Capture) -> None:
-    world.states["db-1", "require:disk"] = {"fit": False}
+def test_unreachable_hosts_and_unmet_requirements_are_one_error(scenario: Any, capsys: Capture) -> None:
+    scenario.states["db-1", "require:disk"] = {"fit": False}
     for away in ("db-2", "db-3"):
-        world.unreachable[away] = Unreachable(away, "no answer")
+        scenario.unreachable[away] = Unreachable(away, "no answer")
     assert run_command_line(["apply-all"]) == 1
     err = capsys.readouterr().err.splitlines()
     assert [line for line in err if line.startswith("error:")] == ["error: could not connect to 2 hosts"]
@@ -137,8 +137,8 @@ def test_unreachable_hosts_and_unmet_requirements_are_one_error(world: Any, caps
     ]
 
 
-def test_unreachable_host_is_the_only_error_if_requirements_are_met(world: Any, capsys: Capture) -> None:
-    world.unreachable["db-3"] = Unreachable("db-3", "no answer")
+def test_unreachable_host_is_the_only_error_if_requirements_are_met(scenario: Any, capsys: Capture) -> None:
+    scenario.unreachable["db-3"] = Unreachable("db-3", "no answer")
     assert run_command_line(["apply-all"]) == 1
     assert "also" not in capsys.readouterr().err
 
@@ -158,9 +158,9 @@ def test_step_is_selected_by_number_or_name(whole: Any, which: str) -> None:
     assert whole.opened[0][0] == "step 03 haproxy"
 
 
-def test_limit_keeps_other_hosts_as_they_are(world: Any) -> None:
+def test_limit_keeps_other_hosts_as_they_are(scenario: Any) -> None:
     assert run_command_line(["apply-all", "--limit", "db-1,proxy-2"]) == 0
-    touched = {place for place, name in world.states if name == "directory:/opt/keybuzz"}
+    touched = {place for place, name in scenario.states if name == "directory:/opt/keybuzz"}
     assert touched == {"db-1", "proxy-2"}
 
 
@@ -185,8 +185,8 @@ def test_apply_as_json(whole: Any, capsys: Capture) -> None:
     assert "***" in document["uris"]["pooled"]
 
 
-def test_a_failure_as_json(world: Any, capsys: Capture) -> None:
-    world.fails("db-2", "container:patroni")
+def test_a_failure_as_json(scenario: Any, capsys: Capture) -> None:
+    scenario.fails("db-2", "container:patroni")
     assert run_command_line(["--json", "apply-all"]) == 1
     document = json.loads(capsys.readouterr().out)
     assert document["failed"] is True
@@ -196,15 +196,15 @@ def test_a_failure_as_json(world: Any, capsys: Capture) -> None:
 
 
 def test_plan_lists_everything_and_touches_nothing(
-    world: Any, capsys: Capture, snapshot: SnapshotAssertion
+    scenario: Any, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
-    before = dict(world.states)
+    before = dict(scenario.states)
     assert run_command_line(["plan"]) == 3
     captured = capsys.readouterr()
     assert captured.out == snapshot
     assert captured.err == ""
-    assert world.states == before
-    assert world.opened == [("plan", PLAN)]
+    assert scenario.states == before
+    assert scenario.opened == [("plan", PLAN)]
 
 
 def test_plan_of_an_up_to_date_cluster_has_no_changes(whole: Any, capsys: Capture) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.cli.conftest import World
+from tests.unit.cli.conftest import Scenario
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli import session_setup
@@ -20,7 +20,7 @@ from kbpg.session import Session
 
 
 @pytest.fixture
-def untouched(world: World, monkeypatch: pytest.MonkeyPatch) -> Path:
+def untouched(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The inventory's path; opening a session is an error."""
 
     def opened(*args: Any, **how: Any) -> None:
@@ -81,7 +81,7 @@ def test_existing_inventory_error_is_reported_with_its_line(
 
 
 def test_secret_arguments_are_masked_before_the_first_query(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learned: list[Secret] = []
     opened = session_setup.open_session

@@ -8,7 +8,7 @@ import re
 import threading
 
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation, to_plain_text
 from kbpg.engine.options import Options

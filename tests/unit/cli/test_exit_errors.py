@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run_command_line
 from kbpg.engine.facts import NotKnown
@@ -57,7 +57,7 @@ def raising(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
     ],
 )
 def test_an_error_is_shown_as_lines(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, error: Exception, code: int, text: str
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, error: Exception, code: int, text: str
 ) -> None:
     raising(monkeypatch, error)
     assert run_command_line(["plan"]) == code
@@ -67,7 +67,7 @@ def test_an_error_is_shown_as_lines(
 
 
 def test_internal_error_saves_its_traceback_to_a_file(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     raising(monkeypatch, ValueError(f"bad value {SECRET}\nmore"))
     before = os.umask(0)
@@ -89,7 +89,7 @@ def test_internal_error_saves_its_traceback_to_a_file(
 
 
 def test_internal_error_reports_that_the_traceback_could_not_be_saved(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     Path(".kbpg").write_text("in the way")
     raising(monkeypatch, ZeroDivisionError("division by zero"))
@@ -101,7 +101,7 @@ def test_internal_error_reports_that_the_traceback_could_not_be_saved(
 
 
 def test_interrupted_run_explains_how_to_continue(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     raising(monkeypatch, KeyboardInterrupt())
     assert run_command_line(["plan"]) == 130
@@ -126,7 +126,7 @@ def test_closed_pipe_is_not_an_error(tmp_path: Path) -> None:
 
 
 def test_invalid_credentials_or_inventory_open_no_connection(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     from kbpg.session import open_session
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.unit.cli.conftest import World
+from tests.unit.cli.conftest import Scenario
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.app import build_root_command
@@ -104,7 +104,7 @@ def test_every_verdict_of_a_repair_is_documented(verdict: RepairVerdict) -> None
     assert f"`{verdict.value}`" in text
 
 
-def test_the_keys_of_all_drills_are_documented(world: World) -> None:
+def test_the_keys_of_all_drills_are_documented(scenario: Scenario) -> None:
     drills = DrillSeries(datetime(2026, 11, 29, tzinfo=UTC), 1.0, (), ClientMix())
     assert (
         set(build_json_report(drills, load(Path("inventory.yaml")))) <= tables("kbpg drill DRILL --json")[0]
@@ -121,7 +121,7 @@ def test_the_keys_of_all_drills_are_documented(world: World) -> None:
     ],
 )
 def test_command_output_has_the_documented_keys(
-    world: World, capsys: pytest.CaptureFixture[str], words: str, code: int, title: str
+    scenario: Scenario, capsys: pytest.CaptureFixture[str], words: str, code: int, title: str
 ) -> None:
     assert run_command_line([*words.split(), "--json"]) == code
     assert set(json.loads(capsys.readouterr().out)) == tables(title)[0]
@@ -131,7 +131,7 @@ def test_command_output_has_the_documented_keys(
     ("words", "keys"), [("credentials path", {"path", "exists"}), ("uri", {"kind", "uri", "format"})]
 )
 def test_commands_without_a_table_document_their_keys_in_prose(
-    world: World, capsys: pytest.CaptureFixture[str], words: str, keys: set[str]
+    scenario: Scenario, capsys: pytest.CaptureFixture[str], words: str, keys: set[str]
 ) -> None:
     assert run_command_line([*words.split(), "--json"]) == 0
     assert set(json.loads(capsys.readouterr().out)) == keys

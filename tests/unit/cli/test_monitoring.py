@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.health_scenario import INVENTORY, Scenario
 from tests.unit.cli.test_json_document import sections
 from tests.unit.health.test_health_findings import wrong_mode
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.health_world import INVENTORY, World
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli import monitoring
@@ -44,7 +44,7 @@ class Cluster:
     """Two proxies that accept files, and a simulated cluster to check."""
 
     def __init__(self) -> None:
-        self.world = World()
+        self.scenario = Scenario()
         self.hosts = {name: FakeHost(name) for name in PROXIES}
         for host in self.hosts.values():
             host.run(["mkdir", "-p", METRICS])
@@ -72,17 +72,17 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     ) -> Iterator[Session]:
         assert needs == READ_FOR_DIAGNOSIS  # it takes no lock, so it does not wait for another kbpg
         context, file = read_context(options, credentials_exist=True)
-        away = found.world.unreachable
+        away = found.scenario.unreachable
         hosts = {name: host for name, host in found.hosts.items() if name not in away}
         yield Session(context, file, hosts, LocalHost(), NullRecorder(), away)
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
-    monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", lambda *_: found.world.snapshot())
+    monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", lambda *_: found.scenario.snapshot())
     return found
 
 
 def test_check_writes_the_same_metrics_to_both_proxies(cluster: Cluster, capsys: Capture) -> None:
-    wrong_mode(cluster.world)
+    wrong_mode(cluster.scenario)
     assert run_command_line(["monitoring", "watch", "--once"]) == 0
     file = cluster.hosts["proxy-1"].files[FILE]
     assert (file.owner, file.mode) == ("0:0", 0o644)
@@ -94,7 +94,7 @@ def test_check_writes_the_same_metrics_to_both_proxies(cluster: Cluster, capsys:
 
 
 def test_unreachable_proxy_does_not_prevent_the_check(cluster: Cluster, capsys: Capture) -> None:
-    cluster.world.off("proxy-1")
+    cluster.scenario.off("proxy-1")
     assert run_command_line(["monitoring", "watch", "--once", "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
     assert set(said) == documented_keys("kbpg monitoring watch --json")

@@ -17,7 +17,7 @@ Capture = pytest.CaptureFixture[str]
 
 
 @pytest.fixture(autouse=True)
-def unconnected(world: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     """Give every test an inventory and credentials, and forbid connections."""
 
     def connect(*args: object, **more: object) -> None:
@@ -232,7 +232,7 @@ def test_help_shows_usage_and_global_options(command: str, capsys: Capture) -> N
     ],
 )
 def test_restart_treats_limit_like_host(
-    words: list[str], chosen: list[str], world: Any, monkeypatch: pytest.MonkeyPatch
+    words: list[str], chosen: list[str], scenario: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen: list[Any] = []
 
@@ -246,7 +246,7 @@ def test_restart_treats_limit_like_host(
 
 
 def test_restart_continues_without_a_proxy_as_its_hint_suggests(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     seen: list[Any] = []
 
@@ -255,7 +255,7 @@ def test_restart_continues_without_a_proxy_as_its_hint_suggests(
         return RestartResult(list(hosts))
 
     monkeypatch.setattr(operate, "restart_nodes", restarted)
-    world.unreachable["proxy-2"] = HostError("proxy-2", "no route to host")
+    scenario.unreachable["proxy-2"] = HostError("proxy-2", "no route to host")
     assert run_command_line(["restart"]) == 1
     *_, hint = capsys.readouterr().err.splitlines()
     assert hint == "hint: bring it back, or continue with --without proxy-2"
@@ -269,7 +269,7 @@ def test_restart_continues_without_a_proxy_as_its_hint_suggests(
 
 @pytest.mark.parametrize("away", [[], ["proxy-2"]])
 def test_reconnect_runs_on_every_pgbouncer_and_reports_failures(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, away: list[str]
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, away: list[str]
 ) -> None:
     asked = []
 

@@ -90,7 +90,7 @@ COMMANDS = [path for path, _ in _commands(build_root_command())]
 
 
 @pytest.mark.parametrize("path", COMMANDS, ids=lambda path: " ".join(path) or "kbpg")
-def test_help(path: tuple[str, ...], world: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
+def test_help(path: tuple[str, ...], scenario: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
     assert run_command_line([*path, "--help"]) == 0
     captured = capsys.readouterr()
     assert captured.out == snapshot
@@ -143,7 +143,7 @@ def test_commands_with_limit_exist_and_list_it_in_help(capsys: Capture) -> None:
     ids=" ".join,
 )
 def test_invalid_command_line(
-    arguments: list[str], world: Any, capsys: Capture, snapshot: SnapshotAssertion
+    arguments: list[str], scenario: Any, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     assert run_command_line(arguments) == 2
     captured = capsys.readouterr()
@@ -173,7 +173,7 @@ def test_version(capsys: Capture) -> None:
         (["--read-only", "--pooled"], 6432),
     ],
 )
-def test_uri_is_one_line(world: Any, capsys: Capture, given: list[str], port: int) -> None:
+def test_uri_is_one_line(scenario: Any, capsys: Capture, given: list[str], port: int) -> None:
     assert run_command_line(["uri", *given]) == 0
     captured = capsys.readouterr()
     assert captured.err == ""
@@ -183,7 +183,7 @@ def test_uri_is_one_line(world: Any, capsys: Capture, given: list[str], port: in
     assert ":wonderful-secret-0123456789-b@" in capsys.readouterr().out
 
 
-def test_uri_of_a_database_and_a_role(world: Any, capsys: Capture) -> None:
+def test_uri_of_a_database_and_a_role(scenario: Any, capsys: Capture) -> None:
     path = Path("inventory.yaml")
     path.write_text(
         path.read_text() + "databases: [{name: shop}]\nroles: [{name: clerk}, {name: team, login: false}]\n"
@@ -205,7 +205,7 @@ def test_uri_of_a_database_and_a_role(world: Any, capsys: Capture) -> None:
         assert said in capsys.readouterr().err
 
 
-def test_uri_never_generates_a_password(world: Any, capsys: Capture) -> None:
+def test_uri_never_generates_a_password(scenario: Any, capsys: Capture) -> None:
     Path("credentials/postgres.env").unlink()
     assert run_command_line(["uri"]) == 0
     capsys.readouterr()

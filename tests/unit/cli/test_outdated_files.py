@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 import yaml
+from tests.fakes.fake_host import FakeDirectory, FakeFile, FakeHost
 from tests.unit.cli.conftest import CREDENTIALS, DATABASES, INVENTORY, PASSWORD, PROXIES
-from tests.worlds.fake_host import FakeDirectory, FakeFile, FakeHost
 
 from kbpg import session, steps
 from kbpg.__main__ import run_command_line
@@ -43,15 +43,17 @@ def read_file(host, fact):
 
 
 @pytest.fixture
-def hosts(world, monkeypatch):
+def hosts(scenario, monkeypatch):
     answers = {FileFact: read_file, object: lambda host, fact: Output(0, "")}
     found = {name: FakeHost(name, answers=answers) for name in DATABASES + PROXIES}
     for host in found.values():
         host.directories[STATE] = FakeDirectory()
 
     def connect(inventory, *args):
-        up = {each.name: found[each.name] for each in inventory.hosts if each.name not in world.unreachable}
-        return up, world.unreachable
+        up = {
+            each.name: found[each.name] for each in inventory.hosts if each.name not in scenario.unreachable
+        }
+        return up, scenario.unreachable
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", session.open_session)
     monkeypatch.setattr(session, "connect_all", connect)
@@ -150,11 +152,11 @@ def test_superseded_password_is_refused_before_any_change(alice, hosts):
     alice.kbpg("apply-all")
 
 
-def test_password_of_a_failed_run_supersedes_nothing(alice, world):
-    world.states["db-1", "require:disk"] = {"fit": False}
+def test_password_of_a_failed_run_supersedes_nothing(alice, scenario):
+    scenario.states["db-1", "require:disk"] = {"fit": False}
     alice.credentials.write_text(EDITED)
     alice.kbpg("apply-all", 1)
-    world.states["db-1", "require:disk"] = {"fit": True}
+    scenario.states["db-1", "require:disk"] = {"fit": True}
     alice.credentials.write_text(CREDENTIALS)
     alice.kbpg("apply-all")
 
@@ -332,26 +334,26 @@ def test_same_settings_write_nothing(alice, bob, hosts):
     assert commands(hosts) == before
 
 
-def test_failed_run_is_recorded_only_if_it_changed_something(alice, bob, world):
+def test_failed_run_is_recorded_only_if_it_changed_something(alice, bob, scenario):
     alice.edit(failover="tolerant")
-    del world.states["proxy-1", CONFIGURATION]
-    world.broken["proxy-1", CONFIGURATION] = lambda site, change: None
+    del scenario.states["proxy-1", CONFIGURATION]
+    scenario.broken["proxy-1", CONFIGURATION] = lambda site, change: None
     alice.kbpg("apply-all", 1)
     assert [each["result"] for each in alice.history()] == ["applied"] * 2
-    del world.states["db-1", "container:patroni"]
+    del scenario.states["db-1", "container:patroni"]
     alice.kbpg("apply-all", 1)
     assert alice.history()[-1]["result"] == "failed"
-    world.broken.clear()
+    scenario.broken.clear()
     bob.kbpg("apply-all")
 
 
-def test_newest_copy_counts_and_replaces_the_others(alice, bob, hosts, world):
-    world.unreachable["db-1"] = Unreachable("db-1", "down")
+def test_newest_copy_counts_and_replaces_the_others(alice, bob, hosts, scenario):
+    scenario.unreachable["db-1"] = Unreachable("db-1", "down")
     del hosts["db-2"].directories[STATE]  # writes fail, as on a full disk
     hosts["proxy-1"].files[RECORD].content = b'{"format": 1, "revisions": "'
     alice.edit(failover="tolerant")
     assert "db-2: could not record" in alice.kbpg("apply-all --limit db-2,db-3")
-    world.unreachable.clear()
+    scenario.unreachable.clear()
     hosts["db-2"].directories[STATE] = FakeDirectory()
     bob.kbpg("apply-all --yes", 1)
     alice.kbpg("apply-all")

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from tests.worlds.small_cluster import CREDENTIALS, context
+from tests.fakes.small_cluster import CREDENTIALS, context
 
 from kbpg.__main__ import run_command_line
 from kbpg.backup.agent.planner import Target

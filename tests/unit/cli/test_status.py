@@ -19,8 +19,8 @@ from typing import Any
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
-from tests.worlds.clock import Clock
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.clock import Clock
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run_command_line
 from kbpg.errors import ConnectionLost, HostError, Unreachable
@@ -162,7 +162,9 @@ def timeless(text: str) -> str:
     return re.sub(r"at \d\d:\d\d:\d\d", "at HH:MM:SS", text)
 
 
-def test_insecure_key_mode_is_a_warning(world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_insecure_key_mode_is_a_warning(
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+) -> None:
     with cluster(monkeypatch, WHOLE, exposed={Path("credentials/pki/ca.key"): 0o640}):
         assert run_command_line(["status", "--json"]) == 0
     said = capsys.readouterr()
@@ -173,7 +175,7 @@ def test_insecure_key_mode_is_a_warning(world: Any, monkeypatch: pytest.MonkeyPa
 
 
 def test_a_healthy_cluster(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, snapshot: SnapshotAssertion
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     with cluster(monkeypatch, WHOLE):
         assert run_command_line(["status"]) == 0
@@ -195,7 +197,7 @@ def test_a_healthy_cluster(
 
 
 def test_degraded_cluster(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, snapshot: SnapshotAssertion
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture, snapshot: SnapshotAssertion
 ) -> None:
     answers = {"db-1": WHOLE["db-1"], "proxy-1": routes("db-2")}
     with cluster(monkeypatch, answers, lost=("db-3",), closed=("proxy-2",)):
@@ -204,7 +206,7 @@ def test_degraded_cluster(
 
 
 def test_two_primaries_are_reported_as_no_leader(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     answers = {**WHOLE, "db-2": WHOLE["db-1"]}
     with cluster(monkeypatch, answers):
@@ -213,14 +215,14 @@ def test_two_primaries_are_reported_as_no_leader(
     assert (document["leader"], document["problem"]) == (None, "db-1 and db-2 each claim to be the primary")
 
 
-def test_no_primary(world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
+def test_no_primary(scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture) -> None:
     with cluster(monkeypatch, {"db-2": WHOLE["db-2"]}):
         assert run_command_line(["status"]) == 1
     assert capsys.readouterr().out.startswith("down: there is no primary; db-1 is not responding")
 
 
 def test_slow_primary_is_not_reported_as_down(
-    clock: Clock, world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    clock: Clock, scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     with cluster(monkeypatch, WHOLE) as hosts:
 
@@ -258,7 +260,7 @@ def interrupt_after(count: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
     ],
 )
 def test_watch_prints_each_refresh_until_interrupted(
-    words: list[str], seconds: float, world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    words: list[str], seconds: float, scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     pauses = interrupt_after(2, monkeypatch)
     with cluster(monkeypatch, WHOLE):
@@ -270,7 +272,7 @@ def test_watch_prints_each_refresh_until_interrupted(
 
 
 def test_json_watch_prints_one_document_per_line(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     interrupt_after(3, monkeypatch)
     with cluster(monkeypatch, WHOLE):
@@ -280,7 +282,7 @@ def test_json_watch_prints_one_document_per_line(
 
 
 def test_watch_reconnects_to_a_lost_host(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     back = threading.Event()
     with cluster(monkeypatch, WHOLE) as hosts:
@@ -310,7 +312,7 @@ def test_watch_reconnects_to_a_lost_host(
     ("watch", "said"), [([], "</time>, not refreshed"), (["--watch"], 'data-limit="16"')]
 )
 def test_html_page_expires_only_with_watch(
-    watch: list[str], said: str, world: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    watch: list[str], said: str, scenario: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     interrupt_after(1, monkeypatch)
     with cluster(monkeypatch, WHOLE):
@@ -321,7 +323,7 @@ def test_html_page_expires_only_with_watch(
 
 
 def test_served_page_is_cached_for_the_refresh_interval(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     pages = list[str]()
 
@@ -340,13 +342,13 @@ def test_served_page_is_cached_for_the_refresh_interval(
 
 
 @pytest.mark.parametrize("more", [["--json"], ["--html", "x.html"]])
-def test_serve_rejects_json_and_html(more: list[str], world: Any, capsys: Capture) -> None:
+def test_serve_rejects_json_and_html(more: list[str], scenario: Any, capsys: Capture) -> None:
     assert run_command_line(["status", "--serve", *more]) == 2
     assert f"--serve cannot be combined with {more[0]}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("words", [["--watch", "0"], ["--watch=often"], ["--serve", "99999"]])
-def test_invalid_watch_or_serve_value_is_rejected(words: list[str], world: Any, capsys: Capture) -> None:
+def test_invalid_watch_or_serve_value_is_rejected(words: list[str], scenario: Any, capsys: Capture) -> None:
     assert run_command_line(["status", *words]) == 2
     assert words[0].partition("=")[0] in capsys.readouterr().err
 
@@ -363,7 +365,7 @@ def test_unusable_credentials_are_rejected_before_connecting(
     words: list[str],
     text: str | None,
     said: str,
-    world: Any,
+    scenario: Any,
     monkeypatch: pytest.MonkeyPatch,
     capsys: Capture,
 ) -> None:

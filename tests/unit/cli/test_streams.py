@@ -20,7 +20,7 @@ PASSWORD = "wonderful-secret-0123456789"
 
 
 @pytest.fixture
-def kbpg(world: Any) -> Kbpg:
+def kbpg(scenario: Any) -> Kbpg:
     """Run a shell command line in which `{}` stands for kbpg. None of them connects to a host."""
 
     def shell(line: str, **environment: str) -> subprocess.CompletedProcess[bytes]:
@@ -57,7 +57,7 @@ def test_full_disk_on_standard_output_is_a_one_line_error(kbpg: Kbpg, words: str
 
 
 def test_other_os_errors_are_still_internal_errors(
-    world: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
+    scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     def plan(options: Any, steps: Any) -> int:
         raise OSError("what is this")
@@ -92,7 +92,7 @@ def test_password_is_printed_exactly_or_not_at_all(kbpg: Kbpg, words: str) -> No
     assert not Path(".kbpg").exists()
 
 
-def test_the_inventory_check_in_json(world: Any, capsys: Capture) -> None:
+def test_the_inventory_check_in_json(scenario: Any, capsys: Capture) -> None:
     assert run_command_line(["--json", "inventory", "check"]) == 0
     assert json.loads(capsys.readouterr().out) == {
         "path": "inventory.yaml",

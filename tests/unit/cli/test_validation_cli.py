@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.health_world import INVENTORY, SYSTEM_ID, World
-from tests.worlds.validation_world import document, pretended, world
+from tests.fakes.health_scenario import INVENTORY, SYSTEM_ID, Scenario
+from tests.fakes.validation_scenario import document, pretended, scenario
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.console import Style, to_plain_text
@@ -86,7 +86,7 @@ def test_json_document_is_the_only_standard_output(away: list[Any], capsys: Capt
 SWITCHED = DrillMeasurement("switchover", 2.4, 0, "2026-11-20T10:00:00Z", 1)
 
 
-def reported(monkeypatch: pytest.MonkeyPatch, seen: World) -> dict[str, float]:
+def reported(monkeypatch: pytest.MonkeyPatch, seen: Scenario) -> dict[str, float]:
     """Return the measured seconds, by fault, from the report of a cluster that passes all active checks."""
     monkeypatch.setattr("kbpg.health.acceptance.run.validate", lambda *_: pretended(seen))
     run_command_line(["validate", "--report", "out"])
@@ -97,27 +97,27 @@ def reported(monkeypatch: pytest.MonkeyPatch, seen: World) -> dict[str, float]:
 @pytest.mark.usefixtures("away")
 def test_drill_measurements_of_this_cluster_are_in_the_report(monkeypatch: pytest.MonkeyPatch) -> None:
     save_measurements(Path(".kbpg"), load("inventory.yaml"), SYSTEM_ID, [SWITCHED])
-    assert reported(monkeypatch, world()) == {"switchover": 2.4}
+    assert reported(monkeypatch, scenario()) == {"switchover": 2.4}
 
 
-def built_anew(cluster: World) -> None:
+def built_anew(cluster: Scenario) -> None:
     for name in cluster.context.db_names:
         cluster.change(name, cluster.ask.node, system_identifier="7722222222222222222")
 
 
-def without_leader(cluster: World) -> None:
+def without_leader(cluster: Scenario) -> None:
     cluster.change("db-1", cluster.ask.node, role="replica")
 
 
-def two_leaders(cluster: World) -> None:
+def two_leaders(cluster: Scenario) -> None:
     cluster.change("db-2", cluster.ask.node, role="primary")
 
 
-def leader_away(cluster: World) -> None:
+def leader_away(cluster: Scenario) -> None:
     cluster.off("db-1")
 
 
-def leader_says_nothing_of_it(cluster: World) -> None:
+def leader_says_nothing_of_it(cluster: Scenario) -> None:
     cluster.change("db-1", cluster.ask.node, system_identifier="")
 
 
@@ -126,10 +126,10 @@ def leader_says_nothing_of_it(cluster: World) -> None:
     "changed", [built_anew, without_leader, two_leaders, leader_away, leader_says_nothing_of_it]
 )
 def test_measurements_that_may_belong_to_another_cluster_are_omitted(
-    monkeypatch: pytest.MonkeyPatch, changed: Callable[[World], None]
+    monkeypatch: pytest.MonkeyPatch, changed: Callable[[Scenario], None]
 ) -> None:
     save_measurements(Path(".kbpg"), load("inventory.yaml"), SYSTEM_ID, [SWITCHED])
-    seen = world()
+    seen = scenario()
     changed(seen)
     assert reported(monkeypatch, seen) == {}
 
@@ -167,7 +167,7 @@ def test_results_are_printed_in_groups() -> None:
 
 
 def test_failed_check_shows_its_evidence() -> None:
-    broken = world()
+    broken = scenario()
     broken.stop("db-3", "patroni")
     lines = to_plain_text(format_results(document(broken), [])).splitlines()
     at = next(i for i, line in enumerate(lines) if "✗ Patroni REST" in line)

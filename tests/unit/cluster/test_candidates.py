@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, PROXIES, context, site
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, PROXIES, context, site
 
 from kbpg.cluster import replicas as module
 from kbpg.cluster.replicas import (
@@ -64,11 +64,11 @@ def _hasty(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_replica_with_the_least_lag_is_chosen() -> None:
-    world = there(well("db-2", 900), well("db-3", 30))
-    assert [each.name for each in list_switchover_candidates(world, "db-1")] == ["db-3", "db-2"]
-    assert choose_switchover_candidate(world, "db-1").name == "db-3"
-    assert choose_switchover_candidate(world, "db-1", "db-2").name == "db-2"
-    assert can_leave_choice_to_patroni(world, "db-1")
+    scenario = there(well("db-2", 900), well("db-3", 30))
+    assert [each.name for each in list_switchover_candidates(scenario, "db-1")] == ["db-3", "db-2"]
+    assert choose_switchover_candidate(scenario, "db-1").name == "db-3"
+    assert choose_switchover_candidate(scenario, "db-1", "db-2").name == "db-2"
+    assert can_leave_choice_to_patroni(scenario, "db-1")
     assert not can_leave_choice_to_patroni(there(well("db-2")), "db-1")
 
 
@@ -86,11 +86,11 @@ def test_replica_with_the_least_lag_is_chosen() -> None:
     ],
 )
 def test_ineligible_replica_is_refused_with_the_reason(row: Row | None, why: str) -> None:
-    world = there(*((row,) if row else ()), well("db-3"))
+    scenario = there(*((row,) if row else ()), well("db-3"))
     with pytest.raises(Refused) as caught:
-        choose_switchover_candidate(world, "db-1", "db-2")
+        choose_switchover_candidate(scenario, "db-1", "db-2")
     assert caught.value.message == f"db-2 cannot take over from db-1: {why}"
-    assert choose_switchover_candidate(world, "db-1").name == "db-3"
+    assert choose_switchover_candidate(scenario, "db-1").name == "db-3"
 
 
 IDLE, MB = ("Activity", "RecoveryWalStream"), 1 << 20
@@ -120,13 +120,13 @@ IDLE, MB = ("Activity", "RecoveryWalStream"), 1 << 20
 )
 def test_replica_with_delayed_replay_is_ineligible(replay: tuple[str, str, int, int], why: str) -> None:
     """Patroni would promote it, and clients would wait until it has finished replaying."""
-    world = there(well("db-2"), well("db-3"), replay=replay)
+    scenario = there(well("db-2"), well("db-3"), replay=replay)
     if not why:
-        assert choose_switchover_candidate(world, "db-1", "db-2").name == "db-2"
+        assert choose_switchover_candidate(scenario, "db-1", "db-2").name == "db-2"
         return
     with pytest.raises(Refused, match=f"db-2 cannot take over from db-1: {why}"):
-        choose_switchover_candidate(world, "db-1", "db-2")
-    assert choose_switchover_candidate(world, "db-1").name == "db-3"
+        choose_switchover_candidate(scenario, "db-1", "db-2")
+    assert choose_switchover_candidate(scenario, "db-1").name == "db-3"
 
 
 def test_replica_with_unresponsive_patroni_is_refused() -> None:
@@ -186,17 +186,17 @@ def test_temporarily_ineligible_candidate_is_waited_for(
     course: list[Row | None], to: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     views = [(row,) if row else () for row in course]
-    world, looked = looks(monkeypatch, *views, (well("db-2", 5),))
-    found = choose_switchover_candidate(world, "db-1", to)
+    scenario, looked = looks(monkeypatch, *views, (well("db-2", 5),))
+    found = choose_switchover_candidate(scenario, "db-1", to)
     assert (found.name, found.lag) == ("db-2", 5)
     assert len(looked) == len(course) + 1
 
 
 def test_wait_for_a_candidate_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     late = well("db-2", sync="async")
-    world, _ = looks(monkeypatch, (late,), (late,), (well("db-2"),))
+    scenario, _ = looks(monkeypatch, (late,), (late,), (well("db-2"),))
     said: list[str] = []
-    choose_switchover_candidate(replace(world, say=said.append), "db-1", "db-2")
+    choose_switchover_candidate(replace(scenario, say=said.append), "db-1", "db-2")
     assert said == [f"waiting for db-2: streaming, async, lag 0 bytes: {module.NOT_SYNCHRONOUS}"]
 
 
@@ -205,13 +205,13 @@ def test_permanently_ineligible_candidate_is_refused_at_once(
     lasting: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It does not respond, or another node is the named synchronous standby, as with Patroni before 4.0."""
-    world, looked = looks(monkeypatch, (well("db-2", sync="async"), well("db-3", sync="sync")))
+    scenario, looked = looks(monkeypatch, (well("db-2", sync="async"), well("db-3", sync="sync")))
     if lasting == "silent":
-        world.facts._knowledge.put("db-2", {NODE.key: NotKnown("no answer")})
+        scenario.facts._knowledge.put("db-2", {NODE.key: NotKnown("no answer")})
     else:
-        world = replace(world, context=context('versions: {patroni: "3.3.11"}\n'))
+        scenario = replace(scenario, context=context('versions: {patroni: "3.3.11"}\n'))
     with pytest.raises(Refused):
-        choose_switchover_candidate(world, "db-1", "db-2")
+        choose_switchover_candidate(scenario, "db-1", "db-2")
     assert len(looked) == 1
 
 
@@ -235,17 +235,17 @@ ALL = frozenset(f"192.0.2.{number}" for number in (1, 2, 3))
 )
 def test_replica_unknown_to_a_proxy_is_ineligible(px_1: object, px_2: object, who: str) -> None:
     """It was just added or has a new address. HAProxy learns of it in step 03."""
-    world = there(well("db-2"), well("db-3", 900), servers={"px-1": px_1, "px-2": px_2})
-    assert choose_switchover_candidate(world, "db-1").name == "db-3"
-    assert not can_leave_choice_to_patroni(world, "db-1")
+    scenario = there(well("db-2"), well("db-3", 900), servers={"px-1": px_1, "px-2": px_2})
+    assert choose_switchover_candidate(scenario, "db-1").name == "db-3"
+    assert not can_leave_choice_to_patroni(scenario, "db-1")
     with pytest.raises(Refused, match=f"HAProxy on {who} does not have its address yet"):
-        choose_switchover_candidate(world, "db-1", "db-2")
+        choose_switchover_candidate(scenario, "db-1", "db-2")
 
 
 def test_up_to_date_or_unresponsive_proxies_exclude_no_replica() -> None:
     servers: dict[str, object] = {"px-1": ALL, "px-2": NotKnown("could not read HAProxy's server states")}
-    world = there(well("db-2"), well("db-3"), servers=servers)
-    assert can_leave_choice_to_patroni(world, "db-1")
+    scenario = there(well("db-2"), well("db-3"), servers=servers)
+    assert can_leave_choice_to_patroni(scenario, "db-1")
 
 
 STATE = (
@@ -279,27 +279,29 @@ def test_invalid_haproxy_output_raises_not_known(output: Output) -> None:
 def looks(monkeypatch: pytest.MonkeyPatch, *views: tuple[Row, ...]) -> tuple[Site, list[int]]:
     """Return a cluster that shows each view in turn, repeating the last, and the number of polls."""
     monkeypatch.setattr(module, "candidate_timeout", lambda _: 30.0)
-    world, looked = there(*views[0]), list[int]()
+    scenario, looked = there(*views[0]), list[int]()
 
     def look(wanted: object) -> None:
         looked.append(1)
         rows = views[min(len(looked), len(views)) - 1]
-        world.facts._knowledge.put("db-1", {REPLICAS.key: rows})
+        scenario.facts._knowledge.put("db-1", {REPLICAS.key: rows})
 
-    return replace(world, refresh=look), looked
+    return replace(scenario, refresh=look), looked
 
 
 def test_replica_that_is_not_synchronous_yet_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     early, late = well("db-3", sync="async"), well("db-3")
-    world, looked = looks(monkeypatch, (well("db-2"), early), (well("db-2"), early), (well("db-2"), late))
-    await_replicas_eligible(world, "db-1")
+    scenario, looked = looks(monkeypatch, (well("db-2"), early), (well("db-2"), early), (well("db-2"), late))
+    await_replicas_eligible(scenario, "db-1")
     assert len(looked) == 3
-    assert can_leave_choice_to_patroni(world, "db-1")
+    assert can_leave_choice_to_patroni(scenario, "db-1")
 
 
 def test_lagging_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, looked = looks(monkeypatch, (well("db-2"), well("db-3", 2 * LIMIT)), (well("db-2"), well("db-3")))
-    await_replicas_eligible(world, "db-1")
+    scenario, looked = looks(
+        monkeypatch, (well("db-2"), well("db-3", 2 * LIMIT)), (well("db-2"), well("db-3"))
+    )
+    await_replicas_eligible(scenario, "db-1")
     assert len(looked) == 2
 
 
@@ -315,27 +317,29 @@ def test_lagging_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_no_wait_without_a_temporarily_ineligible_replica(
     rows: tuple[Row, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world, looked = looks(monkeypatch, rows)
-    await_replicas_eligible(world, "db-1")
+    scenario, looked = looks(monkeypatch, rows)
+    await_replicas_eligible(scenario, "db-1")
     assert len(looked) == 1
 
 
 def test_potential_standby_is_not_waited_for_before_patroni_4(monkeypatch: pytest.MonkeyPatch) -> None:
     """Patroni before 4.0 has one synchronous standby by name."""
-    world, looked = looks(monkeypatch, (well("db-2", sync="sync"), well("db-3", sync="potential")))
-    await_replicas_eligible(replace(world, context=context('versions: {patroni: "3.3.11"}\n')), "db-1")
+    scenario, looked = looks(monkeypatch, (well("db-2", sync="sync"), well("db-3", sync="potential")))
+    await_replicas_eligible(replace(scenario, context=context('versions: {patroni: "3.3.11"}\n')), "db-1")
     assert len(looked) == 1
 
 
 def test_wait_for_a_synchronous_standby_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    world, looked = looks(monkeypatch, (well("db-2"), well("db-3", sync="async")))
+    scenario, looked = looks(monkeypatch, (well("db-2"), well("db-3", sync="async")))
     monkeypatch.setattr(module, "candidate_timeout", lambda _: 0.05)
-    await_replicas_eligible(world, "db-1")
+    await_replicas_eligible(scenario, "db-1")
     assert len(looked) > 1
-    assert not can_leave_choice_to_patroni(world, "db-1")
+    assert not can_leave_choice_to_patroni(scenario, "db-1")
 
 
 def test_find_primary_fails_without_a_primary() -> None:
-    world = site("cluster", {n: FakeHost(n) for n in DATABASES}, {n: {NODE.key: REPLICA} for n in DATABASES})
+    scenario = site(
+        "cluster", {n: FakeHost(n) for n in DATABASES}, {n: {NODE.key: REPLICA} for n in DATABASES}
+    )
     with pytest.raises(Refused, match="could not find the primary: there is no primary"):
-        find_primary(world)
+        find_primary(scenario)

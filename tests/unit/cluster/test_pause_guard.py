@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import pooler_pause
 from kbpg.cluster.pooler_pause import (

@@ -6,9 +6,9 @@ from contextlib import contextmanager, nullcontext
 
 import psycopg
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster import pooler_pause, pooler_reconnect
 from kbpg.errors import HostError

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, PROXIES, site
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, PROXIES, site
 
 from kbpg.cli import operate
 from kbpg.cluster import restart as module

@@ -1,8 +1,8 @@
 """A switchover does not stop a primary that pg_rewind reads from."""
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, context, site
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, context, site
 
 from kbpg.cluster import rewinds
 from kbpg.errors import Refused

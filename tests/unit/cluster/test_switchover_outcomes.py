@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, PROXIES, context, site
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, PROXIES, context, site
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import switchover as module
 from kbpg.cluster.patroni_change import PatroniRefused
@@ -45,11 +45,11 @@ class Waiting:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    return World(monkeypatch)
+def scenario(monkeypatch: pytest.MonkeyPatch) -> Scenario:
+    return Scenario(monkeypatch)
 
 
-class World:
+class Scenario:
     """A simulated cluster that records the order of events."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,9 +114,9 @@ class World:
         return switchover(site("cluster", hosts, said=self.said), leaving="db-1", to=to)
 
 
-def test_switchover_is_requested_after_clients_are_paused(world: World) -> None:
-    done = world.run()
-    assert world.asked == [
+def test_switchover_is_requested_after_clients_are_paused(scenario: Scenario) -> None:
+    done = scenario.run()
+    assert scenario.asked == [
         "fitness",
         "checkpoint",
         "rewinds",
@@ -127,35 +127,37 @@ def test_switchover_is_requested_after_clients_are_paused(world: World) -> None:
 
 
 @pytest.mark.parametrize(("to", "fit"), [("db-2", True), ("", False)])
-def test_candidate_is_named_if_requested_or_the_only_eligible_one(to: str, fit: bool, world: World) -> None:
-    world.fit = fit
-    world.run(to)
-    assert world.asked[-1] == ("POST", "/switchover", {"leader": "db-1", "candidate": "db-2"})
-    assert world.said[0] == "switchover from db-1 to db-2"
+def test_candidate_is_named_if_requested_or_the_only_eligible_one(
+    to: str, fit: bool, scenario: Scenario
+) -> None:
+    scenario.fit = fit
+    scenario.run(to)
+    assert scenario.asked[-1] == ("POST", "/switchover", {"leader": "db-1", "candidate": "db-2"})
+    assert scenario.said[0] == "switchover from db-1 to db-2"
 
 
-def test_clients_are_not_paused_without_a_quorum(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_clients_are_not_paused_without_a_quorum(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     """Raft would keep the request, and the primary would step down later without warning."""
     monkeypatch.setattr("kbpg.cluster.patroni_change.ELECTION_TIMEOUT", 0.0, raising=False)
     alone = {member_status_fact(context()).key: ConsensusMember(None, False, 1, 9, 9, {})}
     hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
     with pytest.raises(NotConverged, match="nothing was changed: Raft has no quorum"):
         switchover(site("cluster", hosts, dict.fromkeys(DATABASES, alone)), leaving="db-1")
-    assert world.asked == []
+    assert scenario.asked == []
 
 
-def test_rejected_switchover_is_reported_and_clients_resume(world: World) -> None:
-    world.answer, world.leader = (
+def test_rejected_switchover_is_reported_and_clients_resume(scenario: Scenario) -> None:
+    scenario.answer, scenario.leader = (
         PatroniRefused("db-1", "Patroni rejected POST /switchover with HTTP 412: no"),
         None,
     )
     with pytest.raises(HostError, match="Patroni rejected POST /switchover with HTTP 412") as caught:
-        world.run()
+        scenario.run()
     assert caught.value.lines()[1:] == [
         "  clients resume on the current primary, db-1 or another node",
         "hint: kbpg status",
     ]
-    assert not world.clients.has_paused_clients
+    assert not scenario.clients.has_paused_clients
 
 
 def no_answer(cause: Exception) -> HostError:
@@ -174,61 +176,61 @@ SILENCES = [
 
 @pytest.mark.parametrize("silence", SILENCES, ids=["too late", "half an answer", "connection lost"])
 def test_clients_stay_paused_for_an_unanswered_request_that_succeeds(
-    silence: HostError, world: World
+    silence: HostError, scenario: Scenario
 ) -> None:
-    world.answer, world.ends = silence, False
-    assert world.run().leader == "db-2"
+    scenario.answer, scenario.ends = silence, False
+    assert scenario.run().leader == "db-2"
 
 
 @pytest.mark.parametrize("silence", SILENCES, ids=["too late", "half an answer", "connection lost"])
-def test_timeout_error_includes_the_unanswered_request(silence: HostError, world: World) -> None:
-    world.answer, world.ends, world.leader = silence, False, None
+def test_timeout_error_includes_the_unanswered_request(silence: HostError, scenario: Scenario) -> None:
+    scenario.answer, scenario.ends, scenario.leader = silence, False, None
     with pytest.raises(
         NotConverged, match="timed out after 20 s waiting for a replica to take over from db-1"
     ) as caught:
-        world.run()
+        scenario.run()
     assert caught.value.detail == (silence.message,)
-    assert not world.clients.has_paused_clients
+    assert not scenario.clients.has_paused_clients
 
 
-def test_lost_lock_aborts_the_switchover_and_resumes_clients(world: World) -> None:
-    world.answer, world.leader = LockLost("db-1", "POST /switchover"), None
+def test_lost_lock_aborts_the_switchover_and_resumes_clients(scenario: Scenario) -> None:
+    scenario.answer, scenario.leader = LockLost("db-1", "POST /switchover"), None
     with pytest.raises(LockLost, match="was not run"):
-        world.run()
-    assert not world.clients.has_paused_clients
+        scenario.run()
+    assert not scenario.clients.has_paused_clients
 
 
-def test_promotion_timeout_is_reported_and_clients_resume(world: World) -> None:
-    world.leader = None
+def test_promotion_timeout_is_reported_and_clients_resume(scenario: Scenario) -> None:
+    scenario.leader = None
     with pytest.raises(
         NotConverged,
         match="timed out after 20 s waiting for a replica to take over from db-1; clients resume",
     ):
-        world.run()
-    assert not world.clients.has_paused_clients
+        scenario.run()
+    assert not scenario.clients.has_paused_clients
 
 
-def test_phase_timings_are_reported(world: World) -> None:
-    world.clients.since -= 1.5
-    done = world.run(to="db-2")
+def test_phase_timings_are_reported(scenario: Scenario) -> None:
+    scenario.clients.since -= 1.5
+    done = scenario.run(to="db-2")
     assert done.candidate == "db-2"
     assert 1.5 <= done.asked <= done.led < 3
     for name in PROXIES:
         assert done.led <= done.written[name] <= done.waited[name] < 3
-    (told,) = (line for line in world.said if line.startswith("seconds after PAUSE"))
+    (told,) = (line for line in scenario.said if line.startswith("seconds after PAUSE"))
     assert told.startswith(
         f"seconds after PAUSE: clients paused {done.asked:.1f}, db-2 promoted {done.led:.1f}, "
     )
     assert f"first write through px-2 {done.written['px-2']:.1f}" in told
 
 
-def test_another_replica_may_be_promoted(world: World) -> None:
-    world.leader = "db-3"
-    assert world.run().leader == "db-3"
+def test_another_replica_may_be_promoted(scenario: Scenario) -> None:
+    scenario.leader = "db-3"
+    assert scenario.run().leader == "db-3"
 
 
-def test_proxy_that_passes_no_write_is_reported(world: World) -> None:
-    world.reach = PROXIES[:1]
-    done = world.run()
+def test_proxy_that_passes_no_write_is_reported(scenario: Scenario) -> None:
+    scenario.reach = PROXIES[:1]
+    done = scenario.run()
     assert list(done.problems) == ["px-2"]
     assert done.problems["px-2"].startswith("could not write to db-2 through this proxy")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import pytest
-from tests.worlds.small_cluster import DATABASES, knowing, site
+from tests.fakes.small_cluster import DATABASES, knowing, site
 
 from kbpg.cluster import restart
 from kbpg.cluster.replicas import MIN_CLONE_RATE, RoomFact
@@ -21,7 +21,7 @@ SIZE = 60 * 60 * MIN_CLONE_RATE
 """The size in bytes whose clone may take up to an hour."""
 
 
-class World:
+class Scenario:
     """Three nodes and a clock. db-1 is the primary, and the test sets the state of db-3."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = SIZE) -> None:
@@ -54,8 +54,8 @@ class World:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    return World(monkeypatch)
+def scenario(monkeypatch: pytest.MonkeyPatch) -> Scenario:
+    return Scenario(monkeypatch)
 
 
 def test_plain_timeout_expires_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -65,41 +65,41 @@ def test_plain_timeout_expires_at_its_deadline(monkeypatch: pytest.MonkeyPatch) 
     assert [wait.has_expired(), wait.has_expired()] == [False, True]
 
 
-def test_deadline_is_unchanged_without_a_clone(world: World) -> None:
-    assert not world.over_at(179, "starting")
-    assert world.over_at(180, "starting")
-    assert (world.said, world.looks) == ([], [])
+def test_deadline_is_unchanged_without_a_clone(scenario: Scenario) -> None:
+    assert not scenario.over_at(179, "starting")
+    assert scenario.over_at(180, "starting")
+    assert (scenario.said, scenario.looks) == ([], [])
 
 
-def test_clone_and_the_following_startup_extend_the_deadline(world: World) -> None:
-    assert not any(world.over_at(seconds, CLONING_STATE) for seconds in range(0, 3000, 60))
-    assert not world.over_at(3100, "starting")
-    assert world.over_at(3000 + 180, "starting")
-    assert world.looks == [ROOM.key]  # a size is measured once: `du` reads a whole directory
+def test_clone_and_the_following_startup_extend_the_deadline(scenario: Scenario) -> None:
+    assert not any(scenario.over_at(seconds, CLONING_STATE) for seconds in range(0, 3000, 60))
+    assert not scenario.over_at(3100, "starting")
+    assert scenario.over_at(3000 + 180, "starting")
+    assert scenario.looks == [ROOM.key]  # a size is measured once: `du` reads a whole directory
 
 
-def test_clone_below_the_minimum_rate_times_out(world: World) -> None:
+def test_clone_below_the_minimum_rate_times_out(scenario: Scenario) -> None:
     most = round(DEADLINE + SIZE / MIN_CLONE_RATE)
-    assert not any(world.over_at(seconds, CLONING_STATE) for seconds in range(0, most, 60))
-    assert world.over_at(most, CLONING_STATE)
-    assert world.wait.seconds == most
+    assert not any(scenario.over_at(seconds, CLONING_STATE) for seconds in range(0, most, 60))
+    assert scenario.over_at(most, CLONING_STATE)
+    assert scenario.wait.seconds == most
 
 
-def test_clone_progress_is_logged_periodically(world: World) -> None:
+def test_clone_progress_is_logged_periodically(scenario: Scenario) -> None:
     for seconds in range(0, 130, 10):
-        world.over_at(seconds, CLONING_STATE)
-    assert world.said == [
+        scenario.over_at(seconds, CLONING_STATE)
+    assert scenario.said == [
         f"db-3 is cloning db-1, {SIZE >> 20} MB: waiting up to {minutes} more minutes"
         for minutes in (63, 62, 61)
     ]
 
 
-def test_clone_without_a_primary_does_not_extend_the_deadline(world: World) -> None:
-    world.become("db-1", "running")
-    assert world.over_at(180, CLONING_STATE)
+def test_clone_without_a_primary_does_not_extend_the_deadline(scenario: Scenario) -> None:
+    scenario.become("db-1", "running")
+    assert scenario.over_at(180, CLONING_STATE)
 
 
-def test_unknown_data_size_does_not_extend_the_deadline(world: World) -> None:
-    del world.answers["db-1"][ROOM.key]
-    assert not world.over_at(179, CLONING_STATE)
-    assert world.over_at(180, CLONING_STATE)
+def test_unknown_data_size_does_not_extend_the_deadline(scenario: Scenario) -> None:
+    del scenario.answers["db-1"][ROOM.key]
+    assert not scenario.over_at(179, CLONING_STATE)
+    assert scenario.over_at(180, CLONING_STATE)

@@ -14,9 +14,9 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import PROXIES, site
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import PROXIES, site
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import pooler_pause
 from kbpg.cluster import pooler_pause as moments
@@ -110,47 +110,47 @@ def there(said: list[str] | None = None, **containers: object) -> Site:
     return site("cluster", {name: FakeHost(name) for name in PROXIES}, shown, said=said)
 
 
-def told(world: Site, proxy: str) -> bytes:
+def told(scenario: Site, proxy: str) -> bytes:
     """Return the messages sent to a proxy's guard, without heartbeats."""
-    host = world.hosts[proxy]
+    host = scenario.hosts[proxy]
     assert isinstance(host, FakeHost)
     assert all(not watch.alive for watch in host.watches)
     return b"".join(watch.sent for watch in host.watches).replace(b".", b"")
 
 
-def ends_with(world: Site, proxy: str, word: str) -> None:
+def ends_with(scenario: Site, proxy: str, word: str) -> None:
     """Make a proxy's guard print this before it exits."""
-    host = world.hosts[proxy]
+    host = scenario.hosts[proxy]
     assert isinstance(host, FakeHost)
     host.watches[-1].last = f"{word}\n"
 
 
 def test_clients_are_paused_and_resumed(consoles: Consoles) -> None:
-    world = there()
-    with PoolerPause(world, PROXIES, "switchover", "db-2") as clients:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "switchover", "db-2") as clients:
         assert clients.pause()
         assert clients.has_paused_clients
         clients.resume_clients("px-1")
         assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": ["PAUSE"]}
         assert clients.has_paused_clients
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
-    assert [told(world, name) for name in PROXIES] == [b"hd", b"hd"]
+    assert [told(scenario, name) for name in PROXIES] == [b"hd", b"hd"]
     assert clients.problems == {}
 
 
 def test_clients_resume_after_the_lock_is_lost(consoles: Consoles) -> None:
-    world = there()
-    with PoolerPause(world, PROXIES, "x") as clients:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "x") as clients:
         assert clients.pause()
-        for host in world.hosts.values():
+        for host in scenario.hosts.values():
             host.guard = SimpleNamespace(path="", alive=False)  # type: ignore[attr-defined]
             assert host.has_lost_lock()
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
 
 
 def test_exception_during_the_pause_resumes_all_clients(consoles: Consoles) -> None:
-    world = there()
-    with pytest.raises(KeyboardInterrupt), PoolerPause(world, PROXIES, "x") as clients:  # noqa: PT012
+    scenario = there()
+    with pytest.raises(KeyboardInterrupt), PoolerPause(scenario, PROXIES, "x") as clients:  # noqa: PT012
         clients.pause()
         raise KeyboardInterrupt
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
@@ -158,20 +158,20 @@ def test_exception_during_the_pause_resumes_all_clients(consoles: Consoles) -> N
 
 def test_guard_resumes_if_the_console_fails(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
-    world = there()
-    with PoolerPause(world, PROXIES, "x") as clients:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "x") as clients:
         clients.pause()
-        ends_with(world, "px-1", RESUMED)
-    assert [told(world, name) for name in PROXIES] == [b"hr", b"hd"]
+        ends_with(scenario, "px-1", RESUMED)
+    assert [told(scenario, name) for name in PROXIES] == [b"hr", b"hd"]
     assert clients.problems == {}
 
 
 def test_failure_of_console_and_guard_is_reported(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
-    world = there()
-    with PoolerPause(world, PROXIES, "x") as clients:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "x") as clients:
         clients.pause()
-        ends_with(world, "px-1", FAILED)
+        ends_with(scenario, "px-1", FAILED)
     assert clients.problems == {
         "px-1": "clients are still paused: could not resume PgBouncer by console or signal within 60 s; once "
         "Docker responds there, run kbpg step 04 --limit px-1"
@@ -202,45 +202,45 @@ def test_journal_write_failure_does_not_block_the_resume(
     def full(*_: object, **__: object) -> None:
         raise KbpgError("the journal x.jsonl cannot be written: No space left on device")
 
-    world = there()
-    with PoolerPause(world, PROXIES, "x") as clients:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "x") as clients:
         clients.pause()
         monkeypatch.setattr(FakeHost, "record_in_journal", full)
         for name in PROXIES:
-            ends_with(world, name, RESUMED)
+            ends_with(scenario, name, RESUMED)
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
-    assert [told(world, name) for name in PROXIES] == [b"hr", b"hr"]
+    assert [told(scenario, name) for name in PROXIES] == [b"hr", b"hr"]
     assert clients.problems == {}
 
 
 def test_unreachable_proxy_is_reported(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "server closed the connection"
-    world = there()
-    with PoolerPause(world, PROXIES, "x") as clients:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "x") as clients:
         clients.pause()
-        world.hosts["px-1"].watches[0].alive = False  # type: ignore[attr-defined]
+        scenario.hosts["px-1"].watches[0].alive = False  # type: ignore[attr-defined]
     assert list(clients.problems) == ["px-1"]
     assert "a guard script on the host resumes PgBouncer at most 20 s after" in clients.problems["px-1"]
 
 
 def test_pgbouncer_that_is_already_resumed_is_not_an_error(consoles: Consoles) -> None:
     consoles.broken["px-1", "RESUME"] = "pooler is not paused/suspended"
-    world = there()
-    with PoolerPause(world, PROXIES, "x") as clients:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "x") as clients:
         clients.pause()
-    assert told(world, "px-1") == b"hd"
+    assert told(scenario, "px-1") == b"hd"
 
 
 @pytest.mark.usefixtures("impatient")
 def test_long_transaction_aborts_the_pause_and_resumes_all_clients(consoles: Consoles) -> None:
     consoles.busy.add("px-2")
-    world = there()
-    with PoolerPause(world, PROXIES, "x") as clients:
+    scenario = there()
+    with PoolerPause(scenario, PROXIES, "x") as clients:
         assert not clients.pause()
         assert not clients.has_paused_clients
     assert not consoles.transaction_ended
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
-    assert told(world, "px-1") == b"d"
+    assert told(scenario, "px-1") == b"d"
 
 
 @pytest.mark.usefixtures("impatient")
@@ -253,28 +253,28 @@ def test_cut_pauses_despite_a_long_transaction(consoles: Consoles) -> None:
 
 def test_rejected_pause_is_an_error_of_the_proxy(consoles: Consoles) -> None:
     consoles.broken["px-2", "PAUSE"] = "already suspended/paused"
-    world = there()
+    scenario = there()
     with (
         pytest.raises(HostError, match="px-2: could not pause PgBouncer: already suspended"),
-        PoolerPause(world, PROXIES, "x") as clients,
+        PoolerPause(scenario, PROXIES, "x") as clients,
     ):
         clients.pause()
     assert consoles.said == {
         "px-1": ["PAUSE", "RESUME"],
         "px-2": ["PAUSE"],
     }  # another process's pause is kept
-    assert told(world, "px-2") == b"d"
+    assert told(scenario, "px-2") == b"d"
 
 
 def test_rejected_pause_does_not_stop_a_rollout(consoles: Consoles) -> None:
     consoles.broken["px-2", "PAUSE"] = "already suspended/paused"
     said: list[str] = []
-    world = there(said)
-    with PoolerPause(world, PROXIES, "x", lenient=True) as clients:
+    scenario = there(said)
+    with PoolerPause(scenario, PROXIES, "x", lenient=True) as clients:
         assert clients.pause()
         assert list(clients.each) == ["px-1"]
     assert consoles.said == {"px-1": ["PAUSE", "RESUME"], "px-2": ["PAUSE"]}
-    assert [told(world, name) for name in PROXIES] == [b"hd", b"d"]
+    assert [told(scenario, name) for name in PROXIES] == [b"hd", b"d"]
     why = "could not pause PgBouncer: already suspended/paused"
     assert said == [f"could not pause the clients of px-2: {why}"]
     assert clients.problems == {
@@ -291,23 +291,23 @@ def test_pause_without_a_response_is_resumed(consoles: Consoles) -> None:
 
 
 def test_pause_is_aborted_if_a_guard_is_lost(consoles: Consoles) -> None:
-    world = there()
-    with pytest.raises(HostError, match="guard"), PoolerPause(world, PROXIES, "x") as clients:  # noqa: PT012
-        world.hosts["px-2"].watches[0].alive = False  # type: ignore[attr-defined]
+    scenario = there()
+    with pytest.raises(HostError, match="guard"), PoolerPause(scenario, PROXIES, "x") as clients:  # noqa: PT012
+        scenario.hosts["px-2"].watches[0].alive = False  # type: ignore[attr-defined]
         clients.pause()
     assert consoles.said == {name: ["PAUSE", "RESUME"] for name in PROXIES}
 
 
 def test_unreachable_console_stops_a_switchover_but_not_a_rollout(consoles: Consoles) -> None:
     consoles.deaf.add("px-2")
-    world = there()
+    scenario = there()
     with (
         pytest.raises(HostError, match="px-2: could not connect to the PgBouncer console"),
-        PoolerPause(world, PROXIES, "x"),
+        PoolerPause(scenario, PROXIES, "x"),
     ):
         pass
     assert consoles.said == {"px-1": [], "px-2": []}
-    assert [told(world, name) for name in PROXIES] == [b"d", b"d"]
+    assert [told(scenario, name) for name in PROXIES] == [b"d", b"d"]
     said: list[str] = []
     with PoolerPause(there(said), PROXIES, "x", lenient=True) as clients:
         assert clients.pause()
@@ -321,8 +321,8 @@ def test_unreachable_console_stops_a_switchover_but_not_a_rollout(consoles: Cons
 
 
 def test_only_proxies_with_a_running_pgbouncer_are_paused() -> None:
-    world = there(**{"2": STOPPED})
-    assert proxies_with_running_pgbouncer(world) == ["px-1"]
+    scenario = there(**{"2": STOPPED})
+    assert proxies_with_running_pgbouncer(scenario) == ["px-1"]
     assert proxies_with_running_pgbouncer(there(), without=["px-1"]) == ["px-2"]
 
 

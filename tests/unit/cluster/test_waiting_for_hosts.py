@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, context, site
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, context, site
 
 from kbpg.cluster import replicas, switchover
 from kbpg.engine.model import Change, Site

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.worlds.small_cluster import HOSTS
+from tests.fakes.small_cluster import HOSTS
 
 from kbpg.credentials import rotation
 from kbpg.credentials.file import complete_credentials, parse, render

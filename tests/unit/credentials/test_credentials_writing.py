@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.file import (
     ParsedCredentialsFile,

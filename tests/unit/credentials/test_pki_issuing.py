@@ -11,8 +11,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-from tests.worlds.pki_world import NOW, Store, handshake, inventory, parsed
-from tests.worlds.small_cluster import HOSTS
+from tests.fakes.pki_scenario import NOW, Store, handshake, inventory, parsed
+from tests.fakes.small_cluster import HOSTS
 
 from kbpg.credentials.certificate_store import LeafCertificate, Pki, SubjectAltNames, required_alt_names
 from kbpg.inventory.load import parse

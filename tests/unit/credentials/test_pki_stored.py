@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
-from tests.worlds.pki_world import DAY, NOW, Store, inventory, parsed
-from tests.worlds.small_cluster import HOSTS
+from tests.fakes.pki_scenario import DAY, NOW, Store, inventory, parsed
+from tests.fakes.small_cluster import HOSTS
 
 from kbpg.credentials import certificate_store, storage
 from kbpg.credentials.certificate_store import load, required_alt_names, write

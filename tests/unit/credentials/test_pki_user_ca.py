@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
-from tests.worlds.pki_world import DAY, NOW, inventory, parsed
+from tests.fakes.pki_scenario import DAY, NOW, inventory, parsed
 
 from kbpg.credentials.certificate_store import Pki, SubjectAltNames, required_alt_names
 from kbpg.credentials.certificates import (

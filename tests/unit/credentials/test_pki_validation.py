@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
     load_pem_private_key,
 )
+from tests.fakes.pki_scenario import DAY, NOW, inventory
 from tests.unit.credentials.test_pki_user_ca import NAMES, Own
 from tests.unit.local.test_files_as_saved import SAVED
-from tests.worlds.pki_world import DAY, NOW, inventory
 
 from kbpg.credentials.certificates import (
     HOST_USAGES,

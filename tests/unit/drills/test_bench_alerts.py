@@ -5,10 +5,10 @@ from __future__ import annotations
 from subprocess import CompletedProcess
 from typing import Any, cast
 
-import pytest
-
 import alarms
+import pytest
 from alarms import drilled, fault, spells, table, wrong
+
 from monitored import Monitored
 
 

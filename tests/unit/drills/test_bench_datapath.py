@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from datapath import arguments, counts, options_of
-from datapath_figures import Cell, Figures, Goal, goals, judge, parse, ratios, spread, summary, table
 from datapath_lab import client, pgpass
+from datapath_results import Cell, Goal, Measurements, goals, judge, parse, ratios, spread, summary, table
 
 # Recorded: pgbench 16.11, -n -M simple -j 2, with -S / -N / -S -C.
 SELECT_ONLY = """\
@@ -53,20 +53,24 @@ NO_SLOT_AT_ONCE = f"{NO_SLOT}pgbench: error: could not create connection for cli
 
 
 def cell(number: int, workload: str, clients: int, way: str, tps: float, errors: int = 0) -> Cell:
-    return Cell(number, workload, clients, way, Figures(1000, 0, 1.0, 10.0, tps), errors)
+    return Cell(number, workload, clients, way, Measurements(1000, 0, 1.0, 10.0, tps), errors)
 
 
 def test_pgbench_output_is_parsed() -> None:
-    figures = parse(SELECT_ONLY)
-    assert figures == Figures(
+    measurements = parse(SELECT_ONLY)
+    assert measurements == Measurements(
         transactions=18590, failed=0, latency_ms=0.212, connect_ms=34.363, tps=9441.513405
     )
-    assert figures.seconds == pytest.approx(1.969, abs=0.001)
+    assert measurements.seconds == pytest.approx(1.969, abs=0.001)
 
 
 def test_pgbench_output_with_reconnects_is_parsed() -> None:
-    figures = parse(RECONNECT)
-    assert (figures.tps, figures.connect_ms, figures.latency_ms) == (37.010145, 41.207, 1080.785)
+    measurements = parse(RECONNECT)
+    assert (measurements.tps, measurements.connect_ms, measurements.latency_ms) == (
+        37.010145,
+        41.207,
+        1080.785,
+    )
 
 
 def test_failed_transactions_are_counted_and_pgbench_14_prints_none() -> None:
@@ -97,8 +101,8 @@ def test_exhausted_connections_without_pgbouncer_are_not_an_error(way: str, out:
 
 
 def test_exhausted_connections_through_pgbouncer_are_an_error() -> None:
-    figures, errors, why = judge("pgbouncer", 1, "pgbench (16.11)\n", NO_SLOT_AT_ONCE)
-    assert (figures, errors) == (None, 1)
+    measurements, errors, why = judge("pgbouncer", 1, "pgbench (16.11)\n", NO_SLOT_AT_ONCE)
+    assert (measurements, errors) == (None, 1)
     assert why == NO_SLOT.strip().removeprefix("pgbench: error: ")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from disturbances import DISTURBANCES, table
 

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from datapath_figures import Figures
+from datapath_results import Measurements
 from monitoring import Pair, compared, megabytes
 
 
-def figures(tps: float) -> Figures:
-    return Figures(transactions=100, failed=0, latency_ms=8000 / tps, connect_ms=1.0, tps=tps)
+def measurements(tps: float) -> Measurements:
+    return Measurements(transactions=100, failed=0, latency_ms=8000 / tps, connect_ms=1.0, tps=tps)
 
 
 def test_runs_are_compared_in_pairs() -> None:
     pairs = [
-        Pair("w", figures(tps), figures(alone)) for tps, alone in ((990, 1000), (490, 500), (2020, 2000))
+        Pair("w", measurements(tps), measurements(alone))
+        for tps, alone in ((990, 1000), (490, 500), (2020, 2000))
     ]
     found = compared("w", pairs)
     assert (found["tps"], found["tps_without"]) == (990, 1000)

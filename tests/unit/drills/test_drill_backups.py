@@ -9,8 +9,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
 
 from kbpg.backup.drills import backups
 from kbpg.backup.drills.backups import ClockReading, primary_if_no_restore_leftovers, revert_restore_drill

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import psycopg
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.drills.workload import SYNC_WAIT_CANCELLED_WARNING, AccessPath, AttemptOutcome, Client, Workload
 
@@ -149,6 +149,6 @@ def test_workload_has_clients_for_every_access_path(small_context: Any) -> None:
 
 @pytest.fixture
 def small_context() -> Any:
-    from tests.worlds.small_cluster import context
+    from tests.fakes.small_cluster import context
 
     return context()

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
-from tests.worlds.small_cluster import HOSTS
+from tests.fakes.small_cluster import HOSTS
 
 from kbpg.cli.console import Console
 from kbpg.cli.drill import _save_measurements

@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import catalogue, host_faults, run, undo

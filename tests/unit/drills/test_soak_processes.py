@@ -4,7 +4,7 @@ import os
 import subprocess
 
 import pytest
-from tests.worlds.small_cluster import HOSTS, context
+from tests.fakes.small_cluster import HOSTS, context
 
 from kbpg.drills.soak import commands, faults
 from kbpg.engine.options import Options

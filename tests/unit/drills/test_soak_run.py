@@ -12,8 +12,8 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from tests.fakes.small_cluster import HOSTS, context
 from tests.unit.cli.test_json_document import tables
-from tests.worlds.small_cluster import HOSTS, context
 
 from kbpg.__main__ import run_command_line
 from kbpg.credentials.model import generate_password

@@ -5,7 +5,7 @@ from itertools import islice
 
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.schedule import ORDERED_EVENTS, schedule

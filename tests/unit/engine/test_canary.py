@@ -12,9 +12,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.worlds.clock import Clock
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CountingHost, Value, context, hosts, path, put, run, stage, step
+from tests.fakes.clock import Clock
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CountingHost, Value, context, hosts, path, put, run, stage, step
 
 from kbpg.engine import canary
 from kbpg.engine import run as run_module

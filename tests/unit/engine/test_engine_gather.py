@@ -13,9 +13,9 @@ from typing import Any
 import psycopg
 import pytest
 from psycopg import errors
-from tests.worlds.clock import Clock
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CountingHost, ValueFact, answer_value, context, hosts, put, run
+from tests.fakes.clock import Clock
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CountingHost, ValueFact, answer_value, context, hosts, put, run
 
 from kbpg.engine.facts import CallFact, Fact, FactStore, LocalFact, NotKnown, RestFact, ShellFact, SqlFact
 from kbpg.engine.gather import gather, make_cluster_site
@@ -47,23 +47,23 @@ def gathered(on: dict[str, CountingHost], wanted: dict[str, Sequence[Fact[Any]]]
 
 
 def test_shell_facts_of_a_host_share_one_execution() -> None:
-    world = hosts(["db-1", "db-2"])
-    put(world["db-1"], a="1", b="2")
+    scenario = hosts(["db-1", "db-2"])
+    put(scenario["db-1"], a="1", b="2")
     a, b = ValueFact("a"), ValueFact("b")
-    knowledge = gathered(world, {"db-1": [a, b, ValueFact("a")], "db-2": [b]})
-    assert world["db-1"].reads == [("value:a", "value:b")]
-    assert world["db-2"].reads == [("value:b",)]
+    knowledge = gathered(scenario, {"db-1": [a, b, ValueFact("a")], "db-2": [b]})
+    assert scenario["db-1"].reads == [("value:a", "value:b")]
+    assert scenario["db-2"].reads == [("value:b",)]
     assert (knowledge.get("db-1", a.key), knowledge.get("db-2", b.key)) == ("1", None)
 
 
 def test_cached_facts_are_not_queried_again() -> None:
-    world = hosts(["db-1"])
+    scenario = hosts(["db-1"])
     a, b = ValueFact("a"), ValueFact("b")
-    knowledge = gathered(world, {"db-1": [a]})
-    gather(world, knowledge, {"db-1": [a]})
-    assert world["db-1"].reads == [("value:a",)]
-    gather(world, knowledge, {"db-1": [a, b]})
-    assert world["db-1"].reads == [("value:a",), ("value:b",)]
+    knowledge = gathered(scenario, {"db-1": [a]})
+    gather(scenario, knowledge, {"db-1": [a]})
+    assert scenario["db-1"].reads == [("value:a",)]
+    gather(scenario, knowledge, {"db-1": [a, b]})
+    assert scenario["db-1"].reads == [("value:a",), ("value:b",)]
 
 
 class Odd(ValueFact):
@@ -84,30 +84,30 @@ class Odd(ValueFact):
     ids=lambda error: type(error).__name__,
 )
 def test_parse_error_makes_only_that_fact_unknown(error: Exception) -> None:
-    world = hosts(["db-1"])
+    scenario = hosts(["db-1"])
     odd, good = Odd("odd"), ValueFact("good")
     object.__setattr__(odd, "error", error)
-    knowledge = gathered(world, {"db-1": [odd, good]})
+    knowledge = gathered(scenario, {"db-1": [odd, good]})
     assert reason(knowledge, "db-1", odd).startswith(f"unexpected response ({type(error).__name__}: ")
     assert knowledge.get("db-1", good.key) is None
 
 
 def test_not_known_reason_is_stored() -> None:
-    world = hosts(["db-1"])
-    put(world["db-1"], a="?")
-    knowledge = gathered(world, {"db-1": [ValueFact("a")]})
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], a="?")
+    knowledge = gathered(scenario, {"db-1": [ValueFact("a")]})
     assert reason(knowledge, "db-1", ValueFact("a")) == "waits for something"
 
 
 def test_lost_host_makes_only_its_own_facts_unknown() -> None:
-    world = hosts(["db-1", "db-2"])
+    scenario = hosts(["db-1", "db-2"])
 
     def lost(host: FakeHost, question: Any) -> Output:
         raise ConnectionLost("db-1", "the connection is lost")
 
-    world["db-1"].answers = {ValueFact: lost}
+    scenario["db-1"].answers = {ValueFact: lost}
     a = ValueFact("a")
-    knowledge = gathered(world, {"db-1": [a], "db-2": [a], "db-9": [a]})
+    knowledge = gathered(scenario, {"db-1": [a], "db-2": [a], "db-9": [a]})
     assert reason(knowledge, "db-1", a) == "the connection is lost"
     assert knowledge.get("db-2", a.key) is None
     assert reason(knowledge, "db-9", a) == "db-9 is not connected"
@@ -128,22 +128,22 @@ def _of_operation(on: dict[str, CountingHost]) -> Site:
 @pytest.mark.parametrize("place", [_of_run, _of_operation])
 def test_previous_result_stays_available_during_a_refresh(place: Places) -> None:
     """Fixes on other hosts read it concurrently, and must not find it missing."""
-    world, a, b = hosts(["db-1"]), ValueFact("a"), ValueFact("b")
-    site = place(world)
+    scenario, a, b = hosts(["db-1"]), ValueFact("a"), ValueFact("b")
+    site = place(scenario)
     meanwhile: list[str | None] = []
 
     def answer(host: FakeHost, question: Any) -> Output:
         meanwhile.append(site.facts.get_or_none(a, "db-1"))
         return answer_value(host, question)
 
-    put(world["db-1"], a="1", b="1")
-    world["db-1"].answers = {ValueFact: answer}
+    put(scenario["db-1"], a="1", b="1")
+    scenario["db-1"].answers = {ValueFact: answer}
     site.refresh_facts({"db-1": [a, b]})
-    put(world["db-1"], a="2", b="2")
+    put(scenario["db-1"], a="2", b="2")
     facts = site.refresh_facts({"db-1": [a]})
     assert meanwhile == [None, None, "1"]
     assert (facts.get(a, "db-1"), facts.get(b, "db-1")) == ("2", "1")
-    put(world["db-1"], a="?")
+    put(scenario["db-1"], a="?")
     with pytest.raises(NotKnown, match="waits for something"):
         site.refresh_facts({"db-1": [a]}).get(a, "db-1")
 
@@ -243,11 +243,11 @@ def web() -> Iterator[tuple[str, int]]:
 
 
 def test_rest_facts_are_queried_through_the_host(web: tuple[str, int]) -> None:
-    world = hosts(["db-1"])
-    world["db-1"].services = {("127.0.0.1", 8008): web}
+    scenario = hosts(["db-1"])
+    scenario["db-1"].services = {("127.0.0.1", 8008): web}
     pages = {path: Page(8008, path) for path in PAGES}
     elsewhere = Page(8009, "/good")
-    knowledge = gathered(world, {"db-1": [*pages.values(), elsewhere]})
+    knowledge = gathered(scenario, {"db-1": [*pages.values(), elsewhere]})
     assert knowledge.get("db-1", pages["/good"].key) == (200, 1)
     assert knowledge.get("db-1", pages["/down"].key) == (503, 2)
     assert reason(knowledge, "db-1", pages["/text"]).startswith("unexpected response (TypeError")
@@ -255,10 +255,12 @@ def test_rest_facts_are_queried_through_the_host(web: tuple[str, int]) -> None:
 
 
 def test_non_http_response_is_unknown(raw: tuple[str, int]) -> None:
-    world = hosts(["db-1"])
-    world["db-1"].services = {("127.0.0.1", 8008): raw}
+    scenario = hosts(["db-1"])
+    scenario["db-1"].services = {("127.0.0.1", 8008): raw}
     page = Page(8008, "/good")
-    assert reason(gathered(world, {"db-1": [page]}), "db-1", page).startswith("no response from port 8008 (")
+    assert reason(gathered(scenario, {"db-1": [page]}), "db-1", page).startswith(
+        "no response from port 8008 ("
+    )
 
 
 @pytest.fixture
@@ -471,15 +473,15 @@ def test_other_sql_errors_are_not_retried(
 
 def test_lost_ssh_connection_is_reported_instead_of_the_service_error() -> None:
     """The service's response only appears to be truncated."""
-    world = hosts(["db-1"])
-    world["db-1"].ended = ConnectionLost("db-1", "the SSH connection was lost")
+    scenario = hosts(["db-1"])
+    scenario["db-1"].ended = ConnectionLost("db-1", "the SSH connection was lost")
     facts: list[Fact[Any]] = [
         Call(ConnectionResetError("reset")),
         Call(NotKnown("Raft on port 7000: reset")),
         Page(8008, "/patroni"),
         Rows(SUPERUSER, "select 1"),
     ]
-    knowledge = gathered(world, {"db-1": facts})
+    knowledge = gathered(scenario, {"db-1": facts})
     for fact in facts:
         assert reason(knowledge, "db-1", fact) == "the SSH connection was lost"
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 import pytest
 from jinja2 import UndefinedError
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import (
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import (
     DATABASES,
     UNREADABLE,
     CountingHost,
@@ -90,25 +90,25 @@ def raising(error: Exception) -> Callable[[Site], object]:
     [("new", Status.OK, 0), ("old", Status.CHANGED, 1), (None, Status.CHANGED, 1)],
 )
 def test_difference_is_fixed_once_and_verified(before: str | None, status: Status, fixes: int) -> None:
-    world = hosts(["db-1"])
+    scenario = hosts(["db-1"])
     if before is not None:
-        put(world["db-1"], a=before)
+        put(scenario["db-1"], a=before)
     value = Value("a")
-    report = run(world).apply([step(stage(("db-1", value)))])
+    report = run(scenario).apply([step(stage(("db-1", value)))])
     assert statuses(report) == {("db-1", "a"): status}
     assert not report.has_failures
     assert len(value.places) == fixes
-    assert content(world["db-1"], "a") == "new"
-    assert world["db-1"].asked("value:a") == 1 + fixes
+    assert content(scenario["db-1"], "a") == "new"
+    assert scenario["db-1"].asked("value:a") == 1 + fixes
 
 
 def test_outcome_reports_the_diff_and_the_commands() -> None:
-    world = hosts(["db-1"])
-    put(world["db-1"], a="old")
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], a="old")
     value = Value(
         "a", impact=Impact.RELOAD, fix=doing(lambda s: s.host.run(["rm", "-f", "/x"]), write("a", "new"))
     )
-    changed = only(run(world).apply([step(stage(("db-1", value)))]), Status.CHANGED)
+    changed = only(run(scenario).apply([step(stage(("db-1", value)))]), Status.CHANGED)
     assert changed.lines == ("value: old → new",)
     assert changed.impact is Impact.RELOAD
     assert changed.commands == ("`rm -f /x`, exit 0", "write /opt/a")
@@ -116,11 +116,11 @@ def test_outcome_reports_the_diff_and_the_commands() -> None:
 
 
 def test_unconverged_resource_reports_its_commands_and_details() -> None:
-    world = hosts(["db-1"])
+    scenario = hosts(["db-1"])
     value = Value(
         "a", fix=doing(lambda s: s.host.run(["rm", "-f", "/x"])), evidence=["last lines of the log:"]
     )
-    report = run(world).apply([step(stage(("db-1", value)))])
+    report = run(scenario).apply([step(stage(("db-1", value)))])
     failed = only(report, Status.FAILED)
     assert isinstance(failed.error, NotConverged)
     assert failed.error.message == "did not reach the desired state: create"
@@ -130,21 +130,21 @@ def test_unconverged_resource_reports_its_commands_and_details() -> None:
 
 def test_difference_caused_by_a_fix_is_fixed_in_the_same_stage() -> None:
     """There are no handlers: the file changes, and its marker is then found to be stale."""
-    world = hosts(["db-1"])
-    put(world["db-1"], file="old", marker="loaded")
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], file="old", marker="loaded")
     file = Value("file", fix=doing(write("file", "new"), write("marker", "void")))
     marker = Value("marker", "loaded")
-    report = run(world).apply([step(stage(("db-1", marker), ("db-1", file)))])
+    report = run(scenario).apply([step(stage(("db-1", marker), ("db-1", file)))])
     assert statuses(report) == {("db-1", "marker"): Status.CHANGED, ("db-1", "file"): Status.CHANGED}
-    assert content(world["db-1"], "marker") == "loaded"
+    assert content(scenario["db-1"], "marker") == "loaded"
 
 
 def test_two_resources_that_undo_each_other_end_as_not_converged() -> None:
-    world = hosts(["db-1"])
-    put(world["db-1"], a="old", b="new")
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], a="old", b="new")
     a = Value("a", fix=doing(write("a", "new"), write("b", "old")))
     b = Value("b", fix=doing(write("b", "new"), write("a", "old")))
-    report = run(world).apply([step(stage(("db-1", a), ("db-1", b)))])
+    report = run(scenario).apply([step(stage(("db-1", a), ("db-1", b)))])
     assert (len(a.places), len(b.places)) == (1, 1)
     assert statuses(report) == {("db-1", "a"): Status.FAILED, ("db-1", "b"): Status.CHANGED}
     assert isinstance(only(report, Status.FAILED).error, NotConverged)
@@ -154,30 +154,30 @@ def test_two_resources_that_undo_each_other_end_as_not_converged() -> None:
 
 
 def test_a_state_that_stays_unknown_fails_without_a_fix() -> None:
-    world = hosts(["db-1"])
-    put(world["db-1"], a=UNREADABLE.decode())
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], a=UNREADABLE.decode())
     value = Value("a")
-    failed = only(run(world).apply([step(stage(("db-1", value)))]), Status.FAILED)
+    failed = only(run(scenario).apply([step(stage(("db-1", value)))]), Status.FAILED)
     assert failed.error is not None
     assert failed.error.message == "could not read the current state: not known yet: waits for something"
     assert value.places == []
-    assert world["db-1"].journal == []
+    assert scenario["db-1"].journal == []
 
 
 def test_unknown_state_resolved_by_another_fix_is_then_fixed() -> None:
-    world = hosts(["db-1"])
-    put(world["db-1"], late=UNREADABLE.decode())
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], late=UNREADABLE.decode())
     late = Value("late")
     early = Value("early", fix=doing(write("early", "new"), write("late", "old")))
-    report = run(world).apply([step(stage(("db-1", late), ("db-1", early)))])
+    report = run(scenario).apply([step(stage(("db-1", late), ("db-1", early)))])
     assert set(statuses(report).values()) == {Status.CHANGED}
-    assert content(world["db-1"], "late") == "new"
+    assert content(scenario["db-1"], "late") == "new"
 
 
 def test_a_resource_that_waits_is_fixed_while_unknown() -> None:
-    world = hosts(["db-1"])
-    put(world["db-1"], a=UNREADABLE.decode())
-    report = run(world).apply([step(stage(("db-1", Value("a", waits=True))))])
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], a=UNREADABLE.decode())
+    report = run(scenario).apply([step(stage(("db-1", Value("a", waits=True))))])
     assert statuses(report) == {("db-1", "a"): Status.CHANGED}
 
 
@@ -192,7 +192,7 @@ def test_a_host_that_is_not_connected_is_unknown() -> None:
 
 
 def test_a_failure_on_one_host_lets_the_others_finish_the_stage_then_stops() -> None:
-    world = hosts()
+    scenario = hosts()
     bad = Value("bad", fix=doing(raising(CommandFailed("db-2", "mkfs", 3, "no space left"))))
     first = stage(
         *(("db-1", Value("a")), ("db-1", Value("b"))),
@@ -200,7 +200,9 @@ def test_a_failure_on_one_host_lets_the_others_finish_the_stage_then_stops() -> 
         *(("db-3", Value("a")),),
     )
     later = stage(("db-1", Value("later")), ("px-1", Value("later")))
-    report = run(world).apply([step(first, later), step(stage((CLUSTER, Value("x"))), number=2, name="two")])
+    report = run(scenario).apply(
+        [step(first, later), step(stage((CLUSTER, Value("x"))), number=2, name="two")]
+    )
     assert statuses(report) == {
         ("db-1", "a"): Status.CHANGED,
         ("db-1", "b"): Status.CHANGED,
@@ -218,11 +220,11 @@ def test_a_failure_on_one_host_lets_the_others_finish_the_stage_then_stops() -> 
 
 
 def test_resource_that_depends_on_a_failed_fix_is_not_attempted() -> None:
-    world = hosts(["db-1", "db-2"])
-    put(world["db-1"], late=UNREADABLE.decode(), fine="new")
+    scenario = hosts(["db-1", "db-2"])
+    put(scenario["db-1"], late=UNREADABLE.decode(), fine="new")
     late, fine = Value("late"), Value("fine")
     bad = Value("bad", fix=doing(raising(KbpgError("broke"))))
-    report = run(world).apply([step(stage(("db-1", bad), ("db-1", late), ("db-1", fine)))])
+    report = run(scenario).apply([step(stage(("db-1", bad), ("db-1", late), ("db-1", fine)))])
     assert statuses(report) == {
         ("db-1", "bad"): Status.FAILED,
         ("db-1", "late"): Status.NOT_ATTEMPTED,
@@ -232,12 +234,12 @@ def test_resource_that_depends_on_a_failed_fix_is_not_attempted() -> None:
 
 def test_difference_caused_by_a_fix_is_reported_when_another_host_fails() -> None:
     """The file on db-2 is new and its reload was never attempted, so it must not be reported as ok."""
-    world = hosts(["db-1", "db-2"])
-    put(world["db-2"], file="old", marker="loaded")
+    scenario = hosts(["db-1", "db-2"])
+    put(scenario["db-2"], file="old", marker="loaded")
     bad = Value("file", fix=doing(raising(KbpgError("broke"))))
     file = Value("file", fix=doing(write("file", "new"), write("marker", "void")))
     marker = Value("marker", "loaded")
-    report = run(world).apply([step(stage(("db-1", bad), ("db-2", file), ("db-2", marker)))])
+    report = run(scenario).apply([step(stage(("db-1", bad), ("db-2", file), ("db-2", marker)))])
     assert statuses(report) == {
         ("db-1", "file"): Status.FAILED,
         ("db-2", "file"): Status.CHANGED,
@@ -249,11 +251,11 @@ def test_difference_caused_by_a_fix_is_reported_when_another_host_fails() -> Non
 
 def test_unattempted_resources_are_not_reported_as_unconverged() -> None:
     """One resource still differs after its fix. Differences that appeared only afterwards were never attempted."""
-    world = hosts(["db-1"])
-    put(world["db-1"], late=UNREADABLE.decode(), marker="loaded")
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], late=UNREADABLE.decode(), marker="loaded")
     bad = Value("bad", fix=doing(write("marker", "void")))
     items = [("db-1", bad), ("db-1", Value("marker", "loaded")), ("db-1", Value("late"))]
-    report = run(world).apply([step(stage(*items))])
+    report = run(scenario).apply([step(stage(*items))])
     assert statuses(report) == {
         ("db-1", "bad"): Status.FAILED,
         ("db-1", "marker"): Status.NOT_ATTEMPTED,
@@ -275,11 +277,11 @@ def test_failure_details_are_collected_unless_the_host_is_lost() -> None:
 @pytest.mark.parametrize("place", ["db-1", "db-2"])
 def test_lost_connection_is_reported_as_the_cause_of_a_failure(place: str) -> None:
     """A service that is queried over that connection appears to close in the middle of its response."""
-    world = hosts(["db-1", "db-2"])
-    world["db-1"].ended = ConnectionLost("db-1", "the SSH connection was lost")
+    scenario = hosts(["db-1", "db-2"])
+    scenario["db-1"].ended = ConnectionLost("db-1", "the SSH connection was lost")
     bad = Value("bad", fix=doing(raising(HostError("db-1", "Patroni did not answer"))))
-    failed = only(run(world).apply([step(stage((place, bad)))]), Status.FAILED)
-    assert failed.error is world["db-1"].ended
+    failed = only(run(scenario).apply([step(stage((place, bad)))]), Status.FAILED)
+    assert failed.error is scenario["db-1"].ended
     assert failed.error.lines() == ["db-1: the SSH connection was lost", "  Patroni did not answer"]
 
 
@@ -294,8 +296,8 @@ class Mute(Value):
     "fix", [doing(raising(KbpgError("broke"))), doing()], ids=["fails", "changes nothing"]
 )
 def test_error_collecting_details_does_not_hide_the_failure(fix: Callable[[Site, Change], None]) -> None:
-    world = hosts(["db-1", "db-2"])
-    report = run(world).apply([step(stage(("db-1", Mute("bad", fix=fix)), ("db-2", Value("good"))))])
+    scenario = hosts(["db-1", "db-2"])
+    report = run(scenario).apply([step(stage(("db-1", Mute("bad", fix=fix)), ("db-2", Value("good"))))])
     error = only(report, Status.FAILED).error
     assert error is not None
     assert error.message in ("broke", "did not reach the desired state: create")
@@ -314,11 +316,11 @@ UNEXPECTED = [
 
 @pytest.mark.parametrize("error", UNEXPECTED, ids=lambda error: type(error).__name__)
 def test_unexpected_exception_in_a_fix_keeps_the_other_outcomes(error: Exception) -> None:
-    world = hosts()
+    scenario = hosts()
     bad = Value("bad", fix=doing(raising(error)))
     first = stage(("db-1", Value("early")))
     second = stage(("db-1", bad), ("db-1", Value("after")), ("db-2", Value("good")))
-    report = run(world).apply([step(first, second, stage(("px-1", Value("later"))))])
+    report = run(scenario).apply([step(first, second, stage(("px-1", Value("later"))))])
     assert statuses(report) == {
         ("db-1", "early"): Status.CHANGED,
         ("db-1", "bad"): Status.FAILED,
@@ -389,12 +391,12 @@ def test_resource_with_a_bug_is_unknown_and_the_others_are_reported(where: str) 
 
 
 def test_requirements_of_all_steps_are_compared_before_anything_changes() -> None:
-    world = hosts()
-    put(world["db-2"], fit="no")
-    put(world["db-1"], fit="yes")
+    scenario = hosts()
+    put(scenario["db-2"], fit="no")
+    put(scenario["db-1"], fit="yes")
     fit = [stage((name, Value("fit", "yes")), requirement=True) for name in ("db-1", "db-2")]
     change = Value("a")
-    report = run(world).apply(
+    report = run(scenario).apply(
         [step(fit[0], stage(("db-1", change))), step(fit[1], stage(("px-1", change)), number=2, name="two")]
     )
     assert statuses(report) == {
@@ -403,56 +405,56 @@ def test_requirements_of_all_steps_are_compared_before_anything_changes() -> Non
         ("db-1", "a"): Status.NOT_ATTEMPTED,
         ("px-1", "a"): Status.NOT_ATTEMPTED,
     }
-    assert all(host.journal == [] for host in world.values())
+    assert all(host.journal == [] for host in scenario.values())
 
 
 def test_a_requirement_that_cannot_be_read_is_not_met() -> None:
-    world = hosts()
-    put(world["db-1"], fit=UNREADABLE.decode())
+    scenario = hosts()
+    put(scenario["db-1"], fit=UNREADABLE.decode())
     required = stage(("db-1", Value("fit", "yes")), requirement=True)
-    report = run(world).apply([step(required, stage(("db-1", Value("a"))))])
+    report = run(scenario).apply([step(required, stage(("db-1", Value("a"))))])
     assert statuses(report) == {("db-1", "fit"): Status.FAILED, ("db-1", "a"): Status.NOT_ATTEMPTED}
-    planned = run(world).plan([step(required)])
+    planned = run(scenario).plan([step(required)])
     assert statuses(planned) == {("db-1", "fit"): Status.FAILED}
 
 
 def test_unmet_requirements_are_reported_for_connected_hosts_only() -> None:
-    world = hosts(DATABASES[:2])
-    put(world["db-1"], fit="no")
-    put(world["db-2"], fit="yes", far="yes")
+    scenario = hosts(DATABASES[:2])
+    put(scenario["db-1"], fit="no")
+    put(scenario["db-2"], fit="yes", far="yes")
     far = Value("far", "yes")
     far.required_facts = lambda place, context: [("db-3", far.fact)]  # type: ignore[method-assign]
     far.have = lambda facts: {"value": facts.get(far.fact, "db-3") or ""}  # type: ignore[method-assign]
     required = stage(*((name, Value("fit", "yes")) for name in DATABASES), ("db-2", far), requirement=True)
-    found = run(world).unmet_requirements([step(required, stage(("db-1", Value("a"))))])
+    found = run(scenario).unmet_requirements([step(required, stage(("db-1", Value("a"))))])
     assert [(o.place, o.resource, o.status) for o in found] == [("db-1", "value:fit", Status.FAILED)]
     assert found[0].lines == ("value: no → yes",)
-    assert [world["db-1"].asked("value:a"), world["db-1"].asked("value:fit")] == [0, 1]
-    assert all(host.journal == [] for host in world.values())
-    assert run(world, limit=["db-2"]).unmet_requirements([step(required)]) == []
+    assert [scenario["db-1"].asked("value:a"), scenario["db-1"].asked("value:fit")] == [0, 1]
+    assert all(host.journal == [] for host in scenario.values())
+    assert run(scenario, limit=["db-2"]).unmet_requirements([step(required)]) == []
 
 
 def test_only_the_requirements_of_earlier_steps_are_checked() -> None:
-    world = hosts()
+    scenario = hosts()
     before = step(
         stage(("db-1", Value("fit", "yes")), requirement=True),
         stage(("db-1", Value("other"))),
         number=0,
         name="zero",
     )
-    report = run(world).apply([step(stage(("db-1", Value("a"))))], after=[before])
+    report = run(scenario).apply([step(stage(("db-1", Value("a"))))], after=[before])
     assert statuses(report) == {("db-1", "fit"): Status.FAILED, ("db-1", "a"): Status.NOT_ATTEMPTED}
-    put(world["db-1"], fit="yes")
-    report = run(world).apply([step(stage(("db-1", Value("a"))))], after=[before])
+    put(scenario["db-1"], fit="yes")
+    report = run(scenario).apply([step(stage(("db-1", Value("a"))))], after=[before])
     assert statuses(report) == {("db-1", "fit"): Status.OK, ("db-1", "a"): Status.CHANGED}
 
 
 def test_limit_excludes_other_hosts_but_not_the_cluster_or_the_controller() -> None:
-    world = hosts(DATABASES)
+    scenario = hosts(DATABASES)
     cluster = Value("c", fix=doing(*(write("c", "new", name) for name in DATABASES)))
     cluster.have = lambda facts: {"value": facts.get(cluster.fact, "db-1") or ""}  # type: ignore[method-assign]
     everywhere = [(name, Value("a")) for name in DATABASES]
-    report = run(world, limit=["db-2"]).apply(
+    report = run(scenario, limit=["db-2"]).apply(
         [step(stage(*everywhere, (CLUSTER, cluster), (CONTROLLER, Here())))]
     )
     assert statuses(report) == {
@@ -460,7 +462,7 @@ def test_limit_excludes_other_hosts_but_not_the_cluster_or_the_controller() -> N
         (CLUSTER, "c"): Status.CHANGED,
         (CONTROLLER, "here"): Status.CHANGED,
     }
-    assert content(world["db-1"], "a") is None
+    assert content(scenario["db-1"], "a") is None
 
 
 def test_limit_does_not_limit_an_unlimited_stage() -> None:
@@ -525,12 +527,12 @@ class OnFirst(Value):
 
 
 def test_cluster_facts_are_queried_on_db_hosts_only() -> None:
-    world = hosts()
+    scenario = hosts()
     resource = OnFirst("c")
-    report = run(world).apply([step(stage((CLUSTER, resource)))])
+    report = run(scenario).apply([step(stage((CLUSTER, resource)))])
     assert statuses(report) == {(CLUSTER, "c"): Status.CHANGED}
     assert resource.places == [CLUSTER]
-    assert {name: host.asked("value:c") for name, host in world.items()} == {
+    assert {name: host.asked("value:c") for name, host in scenario.items()} == {
         **dict.fromkeys(DATABASES, 2),
         "px-1": 0,
         "px-2": 0,
@@ -541,46 +543,47 @@ def test_cluster_facts_are_queried_on_db_hosts_only() -> None:
 
 
 def test_converged_cluster_is_queried_once_for_all_steps() -> None:
-    world = hosts()
-    for host in world.values():
+    scenario = hosts()
+    for host in scenario.values():
         put(host, a="new", b="new")
     steps = [
         step(
-            stage(*((name, Value("a")) for name in world)), stage(("db-1", Value("b")), ("db-1", Value("a")))
+            stage(*((name, Value("a")) for name in scenario)),
+            stage(("db-1", Value("b")), ("db-1", Value("a"))),
         ),
-        step(stage(*((name, Value("b")) for name in world)), number=2, name="two"),
+        step(stage(*((name, Value("b")) for name in scenario)), number=2, name="two"),
     ]
-    assert {o.status for o in run(world).apply(steps).outcomes} == {Status.OK}
-    assert all(len(host.reads) == 1 for host in world.values())
+    assert {o.status for o in run(scenario).apply(steps).outcomes} == {Status.OK}
+    assert all(len(host.reads) == 1 for host in scenario.values())
 
 
 def test_fix_invalidates_only_the_facts_of_its_host() -> None:
-    world = hosts(["db-1", "db-2"])
-    for host in world.values():
+    scenario = hosts(["db-1", "db-2"])
+    for host in scenario.values():
         put(host, a="new", b="new")
-    put(world["db-1"], a="old")
-    both = [(name, Value("a")) for name in world]
-    run(world).apply([step(stage(*both), stage(*((name, Value("b")) for name in world)))])
-    assert world["db-1"].asked("value:a") == 2
-    assert world["db-1"].asked("value:b") == 2
-    assert world["db-2"].reads == [("value:a", "value:b")]
+    put(scenario["db-1"], a="old")
+    both = [(name, Value("a")) for name in scenario]
+    run(scenario).apply([step(stage(*both), stage(*((name, Value("b")) for name in scenario)))])
+    assert scenario["db-1"].asked("value:a") == 2
+    assert scenario["db-1"].asked("value:b") == 2
+    assert scenario["db-2"].reads == [("value:a", "value:b")]
 
 
 def test_live_fact_is_queried_again_after_any_change() -> None:
-    world = hosts(["db-1", "px-1"])
-    put(world["px-1"], live="new", still="new")
+    scenario = hosts(["db-1", "px-1"])
+    put(scenario["px-1"], live="new", still="new")
     live, still = Value("live", live=True), Value("still")
-    run(world).apply([step(stage(("db-1", Value("a"))), stage(("px-1", live), ("px-1", still)))])
-    assert world["px-1"].asked("value:live") == 2
-    assert world["px-1"].asked("value:still") == 1
+    run(scenario).apply([step(stage(("db-1", Value("a"))), stage(("px-1", live), ("px-1", still)))])
+    assert scenario["px-1"].asked("value:live") == 2
+    assert scenario["px-1"].asked("value:still") == 1
 
 
 def test_stale_facts_of_unchanged_stages_are_queried_in_one_pass() -> None:
-    world = hosts(["db-1"])
-    put(world["db-1"], a="old", b="new", c="new", d="old", e="new")
+    scenario = hosts(["db-1"])
+    put(scenario["db-1"], a="old", b="new", c="new", d="old", e="new")
     stages = [stage(("db-1", Value(name))) for name in "abcde"]
-    run(world).apply([step(*stages[:2]), step(*stages[2:], number=2, name="two")])
-    assert world["db-1"].reads == [
+    run(scenario).apply([step(*stages[:2]), step(*stages[2:], number=2, name="two")])
+    assert scenario["db-1"].reads == [
         ("value:a", "value:b", "value:c", "value:d", "value:e"),
         ("value:a",),  # fixed, and compared again
         ("value:b", "value:c"),
@@ -605,28 +608,30 @@ class Elsewhere(Value):
 
 
 def test_fix_invalidates_its_facts_on_other_hosts() -> None:
-    world = hosts(["db-1", "db-2"])
-    put(world["db-2"], other="new")
-    report = run(world).apply([step(stage((CONTROLLER, Elsewhere("e", "db-2")), ("db-2", Value("other"))))])
+    scenario = hosts(["db-1", "db-2"])
+    put(scenario["db-2"], other="new")
+    report = run(scenario).apply(
+        [step(stage((CONTROLLER, Elsewhere("e", "db-2")), ("db-2", Value("other"))))]
+    )
     assert statuses(report) == {(CONTROLLER, "e"): Status.CHANGED, ("db-2", "other"): Status.OK}
-    assert world["db-2"].asked("value:e") == 2
-    assert world["db-2"].asked("value:other") == 1
+    assert scenario["db-2"].asked("value:e") == 2
+    assert scenario["db-2"].asked("value:other") == 1
 
 
 def test_refresh_during_a_fix_queries_only_the_named_facts() -> None:
-    world = hosts(["db-1", "db-2"])
-    put(world["db-2"], seen="1", unseen="1")
+    scenario = hosts(["db-1", "db-2"])
+    put(scenario["db-2"], seen="1", unseen="1")
     seen, unseen = ValueFact("seen"), ValueFact("unseen")
     looked: list[str | None] = []
 
     def fix(site: Site, change: Change) -> None:
-        put(world["db-2"], seen="2", unseen="2")
+        put(scenario["db-2"], seen="2", unseen="2")
         facts = site.refresh_facts({"db-2": [seen]})
         looked.extend([facts.get(seen, "db-2"), facts.get(unseen, "db-2")])
         write("a", "new")(site)
 
     others = [("db-2", Value("seen", "1")), ("db-2", Value("unseen", "1"))]
-    run(world).apply([step(stage(*others), stage(("db-1", Value("a", fix=fix))))])
+    run(scenario).apply([step(stage(*others), stage(("db-1", Value("a", fix=fix))))])
     assert looked == ["2", "1"]
 
 
@@ -634,19 +639,19 @@ def test_refresh_during_a_fix_queries_only_the_named_facts() -> None:
 
 
 def test_plan_reports_every_difference_and_changes_nothing() -> None:
-    world = hosts(["db-1", "db-2"])
-    put(world["db-1"], a="old", b="new")
-    put(world["db-2"], a=UNREADABLE.decode())
+    scenario = hosts(["db-1", "db-2"])
+    put(scenario["db-1"], a="old", b="new")
+    put(scenario["db-2"], a=UNREADABLE.decode())
     items = [("db-1", Value("a", impact=Impact.RESTART)), ("db-1", Value("b")), ("db-2", Value("a"))]
-    report = run(world).plan([step(stage(*items))])
+    report = run(scenario).plan([step(stage(*items))])
     assert statuses(report) == {
         ("db-1", "a"): Status.DIFFERS,
         ("db-1", "b"): Status.OK,
         ("db-2", "a"): Status.UNKNOWN,
     }
     assert only(report, Status.DIFFERS).impact is Impact.RESTART
-    assert all(host.journal == [] for host in world.values())
-    assert all(len(host.reads) == 1 for host in world.values())
+    assert all(host.journal == [] for host in scenario.values())
+    assert all(len(host.reads) == 1 for host in scenario.values())
 
 
 # --- rollouts ----------------------------------------------------------------------------------------
@@ -681,7 +686,7 @@ class Ordered:
         return lambda site: self.events.append(f"fix {site.place} {name}")
 
 
-def rolled(rollout: Ordered, world: dict[str, CountingHost]) -> Report:
+def rolled(rollout: Ordered, scenario: dict[str, CountingHost]) -> Report:
     def value(name: str, impact: Impact) -> Value:
         return Value(name, impact=impact, fix=doing(rollout.note(name), write(name, "new")))
 
@@ -690,14 +695,14 @@ def rolled(rollout: Ordered, world: dict[str, CountingHost]) -> Report:
         for place in DATABASES
         for name, impact in (("a", Impact.RESTART), ("b", Impact.NONE))
     )
-    return run(world).apply([step(Stage("nodes", items, rollout))])
+    return run(scenario).apply([step(Stage("nodes", items, rollout))])
 
 
 def test_rollout_runs_in_batches_with_the_worst_impact_of_each_host() -> None:
-    world = hosts()
-    put(world["db-2"], a="new")
+    scenario = hosts()
+    put(scenario["db-2"], a="new")
     rollout = Ordered([["db-3"], ["db-1"], ["db-2"]])
-    assert not rolled(rollout, world).has_failures
+    assert not rolled(rollout, scenario).has_failures
     assert rollout.impacts == {"db-1": Impact.RESTART, "db-2": Impact.NONE, "db-3": Impact.RESTART}
     assert rollout.events == [
         *("before db-3 restart", "fix db-3 a", "fix db-3 b", "after db-3 restart"),
@@ -730,8 +735,8 @@ def test_failed_rollout_hook_stops_later_batches(
 
 def test_fix_in_a_later_batch_gets_the_facts_that_an_earlier_batch_also_used() -> None:
     """Each proxy's userlist.txt is made from the roles on the primary."""
-    world, shared, seen = hosts(), ValueFact("roles"), []
-    put(world["db-1"], roles="app")
+    scenario, shared, seen = hosts(), ValueFact("roles"), []
+    put(scenario["db-1"], roles="app")
 
     class Derived(Value):
         def required_facts(self, place, context):
@@ -739,15 +744,17 @@ def test_fix_in_a_later_batch_gets_the_facts_that_an_earlier_batch_also_used() -
 
     fix = doing(lambda site: seen.append(site.facts.get_or_none(shared, "db-1")), write("a", "new"))
     items = tuple(Placed(place, Derived("a", fix=fix)) for place in ("px-1", "px-2"))
-    assert not run(world).apply([step(Stage("proxies", items, Ordered([["px-1"], ["px-2"]])))]).has_failures
+    assert (
+        not run(scenario).apply([step(Stage("proxies", items, Ordered([["px-1"], ["px-2"]])))]).has_failures
+    )
     assert seen == ["app", "app"]
 
 
 def test_rollout_facts_are_queried_on_every_db_host() -> None:
-    world = hosts()
+    scenario = hosts()
     rollout = Ordered([DATABASES], facts=(ValueFact("seen"),))
-    rolled(rollout, world)
-    assert {name: host.asked("value:seen") for name, host in world.items()} == {
+    rolled(rollout, scenario)
+    assert {name: host.asked("value:seen") for name, host in scenario.items()} == {
         **dict.fromkeys(DATABASES, 1),
         "px-1": 0,
         "px-2": 0,
@@ -789,14 +796,14 @@ class Watching(NullListener):
 
 def test_listener_is_notified_in_order() -> None:
     watching = Watching()
-    world = hosts(["db-1"])
+    scenario = hosts(["db-1"])
     value = Value("a", fix=doing(lambda site: site.say("sending"), write("a", "new")))
     bad = Value("b", fix=doing(raising(KbpgError("broke"))))
     steps = [
         step(stage(("db-1", value), title="first"), stage(("db-1", bad), title="second")),
         step(stage(("db-1", value), title="third"), number=2, name="two"),
     ]
-    report = Run(context(), world, FakeHost("controller"), watching).apply(steps)
+    report = Run(context(), scenario, FakeHost("controller"), watching).apply(steps)
     assert watching.seen == [
         *(
             "step 1",
@@ -814,8 +821,8 @@ def test_listener_is_notified_in_order() -> None:
 
 def test_recording_writer_delegates_to_the_host_and_records_only_changes() -> None:
     """A fix can read, write and stream as with the real host. Only changes are recorded."""
-    world = hosts(["db-1"])
-    world["db-1"].programs["cat"] = lambda host, argv, stdin: Output(0, "text")
+    scenario = hosts(["db-1"])
+    scenario["db-1"].programs["cat"] = lambda host, argv, stdin: Output(0, "text")
     seen: list[object] = []
 
     def fix(site: Site, change: Change) -> None:
@@ -825,6 +832,6 @@ def test_recording_writer_delegates_to_the_host_and_records_only_changes() -> No
         seen.append((host.name, host.address))
         write("a", "new")(site)
 
-    changed = only(run(world).apply([step(stage(("db-1", Value("a", fix=fix))))]), Status.CHANGED)
+    changed = only(run(scenario).apply([step(stage(("db-1", Value("a", fix=fix))))]), Status.CHANGED)
     assert seen == [44, b"text", ("db-1", "127.0.0.1")]
     assert changed.commands == ("`cat x`", "write /opt/a")

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Iterator
 
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.journal import QUEUE_DEPTH, tee
 

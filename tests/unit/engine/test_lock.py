@@ -10,8 +10,8 @@ from types import SimpleNamespace
 from typing import cast
 
 import pytest
-from tests.worlds.fake_host import FakeBackgroundProcess, FakeHost
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.fake_host import FakeBackgroundProcess, FakeHost
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine import lock
 from kbpg.engine.lock import HostLocks

@@ -7,7 +7,7 @@ import shlex
 from pathlib import Path
 
 import pytest
-from tests.worlds.pki_world import Store
+from tests.fakes.pki_scenario import Store
 
 from kbpg.credentials.certificates import key_pem, new_key
 from kbpg.engine.journal import Redactor

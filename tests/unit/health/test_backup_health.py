@@ -7,9 +7,9 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from tests.fakes.health_scenario import INVENTORY, Scenario
+from tests.fakes.small_cluster import context
 from tests.unit.health.test_status_answers import POOLER, QueryBatch
-from tests.worlds.health_world import INVENTORY, World
-from tests.worlds.small_cluster import context
 
 from kbpg.backup.services.archiver import Archiver
 from kbpg.backup.services.backup_state import ArchiveState, BackupStateFact
@@ -80,11 +80,11 @@ def agent(tmp_path):
     return write
 
 
-def findings(state, host="db-1", world=None):
-    world = world or World()
-    world.say(host, FACT, state)
+def findings(state, host="db-1", scenario=None):
+    scenario = scenario or Scenario()
+    scenario.say(host, FACT, state)
     related = ("archive", "backup", "restore", "replica", "check")
-    return [each for each in world.diagnose().findings if each.id.startswith(related)]
+    return [each for each in scenario.diagnose().findings if each.id.startswith(related)]
 
 
 def status(state, archiver=WORKING):
@@ -152,10 +152,12 @@ def test_a_kept_copy_is_reported(agent, tmp_path):
 @pytest.mark.parametrize("host", ["db-1", "proxy-2"])
 @pytest.mark.parametrize("free", [599, 600])
 def test_repository_space_allows_for_growth(agent, host, free):
-    world = World(INVENTORY if host == "db-1" else INVENTORY.replace("directory, path: /srv/backup", "host"))
-    world.say(host, repository_space_queries(world.context, host)[1], free * MB)
+    scenario = Scenario(
+        INVENTORY if host == "db-1" else INVENTORY.replace("directory, path: /srv/backup", "host")
+    )
+    scenario.say(host, repository_space_queries(scenario.context, host)[1], free * MB)
     doubled = backup(4, type="incr", info={"size": 2000 * MB})
-    found = findings(agent(backups=[backup(2), doubled]), world=world)
+    found = findings(agent(backups=[backup(2), doubled]), scenario=scenario)
     expected = [("backup-repository-space", host, "kbpg backup expire")] if free < 600 else []
     assert [(each.id, each.host, each.remedy) for each in found] == expected
 
@@ -168,11 +170,11 @@ def test_repository_space_is_read(tmp_path):
 
 @pytest.mark.parametrize("log", ["", f"ERROR:  requested WAL segment {segment(3)} has already been removed"])
 def test_a_replica_that_is_catching_up_is_left_alone(agent, log):
-    world = World()
-    world.lost("db-2")
-    world.log("db-2", "patroni", log)
-    assert findings(agent(), "db-2", world)[0].repair
-    (found,) = findings(agent({"catching_up": True}), "db-2", world)
+    scenario = Scenario()
+    scenario.lost("db-2")
+    scenario.log("db-2", "patroni", log)
+    assert findings(agent(), "db-2", scenario)[0].repair
+    (found,) = findings(agent({"catching_up": True}), "db-2", scenario)
     assert (found.id, found.repair, found.remedy) == ("replica-wal-removed", None, "kbpg status --watch")
 
 
@@ -192,9 +194,9 @@ def test_a_replica_that_is_catching_up_is_left_alone(agent, log):
     ],
 )
 def test_status_and_diagnose_agree_on_a_stuck_archive(agent, archiver, archive, expected):
-    state, world = agent(archive), World()
-    world.say("db-1", world.ask.views.archiver, archiver)
-    assert [each.id for each in findings(state, world=world)] == expected
+    state, scenario = agent(archive), Scenario()
+    scenario.say("db-1", scenario.ask.views.archiver, archiver)
+    assert [each.id for each in findings(state, scenario=scenario)] == expected
     found = status(state, archiver)
     assert (status_to_json(found)["status"], found.accepts_writes) == (
         "degraded" if expected else "healthy",

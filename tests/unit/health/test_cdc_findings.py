@@ -1,8 +1,8 @@
 """Findings about logical slots and publications."""
 
 import pytest
-from tests.worlds.health_world import World
-from tests.worlds.small_cluster import context
+from tests.fakes.health_scenario import Scenario
+from tests.fakes.small_cluster import context
 
 from kbpg.cdc.health.checks import CDC_CHECKS
 from kbpg.cdc.services.slots import TIMELINE_KEY, NodeSlots, SlotsFact, SlotState
@@ -17,13 +17,15 @@ def slot(*, valid=True, retained=MB, headroom=100 * MB):
 
 
 def findings(on_primary, *, on_replica=None, timeline=2):
-    world = World()
+    scenario = Scenario()
     entry = ENTRY if timeline is None else {**ENTRY, TIMELINE_KEY: timeline}
-    world.say("db-1", world.ask.config, {"slots": {"orders": entry, "physical": None}})
-    world.say("db-1", world.ask.views.logical_slots, NodeSlots(on_primary, (1, 2, 4)))
-    world.say("db-2", world.ask.views.logical_slots, NodeSlots(slot()))
-    world.say("db-3", world.ask.views.logical_slots, NodeSlots(slot() if on_replica is None else on_replica))
-    found = [each for check in CDC_CHECKS for each in check.collect_findings(world.snapshot())]
+    scenario.say("db-1", scenario.ask.config, {"slots": {"orders": entry, "physical": None}})
+    scenario.say("db-1", scenario.ask.views.logical_slots, NodeSlots(on_primary, (1, 2, 4)))
+    scenario.say("db-2", scenario.ask.views.logical_slots, NodeSlots(slot()))
+    scenario.say(
+        "db-3", scenario.ask.views.logical_slots, NodeSlots(slot() if on_replica is None else on_replica)
+    )
+    found = [each for check in CDC_CHECKS for each in check.collect_findings(scenario.snapshot())]
     assert found.pop().id == "slot-unmanaged"  # this inventory has no slots
     return [(each.id, each.host, each.severity) for each in found]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.worlds.health_world import World
+from tests.fakes.health_scenario import Scenario
 
 from kbpg.health.finding import Finding
 from kbpg.services.divergence import Branch, BranchFact, describe_divergence
@@ -14,12 +14,12 @@ def branch(timeline: int, lsn: int, history: str = "", xid: int = 700) -> Branch
 
 
 def diagnose(first: Branch | None, second: Branch) -> Finding:
-    world = World()
-    world.change("db-3", world.ask.node, role="primary", receiving=False)
-    fact = BranchFact(world.context.superuser_login())
-    world.say("db-1", fact, first)
-    world.say("db-3", fact, second)
-    (finding,) = world.diagnose().findings_with_ids("two-leaders")
+    scenario = Scenario()
+    scenario.change("db-3", scenario.ask.node, role="primary", receiving=False)
+    fact = BranchFact(scenario.context.superuser_login())
+    scenario.say("db-1", fact, first)
+    scenario.say("db-3", fact, second)
+    (finding,) = scenario.diagnose().findings_with_ids("two-leaders")
     return finding
 
 

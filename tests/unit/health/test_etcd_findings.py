@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.credentials.external_etcd import EtcdCertificates
 from kbpg.engine.facts import Facts, FactStore, NotKnown

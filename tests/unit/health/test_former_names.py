@@ -5,8 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from tests.worlds.health_world import World
-from tests.worlds.validation_world import subject
+from tests.fakes.health_scenario import Scenario
+from tests.fakes.validation_scenario import subject
 
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.acceptance.cluster import check_single_primary
@@ -15,33 +15,33 @@ from kbpg.report.acceptance import build_topology
 FORMER = {"db-1": "old-1", "db-2": "old-2"}
 
 
-def renamed() -> World:
+def renamed() -> Scenario:
     """Return a healthy cluster in which Patroni still uses the former names of the primary and one replica."""
-    world = World()
+    scenario = Scenario()
 
     def former(each: Any) -> Any:
         return dataclasses.replace(each, name=FORMER.get(each.name, each.name))
 
-    for host in world.context.db_names:
-        node = world.get(host, world.ask.node)
+    for host in scenario.context.db_names:
+        node = scenario.get(host, scenario.ask.node)
         replicas = tuple(map(former, node.replicas))
-        world.change(host, world.ask.node, name=FORMER.get(host, host), replicas=replicas)
-        members = tuple(map(former, world.get(host, world.ask.cluster)))
-        world.say(host, world.ask.cluster, members)
-    return world
+        scenario.change(host, scenario.ask.node, name=FORMER.get(host, host), replicas=replicas)
+        members = tuple(map(former, scenario.get(host, scenario.ask.cluster)))
+        scenario.say(host, scenario.ask.cluster, members)
+    return scenario
 
 
 def test_replica_with_a_former_name_counts_as_streaming() -> None:
-    world = renamed()
-    assert world.snapshot().streaming_replicas == {"db-2", "db-3"}
-    assert world.diagnose().healthy, [found.id for found in world.diagnose().findings]
+    scenario = renamed()
+    assert scenario.snapshot().streaming_replicas == {"db-2", "db-3"}
+    assert scenario.diagnose().healthy, [found.id for found in scenario.diagnose().findings]
 
 
 def test_lag_is_reported_for_a_replica_with_a_former_name() -> None:
-    world = renamed()
+    scenario = renamed()
     rows = (("old-2", "streaming", "quorum", 1 << 30), ("db-3", "streaming", "quorum", 0))
-    world.say("db-1", world.ask.views.streaming, rows)
-    assert ("replica-lag", "db-2") in {(found.id, found.host) for found in world.diagnose().findings}
+    scenario.say("db-1", scenario.ask.views.streaming, rows)
+    assert ("replica-lag", "db-2") in {(found.id, found.host) for found in scenario.diagnose().findings}
 
 
 def test_primary_check_passes_while_the_primary_has_a_former_name() -> None:
@@ -53,21 +53,21 @@ def test_primary_check_passes_while_the_primary_has_a_former_name() -> None:
 
 
 def test_primary_check_reports_a_disagreement_by_host_name() -> None:
-    world = renamed()
+    scenario = renamed()
     members = tuple(
         dataclasses.replace(member, role="leader" if member.name == "old-2" else "replica")
-        for member in world.get("db-3", world.ask.cluster)
+        for member in scenario.get("db-3", scenario.ask.cluster)
     )
-    world.say("db-3", world.ask.cluster, members)
-    verdict = check_single_primary(subject(world))
+    scenario.say("db-3", scenario.ask.cluster, members)
+    verdict = check_single_primary(subject(scenario))
     assert (verdict.outcome, verdict.summary) == (CheckOutcome.FAILED, "db-3 reports db-2 as the primary")
 
 
 def test_report_topology_shows_the_lag_of_a_replica_with_a_former_name() -> None:
-    world = renamed()
+    scenario = renamed()
     rows = (("old-2", "streaming", "quorum", 4096), ("db-3", "streaming", "async", 0))
-    world.say("db-1", world.ask.views.streaming, rows)
-    topology = build_topology(subject(world))
+    scenario.say("db-1", scenario.ask.views.streaming, rows)
+    topology = build_topology(subject(scenario))
     assert topology["leader"] == "db-1"
     assert [
         (node["name"], node["state"], node["synchronous"], node["lag_bytes"], node["problem"])

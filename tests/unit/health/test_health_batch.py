@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 import pytest
-from tests.worlds.clock import Clock
+from tests.fakes.clock import Clock
 
 from kbpg.cli.session_setup import CONNECT_DEADLINE
 from kbpg.engine.facts import Fact, FactStore, NotKnown

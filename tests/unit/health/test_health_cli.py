@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
+from tests.fakes.health_scenario import CREDENTIALS, INVENTORY, Scenario
 from tests.unit.health.test_health_findings import edited, forgotten_pause, wrong_mode
-from tests.worlds.health_world import CREDENTIALS, INVENTORY, World
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.session_setup import CONNECT_DEADLINE
@@ -25,7 +25,7 @@ from kbpg.hosts.settings import NullRecorder
 from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, read_context
 
 Capture = pytest.CaptureFixture[str]
-Show = Callable[[World], None]
+Show = Callable[[Scenario], None]
 
 
 @pytest.fixture
@@ -38,7 +38,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Show:
     Path("credentials/postgres.env").write_text("".join(lines))
     Path("credentials/postgres.env").chmod(0o600)
 
-    def show(world: World) -> None:
+    def show(scenario: Scenario) -> None:
         @contextlib.contextmanager
         def opened(
             options: Options, doing: str, needs: SessionRequirements, talk: object, **more: object
@@ -46,10 +46,10 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Show:
             assert needs == READ_FOR_DIAGNOSIS
             assert options.patience == CONNECT_DEADLINE
             context, found = read_context(options, credentials_exist=True)
-            yield Session(context, found, {}, LocalHost(), NullRecorder(), world.unreachable)
+            yield Session(context, found, {}, LocalHost(), NullRecorder(), scenario.unreachable)
 
         monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
-        monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", lambda *_: world.snapshot())
+        monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", lambda *_: scenario.snapshot())
 
     return show
 
@@ -60,7 +60,7 @@ def said(capsys: Capture) -> str:
 
 
 def test_healthy(cluster: Show, capsys: Capture, snapshot: SnapshotAssertion) -> None:
-    cluster(World())
+    cluster(Scenario())
     assert run_command_line(["diagnose"]) == Exit.OK
     assert said(capsys) == snapshot
     assert run_command_line(["diagnose", "--json"]) == Exit.OK
@@ -69,11 +69,11 @@ def test_healthy(cluster: Show, capsys: Capture, snapshot: SnapshotAssertion) ->
 
 
 def test_three_faults(cluster: Show, capsys: Capture, snapshot: SnapshotAssertion) -> None:
-    world = World()
-    wrong_mode(world)
-    world.off("proxy-2")
-    forgotten_pause(world)
-    cluster(world)
+    scenario = Scenario()
+    wrong_mode(scenario)
+    scenario.off("proxy-2")
+    forgotten_pause(scenario)
+    cluster(scenario)
     assert run_command_line(["diagnose"]) == Exit.FAILED
     assert said(capsys) == snapshot
     assert run_command_line(["diagnose", "--json"]) == Exit.FAILED
@@ -98,24 +98,24 @@ def test_diagnose_uses_the_shorter_log_timeout(
         return diagnose_cluster(*args)
 
     monkeypatch.setattr("kbpg.cli.diagnose.diagnose_cluster", examined)
-    cluster(World())
+    cluster(Scenario())
     assert run_command_line(["diagnose"]) == Exit.OK
     assert given == [LOG_READ_TIMEOUT]
 
 
 def test_warnings_alone_exit_with_differs(cluster: Show, capsys: Capture) -> None:
-    world = World()
-    edited(world)
-    cluster(world)
+    scenario = Scenario()
+    edited(scenario)
+    cluster(scenario)
     assert run_command_line(["diagnose"]) == Exit.DIFFERS
     assert "kbpg step 03 --limit proxy-2" in said(capsys)
 
 
 def test_findings_can_be_limited_to_one_host(cluster: Show, capsys: Capture) -> None:
-    world = World()
-    wrong_mode(world)
-    edited(world)
-    cluster(world)
+    scenario = Scenario()
+    wrong_mode(scenario)
+    edited(scenario)
+    cluster(scenario)
     assert run_command_line(["diagnose", "--host", "proxy-2", "--json"]) == Exit.DIFFERS
     assert {f["host"] for f in json.loads(capsys.readouterr().out)["findings"]} == {"proxy-2", "cluster"}
     assert run_command_line(["diagnose", "--limit", "proxy-1"]) == Exit.OK

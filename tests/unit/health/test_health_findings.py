@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 from psycopg.conninfo import conninfo_to_dict
-from tests.worlds.health_world import FOUND, GB, INVENTORY, SYSTEM_ID, World
-from tests.worlds.pki_world import DAY, NOW
+from tests.fakes.health_scenario import FOUND, GB, INVENTORY, SYSTEM_ID, Scenario
+from tests.fakes.pki_scenario import DAY, NOW
 
 from kbpg.backup.services.archiver import Archiver
 from kbpg.backup.services.backup_state import BackupStateFact
@@ -56,26 +56,26 @@ from kbpg.services.raft import RaftPatchFact
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
 from kbpg.steps.s00_credentials import CredentialsFact
 
-Break = Callable[[World], None]
+Break = Callable[[Scenario], None]
 BASE = "/opt/keybuzz"
 PGDATA = "/opt/keybuzz/postgres/data/pgdata"
 CRITICAL, WARNING = Severity.CRITICAL, Severity.WARNING
 
 
-def shown(world: World) -> list[tuple[str, str]]:
+def shown(scenario: Scenario) -> list[tuple[str, str]]:
     """Return the host and ID of each finding above a notice."""
-    return [(f.host, f.id) for f in world.diagnose().findings if f.severity > Severity.NOTICE]
+    return [(f.host, f.id) for f in scenario.diagnose().findings if f.severity > Severity.NOTICE]
 
 
-def only(world: World) -> Finding:
+def only(scenario: Scenario) -> Finding:
     """Return the one finding above a notice."""
-    found = [f for f in world.diagnose().findings if f.severity > Severity.NOTICE]
+    found = [f for f in scenario.diagnose().findings if f.severity > Severity.NOTICE]
     assert len(found) == 1, [(f.host, f.id, f.seen) for f in found]
     return found[0]
 
 
 def test_a_healthy_cluster_has_two_notices() -> None:
-    diagnosis = World().diagnose()
+    diagnosis = Scenario().diagnose()
     assert [f.id for f in diagnosis.findings] == ["raft-deprecated", "pgvector-vulnerable"]
     assert diagnosis.healthy
     assert diagnosis.exit_code == Exit.OK
@@ -88,39 +88,39 @@ def test_a_healthy_cluster_has_two_notices() -> None:
 
 @pytest.mark.parametrize("host", ["db-1", "db-2", "proxy-1"])
 def test_powered_off_host_explains_the_findings_about_its_services(host: str) -> None:
-    world = World()
-    world.off(host)
-    ids = [i for _, i in shown(world)]
+    scenario = Scenario()
+    scenario.off(host)
+    ids = [i for _, i in shown(scenario)]
     # Until another node is elected, a leader that is off leaves the cluster without one
     assert ids == ["host-unreachable", "no-leader"] if host == "db-1" else ids == ["host-unreachable"]
 
 
 def test_two_db_hosts_off_are_two_findings() -> None:
-    world = World()
-    world.off("db-2")
-    world.off("db-3")
-    found = {f.id: f for f in world.diagnose().findings}
+    scenario = Scenario()
+    scenario.off("db-2")
+    scenario.off("db-3")
+    found = {f.id: f for f in scenario.diagnose().findings}
     assert set(found) >= {"host-unreachable", "synchronous-missing"}
     assert "raft-no-quorum" not in found
-    unreachable = world.diagnose().findings_with_ids("host-unreachable")
+    unreachable = scenario.diagnose().findings_with_ids("host-unreachable")
     assert any("cluster: Raft has no quorum" in f.explains for f in unreachable)
 
 
 def test_a_refused_key_is_not_an_unreachable_host() -> None:
-    world = World()
-    world.off("proxy-1")
-    world.unreachable["proxy-1"] = AccessDenied("proxy-1", "root may not log in", hint="which key?")
-    finding = only(world)
+    scenario = Scenario()
+    scenario.off("proxy-1")
+    scenario.unreachable["proxy-1"] = AccessDenied("proxy-1", "root may not log in", hint="which key?")
+    finding = only(scenario)
     assert (finding.id, finding.evidence) == ("ssh-refused", ("hint: which key?",))
 
 
 def test_docker_down() -> None:
-    world = World()
-    world.deaf("db-2", "patroni")
-    for fact in (world.containers("db-2"), LogsFact(("patroni",)), NeighboursFact(("patroni",))):
-        world.silence("db-2", fact, "Docker is not responding")
-    world.change("db-2", SystemFact(), docker="silent", docker_error="Cannot connect to the Docker daemon")
-    finding = only(world)
+    scenario = Scenario()
+    scenario.deaf("db-2", "patroni")
+    for fact in (scenario.containers("db-2"), LogsFact(("patroni",)), NeighboursFact(("patroni",))):
+        scenario.silence("db-2", fact, "Docker is not responding")
+    scenario.change("db-2", SystemFact(), docker="silent", docker_error="Cannot connect to the Docker daemon")
+    finding = only(scenario)
     assert (finding.host, finding.id, finding.evidence) == (
         "db-2",
         "docker-down",
@@ -132,149 +132,153 @@ def test_docker_down() -> None:
 
 
 def test_host_that_stops_responding_is_unreachable() -> None:
-    world = World()
-    for key in world.answers["proxy-2"]:
-        world.silence("proxy-2", world.named["proxy-2"][key], "no response within 5 s")
-    assert only(world).id == "host-unreachable"
+    scenario = Scenario()
+    for key in scenario.answers["proxy-2"]:
+        scenario.silence("proxy-2", scenario.named["proxy-2"][key], "no response within 5 s")
+    assert only(scenario).id == "host-unreachable"
 
 
-def skewed(world: World) -> None:
-    world.say("db-3", ClockFact(), ClockOffset(3.0, 0.01))
+def skewed(scenario: Scenario) -> None:
+    scenario.say("db-3", ClockFact(), ClockOffset(3.0, 0.01))
 
 
-def disks(world: World, host: str, **free: int) -> None:
+def disks(scenario: Scenario, host: str, **free: int) -> None:
     """Give `host` 100 GB file systems for the data, for Docker, and for a mounted directory."""
     paths = {"data": BASE, "docker": "/var/lib/docker", "mount": "/srv/backup"}
     usage = tuple(DiskUsage(paths[name], 100 * GB, gigabytes * GB) for name, gigabytes in free.items())
-    world.say(host, world.ask.disk_usage_query(world.context, host), usage)
+    scenario.say(host, scenario.ask.disk_usage_query(scenario.context, host), usage)
 
 
-def nearly_full(world: World) -> None:
-    disks(world, "db-2", data=5, docker=50)
+def nearly_full(scenario: Scenario) -> None:
+    disks(scenario, "db-2", data=5, docker=50)
 
 
-def quite_full(world: World) -> None:
-    disks(world, "db-2", data=1, docker=50)
+def quite_full(scenario: Scenario) -> None:
+    disks(scenario, "db-2", data=1, docker=50)
 
 
-def docker_full(world: World) -> None:
-    disks(world, "proxy-1", data=50, docker=0)
+def docker_full(scenario: Scenario) -> None:
+    disks(scenario, "proxy-1", data=50, docker=0)
 
 
-def small_host(world: World) -> None:
-    for name in world.context.db_names:
-        world.say(name, HardwareFact(), Hardware(8 * GB, 4))
-    settings = world.get("db-2", world.ask.views.settings)
-    world.say(
-        "db-2", world.ask.views.settings, (*settings, ("shared_buffers", str(6 * GB // 8192), "8kB", False))
+def small_host(scenario: Scenario) -> None:
+    for name in scenario.context.db_names:
+        scenario.say(name, HardwareFact(), Hardware(8 * GB, 4))
+    settings = scenario.get("db-2", scenario.ask.views.settings)
+    scenario.say(
+        "db-2",
+        scenario.ask.views.settings,
+        (*settings, ("shared_buffers", str(6 * GB // 8192), "8kB", False)),
     )
 
 
-def swapped(world: World) -> None:
-    world.say("db-2", SwappedFact(), GB)
+def swapped(scenario: Scenario) -> None:
+    scenario.say("db-2", SwappedFact(), GB)
 
 
 def test_low_or_unknown_swap_usage_is_not_reported() -> None:
-    world = World()
-    world.say("db-2", SwappedFact(), GB // 8)
-    world.say("db-3", SwappedFact(), None)
-    assert shown(world) == []
-    assert world.diagnose().unknown == 0
+    scenario = Scenario()
+    scenario.say("db-2", SwappedFact(), GB // 8)
+    scenario.say("db-3", SwappedFact(), None)
+    assert shown(scenario) == []
+    assert scenario.diagnose().unknown == 0
 
 
-def taken(world: World) -> None:
-    world.stop("proxy-1", "pgbouncer", "restarting")
-    ports = next(f for f in world.named["proxy-1"].values() if isinstance(f, PortsFact))
-    world.change("proxy-1", ports, listeners=(ListeningSocket("0.0.0.0", 6432, "nc", 4711),))
+def taken(scenario: Scenario) -> None:
+    scenario.stop("proxy-1", "pgbouncer", "restarting")
+    ports = next(f for f in scenario.named["proxy-1"].values() if isinstance(f, PortsFact))
+    scenario.change("proxy-1", ports, listeners=(ListeningSocket("0.0.0.0", 6432, "nc", 4711),))
 
 
-def few_files(world: World) -> None:
-    world.change("proxy-1", SystemFact(), open_files=1024)
+def few_files(scenario: Scenario) -> None:
+    scenario.change("proxy-1", SystemFact(), open_files=1024)
 
 
 # --- containers ----------------------------------------------------------------------------------------
 
 
-def missing(world: World) -> None:
-    world.deaf("proxy-1", "haproxy")
-    found = dict(world.get("proxy-1", world.containers("proxy-1")))
+def missing(scenario: Scenario) -> None:
+    scenario.deaf("proxy-1", "haproxy")
+    found = dict(scenario.get("proxy-1", scenario.containers("proxy-1")))
     del found["haproxy"]
-    world.say("proxy-1", world.containers("proxy-1"), found)
+    scenario.say("proxy-1", scenario.containers("proxy-1"), found)
 
 
-def stopped(world: World) -> None:
-    world.stop("db-2", "patroni")
+def stopped(scenario: Scenario) -> None:
+    scenario.stop("db-2", "patroni")
 
 
-def restarting(world: World) -> None:
-    world.stop("proxy-2", "haproxy", "restarting")
-    world.log(
+def restarting(scenario: Scenario) -> None:
+    scenario.stop("proxy-2", "haproxy", "restarting")
+    scenario.log(
         "proxy-2", "haproxy", "[NOTICE] starting", "[ALERT] Cannot raise FD limit to 20034, limit is 20000."
     )
 
 
-def old(world: World) -> None:
-    world.container("db-3", "patroni")["Config"]["Labels"][LABEL_SPEC] = "0123456789ab"
+def old(scenario: Scenario) -> None:
+    scenario.container("db-3", "patroni")["Config"]["Labels"][LABEL_SPEC] = "0123456789ab"
 
 
-def by_hand(world: World) -> None:
-    del world.container("db-3", "patroni")["Config"]["Labels"][LABEL_SPEC]
+def by_hand(scenario: Scenario) -> None:
+    del scenario.container("db-3", "patroni")["Config"]["Labels"][LABEL_SPEC]
 
 
-def no_image(world: World) -> None:
-    world.say("db-2", ImagesFact(("patroni-pg16-raft:latest",)), {})
+def no_image(scenario: Scenario) -> None:
+    scenario.say("db-2", ImagesFact(("patroni-pg16-raft:latest",)), {})
 
 
-def stranger(world: World) -> None:
+def stranger(scenario: Scenario) -> None:
     neighbour = OtherContainer("postgres", "postgres:16", ("/opt/keybuzz/postgres/data",))
-    world.say("db-2", NeighboursFact(("patroni",)), (neighbour,))
+    scenario.say("db-2", NeighboursFact(("patroni",)), (neighbour,))
 
 
-def not_loaded(world: World) -> None:
-    world.say("proxy-1", FileFact("/opt/keybuzz/kbpg/loaded/haproxy"), None)
+def not_loaded(scenario: Scenario) -> None:
+    scenario.say("proxy-1", FileFact("/opt/keybuzz/kbpg/loaded/haproxy"), None)
 
 
 # --- the data directory --------------------------------------------------------------------------------
 
 
-def wrong_mode(world: World) -> None:
-    world.lost("db-2")
-    world.change("db-2", world.ask.node, state="start failed")
-    world.say("db-2", DataDirectoryFact(PGDATA, 999), DataDirectory("999:999", 0o755, ""))
-    world.log("db-2", "patroni", f'FATAL:  data directory "{PGDATA}" has invalid permissions')
+def wrong_mode(scenario: Scenario) -> None:
+    scenario.lost("db-2")
+    scenario.change("db-2", scenario.ask.node, state="start failed")
+    scenario.say("db-2", DataDirectoryFact(PGDATA, 999), DataDirectory("999:999", 0o755, ""))
+    scenario.log("db-2", "patroni", f'FATAL:  data directory "{PGDATA}" has invalid permissions')
 
 
 def test_the_owner_is_repaired_before_patroni_is_started() -> None:
-    world = World()
-    wrong_mode(world)
-    world.stop("db-2", "patroni", "exited")
-    assert world.diagnose().findings[0].id == "data-permissions"
+    scenario = Scenario()
+    wrong_mode(scenario)
+    scenario.stop("db-2", "patroni", "exited")
+    assert scenario.diagnose().findings[0].id == "data-permissions"
 
 
-def wrong_mode_still_running(world: World) -> None:
-    world.say("db-2", DataDirectoryFact(PGDATA, 999), DataDirectory("999:999", 0o755, ""))
+def wrong_mode_still_running(scenario: Scenario) -> None:
+    scenario.say("db-2", DataDirectoryFact(PGDATA, 999), DataDirectory("999:999", 0o755, ""))
 
 
-def damaged_control(world: World) -> None:
+def damaged_control(scenario: Scenario) -> None:
     """The state after pg_control was overwritten with zeros and the node restarted."""
-    world.lost("db-2")
-    world.change("db-2", world.ask.node, state="stopped")
-    world.log("db-2", "patroni", "data dir for the cluster is not empty, but system ID is invalid")
-    unreadable_control(world, "db-2")
+    scenario.lost("db-2")
+    scenario.change("db-2", scenario.ask.node, state="stopped")
+    scenario.log("db-2", "patroni", "data dir for the cluster is not empty, but system ID is invalid")
+    unreadable_control(scenario, "db-2")
 
 
-def unreadable_control(world: World, host: str) -> None:
-    world.change(host, data_directory_fact(world.context.inventory), system_identifier="", readable=False)
+def unreadable_control(scenario: Scenario, host: str) -> None:
+    scenario.change(
+        host, data_directory_fact(scenario.context.inventory), system_identifier="", readable=False
+    )
 
 
-def damaged_control_still_streaming(world: World) -> None:
-    unreadable_control(world, "db-2")
+def damaged_control_still_streaming(scenario: Scenario) -> None:
+    unreadable_control(scenario, "db-2")
 
 
 def test_corrupt_replica_data_is_reported_with_its_owner_and_clone_source() -> None:
-    world = World()
-    damaged_control(world)
-    finding = only(world)
+    scenario = Scenario()
+    damaged_control(scenario)
+    finding = only(scenario)
     assert finding.seen == f"{PGDATA}/global/pg_control is corrupt: PostgreSQL cannot start"
     assert finding.remedy == "kbpg reinit db-2"
     assert finding.evidence[1:] == (
@@ -288,60 +292,60 @@ def test_corrupt_replica_data_is_reported_with_its_owner_and_clone_source() -> N
 
 
 def record(**values: object) -> Break:
-    def apply(world: World) -> None:
-        fact = cluster_record_fact(world.context.inventory)
-        text = json.dumps(json.loads(world.get("db-2", fact).text) | values)
-        world.change("db-2", fact, text=text)
+    def apply(scenario: Scenario) -> None:
+        fact = cluster_record_fact(scenario.context.inventory)
+        text = json.dumps(json.loads(scenario.get("db-2", fact).text) | values)
+        scenario.change("db-2", fact, text=text)
 
     return apply
 
 
-def no_record(world: World) -> None:
-    world.say("db-2", cluster_record_fact(world.context.inventory), None)
+def no_record(scenario: Scenario) -> None:
+    scenario.say("db-2", cluster_record_fact(scenario.context.inventory), None)
 
 
-def read_only_leader(world: World) -> None:
-    fact = world.ask.views.node
-    world.say("db-1", fact, ((True, *world.get("db-1", fact)[0][1:]),))
+def read_only_leader(scenario: Scenario) -> None:
+    fact = scenario.ask.views.node
+    scenario.say("db-1", fact, ((True, *scenario.get("db-1", fact)[0][1:]),))
 
 
-def silent_leader(world: World) -> None:
-    world.silence("db-1", world.ask.views.node)
+def silent_leader(scenario: Scenario) -> None:
+    scenario.silence("db-1", scenario.ask.views.node)
 
 
-def two_writers(world: World) -> None:
-    fact = world.ask.views.node
-    world.say("db-3", fact, ((False, *world.get("db-3", fact)[0][1:]),))
+def two_writers(scenario: Scenario) -> None:
+    fact = scenario.ask.views.node
+    scenario.say("db-3", fact, ((False, *scenario.get("db-3", fact)[0][1:]),))
 
 
-def leader_of_others(world: World) -> None:
-    fact = world.ask.views.node
-    row = world.get("db-1", fact)[0]
-    world.say("db-1", fact, ((*row[:2], "7000000000000000001", *row[3:]),))
+def leader_of_others(scenario: Scenario) -> None:
+    fact = scenario.ask.views.node
+    row = scenario.get("db-1", fact)[0]
+    scenario.say("db-1", fact, ((*row[:2], "7000000000000000001", *row[3:]),))
 
 
-def other_version(world: World) -> None:
-    world.change("db-2", data_directory_fact(world.context.inventory), version="15")
+def other_version(scenario: Scenario) -> None:
+    scenario.change("db-2", data_directory_fact(scenario.context.inventory), version="15")
 
 
-def in_the_mount(world: World) -> None:
-    world.change("db-2", data_directory_fact(world.context.inventory), path=f"{BASE}/postgres/data")
+def in_the_mount(scenario: Scenario) -> None:
+    scenario.change("db-2", data_directory_fact(scenario.context.inventory), path=f"{BASE}/postgres/data")
 
 
-def nobody_leads(world: World) -> None:
-    world.change("db-1", world.ask.node, role="replica")
+def nobody_leads(scenario: Scenario) -> None:
+    scenario.change("db-1", scenario.ask.node, role="replica")
 
 
-def leads_without_quorum(world: World) -> None:
-    world.change("db-1", world.ask.member, has_quorum=False)
+def leads_without_quorum(scenario: Scenario) -> None:
+    scenario.change("db-1", scenario.ask.member, has_quorum=False)
 
 
-def mute_raft(world: World) -> None:
-    world.silence("db-1", world.ask.member)
+def mute_raft(scenario: Scenario) -> None:
+    scenario.silence("db-1", scenario.ask.member)
 
 
-def being_cloned(world: World) -> None:
-    world.change("db-2", world.ask.node, state="creating replica")
+def being_cloned(scenario: Scenario) -> None:
+    scenario.change("db-2", scenario.ask.node, state="creating replica")
 
 
 @pytest.mark.parametrize(
@@ -355,7 +359,7 @@ def being_cloned(world: World) -> None:
         read_only_leader,
         silent_leader,
         two_writers,
-        lambda world: world.change("db-3", world.ask.node, role="primary"),
+        lambda scenario: scenario.change("db-3", scenario.ask.node, role="primary"),
         leader_of_others,
         leads_without_quorum,
         mute_raft,
@@ -366,10 +370,10 @@ def being_cloned(world: World) -> None:
     ],
 )
 def test_corrupt_data_is_not_reinitialized_if_anything_is_in_doubt(doubt: Break) -> None:
-    world = World()
-    damaged_control(world)
-    doubt(world)
-    found = world.diagnose().findings
+    scenario = Scenario()
+    damaged_control(scenario)
+    doubt(scenario)
+    found = scenario.diagnose().findings
     assert [f for f in found if f.repair and f.repair.action is Action.REINITIALIZE] == []
     assert "data-unreadable" not in {f.id for f in found}
     told = [f for f in found if f.host == "db-2" and f.id == "data-foreign"]
@@ -378,26 +382,26 @@ def test_corrupt_data_is_not_reinitialized_if_anything_is_in_doubt(doubt: Break)
 
 
 def test_corrupt_data_on_the_primary_has_no_automatic_repair() -> None:
-    world = World()
-    unreadable_control(world, "db-1")
-    finding = only(world)
+    scenario = Scenario()
+    unreadable_control(scenario, "db-1")
+    finding = only(scenario)
     assert (finding.host, finding.id, finding.repair) == ("db-1", "data-foreign", None)
 
 
 def test_corrupt_data_shared_with_another_container_is_not_reinitialized() -> None:
-    world = World()
-    damaged_control(world)
-    stranger(world)
-    finding = only(world)
+    scenario = Scenario()
+    damaged_control(scenario)
+    stranger(scenario)
+    finding = only(scenario)
     assert (finding.id, finding.repair) == ("data-shared", None)
     assert "db-2: the replica's data directory is corrupt" in finding.explains
 
 
 def test_corrupt_data_explains_a_patroni_restart_loop() -> None:
-    world = World()
-    world.stop("db-2", "patroni", "restarting")
-    unreadable_control(world, "db-2")
-    finding = only(world)
+    scenario = Scenario()
+    scenario.stop("db-2", "patroni", "restarting")
+    unreadable_control(scenario, "db-2")
+    finding = only(scenario)
     assert finding.id == "data-unreadable"
     assert "db-2: container is in a restart loop" in finding.explains
 
@@ -405,107 +409,107 @@ def test_corrupt_data_explains_a_patroni_restart_loop() -> None:
 # --- Patroni and replication ---------------------------------------------------------------------------
 
 
-def mute_patroni(world: World) -> None:
-    world.deaf("db-3", "patroni")
+def mute_patroni(scenario: Scenario) -> None:
+    scenario.deaf("db-3", "patroni")
 
 
-def two_leaders(world: World) -> None:
-    world.change("db-3", world.ask.node, role="primary", receiving=False)
+def two_leaders(scenario: Scenario) -> None:
+    scenario.change("db-3", scenario.ask.node, role="primary", receiving=False)
 
 
-def stale(world: World) -> None:
+def stale(scenario: Scenario) -> None:
     members = [
         dataclasses.replace(m, role="leader" if m.name == "db-3" else "replica")
-        for m in world.get("db-2", world.ask.cluster)
+        for m in scenario.get("db-2", scenario.ask.cluster)
     ]
-    world.say("db-2", world.ask.cluster, tuple(members))
+    scenario.say("db-2", scenario.ask.cluster, tuple(members))
 
 
-def paused(world: World) -> None:
-    for name in world.context.db_names:
-        world.change(name, world.ask.node, paused=True)
-        world.say(name, world.ask.config, {**world.get(name, world.ask.config), "pause": True})
+def paused(scenario: Scenario) -> None:
+    for name in scenario.context.db_names:
+        scenario.change(name, scenario.ask.node, paused=True)
+        scenario.say(name, scenario.ask.config, {**scenario.get(name, scenario.ask.config), "pause": True})
 
 
-def pending(world: World) -> None:
-    world.change("db-2", world.ask.node, pending_restart=True)
+def pending(scenario: Scenario) -> None:
+    scenario.change("db-2", scenario.ask.node, pending_restart=True)
 
 
 def broken(*lines: str) -> Break:
     """Return a replica that does not stream, and its log."""
 
-    def apply(world: World) -> None:
-        world.lost("db-2")
-        world.log("db-2", "patroni", "an older line", *lines)
+    def apply(scenario: Scenario) -> None:
+        scenario.lost("db-2")
+        scenario.log("db-2", "patroni", "an older line", *lines)
 
     return apply
 
 
-def slot_gone(world: World) -> None:
-    world.lost("db-2")
-    world.log("db-2", "patroni")
-    slots = world.get("db-1", world.ask.views.slots)
-    world.say("db-1", world.ask.views.slots, tuple(s for s in slots if s[0] != "db_2"))
+def slot_gone(scenario: Scenario) -> None:
+    scenario.lost("db-2")
+    scenario.log("db-2", "patroni")
+    slots = scenario.get("db-1", scenario.ask.views.slots)
+    scenario.say("db-1", scenario.ask.views.slots, tuple(s for s in slots if s[0] != "db_2"))
 
 
-def wal_lost(world: World) -> None:
-    world.lost("db-2")
+def wal_lost(scenario: Scenario) -> None:
+    scenario.lost("db-2")
     slots = (("db_2", "physical", False, "lost", None), ("db_3", "physical", True, "reserved", 0))
-    world.say("db-1", world.ask.views.slots, slots)
+    scenario.say("db-1", scenario.ask.views.slots, slots)
 
 
-def replication_password(world: World) -> None:
+def replication_password(scenario: Scenario) -> None:
     """The role's password was changed. The replicas' logs show it, and the role's finding explains them."""
-    world.role(REPLICATION_USER, verifier="SCRAM-SHA-256$4096:c2FsdA==$eA==:eA==")
+    scenario.role(REPLICATION_USER, verifier="SCRAM-SHA-256$4096:c2FsdA==$eA==:eA==")
     for host in ("db-2", "db-3"):
-        world.lost(host)
-        world.log(host, "patroni", f'FATAL:  password authentication failed for user "{REPLICATION_USER}"')
+        scenario.lost(host)
+        scenario.log(host, "patroni", f'FATAL:  password authentication failed for user "{REPLICATION_USER}"')
 
 
-def lagging(world: World) -> None:
+def lagging(scenario: Scenario) -> None:
     rows = (("db-2", "streaming", "quorum", 40 << 20), ("db-3", "streaming", "quorum", 0))
-    world.say("db-1", world.ask.views.streaming, rows)
+    scenario.say("db-1", scenario.ask.views.streaming, rows)
 
 
-def replay_paused(world: World) -> None:
-    world.say("db-2", world.ask.views.node, ((True, 1, "1", "16.11", True),))
+def replay_paused(scenario: Scenario) -> None:
+    scenario.say("db-2", scenario.ask.views.node, ((True, 1, "1", "16.11", True),))
 
 
-def asynchronous(world: World) -> None:
-    node = world.get("db-1", world.ask.node)
+def asynchronous(scenario: Scenario) -> None:
+    node = scenario.get("db-1", scenario.ask.node)
     rest = tuple(dataclasses.replace(each, sync_state="async") for each in node.replicas)
-    world.change("db-1", world.ask.node, replicas=rest)
+    scenario.change("db-1", scenario.ask.node, replicas=rest)
 
 
 # --- Raft ----------------------------------------------------------------------------------------------
 
 
-def ghost(world: World) -> None:
-    for name in world.context.db_names:
-        status = world.get(name, world.ask.member)
-        world.change(name, world.ask.member, partners={**status.partners, "192.0.2.99:7000": False})
+def ghost(scenario: Scenario) -> None:
+    for name in scenario.context.db_names:
+        status = scenario.get(name, scenario.ask.member)
+        scenario.change(name, scenario.ask.member, partners={**status.partners, "192.0.2.99:7000": False})
 
 
-def no_quorum(world: World) -> None:
-    for name in world.context.db_names:
-        partners = dict.fromkeys(world.get(name, world.ask.member).partners, False)
-        world.say(name, world.ask.member, ConsensusMember(None, False, 4, 99, 9, partners))
-        world.change(name, world.ask.node, role="replica", replicas=())
-    for proxy in world.context.proxy_names:
-        world.deaf(proxy, "haproxy")
+def no_quorum(scenario: Scenario) -> None:
+    for name in scenario.context.db_names:
+        partners = dict.fromkeys(scenario.get(name, scenario.ask.member).partners, False)
+        scenario.say(name, scenario.ask.member, ConsensusMember(None, False, 4, 99, 9, partners))
+        scenario.change(name, scenario.ask.node, role="replica", replicas=())
+    for proxy in scenario.context.proxy_names:
+        scenario.deaf(proxy, "haproxy")
         servers = tuple(
             dataclasses.replace(s, status="DOWN")
-            for s in World().get(proxy, world.ask.haproxy)
+            for s in Scenario().get(proxy, scenario.ask.haproxy)
             if s.proxy == "primary"
         )
-        world.say(proxy, world.ask.haproxy, servers)
+        scenario.say(proxy, scenario.ask.haproxy, servers)
 
 
-def quorum_of_followers(world: World) -> None:
+def quorum_of_followers(scenario: Scenario) -> None:
     """Two members that lost their log report a quorum, while their leader, which counts stale members, has none."""
-    no_quorum(world)
+    no_quorum(scenario)
     for name in ("db-2", "db-3"):
-        world.change(name, world.ask.member, has_quorum=True, leader="192.0.2.1:7000")
+        scenario.change(name, scenario.ask.member, has_quorum=True, leader="192.0.2.1:7000")
 
 
 EMPTY_LOG = (
@@ -525,18 +529,18 @@ ZEROS_IN_LOG = (
 def raft_log(*lines: str, host: str = "db-2", status: str = "restarting") -> Break:
     """Return a fault in which Patroni exits at startup with these log lines."""
 
-    def apply(world: World) -> None:
-        world.stop(host, "patroni", status)
-        world.log(host, "patroni", "INFO: no action. I am (db-2), a secondary", "Traceback", *lines)
+    def apply(scenario: Scenario) -> None:
+        scenario.stop(host, "patroni", status)
+        scenario.log(host, "patroni", "INFO: no action. I am (db-2), a secondary", "Traceback", *lines)
 
     apply.__name__ = "raft_log"
     return apply
 
 
 def test_corrupt_raft_log_is_repaired_if_the_others_have_a_quorum() -> None:
-    world = World()
-    raft_log(*EMPTY_LOG)(world)
-    finding = only(world)
+    scenario = Scenario()
+    raft_log(*EMPTY_LOG)(scenario)
+    finding = only(scenario)
     assert finding.seen.endswith(
         f"could not read the Raft log in {BASE}/postgres/raft (ValueError: cannot mmap an empty file)"
     )
@@ -548,9 +552,9 @@ def test_corrupt_raft_log_is_repaired_if_the_others_have_a_quorum() -> None:
 
 
 def test_corrupt_raft_log_is_detected_between_restarts() -> None:
-    world = World()
-    raft_log(*ZEROS_IN_LOG, status="running")(world)
-    finding = only(world)
+    scenario = Scenario()
+    raft_log(*ZEROS_IN_LOG, status="running")(scenario)
+    finding = only(scenario)
     assert finding.id == "raft-log-damaged"
     assert "db-2: Patroni is not responding" in finding.explains
 
@@ -565,72 +569,76 @@ def test_corrupt_raft_log_is_detected_between_restarts() -> None:
     ids=["it went well since", "another file", "another error"],
 )
 def test_other_patroni_crashes_are_not_reported_as_a_corrupt_raft_log(lines: tuple[str, ...]) -> None:
-    world = World()
-    raft_log(*lines)(world)
-    assert only(world).id == "container-restarting"
+    scenario = Scenario()
+    raft_log(*lines)(scenario)
+    assert only(scenario).id == "container-restarting"
 
 
 def test_responsive_raft_member_is_not_reported_as_having_a_corrupt_log() -> None:
-    world = World()
-    world.log("db-2", "patroni", *EMPTY_LOG)
-    world.lost("db-2")
-    assert not world.diagnose().findings_with_ids("raft-log-damaged")
+    scenario = Scenario()
+    scenario.log("db-2", "patroni", *EMPTY_LOG)
+    scenario.lost("db-2")
+    assert not scenario.diagnose().findings_with_ids("raft-log-damaged")
 
 
 def test_two_corrupt_raft_logs_need_a_rebuild() -> None:
-    world = World()
+    scenario = Scenario()
     for host in ("db-2", "db-3"):
-        raft_log(*EMPTY_LOG, host=host)(world)
-    world.change("db-1", world.ask.node, role="replica", replicas=())
-    found = world.diagnose().findings_with_ids("raft-log-damaged")
+        raft_log(*EMPTY_LOG, host=host)(scenario)
+    scenario.change("db-1", scenario.ask.node, role="replica", replicas=())
+    found = scenario.diagnose().findings_with_ids("raft-log-damaged")
     assert [(f.host, f.remedy, f.repair) for f in found] == [
         (host, "kbpg consensus rebuild", None) for host in ("db-2", "db-3")
     ]
 
 
 def test_corrupt_raft_log_does_not_suggest_a_rebuild_while_a_host_is_down() -> None:
-    world = World()
-    world.off("db-3")
-    raft_log(*EMPTY_LOG)(world)
-    world.change("db-1", world.ask.node, role="replica", replicas=())
-    (found,) = world.diagnose().findings_with_ids("raft-log-damaged")
+    scenario = Scenario()
+    scenario.off("db-3")
+    raft_log(*EMPTY_LOG)(scenario)
+    scenario.change("db-1", scenario.ask.node, role="replica", replicas=())
+    (found,) = scenario.diagnose().findings_with_ids("raft-log-damaged")
     assert (found.remedy, found.repair) == ("kbpg consensus status", None)
 
 
-def raft_unpatched(world: World) -> None:
-    world.say("db-2", RaftPatchFact(), False)
+def raft_unpatched(scenario: Scenario) -> None:
+    scenario.say("db-2", RaftPatchFact(), False)
 
 
-def consensus_lost(world: World) -> None:
-    for host in world.context.db_names:
-        world.silence(host, world.ask.config, NO_CONFIGURATION)
+def consensus_lost(scenario: Scenario) -> None:
+    for host in scenario.context.db_names:
+        scenario.silence(host, scenario.ask.config, NO_CONFIGURATION)
 
 
-def standby_archive_fails(world: World) -> None:
-    world.say("db-2", world.ask.views.archiver, Archiver(None, "0000000100000000000000A7", 1, 80, 80, 900))
+def standby_archive_fails(scenario: Scenario) -> None:
+    scenario.say(
+        "db-2", scenario.ask.views.archiver, Archiver(None, "0000000100000000000000A7", 1, 80, 80, 900)
+    )
 
 
-def spool_of_root(world: World) -> None:
-    standby_archive_fails(world)
-    world.say("db-2", *ServiceFilesOwner(world.context, "db-2").facts, "/opt/keybuzz/postgres/data/.archive")
+def spool_of_root(scenario: Scenario) -> None:
+    standby_archive_fails(scenario)
+    scenario.say(
+        "db-2", *ServiceFilesOwner(scenario.context, "db-2").facts, "/opt/keybuzz/postgres/data/.archive"
+    )
 
 
-def archive_fails(world: World) -> None:
+def archive_fails(scenario: Scenario) -> None:
     segment = "0000000100000000000000A7"
-    world.say("db-1", world.ask.views.archiver, Archiver(None, segment, 3, 20, 20, 900))
+    scenario.say("db-1", scenario.ask.views.archiver, Archiver(None, segment, 3, 20, 20, 900))
     # A standby first waits for the primary
-    world.say("db-2", world.ask.views.archiver, Archiver(None, segment, 9, 20, 20, 900))
+    scenario.say("db-2", scenario.ask.views.archiver, Archiver(None, segment, 9, 20, 20, 900))
 
 
 def backups(**values: Any) -> Break:
     """Return a fault that changes the primary's backup state. `made` changes its only backup."""
 
-    def change(world: World) -> None:
+    def change(scenario: Scenario) -> None:
         fact = BackupStateFact("/opt/keybuzz")
-        seen = world.get("db-1", fact)
+        seen = scenario.get("db-1", fact)
         made = dataclasses.replace(seen.own_stanza.backups[0], **values.pop("made", {}))
         stanza = dataclasses.replace(seen.own_stanza, backups=(made,))
-        world.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,), **values))
+        scenario.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,), **values))
 
     return change
 
@@ -642,27 +650,27 @@ def backups(**values: Any) -> Break:
 def test_damaged_backup_is_reported_until_an_independent_one_replaces_it(
     later: dict[str, Any], shown_still: bool
 ) -> None:
-    world, fact = World(), BackupStateFact("/opt/keybuzz")
-    seen = world.get("db-1", fact)
+    scenario, fact = Scenario(), BackupStateFact("/opt/keybuzz")
+    seen = scenario.get("db-1", fact)
     good = seen.own_stanza.backups[0]
     before = good.ended - timedelta(hours=1)
     damaged = dataclasses.replace(good, label="old", started=before, ended=before, damaged="a page")
     stanza = dataclasses.replace(seen.own_stanza, backups=(damaged, dataclasses.replace(good, **later)))
-    world.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
-    assert ("cluster", "backup-damaged") in shown(world) if shown_still else not shown(world)
+    scenario.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
+    assert ("cluster", "backup-damaged") in shown(scenario) if shown_still else not shown(scenario)
 
 
 def test_cluster_without_backups_is_reported_but_healthy() -> None:
-    world = World("\n".join(line for line in INVENTORY.splitlines() if "backup:" not in line))
-    diagnosis = world.diagnose()
+    scenario = Scenario("\n".join(line for line in INVENTORY.splitlines() if "backup:" not in line))
+    diagnosis = scenario.diagnose()
     assert "backup-none" in [each.id for each in diagnosis.findings]
     assert diagnosis.healthy
 
 
 def test_missing_first_backup_is_a_notice() -> None:
-    world = World()
-    backups(made={"error": True})(world)
-    (finding,) = [each for each in world.diagnose().findings if each.id.startswith("backup-")]
+    scenario = Scenario()
+    backups(made={"error": True})(scenario)
+    (finding,) = [each for each in scenario.diagnose().findings if each.id.startswith("backup-")]
     assert (finding.id, finding.title, finding.severity) == (
         "backup-first",
         "there is no backup yet",
@@ -683,15 +691,18 @@ def test_each_repository_is_checked_separately(
     second: timedelta | None, unread: tuple[int, ...], wanted: list[tuple[str, str]]
 ) -> None:
     directory = "{type: directory, path: /srv/backup}"
-    world, fact = World(INVENTORY.replace(directory, f"{directory}, {{type: host}}")), BackupStateFact(BASE)
-    seen = world.get("db-1", fact)
+    scenario, fact = (
+        Scenario(INVENTORY.replace(directory, f"{directory}, {{type: host}}")),
+        BackupStateFact(BASE),
+    )
+    seen = scenario.get("db-1", fact)
     good = seen.own_stanza.backups[0]
     made = [good]
     if second is not None:
         made.insert(0, dataclasses.replace(good, repository=2, ended=datetime.now(UTC) - second))
     stanza = dataclasses.replace(seen.own_stanza, backups=tuple(made), unread=unread)
-    world.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
-    found = [each for each in world.diagnose().findings if each.id in ("backup-first", "backup-late")]
+    scenario.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
+    found = [each for each in scenario.diagnose().findings if each.id in ("backup-first", "backup-late")]
     assert [(each.id, each.subject) for each in found] == wanted
     assert all(each.subject in each.seen for each in found)
 
@@ -708,37 +719,37 @@ STREAMED = INVENTORY.replace("{type: directory, path: /srv/backup}]", "{type: ho
     ],
 )
 def test_missing_or_lagging_wal_stream_is_reported(streamed: float | None, seen: list[str]) -> None:
-    world = World(STREAMED)
-    world.say("db-1", SafeFact(world.context.superuser_login()), DataLossWindow(50.0, streamed))
-    found = [each for each in world.diagnose().findings if each.id == "backup-stream"]
+    scenario = Scenario(STREAMED)
+    scenario.say("db-1", SafeFact(scenario.context.superuser_login()), DataLossWindow(50.0, streamed))
+    found = [each for each in scenario.diagnose().findings if each.id == "backup-stream"]
     assert [(each.host, each.seen) for each in found] == [("proxy-2", text) for text in seen]
 
 
 def test_missing_wal_receiver_is_repaired_by_step_07() -> None:
-    world = World(STREAMED)
-    world.say("proxy-2", STREAM_CONTAINER, {})
-    (finding,) = [each for each in world.diagnose().findings if each.id == "backup-stream"]
+    scenario = Scenario(STREAMED)
+    scenario.say("proxy-2", STREAM_CONTAINER, {})
+    (finding,) = [each for each in scenario.diagnose().findings if each.id == "backup-stream"]
     assert finding.repair
     assert finding.repair.parameters == {"step": "07"}
     assert finding.remedy.endswith("step 07 --limit proxy-2")
 
 
-def no_backup_program(world: World) -> None:
-    world.say("db-2", BACKUP_CONTAINER, {})
+def no_backup_program(scenario: Scenario) -> None:
+    scenario.say("db-2", BACKUP_CONTAINER, {})
 
 
 def test_missing_exporter_is_reported_by_name() -> None:
-    world = World(INVENTORY + "monitoring: {}\n")
+    scenario = Scenario(INVENTORY + "monitoring: {}\n")
 
     def told() -> list[tuple[str, str, str]]:
-        found = [each for each in world.diagnose().findings if each.id == "exporter-container"]
+        found = [each for each in scenario.diagnose().findings if each.id == "exporter-container"]
         assert all(each.repair and each.repair.parameters == {"step": "08"} for each in found)
         return [(each.host, each.seen, each.remedy) for each in found]
 
     assert told() == []
-    there = dict(world.get("db-2", DB_EXPORTERS))
+    there = dict(scenario.get("db-2", DB_EXPORTERS))
     del there["kbpg-postgresql-metrics"]
-    world.say("db-2", DB_EXPORTERS, there)
+    scenario.say("db-2", DB_EXPORTERS, there)
     ((host, seen, remedy),) = told()
     assert (host, seen) == (
         "db-2",
@@ -750,95 +761,99 @@ def test_missing_exporter_is_reported_by_name() -> None:
 OLD = datetime.now(UTC) - timedelta(days=2)
 
 
-def raft_password(world: World) -> None:
-    world.silence("db-2", world.ask.member, "Raft on port 7000 uses another password")
-    world.lonely("db-2")
+def raft_password(scenario: Scenario) -> None:
+    scenario.silence("db-2", scenario.ask.member, "Raft on port 7000 uses another password")
+    scenario.lonely("db-2")
 
 
-def isolated(world: World) -> None:
-    partners = dict.fromkeys(world.get("db-3", world.ask.member).partners, False)
-    world.change("db-3", world.ask.member, has_quorum=False, partners=partners)
+def isolated(scenario: Scenario) -> None:
+    partners = dict.fromkeys(scenario.get("db-3", scenario.ask.member).partners, False)
+    scenario.change("db-3", scenario.ask.member, has_quorum=False, partners=partners)
     for name in ("db-1", "db-2"):
-        status = world.get(name, world.ask.member)
-        world.change(name, world.ask.member, partners={**status.partners, "192.0.2.3:7000": False})
+        status = scenario.get(name, scenario.ask.member)
+        scenario.change(name, scenario.ask.member, partners={**status.partners, "192.0.2.3:7000": False})
     stale_view = tuple(
         dataclasses.replace(m, role="leader" if m.name == "db-2" else "replica")
-        for m in world.get("db-3", world.ask.cluster)
+        for m in scenario.get("db-3", scenario.ask.cluster)
     )
-    world.say("db-3", world.ask.cluster, stale_view)
+    scenario.say("db-3", scenario.ask.cluster, stale_view)
 
 
 # --- PostgreSQL ----------------------------------------------------------------------------------------
 
 
-def no_database(world: World) -> None:
-    fact = next(f for f in world.named["db-1"].values() if getattr(f, "name", "") == "databases")
-    for name in world.context.db_names:
-        world.say(name, fact, (("postgres", "UTF8", True, ["public"], "kb_admin", "C.UTF-8"),))
-        for key, each in world.named[name].items():
+def no_database(scenario: Scenario) -> None:
+    fact = next(f for f in scenario.named["db-1"].values() if getattr(f, "name", "") == "databases")
+    for name in scenario.context.db_names:
+        scenario.say(name, fact, (("postgres", "UTF8", True, ["public"], "kb_admin", "C.UTF-8"),))
+        for key, each in scenario.named[name].items():
             if getattr(getattr(each, "login", None), "database", "") == "keybuzz":
-                world.silence(name, each, 'port 5432: database "keybuzz" does not exist')
+                scenario.silence(name, each, 'port 5432: database "keybuzz" does not exist')
                 assert key
-    for proxy in world.context.proxy_names:
-        for each in (world.ask.views.pooled, world.ask.views.vector):
-            world.silence(proxy, each, 'port 6432: FATAL:  database "keybuzz" does not exist')
+    for proxy in scenario.context.proxy_names:
+        for each in (scenario.ask.views.pooled, scenario.ask.views.vector):
+            scenario.silence(proxy, each, 'port 6432: FATAL:  database "keybuzz" does not exist')
 
 
-def no_extension(world: World) -> None:
-    for name in world.context.db_names:
-        world.say(name, world.ask.extensions, (("plpgsql", "1.0"),))
-    for proxy in world.context.proxy_names:
-        world.silence(proxy, world.ask.views.vector, 'port 6432: type "vector" does not exist')
+def no_extension(scenario: Scenario) -> None:
+    for name in scenario.context.db_names:
+        scenario.say(name, scenario.ask.extensions, (("plpgsql", "1.0"),))
+    for proxy in scenario.context.proxy_names:
+        scenario.silence(proxy, scenario.ask.views.vector, 'port 6432: type "vector" does not exist')
 
 
-def old_on_disk(world: World) -> None:
-    world.say("db-2", world.ask.views.available, (("vector", "0.8.0", False),))
+def old_on_disk(scenario: Scenario) -> None:
+    scenario.say("db-2", scenario.ask.views.available, (("vector", "0.8.0", False),))
 
 
-def newer_on_disk(world: World) -> None:
-    world.say("db-3", world.ask.views.available, (("vector", "0.8.1", True), ("vector", "0.8.5", False)))
+def newer_on_disk(scenario: Scenario) -> None:
+    scenario.say(
+        "db-3", scenario.ask.views.available, (("vector", "0.8.1", True), ("vector", "0.8.5", False))
+    )
 
 
-def role_missing(world: World) -> None:
-    world.role("kb_app")
-    for proxy in world.context.proxy_names:
-        for each in (world.ask.views.pooled, world.ask.views.vector):
-            world.silence(proxy, each, "port 6432: FATAL:  SASL authentication failed")
+def role_missing(scenario: Scenario) -> None:
+    scenario.role("kb_app")
+    for proxy in scenario.context.proxy_names:
+        for each in (scenario.ask.views.pooled, scenario.ask.views.vector):
+            scenario.silence(proxy, each, "port 6432: FATAL:  SASL authentication failed")
 
 
-def md5(world: World) -> None:
-    world.role("kb_app", verifier="md5" + "0" * 32)
+def md5(scenario: Scenario) -> None:
+    scenario.role("kb_app", verifier="md5" + "0" * 32)
 
 
-def more_parallel(world: World) -> None:
-    world.say("db-1", world.ask.views.settings, (("max_parallel_maintenance_workers", "2", None, False),))
+def more_parallel(scenario: Scenario) -> None:
+    scenario.say(
+        "db-1", scenario.ask.views.settings, (("max_parallel_maintenance_workers", "2", None, False),)
+    )
 
 
-def trusting(world: World) -> None:
-    world.say("db-2", world.ask.views.rules, (("host", "all", "all", "0.0.0.0", "trust", ""),))
+def trusting(scenario: Scenario) -> None:
+    scenario.say("db-2", scenario.ask.views.rules, (("host", "all", "all", "0.0.0.0", "trust", ""),))
 
 
-def fsync_off(world: World) -> None:
-    world.say("db-1", world.ask.views.settings, (("fsync", "off", None, False),))
+def fsync_off(scenario: Scenario) -> None:
+    scenario.say("db-1", scenario.ask.views.settings, (("fsync", "off", None, False),))
 
 
-def overridden(world: World) -> None:
-    world.say("db-2", world.ask.views.overridden, (("work_mem", "64MB", "user"),))
+def overridden(scenario: Scenario) -> None:
+    scenario.say("db-2", scenario.ask.views.overridden, (("work_mem", "64MB", "user"),))
 
 
-def configured(world: World, **values: object) -> None:
-    for name in world.context.db_names:
-        world.say(name, world.ask.config, {**world.get(name, world.ask.config), **values})
+def configured(scenario: Scenario, **values: object) -> None:
+    for name in scenario.context.db_names:
+        scenario.say(name, scenario.ask.config, {**scenario.get(name, scenario.ask.config), **values})
 
 
-def strange_slot(world: World) -> None:
-    configured(world, ignore_slots=[{"name": "other"}])
-    slots = world.get("db-1", world.ask.views.slots)
-    world.say("db-1", world.ask.views.slots, (*slots, ("other", "physical", False, "extended", 5 * GB)))
+def strange_slot(scenario: Scenario) -> None:
+    configured(scenario, ignore_slots=[{"name": "other"}])
+    slots = scenario.get("db-1", scenario.ask.views.slots)
+    scenario.say("db-1", scenario.ask.views.slots, (*slots, ("other", "physical", False, "extended", 5 * GB)))
 
 
-def other_patroni(world: World) -> None:
-    world.change("db-3", world.ask.node, version="3.3.11")
+def other_patroni(scenario: Scenario) -> None:
+    scenario.change("db-3", scenario.ask.node, version="3.3.11")
 
 
 REJECTED = (
@@ -846,179 +861,183 @@ REJECTED = (
 )
 
 
-def rejected(world: World) -> None:
-    world.mute("db-2", REJECTED)
+def rejected(scenario: Scenario) -> None:
+    scenario.mute("db-2", REJECTED)
 
 
-def crowded(world: World) -> None:
-    world.say("db-1", world.ask.views.connections, ((190,),))
+def crowded(scenario: Scenario) -> None:
+    scenario.say("db-1", scenario.ask.views.connections, ((190,),))
 
 
-def unreached(world: World) -> None:
-    status = world.get("db-2", world.ask.member)
-    world.change("db-2", world.ask.member, partners={**status.partners, "192.0.2.3:7000": False})
+def unreached(scenario: Scenario) -> None:
+    status = scenario.get("db-2", scenario.ask.member)
+    scenario.change("db-2", scenario.ask.member, partners={**status.partners, "192.0.2.3:7000": False})
 
 
-def cut_apart(world: World) -> None:
+def cut_apart(scenario: Scenario) -> None:
     """The two followers cannot reach each other; both reach the leader."""
-    unreached(world)
-    status = world.get("db-3", world.ask.member)
-    world.change("db-3", world.ask.member, partners={**status.partners, "192.0.2.2:7000": False})
+    unreached(scenario)
+    status = scenario.get("db-3", scenario.ask.member)
+    scenario.change("db-3", scenario.ask.member, partners={**status.partners, "192.0.2.2:7000": False})
 
 
-def unknown_member(world: World) -> None:
-    world.change("db-2", world.ask.member, partners={"192.0.2.1:7000": True})
+def unknown_member(scenario: Scenario) -> None:
+    scenario.change("db-2", scenario.ask.member, partners={"192.0.2.1:7000": True})
 
 
 # --- the proxies ---------------------------------------------------------------------------------------
 
 
-def wrong_node(world: World) -> None:
-    world.say("proxy-1", world.ask.views.primary, ((True, "192.0.2.3"),))
+def wrong_node(scenario: Scenario) -> None:
+    scenario.say("proxy-1", scenario.ask.views.primary, ((True, "192.0.2.3"),))
 
 
-def all_down(world: World) -> None:
-    servers = world.get("proxy-1", world.ask.haproxy)
+def all_down(scenario: Scenario) -> None:
+    servers = scenario.get("proxy-1", scenario.ask.haproxy)
     down = tuple(
         dataclasses.replace(s, status="DOWN", check="L4TOUT") if s.proxy == "primary" else s for s in servers
     )
-    world.say("proxy-1", world.ask.haproxy, down)
-    world.silence("proxy-1", world.ask.views.primary, "port 5432: server closed the connection unexpectedly")
+    scenario.say("proxy-1", scenario.ask.haproxy, down)
+    scenario.silence(
+        "proxy-1", scenario.ask.views.primary, "port 5432: server closed the connection unexpectedly"
+    )
 
 
-def readers_refused(world: World) -> None:
-    world.silence("proxy-1", world.ask.views.reads, "port 6432: no such database: keybuzz_ro")
+def readers_refused(scenario: Scenario) -> None:
+    scenario.silence("proxy-1", scenario.ask.views.reads, "port 6432: no such database: keybuzz_ro")
 
 
-def mute_pooler(world: World) -> None:
-    world.deaf("proxy-2", "pgbouncer")
+def mute_pooler(scenario: Scenario) -> None:
+    scenario.deaf("proxy-2", "pgbouncer")
 
 
-def no_vectors(world: World) -> None:
-    world.silence("proxy-1", world.ask.views.vector, "port 6432: operator does not exist: vector <-> vector")
+def no_vectors(scenario: Scenario) -> None:
+    scenario.silence(
+        "proxy-1", scenario.ask.views.vector, "port 6432: operator does not exist: vector <-> vector"
+    )
 
 
-def forgotten_pause(world: World) -> None:
-    pooler = world.get("proxy-1", world.ask.pooler)
+def forgotten_pause(scenario: Scenario) -> None:
+    pooler = scenario.get("proxy-1", scenario.ask.pooler)
     databases = tuple({**row, "paused": 1} if row["name"] == "keybuzz" else row for row in pooler.databases)
     pools = tuple({**row, "cl_waiting": 7, "maxwait": 30} for row in pooler.pools)
-    world.change("proxy-1", world.ask.pooler, databases=databases, pools=pools)
-    for each in (world.ask.views.pooled, world.ask.views.vector):
-        world.silence("proxy-1", each, "no response within 5 s")
+    scenario.change("proxy-1", scenario.ask.pooler, databases=databases, pools=pools)
+    for each in (scenario.ask.views.pooled, scenario.ask.views.vector):
+        scenario.silence("proxy-1", each, "no response within 5 s")
 
 
-def unfinished_pause(world: World) -> None:
+def unfinished_pause(scenario: Scenario) -> None:
     text = (
         "2026-11-23T16:00:00Z switchover from db-1 to db-2: pausing the clients of pgbouncer\n"
         "2026-11-23T16:00:01Z kbpg was killed or lost its connection: "
         "the guard let the clients of pgbouncer resume\n"
     )
-    world.say("proxy-1", PAUSE_STATE.fact(world.context), FileState("0:0", 0o600, "", text))
+    scenario.say("proxy-1", PAUSE_STATE.fact(scenario.context), FileState("0:0", 0o600, "", text))
 
 
-def waiting(world: World) -> None:
-    pooler = world.get("proxy-1", world.ask.pooler)
+def waiting(scenario: Scenario) -> None:
+    pooler = scenario.get("proxy-1", scenario.ask.pooler)
     pools = tuple({**row, "cl_waiting": 7, "maxwait": 3, "sv_active": 50} for row in pooler.pools)
-    world.change("proxy-1", world.ask.pooler, pools=pools)
+    scenario.change("proxy-1", scenario.ask.pooler, pools=pools)
 
 
-def left_over(world: World) -> None:
+def left_over(scenario: Scenario) -> None:
     """Of three sessions with a lock, one is a PgBouncer server connection without a client."""
-    held = next(fact for fact in world.ask.views.held if fact.login.database == "keybuzz")
+    held = next(fact for fact in scenario.ask.views.held if fact.login.database == "keybuzz")
     rows = tuple((pid, "kb_app", "migrate", "an advisory lock") for pid in (71, 72, 73))
-    world.say("db-1", held, rows)
+    scenario.say("db-1", held, rows)
     row = {"user": "kb_app", "port": 5432}
     servers = ({**row, "remote_pid": 71, "state": "used"}, {**row, "remote_pid": 72, "state": "active"})
-    world.change("proxy-1", world.ask.pooler, servers=servers)
+    scenario.change("proxy-1", scenario.ask.pooler, servers=servers)
 
 
-def php(world: World) -> None:
+def php(scenario: Scenario) -> None:
     start = "2026-01-02 03:04:05.678 UTC [71] kb_app@keybuzz my shop"
     lines = tuple(
         f'{start} ERROR:  prepared statement "{name}" does not exist' for name in ("pdo_stmt_00000001", "x")
     )
-    world.say("db-1", UnknownStatementsFact(), lines)
+    scenario.say("db-1", UnknownStatementsFact(), lines)
 
 
-def bypass_haproxy(world: World) -> None:
-    pooler = world.get("proxy-1", world.ask.pooler)
+def bypass_haproxy(scenario: Scenario) -> None:
+    pooler = scenario.get("proxy-1", scenario.ask.pooler)
     databases = tuple(
         {**row, "host": "192.0.2.1"} if row["name"] == "keybuzz" else row for row in pooler.databases
     )
-    world.change("proxy-1", world.ask.pooler, databases=databases)
+    scenario.change("proxy-1", scenario.ask.pooler, databases=databases)
 
 
 def test_a_pgbouncer_that_uses_another_proxy_is_a_notice() -> None:
-    world = World()
-    addresses = ("127.0.0.1", world.context.inventory.proxies[1].address)
+    scenario = Scenario()
+    addresses = ("127.0.0.1", scenario.context.inventory.proxies[1].address)
     servers = [{"addr": address, "state": "active"} for address in addresses]
-    world.change("proxy-1", world.ask.pooler, servers=tuple(servers))
-    (found,) = (each for each in world.diagnose().findings if each.id == "pgbouncer-remote")
+    scenario.change("proxy-1", scenario.ask.pooler, servers=tuple(servers))
+    (found,) = (each for each in scenario.diagnose().findings if each.id == "pgbouncer-remote")
     assert (found.host, found.severity, found.seen.split()[-1]) == ("proxy-1", Severity.NOTICE, "proxy-2")
 
 
-def no_function(world: World) -> None:
-    fact = next(f for f in world.named["db-1"].values() if getattr(f, "name", "") == "auth query")
-    world.say("db-1", fact, ())
-    for proxy in world.context.proxy_names:
-        for each in (world.ask.views.pooled, world.ask.views.vector):
-            world.silence(proxy, each, "port 6432: FATAL:  bouncer config error")
+def no_function(scenario: Scenario) -> None:
+    fact = next(f for f in scenario.named["db-1"].values() if getattr(f, "name", "") == "auth query")
+    scenario.say("db-1", fact, ())
+    for proxy in scenario.context.proxy_names:
+        for each in (scenario.ask.views.pooled, scenario.ask.views.vector):
+            scenario.silence(proxy, each, "port 6432: FATAL:  bouncer config error")
 
 
-def no_way(world: World) -> None:
-    for each in (world.ask.views.pooled, world.ask.views.vector):
-        world.silence("proxy-1", each, "port 6432: FATAL:  query_wait_timeout")
+def no_way(scenario: Scenario) -> None:
+    for each in (scenario.ask.views.pooled, scenario.ask.views.vector):
+        scenario.silence("proxy-1", each, "port 6432: FATAL:  query_wait_timeout")
 
 
-def restore_left(world: World, stage: str = CUTTING_OVER) -> None:
+def restore_left(scenario: Scenario, stage: str = CUTTING_OVER) -> None:
     change = Cutover("db-1", "db-2", "restored", "20261224T083000Z", stage=stage)
     note = FileState("0:0", 0o600, "", change.to_json_text())
-    for name in world.context.db_names:
-        world.say(name, RESTORE_STATE.fact(world.context), note)
+    for name in scenario.context.db_names:
+        scenario.say(name, RESTORE_STATE.fact(scenario.context), note)
 
 
 # --- not finished, not begun ---------------------------------------------------------------------------
 
 
-def rebuild_left(world: World) -> None:
+def rebuild_left(scenario: Scenario) -> None:
     note = FileState("0:0", 0o600, "", '{"id": "20261123T154501Z", "doing": "kbpg consensus rebuild"}\n')
     for name in ("db-2", "db-3"):
-        world.say(name, RAFT_REBUILD_STATE.fact(world.context), note)
-        world.stop(name, "patroni")
+        scenario.say(name, RAFT_REBUILD_STATE.fact(scenario.context), note)
+        scenario.stop(name, "patroni")
 
 
-def damaged_amid_rebuild(world: World) -> None:
+def damaged_amid_rebuild(scenario: Scenario) -> None:
     """Restoring the data's ownership would start Patroni with its old Raft state."""
-    wrong_mode(world)
-    rebuild_left(world)
+    wrong_mode(scenario)
+    rebuild_left(scenario)
 
 
-def hand_made(world: World) -> None:
+def hand_made(scenario: Scenario) -> None:
     """The same data with other containers and configuration, and without kbpg's cluster record."""
-    world.nobodys()
-    edited(world)
-    patched(world)
+    scenario.nobodys()
+    edited(scenario)
+    patched(scenario)
 
 
-def half_adopted(world: World) -> None:
+def half_adopted(scenario: Scenario) -> None:
     fact = FileFact("/opt/keybuzz/kbpg/cluster.json")
-    for name in world.context.db_names:
-        text = json.dumps(json.loads(world.get(name, fact).text) | {"adopting": True})
-        world.change(name, fact, text=text)
-    world.container("db-1", "patroni")["Config"]["Labels"] = {}
+    for name in scenario.context.db_names:
+        text = json.dumps(json.loads(scenario.get(name, fact).text) | {"adopting": True})
+        scenario.change(name, fact, text=text)
+    scenario.container("db-1", "patroni")["Config"]["Labels"] = {}
 
 
 # --- files ---------------------------------------------------------------------------------------------
 
 
-def open_file(world: World) -> None:
+def open_file(scenario: Scenario) -> None:
     fact = FileFact("/opt/keybuzz/pgbouncer/userlist.txt", secret=True)
-    world.change("proxy-1", fact, mode=0o644)
+    scenario.change("proxy-1", fact, mode=0o644)
 
 
-def shows(world: World, host: str, ends: datetime) -> None:
+def shows(scenario: Scenario, host: str, ends: datetime) -> None:
     """Make a host present a certificate with this expiry. The current time is noon on 1 June 2026."""
-    world.taken = NOW.timestamp()
+    scenario.taken = NOW.timestamp()
     key = certificates.new_key()
     issuer = certificates.create_ca_certificate(key, "test", NOW)
     purpose = CertificateRequirements(SubjectAltNames.from_strings([host]), HOST_USAGES)
@@ -1026,51 +1045,51 @@ def shows(world: World, host: str, ends: datetime) -> None:
         key, host, purpose, issuer, key, ends + certificates.BACKDATED - certificates.LEAF_LIFETIME
     )
     text = certificates.certificate_pem(made)
-    leaf = dataclasses.replace(world.context.pki.hosts[host], certificate=text)
-    known = dataclasses.replace(world.context.pki, hosts={**world.context.pki.hosts, host: leaf})
-    world.settle(dataclasses.replace(world.context, pki=known))
+    leaf = dataclasses.replace(scenario.context.pki.hosts[host], certificate=text)
+    known = dataclasses.replace(scenario.context.pki, hosts={**scenario.context.pki.hosts, host: leaf})
+    scenario.settle(dataclasses.replace(scenario.context, pki=known))
 
 
-def expiring(world: World) -> None:
-    shows(world, "db-2", NOW + 10 * DAY)
+def expiring(scenario: Scenario) -> None:
+    shows(scenario, "db-2", NOW + 10 * DAY)
 
 
-def expired(world: World) -> None:
-    shows(world, "proxy-1", NOW)
+def expired(scenario: Scenario) -> None:
+    shows(scenario, "proxy-1", NOW)
 
 
 def test_certificate_finding_shows_the_expiry_date() -> None:
-    world = World()
-    expiring(world)
-    finding = only(world)
+    scenario = Scenario()
+    expiring(scenario)
+    finding = only(scenario)
     assert finding.seen == f"{BASE}/patroni/tls/server.crt expires on 2026-06-11, in 10 days"
     assert finding.remedy == "kbpg credentials renew-tls"
-    expired(world)
-    seen = {f.host: f.seen for f in world.diagnose().findings_with_ids("certificate-expires")}
+    expired(scenario)
+    seen = {f.host: f.seen for f in scenario.diagnose().findings_with_ids("certificate-expires")}
     assert seen["proxy-1"] == f"{BASE}/pgbouncer/tls/server.crt expired on 2026-06-01"
 
 
 @pytest.mark.parametrize("ends", [NOW, NOW + DAY])
 def test_expired_certificate_explains_an_unresponsive_patroni(ends):
-    world = World()
-    shows(world, "db-2", ends)
-    world.say("db-2", world.ask.node, NotKnown("certificate verify failed"))
-    ids = [finding.id for finding in world.diagnose().findings]
+    scenario = Scenario()
+    shows(scenario, "db-2", ends)
+    scenario.say("db-2", scenario.ask.node, NotKnown("certificate verify failed"))
+    ids = [finding.id for finding in scenario.diagnose().findings]
     assert "certificate-expires" in ids
     assert ("patroni-silent" in ids) == (ends > NOW)
 
 
 def test_host_certificate_from_the_users_ca_must_be_replaced_by_the_user() -> None:
-    world = World(INVENTORY + "tls: {certificates: own}\n")
-    expiring(world)
-    finding = only(world)
+    scenario = Scenario(INVENTORY + "tls: {certificates: own}\n")
+    expiring(scenario)
+    finding = only(scenario)
     assert finding.remedy == "kbpg apply-all"
     assert "first put a new certificate into own" in finding.evidence[0]
 
 
-def on_controller(world: World, *, ca: datetime | None = None, client: datetime | None = None) -> None:
+def on_controller(scenario: Scenario, *, ca: datetime | None = None, client: datetime | None = None) -> None:
     """Give the controller's certificates this expiry. The current time is noon on 1 June 2026."""
-    world.taken = NOW.timestamp()
+    scenario.taken = NOW.timestamp()
     far = NOW + 1000 * DAY
     key, authority = certificates.new_key(), (ca or far) + certificates.BACKDATED - certificates.CA_LIFETIME
     issuer = certificates.create_ca_certificate(key, "test", authority)
@@ -1078,37 +1097,37 @@ def on_controller(world: World, *, ca: datetime | None = None, client: datetime 
     leaf = certificates.issue_leaf_certificate(
         key, "kbpg", CertificateRequirements(SubjectAltNames((), ()), (CLIENT_USAGE,)), issuer, key, made
     )
-    pki = world.context.pki
+    pki = scenario.context.pki
     client_leaf = dataclasses.replace(pki.client, certificate=certificates.certificate_pem(leaf))
-    world.settle(
+    scenario.settle(
         dataclasses.replace(
-            world.context,
+            scenario.context,
             pki=dataclasses.replace(pki, ca=certificates.certificate_pem(issuer), client=client_leaf),
         )
     )
 
 
-def own_expires(world: World) -> None:
-    on_controller(world, client=NOW + 10 * DAY)
+def own_expires(scenario: Scenario) -> None:
+    on_controller(scenario, client=NOW + 10 * DAY)
 
 
-def own_expired(world: World) -> None:
-    on_controller(world, client=NOW)
+def own_expired(scenario: Scenario) -> None:
+    on_controller(scenario, client=NOW)
 
 
-def authority_expires(world: World) -> None:
-    on_controller(world, ca=NOW + 10 * DAY)
+def authority_expires(scenario: Scenario) -> None:
+    on_controller(scenario, ca=NOW + 10 * DAY)
 
 
-def authority_expired(world: World) -> None:
-    on_controller(world, ca=NOW - DAY)
+def authority_expired(scenario: Scenario) -> None:
+    on_controller(scenario, ca=NOW - DAY)
 
 
 def test_client_certificate_is_renewed_by_renew_tls() -> None:
-    world = World()
-    own_expires(world)
-    finding = only(world)
-    path = world.context.inventory.pki_path / "kbpg.crt"
+    scenario = Scenario()
+    own_expires(scenario)
+    finding = only(scenario)
+    path = scenario.context.inventory.pki_path / "kbpg.crt"
     assert finding.seen == f"{path} expires on 2026-06-11, in 10 days"
     assert finding.remedy == "kbpg credentials renew-tls"
     assert "no switchover" in finding.why
@@ -1116,165 +1135,167 @@ def test_client_certificate_is_renewed_by_renew_tls() -> None:
 
 def test_expiring_ca_is_reported_once_and_not_renewed() -> None:
     """kbpg.crt, which it issued, expires with it."""
-    world = World()
-    authority_expires(world)
-    finding = only(world)
-    path = world.context.inventory.pki_path / "ca.crt"
+    scenario = Scenario()
+    authority_expires(scenario)
+    finding = only(scenario)
+    path = scenario.context.inventory.pki_path / "ca.crt"
     assert finding.seen == f"the CA certificate {path} expires on 2026-06-11, in 10 days"
     assert finding.remedy.startswith("set tls: off in the inventory, then kbpg apply-all; see docs/tls.md")
 
 
 def test_user_supplied_client_and_ca_certificates_must_be_replaced_by_the_user() -> None:
-    world = World(INVENTORY + "tls: {certificates: own}\n")
-    own_expires(world)
-    directory = world.context.inventory.user_certificates_path
-    assert only(world).remedy == f"put a new kbpg.crt and its key into {directory}"
-    authority_expires(world)
-    assert only(world).remedy.startswith("put the new CA's ca.crt and the certificates that it issued")
+    scenario = Scenario(INVENTORY + "tls: {certificates: own}\n")
+    own_expires(scenario)
+    directory = scenario.context.inventory.user_certificates_path
+    assert only(scenario).remedy == f"put a new kbpg.crt and its key into {directory}"
+    authority_expires(scenario)
+    assert only(scenario).remedy.startswith("put the new CA's ca.crt and the certificates that it issued")
 
 
 def test_expiry_of_an_unused_user_ca_is_not_reported() -> None:
     """The old CA is kept next to its successor, for clients that trust only the old one."""
-    world = World(INVENTORY + "tls: {certificates: own}\n")
-    on_controller(world)
+    scenario = Scenario(INVENTORY + "tls: {certificates: own}\n")
+    on_controller(scenario)
     old = certificates.create_ca_certificate(
         certificates.new_key(), "old", NOW + 5 * DAY + certificates.BACKDATED - certificates.CA_LIFETIME
     )
-    pki = world.context.pki
+    pki = scenario.context.pki
     both = certificates.certificate_pem(old) + pki.ca
-    world.settle(dataclasses.replace(world.context, pki=dataclasses.replace(pki, ca=both)))
-    assert shown(world) == []
+    scenario.settle(dataclasses.replace(scenario.context, pki=dataclasses.replace(pki, ca=both)))
+    assert shown(scenario) == []
 
 
 def test_certificates_generated_in_memory_are_not_checked_for_expiry() -> None:
-    world = World()
-    on_controller(world, ca=NOW + 10 * DAY)
-    pki = dataclasses.replace(world.context.pki, fresh=frozenset({"ca.crt", "kbpg.crt"}))
-    world.context = dataclasses.replace(world.context, pki=pki)
-    assert "certificate-expires" not in {id_ for _, id_ in shown(world)}
+    scenario = Scenario()
+    on_controller(scenario, ca=NOW + 10 * DAY)
+    pki = dataclasses.replace(scenario.context.pki, fresh=frozenset({"ca.crt", "kbpg.crt"}))
+    scenario.context = dataclasses.replace(scenario.context, pki=pki)
+    assert "certificate-expires" not in {id_ for _, id_ in shown(scenario)}
 
 
 def test_expired_ca_is_only_a_warning_with_tls_off() -> None:
-    world = World(INVENTORY + "tls: off\n")
-    authority_expired(world)
-    assert only(world).severity is WARNING
+    scenario = Scenario(INVENTORY + "tls: off\n")
+    authority_expired(scenario)
+    assert only(scenario).severity is WARNING
 
 
 @pytest.mark.parametrize("text", ["", "no certificate\n", None])
 def test_missing_or_invalid_certificate_is_not_reported_as_expiring(text: str | None) -> None:
-    world = World()
-    expiring(world)
+    scenario = Scenario()
+    expiring(scenario)
     state = None if text is None else FileState("999:999", 0o600, "", text)
-    world.say("db-2", FileFact(f"{BASE}/patroni/tls/server.crt"), state)
-    assert {id_ for _, id_ in shown(world)} <= {"drift"}
-    shows(world, "db-2", NOW + 30 * DAY)
-    assert shown(world) == []
+    scenario.say("db-2", FileFact(f"{BASE}/patroni/tls/server.crt"), state)
+    assert {id_ for _, id_ in shown(scenario)} <= {"drift"}
+    shows(scenario, "db-2", NOW + 30 * DAY)
+    assert shown(scenario) == []
 
 
-def open_credentials(world: World) -> None:
-    fact = CredentialsFact(world.context.inventory.credentials_path)
-    world.say("controller", fact, dataclasses.replace(FOUND, mode=0o644))
+def open_credentials(scenario: Scenario) -> None:
+    fact = CredentialsFact(scenario.context.inventory.credentials_path)
+    scenario.say("controller", fact, dataclasses.replace(FOUND, mode=0o644))
 
 
-def open_keys(world: World) -> None:
+def open_keys(scenario: Scenario) -> None:
     pki = Path("credentials/pki")
     exposed = {pki: 0o755, pki / "ca.key": 0o640}
-    world.context = dataclasses.replace(
-        world.context, pki=dataclasses.replace(world.context.pki, exposed=exposed)
+    scenario.context = dataclasses.replace(
+        scenario.context, pki=dataclasses.replace(scenario.context.pki, exposed=exposed)
     )
 
 
 def test_readable_keys_on_the_controller_are_reported_with_a_chmod_command() -> None:
-    world = World()
-    open_keys(world)
-    finding = only(world)
+    scenario = Scenario()
+    open_keys(scenario)
+    finding = only(scenario)
     assert finding.seen == "credentials/pki: has mode 0755, expected 0700, and 1 more"
     assert finding.evidence[0] == "credentials/pki/ca.key: has mode 0640, expected 0600"
     assert "including --repair, refuse to run" in finding.evidence[1]
     assert finding.remedy == "chmod go= credentials/pki credentials/pki/ca.key"
 
 
-def edited(world: World) -> None:
+def edited(scenario: Scenario) -> None:
     fact = FileFact("/opt/keybuzz/haproxy/haproxy.cfg")
-    state = world.get("proxy-2", fact)
-    world.say("proxy-2", fact, dataclasses.replace(state, digest="0" * 64, text=f"{state.text}# by hand\n"))
+    state = scenario.get("proxy-2", fact)
+    scenario.say(
+        "proxy-2", fact, dataclasses.replace(state, digest="0" * 64, text=f"{state.text}# by hand\n")
+    )
 
 
-def patched(world: World) -> None:
-    for name in world.context.db_names:
-        config = copy.deepcopy(world.get(name, world.ask.config))
+def patched(scenario: Scenario) -> None:
+    for name in scenario.context.db_names:
+        config = copy.deepcopy(scenario.get(name, scenario.ask.config))
         config["ttl"] = 60
-        world.say(name, world.ask.config, config)
+        scenario.say(name, scenario.ask.config, config)
 
 
-def other_memory(world: World) -> None:
-    world.container("proxy-1", "haproxy")["HostConfig"].update(Memory=0, MemorySwap=0)
+def other_memory(scenario: Scenario) -> None:
+    scenario.container("proxy-1", "haproxy")["HostConfig"].update(Memory=0, MemorySwap=0)
 
 
-def limited_patroni(world: World) -> None:
-    world.container("db-3", "patroni")["HostConfig"].update(Memory=GB, MemorySwap=GB)
+def limited_patroni(scenario: Scenario) -> None:
+    scenario.container("db-3", "patroni")["HostConfig"].update(Memory=GB, MemorySwap=GB)
 
 
 # --- follow-up work after updates ------------------------------------------------------------------------
 
 
-def runs(world: World, postgresql: str, pgvector: str, *noted: str) -> None:
+def runs(scenario: Scenario, postgresql: str, pgvector: str, *noted: str) -> None:
     """Make the primary run these versions at transaction 900, with other versions recorded."""
     row = (postgresql, pgvector, "900", SYSTEM_ID, " ".join([SYSTEM_ID, *noted]))
-    world.say("db-1", world.ask.views.versions, (row,))
+    scenario.say("db-1", scenario.ask.views.versions, (row,))
 
 
-def has_index(world: World, kind: str, built: int, name: str = "items_idx") -> None:
+def has_index(scenario: Scenario, kind: str, built: int, name: str = "items_idx") -> None:
     """Give the application's database an index that this transaction built."""
-    fact = next(f for f in world.ask.views.indexes if f.login.database == "keybuzz")
-    world.say("db-1", fact, (*world.get("db-1", fact), ("public", name, kind, built)))
+    fact = next(f for f in scenario.ask.views.indexes if f.login.database == "keybuzz")
+    scenario.say("db-1", fact, (*scenario.get("db-1", fact), ("public", name, kind, built)))
 
 
-def updated_with_old_indexes(world: World) -> None:
-    runs(world, "16.16", "0.8.7", "16.11/0.8.1@600", "16.16/0.8.7@800")
-    has_index(world, "bpchar", 750)
+def updated_with_old_indexes(scenario: Scenario) -> None:
+    runs(scenario, "16.16", "0.8.7", "16.11/0.8.1@600", "16.16/0.8.7@800")
+    has_index(scenario, "bpchar", 750)
 
 
-def updated_past_kbpg(world: World) -> None:
+def updated_past_kbpg(scenario: Scenario) -> None:
     """The current versions have not been recorded yet."""
-    runs(world, "16.16", "0.8.7", "16.11/0.8.1@600")
-    has_index(world, "bpchar", 899)
+    runs(scenario, "16.16", "0.8.7", "16.11/0.8.1@600")
+    has_index(scenario, "bpchar", 899)
 
 
-def hnsw_under_an_old_vacuum(world: World) -> None:
-    has_index(world, "hnsw", 750)
+def hnsw_under_an_old_vacuum(scenario: Scenario) -> None:
+    has_index(scenario, "hnsw", 750)
 
 
 def test_unlogged_tables_are_only_a_notice() -> None:
-    world = World()
-    world.say("db-1", world.ask.views.unlogged[-1], (("keybuzz", "public.cache", False),))
-    (found,) = (each for each in world.diagnose().findings if each.id == "unlogged-tables")
+    scenario = Scenario()
+    scenario.say("db-1", scenario.ask.views.unlogged[-1], (("keybuzz", "public.cache", False),))
+    (found,) = (each for each in scenario.diagnose().findings if each.id == "unlogged-tables")
     assert (found.severity, found.evidence) == (Severity.NOTICE, ("table public.cache in keybuzz",))
 
 
 def collation_changed(*hosts: str, database: str = "keybuzz") -> Break:
-    def change(world: World) -> None:
+    def change(scenario: Scenario) -> None:
         for host in ("db-1", "db-2", "db-3"):
             row = (database, "", False, "de_DE.UTF-8", "2.36", "2.41" if host in hosts else "2.36")
-            world.say(host, world.ask.views.collations[0], (row,))
+            scenario.say(host, scenario.ask.views.collations[0], (row,))
 
     return change
 
 
 def test_database_name_cannot_redirect_the_reindex_command() -> None:
-    world = World()
-    collation_changed("db-1", "db-2", "db-3", database="host=other")(world)
-    (finding,) = CONTENT_CHECKS[1].collect_findings(world.snapshot())
+    scenario = Scenario()
+    collation_changed("db-1", "db-2", "db-3", database="host=other")(scenario)
+    (finding,) = CONTENT_CHECKS[1].collect_findings(scenario.snapshot())
     words = shlex.split(finding.remedy)
     assert conninfo_to_dict(words[-1]) == {"dbname": "host=other"}
     assert 'alter database "host=other" refresh collation version' in words
 
 
-def strange_plugin(world: World) -> None:
-    settings = world.get("db-1", world.ask.views.settings)
+def strange_plugin(scenario: Scenario) -> None:
+    settings = scenario.get("db-1", scenario.ask.views.settings)
     allowed = ("output_plugin_libraries", "pgoutput, test_decoding", None, False)
-    world.say("db-1", world.ask.views.settings, (*settings, allowed))
-    world.say("db-1", world.ask.views.plugins, (("cdc", "wal2json"), ("up", "pgoutput")))
+    scenario.say("db-1", scenario.ask.views.settings, (*settings, allowed))
+    scenario.say("db-1", scenario.ask.views.plugins, (("cdc", "wal2json"), ("up", "pgoutput")))
 
 
 @pytest.mark.parametrize(
@@ -1291,10 +1312,10 @@ def test_index_needs_a_rebuild_only_if_built_before_the_update(
     noted: tuple[str, ...], built: int, found: bool
 ) -> None:
     """The index's transaction ID is compared with the one at which each version started."""
-    world = World()
-    runs(world, "16.16", "0.8.7", *noted)
-    has_index(world, "hnsw", built)
-    (*rest,) = world.diagnose().findings_with_ids("index-rebuild")
+    scenario = Scenario()
+    runs(scenario, "16.16", "0.8.7", *noted)
+    has_index(scenario, "hnsw", built)
+    (*rest,) = scenario.diagnose().findings_with_ids("index-rebuild")
     assert bool(rest) is found
     if found:
         assert rest[0].evidence == ("public.items_idx",)
@@ -1303,24 +1324,24 @@ def test_index_needs_a_rebuild_only_if_built_before_the_update(
 
 def test_version_history_of_another_cluster_is_ignored() -> None:
     """A dump of all databases includes the version history, whose transaction IDs belong to the other cluster."""
-    world = World()
+    scenario = Scenario()
     row = ("16.16", "0.8.7", "900", SYSTEM_ID, "123 16.11/0.8.1@600 16.16/0.8.7@800")
-    world.say("db-1", world.ask.views.versions, (row,))
-    has_index(world, "hnsw", 1)
-    assert not world.diagnose().findings_with_ids("index-rebuild")
+    scenario.say("db-1", scenario.ask.views.versions, (row,))
+    has_index(scenario, "hnsw", 1)
+    assert not scenario.diagnose().findings_with_ids("index-rebuild")
 
 
 def test_work_required_by_a_future_update_is_reported_in_advance() -> None:
-    world = World()
-    has_index(world, "float", 750)
-    has_index(world, "bpchar", 750, "codes_idx")
-    world.say("db-1", world.ask.views.plugins, (("cdc", "wal2json"),))
-    assert shown(world) == []
-    found = world.diagnose().findings_with_ids("index-rebuild")
+    scenario = Scenario()
+    has_index(scenario, "float", 750)
+    has_index(scenario, "bpchar", 750, "codes_idx")
+    scenario.say("db-1", scenario.ask.views.plugins, (("cdc", "wal2json"),))
+    assert shown(scenario) == []
+    found = scenario.diagnose().findings_with_ids("index-rebuild")
     assert [finding.severity for finding in found] == [Severity.NOTICE] * 2
     assert "rebuild them after updating to 16.16 or newer" in found[0].seen
     assert "NaN" in found[1].why
-    (plugin,) = world.diagnose().findings_with_ids("plugin-refused")
+    (plugin,) = scenario.diagnose().findings_with_ids("plugin-refused")
     assert "as PostgreSQL 16.15 and newer require" in plugin.seen
     assert "output_plugin_libraries: 'pgoutput, test_decoding, wal2json'" in plugin.remedy
 
@@ -1329,20 +1350,20 @@ def test_work_required_by_a_future_update_is_reported_in_advance() -> None:
     ("version", "fixed"), [("17.11", "17.12"), ("17.12", None), ("18.6", "18.7"), ("18.7", None)]
 )
 def test_index_bugs_are_those_of_the_major_version(version: str, fixed: str | None) -> None:
-    world = World(f"{INVENTORY}versions: {{postgresql: {version[:2]}}}\n")
+    scenario = Scenario(f"{INVENTORY}versions: {{postgresql: {version[:2]}}}\n")
     history = f"{SYSTEM_ID} {version}/0.8.1@700"
-    world.say("db-1", world.ask.views.versions, ((version, "0.8.1", "900", SYSTEM_ID, history),))
-    world.say("db-1", world.ask.views.indexes[1], (("public", "words", "gin", 800),))
+    scenario.say("db-1", scenario.ask.views.versions, ((version, "0.8.1", "900", SYSTEM_ID, history),))
+    scenario.say("db-1", scenario.ask.views.indexes[1], (("public", "words", "gin", 800),))
     found = [
         each.seen.rpartition("updating to ")[2]
-        for each in world.diagnose().findings_with_ids("index-rebuild")
+        for each in scenario.diagnose().findings_with_ids("index-rebuild")
     ]
     assert found == ([f"{fixed} or newer"] if fixed else [])
 
 
-def recorded(world: World) -> None:
-    fact = next(f for f in world.named["db-2"].values() if getattr(f, "name", "") == "recorded passwords")
-    world.say("db-2", fact, (("public", 2),))
+def recorded(scenario: Scenario) -> None:
+    fact = next(f for f in scenario.named["db-2"].values() if getattr(f, "name", "") == "recorded passwords")
+    scenario.say("db-2", fact, (("public", 2),))
 
 
 # fmt: off
@@ -1480,9 +1501,9 @@ CASES: tuple[tuple[Break, list[tuple[str, str]], Severity, Action | None], ...] 
 def test_one_fault_is_one_finding(
     apply: Break, expected: list[tuple[str, str]], severity: Severity, action: Action | None
 ) -> None:
-    world = World()
-    apply(world)
-    finding = only(world)
+    scenario = Scenario()
+    apply(scenario)
+    finding = only(scenario)
     assert [(finding.host, finding.id)] == expected
     assert finding.severity is severity
     assert (finding.repair.action if finding.repair else None) is action
@@ -1491,17 +1512,17 @@ def test_one_fault_is_one_finding(
 
 
 def test_restore_copy_is_only_a_notice() -> None:
-    world = World()
-    restore_left(world, COPYING)
-    assert shown(world) == []
-    (found,) = (each for each in world.diagnose().findings if each.id == "restore-copy")
+    scenario = Scenario()
+    restore_left(scenario, COPYING)
+    assert shown(scenario) == []
+    (found,) = (each for each in scenario.diagnose().findings if each.id == "restore-copy")
     assert (found.host, found.severity) == ("db-2", Severity.NOTICE)
 
 
 def test_memory_limit_is_repaired_without_risk() -> None:
-    world = World()
-    limited_patroni(world)
-    finding = only(world)
+    scenario = Scenario()
+    limited_patroni(scenario)
+    finding = only(scenario)
     assert finding.seen == "memory:patroni: limit: 1GB → none"
     assert finding.repair is not None
     assert finding.repair.risk == "none"
@@ -1548,10 +1569,10 @@ def test_every_finding_is_covered_by_a_test() -> None:
 
 def test_unresponsive_postgresql_is_reported_and_its_checks_count_as_unknown() -> None:
     """Checks that depend on it must be unknown, not passed."""
-    world = World()
-    for host in world.context.db_names:
-        world.mute(host, REJECTED)
-    diagnosis = world.diagnose()
+    scenario = Scenario()
+    for host in scenario.context.db_names:
+        scenario.mute(host, REJECTED)
+    diagnosis = scenario.diagnose()
     assert [f.host for f in diagnosis.findings_with_ids("postgres-silent")] == ["db-1", "db-2", "db-3"]
     assert diagnosis.exit_code == Exit.FAILED
     assert REJECTED in diagnosis.findings_with_ids("postgres-silent")[0].seen
@@ -1561,30 +1582,30 @@ def test_unresponsive_postgresql_is_reported_and_its_checks_count_as_unknown() -
     assert diagnosis.to_json()["unknown"] == diagnosis.unknown
 
 
-def one_query_fails(world: World) -> None:
-    world.silence("db-2", world.ask.views.node, 'could not open file "global/pg_control"')
+def one_query_fails(scenario: Scenario) -> None:
+    scenario.silence("db-2", scenario.ask.views.node, 'could not open file "global/pg_control"')
 
 
-def refused_superuser(world: World) -> None:
-    for host in world.context.db_names:
-        world.mute(host, 'port 5432: password authentication failed for user "kb_admin"')
+def refused_superuser(scenario: Scenario) -> None:
+    for host in scenario.context.db_names:
+        scenario.mute(host, 'port 5432: password authentication failed for user "kb_admin"')
 
 
-def stopped_node(world: World) -> None:
-    world.stop("db-2", "patroni")
+def stopped_node(scenario: Scenario) -> None:
+    scenario.stop("db-2", "patroni")
 
 
-def starting_node(world: World) -> None:
-    world.mute("db-2", "port 5432: the database system is starting up")
-    world.change("db-2", world.ask.node, state="starting")
+def starting_node(scenario: Scenario) -> None:
+    scenario.mute("db-2", "port 5432: the database system is starting up")
+    scenario.change("db-2", scenario.ask.node, state="starting")
 
 
 def test_host_without_disk_space_for_restored_data_suggests_restore_discard() -> None:
-    world = World()
-    world.mute("db-2", "port 5432: connection refused")
-    world.change("db-2", world.ask.node, state="stopped", role="uninitialized")
-    world.change("db-2", DataFact("/opt/keybuzz/postgres/data"), version="")
-    (finding,) = world.diagnose().findings_with_ids("postgres-down")
+    scenario = Scenario()
+    scenario.mute("db-2", "port 5432: connection refused")
+    scenario.change("db-2", scenario.ask.node, state="stopped", role="uninitialized")
+    scenario.change("db-2", DataFact("/opt/keybuzz/postgres/data"), version="")
+    (finding,) = scenario.diagnose().findings_with_ids("postgres-down")
     assert finding.severity == Severity.WARNING
     assert finding.remedy == "kbpg restore --discard"
 
@@ -1596,81 +1617,81 @@ def test_host_without_disk_space_for_restored_data_suggests_restore_discard() ->
         (refused_superuser, [("cluster", "role-password")]),
         (stopped_node, [("db-2", "container-stopped")]),
         (starting_node, [("db-2", "postgres-down")]),
-        (lambda world: world.off("db-2"), [("db-2", "host-unreachable")]),
+        (lambda scenario: scenario.off("db-2"), [("db-2", "host-unreachable")]),
     ],
 )
 def test_postgresql_is_not_reported_as_unresponsive_if_the_cause_is_known(
     apply: Break, expected: list[tuple[str, str]]
 ) -> None:
-    world = World()
-    apply(world)
-    assert shown(world)[:1] == expected
-    assert not world.diagnose().findings_with_ids("postgres-silent")
+    scenario = Scenario()
+    apply(scenario)
+    assert shown(scenario)[:1] == expected
+    assert not scenario.diagnose().findings_with_ids("postgres-silent")
 
 
 def test_changed_password_of_another_role_does_not_explain_an_unresponsive_node() -> None:
-    world = World()
-    rejected(world)
-    world.role("kb_app", verifier=world.get("db-1", world.ask.roles)[REPLICATION_USER]["verifier"])
-    assert {id_ for _, id_ in shown(world)} >= {"postgres-silent", "role-password"}
+    scenario = Scenario()
+    rejected(scenario)
+    scenario.role("kb_app", verifier=scenario.get("db-1", scenario.ask.roles)[REPLICATION_USER]["verifier"])
+    assert {id_ for _, id_ in shown(scenario)} >= {"postgres-silent", "role-password"}
 
 
 def test_a_changed_replication_password_explains_the_replicas() -> None:
-    world = World()
-    replication_password(world)
-    ids = {f.id for f in world.diagnose().findings if f.severity > Severity.NOTICE}
+    scenario = Scenario()
+    replication_password(scenario)
+    ids = {f.id for f in scenario.diagnose().findings if f.severity > Severity.NOTICE}
     assert ids == {"role-password", "synchronous-missing"}
-    (finding,) = world.diagnose().findings_with_ids("role-password")
+    (finding,) = scenario.diagnose().findings_with_ids("role-password")
     assert finding.subject == REPLICATION_USER
     assert finding.explains == ("db-2: wrong replication password", "db-3: wrong replication password")
 
 
 def test_a_password_stored_as_md5_differs_and_is_not_scram() -> None:
-    world = World()
-    md5(world)
-    assert {id_ for _, id_ in shown(world)} == {"role-password", "scram-missing"}
+    scenario = Scenario()
+    md5(scenario)
+    assert {id_ for _, id_ in shown(scenario)} == {"role-password", "scram-missing"}
 
 
 def test_md5_password_of_an_unmanaged_role_must_be_reset_by_the_superuser() -> None:
     """An application cannot change another role's password. If it is in the credentials file, a step sets it."""
-    world = World()
-    md5(world)
-    roles = world.get("db-1", world.ask.roles)
+    scenario = Scenario()
+    md5(scenario)
+    roles = scenario.get("db-1", scenario.ask.roles)
     old = {**next(iter(roles.values())), "login": True, "verifier": "md5" + "0" * 32}
-    world.say("db-1", world.ask.roles, {**roles, "old_app": old})
-    found = {each.subject: each.remedy for each in world.diagnose().findings_with_ids("scram-missing")}
+    scenario.say("db-1", scenario.ask.roles, {**roles, "old_app": old})
+    found = {each.subject: each.remedy for each in scenario.diagnose().findings_with_ids("scram-missing")}
     assert found.pop("old_app") == 'kbpg psql -c "\\password old_app"'
     (ours,) = found
     assert found[ours] == next(
-        f.remedy for f in world.diagnose().findings_with_ids("role-password") if f.subject == ours
+        f.remedy for f in scenario.diagnose().findings_with_ids("role-password") if f.subject == ours
     )
 
 
 def test_each_full_disk_is_reported_and_only_the_data_disk_explains_other_findings() -> None:
-    world = World(INVENTORY + "postgresql: {mounts: [/srv/backup]}\n")
-    broken("FATAL:  the database system is starting up")(world)
-    before = shown(world)
-    disks(world, "db-2", data=50, docker=2, mount=9)
-    seen = {f.seen.rpartition(" at ")[2]: f for f in world.diagnose().findings_with_ids("disk-full")}
+    scenario = Scenario(INVENTORY + "postgresql: {mounts: [/srv/backup]}\n")
+    broken("FATAL:  the database system is starting up")(scenario)
+    before = shown(scenario)
+    disks(scenario, "db-2", data=50, docker=2, mount=9)
+    seen = {f.seen.rpartition(" at ")[2]: f for f in scenario.diagnose().findings_with_ids("disk-full")}
     assert list(seen) == ["/var/lib/docker", "/srv/backup"]
     assert all(path in f.remedy and f.subject == path for path, f in seen.items())
     assert "containers cannot be replaced" in seen["/var/lib/docker"].why
     assert "archived" in seen["/srv/backup"].why
-    assert set(before) <= set(shown(world))
+    assert set(before) <= set(shown(scenario))
 
 
 def test_two_faults_at_once_are_two_findings() -> None:
-    world = World()
-    wrong_mode(world)
-    world.stop("proxy-2", "haproxy")
-    assert shown(world) == [("proxy-2", "container-stopped"), ("db-2", "data-permissions")]
+    scenario = Scenario()
+    wrong_mode(scenario)
+    scenario.stop("proxy-2", "haproxy")
+    assert shown(scenario) == [("proxy-2", "container-stopped"), ("db-2", "data-permissions")]
 
 
 def test_a_stopped_container_does_not_hide_its_neighbour() -> None:
-    world = World()
-    world.stop("proxy-1", "haproxy")
-    forgotten_pause(world)
-    assert shown(world) == [("proxy-1", "container-stopped"), ("proxy-1", "pgbouncer-paused")]
+    scenario = Scenario()
+    scenario.stop("proxy-1", "haproxy")
+    forgotten_pause(scenario)
+    assert shown(scenario) == [("proxy-1", "container-stopped"), ("proxy-1", "pgbouncer-paused")]
 
 
 @pytest.mark.parametrize(
@@ -1689,23 +1710,23 @@ def test_suggested_curl_command_uses_the_protocol_that_patroni_serves(
     text = INVENTORY.replace(
         "cluster: {name: test}", f"cluster: {{name: test, base_dir: /srv/kb}}\ntls: {tls}"
     )
-    world = World(text)
-    world.context = dataclasses.replace(world.context, between=between)
-    all_down(world)
-    (no_leader,) = world.diagnose().findings_with_ids("haproxy-no-leader")
+    scenario = Scenario(text)
+    scenario.context = dataclasses.replace(scenario.context, between=between)
+    all_down(scenario)
+    (no_leader,) = scenario.diagnose().findings_with_ids("haproxy-no-leader")
     assert no_leader.remedy.endswith(f" 'curl -sSI -m 3 {asked}://192.0.2.1:8008/primary'")
 
-    world = World(text)
-    world.context = dataclasses.replace(world.context, between=between)
-    servers = world.get("proxy-1", world.ask.haproxy)
+    scenario = Scenario(text)
+    scenario.context = dataclasses.replace(scenario.context, between=between)
+    servers = scenario.get("proxy-1", scenario.ask.haproxy)
     down = [dataclasses.replace(s, status="DOWN", check="L4TOUT") if s.name == "db-2" else s for s in servers]
-    world.say("proxy-1", world.ask.haproxy, tuple(down))
-    (replica,) = world.diagnose().findings_with_ids("haproxy-replica-down")
+    scenario.say("proxy-1", scenario.ask.haproxy, tuple(down))
+    (replica,) = scenario.diagnose().findings_with_ids("haproxy-replica-down")
     assert replica.remedy.endswith(f" 'curl -sSI -m 3 {asked}://192.0.2.2:8008/replica'")
 
 
 def test_db_host_certificate_includes_its_address() -> None:
-    inventory = World().context.inventory
+    inventory = Scenario().context.inventory
     names = required_alt_names(inventory)
     assert all(host.address in names[host.name].as_strings() for host in inventory.db)
 
@@ -1720,49 +1741,49 @@ def test_db_host_certificate_includes_its_address() -> None:
 def test_remedy_for_waiting_clients_depends_on_whether_the_database_is_in_the_inventory(
     database: str, size: int, remedy: str
 ) -> None:
-    world = World()
-    waiting(world)
-    pooler = world.get("proxy-1", world.ask.pooler)
+    scenario = Scenario()
+    waiting(scenario)
+    pooler = scenario.get("proxy-1", scenario.ask.pooler)
     pools = tuple({**row, "database": database} for row in pooler.pools)
-    world.change("proxy-1", world.ask.pooler, pools=pools)
-    finding = only(world)
+    scenario.change("proxy-1", scenario.ask.pooler, pools=pools)
+    finding = only(scenario)
     assert finding.id == "pgbouncer-waiting"
     assert finding.evidence == (f"50 server connections are active, pool size {size}",)
     assert finding.remedy == f"{remedy}, then kbpg apply-all"
 
 
 def test_data_is_not_removed_without_a_primary_of_the_same_cluster() -> None:
-    world = World()
-    broken("PANIC:  could not locate a valid checkpoint record")(world)
-    world.change("db-2", world.ask.node, system_identifier="1")
-    assert only(world).repair is None
+    scenario = Scenario()
+    broken("PANIC:  could not locate a valid checkpoint record")(scenario)
+    scenario.change("db-2", scenario.ask.node, system_identifier="1")
+    assert only(scenario).repair is None
 
 
 def test_primary_that_only_kbpg_cannot_reach_is_still_the_primary() -> None:
-    world = World()
-    world.off("db-1")
+    scenario = Scenario()
+    scenario.off("db-1")
     for name in ("db-2", "db-3"):
-        world.change(name, world.ask.node, receiving=True)
+        scenario.change(name, scenario.ask.node, receiving=True)
         others = {"192.0.2.1:7000": True, "192.0.2.2:7000": True, "192.0.2.3:7000": True}
-        world.change(
+        scenario.change(
             name,
-            world.ask.member,
+            scenario.ask.member,
             partners={k: v for k, v in others.items() if k != f"192.0.2.{name[-1]}:7000"},
         )
-    for proxy in world.context.proxy_names:
-        world.say(proxy, world.ask.haproxy, World().get(proxy, world.ask.haproxy))
-    assert [id_ for _, id_ in shown(world)] == ["host-unreachable"]
+    for proxy in scenario.context.proxy_names:
+        scenario.say(proxy, scenario.ask.haproxy, Scenario().get(proxy, scenario.ask.haproxy))
+    assert [id_ for _, id_ in shown(scenario)] == ["host-unreachable"]
 
 
 def test_no_secret_is_in_a_finding() -> None:
-    world = World()
-    password = world.context.credentials.app_password.reveal()
+    scenario = Scenario()
+    password = scenario.context.credentials.app_password.reveal()
     verifier = "SCRAM-SHA-256$4096:c2FsdA==$b25l:dHdv"
-    world.stop("db-2", "patroni", "restarting")
-    world.log(
+    scenario.stop("db-2", "patroni", "restarting")
+    scenario.log(
         "db-2", "patroni", f"ERROR: ALTER ROLE kb_app PASSWORD '{password}'", f"STATEMENT: '{verifier}'"
     )
-    text = str([f.to_json() for f in world.diagnose().findings])
+    text = str([f.to_json() for f in scenario.diagnose().findings])
     assert password not in text
     assert "c2FsdA==" not in text
     assert "ALTER ROLE kb_app PASSWORD '***'" in text
@@ -1770,33 +1791,33 @@ def test_no_secret_is_in_a_finding() -> None:
 
 def test_previous_password_is_masked_during_an_unfinished_rotation() -> None:
     """It may still be the one in use."""
-    world, former = World(), generate("kb_admin", "kb_app")
-    world.context = dataclasses.replace(world.context, former=former)
-    world.stop("db-2", "patroni", "restarting")
-    world.log("db-2", "patroni", f"ERROR: ALTER ROLE kb_app PASSWORD '{former.app_password.reveal()}'")
-    text = str([f.to_json() for f in world.diagnose().findings])
+    scenario, former = Scenario(), generate("kb_admin", "kb_app")
+    scenario.context = dataclasses.replace(scenario.context, former=former)
+    scenario.stop("db-2", "patroni", "restarting")
+    scenario.log("db-2", "patroni", f"ERROR: ALTER ROLE kb_app PASSWORD '{former.app_password.reveal()}'")
+    text = str([f.to_json() for f in scenario.diagnose().findings])
     assert former.app_password.reveal() not in text
     assert "ALTER ROLE kb_app PASSWORD '***'" in text
 
 
 def test_remedy_for_a_stopped_container_is_its_step_on_that_host() -> None:
-    world = World()
-    stopped(world)
-    (finding,) = world.diagnose().findings_with_ids("container-stopped")
+    scenario = Scenario()
+    stopped(scenario)
+    (finding,) = scenario.diagnose().findings_with_ids("container-stopped")
     assert finding.remedy == "kbpg step 02 --limit db-2"
 
 
 def test_patroni_3_calls_its_leader_master() -> None:
     assert {"master", "primary"} <= LEADER_ROLES
-    world = World()
-    world.change("db-1", world.ask.node, role="master")
-    assert shown(world) == []
+    scenario = Scenario()
+    scenario.change("db-1", scenario.ask.node, role="master")
+    assert shown(scenario) == []
 
 
 def test_strict_synchronous_mode_reports_blocked_writes() -> None:
-    world = World(INVENTORY.replace("{name: test}", "{name: test, synchronous: strict}"))
-    asynchronous(world)
-    assert "writes are blocked" in world.diagnose().findings_with_ids("synchronous-missing")[0].seen
+    scenario = Scenario(INVENTORY.replace("{name: test}", "{name: test, synchronous: strict}"))
+    asynchronous(scenario)
+    assert "writes are blocked" in scenario.diagnose().findings_with_ids("synchronous-missing")[0].seen
 
 
 def test_findings_that_explain_each_other_are_all_shown() -> None:
@@ -1805,18 +1826,18 @@ def test_findings_that_explain_each_other_are_all_shown() -> None:
 
     one = Check("one", "one", CRITICAL, "because", "do", seen("db-1"), explained_by=("two",))
     two = Check("two", "two", CRITICAL, "because", "do", seen("db-1"), explained_by=("one",))
-    diagnosis = run_checks(World().snapshot(), (one, two))
+    diagnosis = run_checks(Scenario().snapshot(), (one, two))
     assert [f.id for f in diagnosis.findings] == ["one", "two"]
 
 
 def test_worst_comes_first_and_decides_the_exit_code() -> None:
-    world = World()
-    edited(world)
-    assert world.diagnose().exit_code == Exit.DIFFERS
-    mute_pooler(world)
-    assert [f.severity for f in world.diagnose().findings][:2] == [CRITICAL, WARNING]
-    assert world.diagnose().exit_code == Exit.FAILED
-    assert [f.host for f in world.diagnose().filter_by_hosts(["db-1"]).findings] == ["cluster", "cluster"]
+    scenario = Scenario()
+    edited(scenario)
+    assert scenario.diagnose().exit_code == Exit.DIFFERS
+    mute_pooler(scenario)
+    assert [f.severity for f in scenario.diagnose().findings][:2] == [CRITICAL, WARNING]
+    assert scenario.diagnose().exit_code == Exit.FAILED
+    assert [f.host for f in scenario.diagnose().filter_by_hosts(["db-1"]).findings] == ["cluster", "cluster"]
 
 
 STARTED = datetime(2026, 11, 23, 13, 33, 55, tzinfo=UTC).timestamp()
@@ -1826,55 +1847,57 @@ STARTED = datetime(2026, 11, 23, 13, 33, 55, tzinfo=UTC).timestamp()
 def test_unresponsive_patroni_is_only_a_warning_just_after_startup(
     seconds: float, severity: Severity
 ) -> None:
-    world = World()
-    mute_patroni(world)
-    world.taken = STARTED + seconds
-    assert only(world).severity is severity
+    scenario = Scenario()
+    mute_patroni(scenario)
+    scenario.taken = STARTED + seconds
+    assert only(scenario).severity is severity
 
 
 @pytest.mark.parametrize(("seconds", "id_"), [(5, "raft-silent"), (60, "raft-password")])
 def test_closed_raft_connection_means_a_wrong_password_except_just_after_startup(
     seconds: float, id_: str
 ) -> None:
-    world = World()
-    world.silence(
-        "db-2", world.ask.member, "Raft on port 7000 closed the connection; it may use another password"
+    scenario = Scenario()
+    scenario.silence(
+        "db-2", scenario.ask.member, "Raft on port 7000 closed the connection; it may use another password"
     )
-    world.lonely("db-2")
-    world.taken = STARTED + seconds
-    assert id_ in {finding.id for finding in world.diagnose().findings}
+    scenario.lonely("db-2")
+    scenario.taken = STARTED + seconds
+    assert id_ in {finding.id for finding in scenario.diagnose().findings}
 
 
 def test_invalid_configuration_is_reported_with_the_specific_log_line() -> None:
     """The last line is from a lab host's HAProxy 3.0, and does not name the cause."""
-    world = World()
-    world.stop("proxy-2", "haproxy", "restarting")
+    scenario = Scenario()
+    scenario.stop("proxy-2", "haproxy", "restarting")
     line = "[ALERT]    (1) : config : parsing [/etc/haproxy/haproxy.cfg:68]: unknown keyword 'nonsense'"
-    world.log(
+    scenario.log(
         "proxy-2",
         "haproxy",
         line,
         "[ALERT]    (1) : config : Error(s) found in configuration file : /etc/haproxy/haproxy.cfg",
         "[ALERT]    (1) : config : Fatal errors found in configuration.",
     )
-    assert world.diagnose().findings[0].seen.endswith(line)
+    assert scenario.diagnose().findings[0].seen.endswith(line)
 
 
 def test_maintenance_mode_does_not_hide_a_missing_primary() -> None:
-    world = World()
-    paused(world)
-    world.change("db-1", world.ask.node, role="replica", replicas=())
-    found = world.diagnose()
+    scenario = Scenario()
+    paused(scenario)
+    scenario.change("db-1", scenario.ask.node, role="replica", replicas=())
+    found = scenario.diagnose()
     assert [f.id for f in found.findings if f.severity is CRITICAL][:1] == ["no-leader"]
-    assert ("cluster", "patroni-paused") in shown(world)
+    assert ("cluster", "patroni-paused") in shown(scenario)
     assert found.exit_code == 1
 
 
 def test_manually_disabled_haproxy_server_is_reported_with_the_command_to_enable_it() -> None:
-    world = World()
-    servers = world.get("proxy-1", world.ask.haproxy)
-    world.say("proxy-1", world.ask.haproxy, tuple(dataclasses.replace(s, status="MAINT") for s in servers))
-    diagnosis = world.diagnose()
+    scenario = Scenario()
+    servers = scenario.get("proxy-1", scenario.ask.haproxy)
+    scenario.say(
+        "proxy-1", scenario.ask.haproxy, tuple(dataclasses.replace(s, status="MAINT") for s in servers)
+    )
+    diagnosis = scenario.diagnose()
     for finding, server in (
         (diagnosis.findings_with_ids("haproxy-no-leader")[0], "primary/db-1"),
         (diagnosis.findings_with_ids("haproxy-replica-down")[0], "replicas/db-2"),
@@ -1888,10 +1911,10 @@ def test_manually_disabled_haproxy_server_is_reported_with_the_command_to_enable
 
 def test_slot_of_a_former_member_is_left_for_patroni_to_drop() -> None:
     """If it were dropped manually, Patroni would recreate it within two HA cycles."""
-    world = World()
-    strange_slot(world)
-    configured(world, ignore_slots=[{"name": "another"}, {"name": "other", "type": "logical"}])
-    (found,) = (each for each in world.diagnose().findings if each.id == "slot-unused")
+    scenario = Scenario()
+    strange_slot(scenario)
+    configured(scenario, ignore_slots=[{"name": "another"}, {"name": "other", "type": "logical"}])
+    (found,) = (each for each in scenario.diagnose().findings if each.id == "slot-unused")
     assert found.severity is Severity.NOTICE
     assert found.seen == 'slot "other" belongs to a member that has left, and retains 5GB of WAL (extended)'
     assert found.remedy.startswith("wait: Patroni drops it 86400 s after the member was last seen")
@@ -1899,37 +1922,37 @@ def test_slot_of_a_former_member_is_left_for_patroni_to_drop() -> None:
 
 @pytest.mark.parametrize("slots", [{"other": {"type": "physical"}}, {"other": None}])
 def test_permanent_slot_is_not_reported_as_unused(slots: object) -> None:
-    world = World()
-    strange_slot(world)
-    configured(world, slots=slots, ignore_slots=None)
-    assert "slot-unused" not in {each.id for each in world.diagnose().findings}
+    scenario = Scenario()
+    strange_slot(scenario)
+    configured(scenario, slots=slots, ignore_slots=None)
+    assert "slot-unused" not in {each.id for each in scenario.diagnose().findings}
 
 
 def test_unconfirmed_pause_is_reported() -> None:
-    world = World()
-    paused(world)
-    configured(world, kbpg_unconfirmed_pause="2026-12-18T23:50:00Z")
-    found = only(world)
+    scenario = Scenario()
+    paused(scenario)
+    configured(scenario, kbpg_unconfirmed_pause="2026-12-18T23:50:00Z")
+    found = only(scenario)
     assert (found.id, found.remedy.split()[-1]) == ("patroni-paused", "resume")
     assert any("at 2026-12-18T23:50:00Z by a `kbpg pause` that failed" in line for line in found.evidence)
 
 
 @pytest.mark.parametrize("host", ["db-1", "db-2", "proxy-1"])
 def test_reinstalled_host_is_one_finding(host: str) -> None:
-    world = World()
-    world.bare(host)
-    about = [f for f in world.diagnose().findings if f.host == host]
+    scenario = Scenario()
+    scenario.bare(host)
+    about = [f for f in scenario.diagnose().findings if f.host == host]
     assert [(f.id, f.remedy) for f in about] == [("host-empty", "kbpg apply-all")]
     # A host is claimed before anything is installed there
     assert (about[0].repair is None) is (host == "db-1")
 
 
 def test_empty_hosts_are_not_rebuilt_while_the_only_copy_of_the_data_may_be_offline() -> None:
-    world = World()
-    world.off("db-1")
-    world.bare("db-2")
-    world.bare("db-3")
-    found = world.diagnose().findings_with_ids("host-empty")
+    scenario = Scenario()
+    scenario.off("db-1")
+    scenario.bare("db-2")
+    scenario.bare("db-3")
+    found = scenario.diagnose().findings_with_ids("host-empty")
     assert [f.host for f in found] == ["db-2", "db-3"]
     assert {f.repair for f in found} == {None}
     assert {f.remedy for f in found} == {
@@ -1938,13 +1961,13 @@ def test_empty_hosts_are_not_rebuilt_while_the_only_copy_of_the_data_may_be_offl
 
 
 def test_empty_hosts_that_are_a_majority_are_not_built() -> None:
-    world = World()
+    scenario = Scenario()
     record = json.dumps({"cluster": "test", "system_identifier": SYSTEM_ID})
-    world.say("db-1", cluster_record_fact(world.context.inventory), FileState("0:0", 0o644, "", record))
-    world.bare("db-2")
-    world.bare("db-3")
-    world.change("db-1", world.ask.node, role="replica")
-    found = world.diagnose().findings_with_ids("host-empty")
+    scenario.say("db-1", cluster_record_fact(scenario.context.inventory), FileState("0:0", 0o644, "", record))
+    scenario.bare("db-2")
+    scenario.bare("db-3")
+    scenario.change("db-1", scenario.ask.node, role="replica")
+    found = scenario.diagnose().findings_with_ids("host-empty")
     assert {f.repair for f in found} == {None}
     assert all("kbpg consensus rebuild --without db-2 --without db-3" in f.remedy for f in found)
 
@@ -1962,10 +1985,10 @@ def test_empty_hosts_that_are_a_majority_are_not_built() -> None:
     ],
 )
 def test_missing_docker_live_restore_is_reported(daemon: bool, content: bytes | None, seen: str) -> None:
-    world = World()
-    world.change("db-2", SystemFact(), daemon=DockerDaemon(live_restore=daemon))
-    world.change("db-2", DaemonFileFact(), content=content)
-    (found,) = world.diagnose().findings_with_ids("docker-restart")
+    scenario = Scenario()
+    scenario.change("db-2", SystemFact(), daemon=DockerDaemon(live_restore=daemon))
+    scenario.change("db-2", DaemonFileFact(), content=content)
+    (found,) = scenario.diagnose().findings_with_ids("docker-restart")
     assert (found.host, found.seen, found.remedy) == ("db-2", seen, "kbpg step 01 --limit db-2")
     assert found.repair
 
@@ -1982,25 +2005,25 @@ def test_missing_docker_live_restore_is_reported(daemon: bool, content: bytes | 
 def test_live_restore_is_not_required_where_it_is_disabled_or_cannot_be_set(
     text: str, content: bytes, daemon: DockerDaemon, ids: list[str]
 ) -> None:
-    world = World(INVENTORY.replace("prepare: {", f"prepare: {{{text}"))
-    world.change("db-2", SystemFact(), daemon=daemon)
-    if DaemonFileFact().key in world.answers["db-2"]:
-        world.change("db-2", DaemonFileFact(), content=content)
-    found = [f for f in world.diagnose().findings if f.host == "db-2"]
+    scenario = Scenario(INVENTORY.replace("prepare: {", f"prepare: {{{text}"))
+    scenario.change("db-2", SystemFact(), daemon=daemon)
+    if DaemonFileFact().key in scenario.answers["db-2"]:
+        scenario.change("db-2", DaemonFileFact(), content=content)
+    found = [f for f in scenario.diagnose().findings if f.host == "db-2"]
     assert [f.id for f in found] == ids
     assert all("daemon.json, line 2: JSON does not allow comments" in f.seen for f in found)
 
 
 def test_leftover_session_state_is_reported_with_its_owner() -> None:
-    world = World()
-    left_over(world)
-    assert only(world).evidence == ("kb_app in keybuzz (migrate): an advisory lock",)
+    scenario = Scenario()
+    left_over(scenario)
+    assert only(scenario).evidence == ("kb_app in keybuzz (migrate): an advisory lock",)
 
 
 def test_prepared_statement_errors_name_the_role_application_and_database() -> None:
-    world = World()
-    php(world)
-    finding = only(world)
+    scenario = Scenario()
+    php(scenario)
+    finding = only(scenario)
     assert (
         finding.seen
         == "kb_app (my shop) in keybuzz deallocates prepared statements that do not exist in its session "
@@ -2008,5 +2031,5 @@ def test_prepared_statement_errors_name_the_role_application_and_database() -> N
     )
     assert "kbpg uri --format php" in finding.remedy
     name = 'kb_app@keybuzz  ERROR:  prepared statement "_pg3_0" does not exist'
-    world.say("db-1", UnknownStatementsFact(), (f"2026-01-02 03:04:05.678 UTC [71] {name}",))
-    assert only(world).remedy.startswith("disable prepared statements")
+    scenario.say("db-1", UnknownStatementsFact(), (f"2026-01-02 03:04:05.678 UTC [71] {name}",))
+    assert only(scenario).remedy.startswith("disable prepared statements")

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
-from tests.worlds.health_world import World
+from tests.fakes.health_scenario import Scenario
 
 from kbpg.engine.facts import NotKnown
 from kbpg.health import diagnose
@@ -45,27 +45,27 @@ GARBAGE: tuple[Any, ...] = (
 
 
 @pytest.fixture(scope="module")
-def healthy() -> World:
-    return World()
+def healthy() -> Scenario:
+    return Scenario()
 
 
-def test_unresponsive_hosts_are_reported_as_unreachable(healthy: World) -> None:
-    world = World()
-    for host, facts in world.named.items():
+def test_unresponsive_hosts_are_reported_as_unreachable(healthy: Scenario) -> None:
+    scenario = Scenario()
+    for host, facts in scenario.named.items():
         for fact in facts.values():
-            world.silence(host, fact, "no response within 5 s")
-    ids = {finding.id for finding in world.diagnose().findings}
+            scenario.silence(host, fact, "no response within 5 s")
+    ids = {finding.id for finding in scenario.diagnose().findings}
     assert "host-unreachable" in ids
     assert "check-failed" not in ids
 
 
 @pytest.mark.parametrize("garbage", GARBAGE, ids=repr)
-def test_every_answer_is_garbage(healthy: World, garbage: Any) -> None:
-    world = World()
-    for host, facts in world.named.items():
+def test_every_answer_is_garbage(healthy: Scenario, garbage: Any) -> None:
+    scenario = Scenario()
+    for host, facts in scenario.named.items():
         for fact in facts.values():
-            world.say(host, fact, garbage)
-    assert world.diagnose().passed >= 0
+            scenario.say(host, fact, garbage)
+    assert scenario.diagnose().passed >= 0
 
 
 @settings(
@@ -76,7 +76,7 @@ def test_every_answer_is_garbage(healthy: World, garbage: Any) -> None:
 @given(seed=st.integers(0, 1 << 32), share=st.floats(0.01, 0.6))
 @example(seed=210459, share=0.5)  # a Raft member's partners are not strings
 @example(seed=5677, share=0.34375)  # the last backup's error is not a string
-def test_some_answers_are_garbage(healthy: World, seed: int, share: float) -> None:
+def test_some_answers_are_garbage(healthy: Scenario, seed: int, share: float) -> None:
     """Each fact is kept, lost, replaced by garbage, or has one field replaced by garbage."""
     chance = random.Random(seed)  # noqa: S311 (reproducible, no secret)
     before = {host: dict(answers) for host, answers in healthy.answers.items()}
@@ -102,7 +102,7 @@ def _spoilt(answer: Any, chance: random.Random) -> Any:
     return garbage
 
 
-def test_exception_in_a_check_becomes_a_finding(healthy: World) -> None:
+def test_exception_in_a_check_becomes_a_finding(healthy: Scenario) -> None:
     def examine(snapshot: Any) -> list[Observation]:
         raise KeyError("Status")
 

@@ -8,8 +8,8 @@ from contextlib import AbstractContextManager
 from types import SimpleNamespace
 
 import pytest
-from tests.worlds.clock import Clock
-from tests.worlds.health_world import World
+from tests.fakes.clock import Clock
+from tests.fakes.health_scenario import Scenario
 
 from kbpg.engine.facts import NotKnown
 from kbpg.health.batch import LOG_READ_TIMEOUT, QUERY_TIMEOUT
@@ -39,29 +39,29 @@ class Docker(Reader):
         raise NotImplementedError
 
 
-def without_logs(world: World) -> Snapshot:
-    for answers in world.answers.values():
+def without_logs(scenario: Scenario) -> Snapshot:
+    for answers in scenario.answers.values():
         for key in [key for key in answers if key.startswith("logs:")]:
             del answers[key]
-    return world.snapshot()
+    return scenario.snapshot()
 
 
 def test_nothing_is_read_on_a_healthy_cluster() -> None:
-    snapshot = without_logs(World())
+    snapshot = without_logs(Scenario())
     assert run_checks_with_logs(snapshot, {}).healthy
     assert snapshot.unread == set()
 
 
 def test_log_of_the_faulty_host_is_read_and_identifies_the_cause() -> None:
-    world = World()
-    world.lost("db-2")
-    snapshot = without_logs(world)
+    scenario = Scenario()
+    scenario.lost("db-2")
+    snapshot = without_logs(scenario)
     assert [finding.id for finding in run_checks(snapshot).findings if finding.host == "db-2"] == [
         "replica-not-streaming"
     ]
     assert snapshot.unread == {"db-2"}
     host, other = Docker("db-2"), Docker("db-3")
-    found = run_checks_with_logs(without_logs(world), {"db-2": host, "db-3": other})
+    found = run_checks_with_logs(without_logs(scenario), {"db-2": host, "db-3": other})
     (finding,) = [finding for finding in found.findings if finding.host == "db-2"]
     assert finding.id == "replica-no-checkpoint"
     assert CHECKPOINT in "\n".join(finding.evidence)
@@ -73,10 +73,10 @@ def test_log_of_the_faulty_host_is_read_and_identifies_the_cause() -> None:
 
 def test_logs_are_not_requested_from_an_unresponsive_docker() -> None:
     """That would cost another timeout."""
-    world = World()
-    world.lost("db-2")
-    world.silence("db-2", world.containers("db-2"), "no response within 5 s")
-    snapshot = without_logs(world)
+    scenario = Scenario()
+    scenario.lost("db-2")
+    scenario.silence("db-2", scenario.containers("db-2"), "no response within 5 s")
+    snapshot = without_logs(scenario)
     run_checks(snapshot)
     assert "db-2" in snapshot.unread
     host = Docker("db-2")
@@ -90,11 +90,11 @@ def test_hanging_log_read_times_out_and_keeps_the_findings(clock: Clock) -> None
             clock.block()
             return super().read(questions, timeout=timeout)
 
-    world = World()
-    world.lost("db-2")
-    found = run_checks_with_logs(without_logs(world), {"db-2": Hanging("db-2")}, 0.2)
+    scenario = Scenario()
+    scenario.lost("db-2")
+    found = run_checks_with_logs(without_logs(scenario), {"db-2": Hanging("db-2")}, 0.2)
     assert clock.now == 0.2
-    assert found.findings == run_checks(without_logs(world)).findings
+    assert found.findings == run_checks(without_logs(scenario)).findings
 
 
 @pytest.mark.parametrize(
@@ -111,11 +111,11 @@ def test_hanging_log_read_times_out_and_keeps_the_findings(clock: Clock) -> None
 def test_log_timeout_includes_the_time_left_over_from_the_queries(
     monkeypatch: pytest.MonkeyPatch, given: float, took: float, left: float
 ) -> None:
-    world, now, deadlines = World(), [100.0], list[float]()
+    scenario, now, deadlines = Scenario(), [100.0], list[float]()
 
     def take(*_: object) -> Snapshot:
         now[0] += took
-        return world.snapshot()
+        return scenario.snapshot()
 
     def with_logs(snapshot: Snapshot, hosts: Mapping[str, Reader], deadline: float) -> Diagnosis:
         deadlines.append(deadline)
@@ -124,24 +124,24 @@ def test_log_timeout_includes_the_time_left_over_from_the_queries(
     monkeypatch.setattr("kbpg.health.diagnose.time", SimpleNamespace(monotonic=lambda: now[0]))
     monkeypatch.setattr("kbpg.health.diagnose.take_snapshot", take)
     monkeypatch.setattr("kbpg.health.diagnose.run_checks_with_logs", with_logs)
-    assert diagnose_cluster(world.context, {}, logs=given).seconds == took
+    assert diagnose_cluster(scenario.context, {}, logs=given).seconds == took
     assert deadlines == [left]
 
 
 def test_unreadable_log_is_empty_and_not_requested_again() -> None:
-    world = World()
-    world.silence("db-2", LogsFact(("patroni",)), "Docker is not responding")
-    snapshot = world.snapshot()
+    scenario = Scenario()
+    scenario.silence("db-2", LogsFact(("patroni",)), "Docker is not responding")
+    snapshot = scenario.snapshot()
     assert snapshot.container_log("db-2", "patroni") == ()
     assert snapshot.unread == set()
-    assert isinstance(world.get("db-2", LogsFact(("patroni",))), NotKnown)
+    assert isinstance(scenario.get("db-2", LogsFact(("patroni",))), NotKnown)
 
 
 def test_early_docker_queries_are_a_subset_of_the_diagnosis_queries() -> None:
     """Otherwise a host would be queried twice."""
-    world = World()
-    questions = build_diagnosis_queries(world.context, list_step_resources(world.context))
-    for host in world.context.inventory.hosts:
-        early = {fact.key for fact in docker_queries(world.context, host.name)}
+    scenario = Scenario()
+    questions = build_diagnosis_queries(scenario.context, list_step_resources(scenario.context))
+    for host in scenario.context.inventory.hosts:
+        early = {fact.key for fact in docker_queries(scenario.context, host.name)}
         assert len(early) == (4 if host.role == "db" else 5)
         assert early <= {fact.key for fact in questions[host.name]}

@@ -5,25 +5,25 @@ from __future__ import annotations
 import dataclasses
 
 import pytest
-from tests.worlds.health_world import INVENTORY, World
+from tests.fakes.health_scenario import INVENTORY, Scenario
 
 from kbpg.health.finding import Action, Severity
 
 
-def no_replica_for_readers(world: World) -> None:
+def no_replica_for_readers(scenario: Scenario) -> None:
     """Leave HAProxy on both proxies without a replica for reads, as when all of them lag."""
-    for proxy in world.context.proxy_names:
+    for proxy in scenario.context.proxy_names:
         servers = tuple(
             dataclasses.replace(s, status="DOWN", check="L7STS") if s.proxy == "replicas" else s
-            for s in world.get(proxy, world.ask.haproxy)
+            for s in scenario.get(proxy, scenario.ask.haproxy)
         )
-        world.say(proxy, world.ask.haproxy, servers)
+        scenario.say(proxy, scenario.ask.haproxy, servers)
 
 
 def test_read_only_connections_still_on_the_primary_are_a_notice() -> None:
-    world = World()
-    world.say("proxy-2", world.ask.views.reads, ((False, "192.0.2.1"),))
-    found = world.diagnose()
+    scenario = Scenario()
+    scenario.say("proxy-2", scenario.ask.views.reads, ((False, "192.0.2.1"),))
+    found = scenario.diagnose()
     assert found.healthy
     (notice,) = found.findings_with_ids("reads-on-leader")
     assert (notice.host, notice.severity) == ("proxy-2", Severity.NOTICE)
@@ -35,15 +35,15 @@ def test_read_only_connections_still_on_the_primary_are_a_notice() -> None:
     ("fallback", "instead"), [("primary", "the primary serves reads"), ("none", "no node serves reads")]
 )
 def test_finding_names_the_read_fallback_when_no_replica_is_available(fallback: str, instead: str) -> None:
-    world = World(INVENTORY + f"haproxy: {{read_fallback: {fallback}}}\n")
-    no_replica_for_readers(world)
-    for proxy in world.context.proxy_names:
-        for view in (world.ask.views.replicas, world.ask.views.reads):
+    scenario = Scenario(INVENTORY + f"haproxy: {{read_fallback: {fallback}}}\n")
+    no_replica_for_readers(scenario)
+    for proxy in scenario.context.proxy_names:
+        for view in (scenario.ask.views.replicas, scenario.ask.views.reads):
             if fallback == "none":
-                world.silence(proxy, view, "server closed the connection unexpectedly")
+                scenario.silence(proxy, view, "server closed the connection unexpectedly")
             else:
-                world.say(proxy, view, ((False, "192.0.2.1"),))
-    found = world.diagnose()
+                scenario.say(proxy, view, ((False, "192.0.2.1"),))
+    found = scenario.diagnose()
     above = {finding.id for finding in found.findings if finding.severity > Severity.NOTICE}
     assert above == {"haproxy-replica-down"}
     assert not found.findings_with_ids("reads-on-leader")
@@ -51,10 +51,10 @@ def test_finding_names_the_read_fallback_when_no_replica_is_available(fallback: 
 
 
 def test_role_that_is_not_in_the_inventory_is_a_notice() -> None:
-    world = World()
+    scenario = Scenario()
     more = {"gone": {"verifier": None, "login": True}}
-    world.say("db-1", world.ask.roles, {**world.get("db-1", world.ask.roles), **more})
-    found = world.diagnose()
+    scenario.say("db-1", scenario.ask.roles, {**scenario.get("db-1", scenario.ask.roles), **more})
+    found = scenario.diagnose()
     assert found.healthy
     (notice,) = found.findings_with_ids("unmanaged")
     assert (notice.host, notice.subject, notice.severity) == ("cluster", "role gone", Severity.NOTICE)

@@ -11,11 +11,11 @@ from xml.etree import ElementTree as Tree
 import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
+from tests.fakes import hostile
+from tests.fakes.small_cluster import context
+from tests.fakes.validation_scenario import document, scenario
 from tests.unit.report.test_report import Page
 from tests.unit.services.test_passwords_in_use import HOSTS, PROGRAM, four, parse_inventory
-from tests.worlds import hostile
-from tests.worlds.small_cluster import context
-from tests.worlds.validation_world import document, world
 
 from kbpg.credentials.file import complete_credentials, parse, render
 from kbpg.engine.journal import parse_journal as read_journal
@@ -51,7 +51,7 @@ FREE = (
 
 @functools.cache
 def broken() -> Any:
-    cluster = world()
+    cluster = scenario()
     cluster.stop("db-3", "patroni")
     cluster.off("proxy-2")
     return document(cluster)

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
 
 from kbpg.engine.facts import Fact, Facts, FactStore
 from kbpg.engine.model import Site

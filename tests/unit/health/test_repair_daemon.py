@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
-from tests.worlds.fake_host import FakeHost
+from tests.fakes.fake_host import FakeHost
 
 from kbpg.errors import NotConverged, Refused
 from kbpg.health import repair

@@ -20,7 +20,7 @@ def finding(id_: str, host: str = "db-2", *, can: bool = True, step: str = "02")
 
 
 @dataclass
-class World:
+class Scenario:
     """Findings that persist until their repair has run. `stubborn` ones remain, and repairs raise `errors`."""
 
     findings: list[Finding]
@@ -68,62 +68,62 @@ def names(*findings: Finding) -> list[Finding]:
 
 
 def test_findings_are_repaired_in_the_order_of_the_diagnosis() -> None:
-    world = World(names(finding("a"), finding("b", "db-3")))
-    assert world.run() == [("a", RepairVerdict.MENDED), ("b", RepairVerdict.MENDED)]
-    assert world.done == ["a", "b"]
+    scenario = Scenario(names(finding("a"), finding("b", "db-3")))
+    assert scenario.run() == [("a", RepairVerdict.MENDED), ("b", RepairVerdict.MENDED)]
+    assert scenario.done == ["a", "b"]
 
 
 def test_finding_without_a_repair_is_left_alone() -> None:
-    world = World(names(finding("a", can=False)))
-    assert world.run() == []
-    assert world.done == []
+    scenario = Scenario(names(finding("a", can=False)))
+    assert scenario.run() == []
+    assert scenario.done == []
 
 
 def test_ineffective_repair_is_reported_and_not_retried() -> None:
-    world = World(names(finding("a"), finding("b", "db-3")), stubborn={"a"})
-    assert world.run() == [("a", RepairVerdict.USELESS), ("b", RepairVerdict.MENDED)]
-    assert world.done == ["a", "b"]
-    assert world.now > FINDING_CLEAR_TIMEOUT
+    scenario = Scenario(names(finding("a"), finding("b", "db-3")), stubborn={"a"})
+    assert scenario.run() == [("a", RepairVerdict.USELESS), ("b", RepairVerdict.MENDED)]
+    assert scenario.done == ["a", "b"]
+    assert scenario.now > FINDING_CLEAR_TIMEOUT
 
 
 def test_same_repair_runs_only_once_per_host() -> None:
     """A second finding with the same repair shows that the repair does not help."""
-    world = World(names(finding("a")), comes={"a": [finding("b"), finding("c", step="01")]})
-    assert world.run() == [("a", RepairVerdict.MENDED), ("c", RepairVerdict.MENDED)]
+    scenario = Scenario(names(finding("a")), comes={"a": [finding("b"), finding("c", step="01")]})
+    assert scenario.run() == [("a", RepairVerdict.MENDED), ("c", RepairVerdict.MENDED)]
 
 
 def test_finding_that_appears_after_a_repair_is_repaired_too() -> None:
-    world = World(names(finding("a")), comes={"a": [finding("b", "db-3")]})
-    assert world.run() == [("a", RepairVerdict.MENDED), ("b", RepairVerdict.MENDED)]
+    scenario = Scenario(names(finding("a")), comes={"a": [finding("b", "db-3")]})
+    assert scenario.run() == [("a", RepairVerdict.MENDED), ("b", RepairVerdict.MENDED)]
 
 
 def test_a_refusal_and_a_failure_do_not_stop_the_others() -> None:
     errors: dict[str, Exception] = {"a": Refused("no leader"), "b": HostError("db-3", "disk full")}
-    world = World(names(finding("a"), finding("b", "db-3"), finding("c", "db-1")), errors=errors)
-    assert world.run() == [
+    scenario = Scenario(names(finding("a"), finding("b", "db-3"), finding("c", "db-1")), errors=errors)
+    assert scenario.run() == [
         ("a", RepairVerdict.REFUSED),
         ("b", RepairVerdict.FAILED),
         ("c", RepairVerdict.MENDED),
     ]
-    assert [attempt.error for attempt in world.attempts[:2]] == list(errors.values())
+    assert [attempt.error for attempt in scenario.attempts[:2]] == list(errors.values())
 
 
 def test_declined_repair_is_not_run() -> None:
-    world = World(names(finding("a")), declined={"a"})
-    assert world.run() == [("a", RepairVerdict.DECLINED)]
-    assert world.done == []
+    scenario = Scenario(names(finding("a")), declined={"a"})
+    assert scenario.run() == [("a", RepairVerdict.DECLINED)]
+    assert scenario.done == []
 
 
 def test_finding_that_clears_despite_an_error_counts_as_repaired() -> None:
-    world = World(names(finding("a")))
-    real = world.act
+    scenario = Scenario(names(finding("a")))
+    real = scenario.act
 
     def act(repair: Repair) -> str:
         real(repair)
         raise HostError("db-2", "the connection was lost")
 
-    world.act = act  # type: ignore[method-assign]
-    assert world.run() == [("a", RepairVerdict.MENDED)]
+    scenario.act = act  # type: ignore[method-assign]
+    assert scenario.run() == [("a", RepairVerdict.MENDED)]
 
 
 @pytest.mark.parametrize(
@@ -139,25 +139,25 @@ def test_finding_hidden_by_the_loss_of_its_host_does_not_count_as_repaired(
     of: str, lost: str, verdict: RepairVerdict, fault: str
 ) -> None:
     """The repair failed together with the connection, so its effect is unverified."""
-    world = World(names(finding("a", of)))
+    scenario = Scenario(names(finding("a", of)))
 
     def act(repair: Repair) -> str:
-        world.findings = [finding(fault, lost, can=False)]
+        scenario.findings = [finding(fault, lost, can=False)]
         raise HostError(lost, "the connection was lost")
 
-    world.act = act  # type: ignore[method-assign]
-    assert world.run() == [("a", verdict)]
+    scenario.act = act  # type: ignore[method-assign]
+    assert scenario.run() == [("a", verdict)]
 
 
 def test_successful_repair_counts_even_if_a_host_is_unreachable() -> None:
     away = finding("host-unreachable", can=False)
-    assert World(names(finding("a"), away)).run() == [("a", RepairVerdict.MENDED)]
+    assert Scenario(names(finding("a"), away)).run() == [("a", RepairVerdict.MENDED)]
 
 
 def test_healthy_cluster_is_diagnosed_once() -> None:
-    world = World([])
-    assert world.run() == []
-    assert world.looks == 1
+    scenario = Scenario([])
+    assert scenario.run() == []
+    assert scenario.looks == 1
 
 
 def test_an_attempt_as_json() -> None:
@@ -172,7 +172,7 @@ def test_an_attempt_as_json() -> None:
 
 def test_finding_downgraded_to_a_notice_counts_as_repaired() -> None:
     """The vulnerable pgvector is a warning while parallel index builds are on, and a notice afterwards."""
-    world = World(
+    scenario = Scenario(
         names(finding("a")), comes={"a": [replace(finding("a", can=False), severity=Severity.NOTICE)]}
     )
-    assert world.run() == [("a", RepairVerdict.MENDED)]
+    assert scenario.run() == [("a", RepairVerdict.MENDED)]

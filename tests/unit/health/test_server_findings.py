@@ -3,7 +3,7 @@
 import subprocess
 
 import pytest
-from tests.worlds.health_world import World
+from tests.fakes.health_scenario import Scenario
 
 from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.hosts.host import Output
@@ -13,15 +13,17 @@ from kbpg.services.volumes import MissingVolumesFact
 from kbpg.steps.s01_prepare import host_requirements
 
 
-def address(world, name):
-    return world.context.inventory.host(name).address
+def address(scenario, name):
+    return scenario.context.inventory.host(name).address
 
 
-def reaches(world, source, target, state):
-    inventory = world.context.inventory
+def reaches(scenario, source, target, state):
+    inventory = scenario.context.inventory
     fact = ConnectivityFact.for_source_host(inventory, inventory.host(source))
-    found = world.get(source, fact)
-    world.say(source, fact, found | {each: state for each in found if each[0] == address(world, target)})
+    found = scenario.get(source, fact)
+    scenario.say(
+        source, fact, found | {each: state for each in found if each[0] == address(scenario, target)}
+    )
 
 
 @pytest.mark.parametrize(
@@ -35,25 +37,25 @@ def reaches(world, source, target, state):
     ],
 )
 def test_a_port_is_blocked_if_it_responds_differently_to_its_own_host(local, remote, blocked):
-    world = World()
-    reaches(world, "db-2", "db-2", local)
-    reaches(world, "proxy-1", "db-2", remote)
-    found = [(each.host, each.evidence) for each in world.diagnose().findings_with_ids("port-blocked")]
+    scenario = Scenario()
+    reaches(scenario, "db-2", "db-2", local)
+    reaches(scenario, "proxy-1", "db-2", remote)
+    found = [(each.host, each.evidence) for each in scenario.diagnose().findings_with_ids("port-blocked")]
     assert found == [("db-2", ("proxy-1 cannot reach port 5432, 8008",))] * blocked
 
 
 def test_no_port_is_reported_as_blocked_if_all_probes_from_a_host_time_out():
-    world = World()
-    for host in world.context.inventory.hosts:
-        reaches(world, "proxy-1", host.name, "timeout")
-    assert not world.diagnose().findings_with_ids("port-blocked")
+    scenario = Scenario()
+    for host in scenario.context.inventory.hosts:
+        reaches(scenario, "proxy-1", host.name, "timeout")
+    assert not scenario.diagnose().findings_with_ids("port-blocked")
 
 
 def test_kbpgs_own_outdated_rules_are_left_to_apply_all():
-    world = World()
-    reaches(world, "proxy-1", "db-2", "timeout")
-    world.say("db-2", RulesFact(), LoadedRules(("tcp dport 5432 drop",)))
-    assert not world.diagnose().findings_with_ids("port-blocked")
+    scenario = Scenario()
+    reaches(scenario, "proxy-1", "db-2", "timeout")
+    scenario.say("db-2", RulesFact(), LoadedRules(("tcp dport 5432 drop",)))
+    assert not scenario.diagnose().findings_with_ids("port-blocked")
 
 
 @pytest.mark.parametrize(
@@ -65,18 +67,18 @@ def test_kbpgs_own_outdated_rules_are_left_to_apply_all():
     ],
 )
 def test_the_rule_fits_the_firewall(firewall, rule):
-    world = World()
-    reaches(world, "proxy-1", "db-2", "timeout")
-    world.say("db-2", FirewallNameFact(), firewall)
-    (finding,) = world.diagnose().findings_with_ids("port-blocked")
-    assert finding.remedy.endswith(rule.format(address(world, "proxy-1")))
+    scenario = Scenario()
+    reaches(scenario, "proxy-1", "db-2", "timeout")
+    scenario.say("db-2", FirewallNameFact(), firewall)
+    (finding,) = scenario.diagnose().findings_with_ids("port-blocked")
+    assert finding.remedy.endswith(rule.format(address(scenario, "proxy-1")))
 
 
 def test_a_missing_volume_is_critical():
-    world = World()
-    paths = host_requirements(world.context, world.context.inventory.host("db-2")).paths
-    world.say("db-2", MissingVolumesFact(paths), {paths[0]: "/opt"})
-    (finding,) = world.diagnose().findings_with_ids("volume-unmounted")
+    scenario = Scenario()
+    paths = host_requirements(scenario.context, scenario.context.inventory.host("db-2")).paths
+    scenario.say("db-2", MissingVolumesFact(paths), {paths[0]: "/opt"})
+    (finding,) = scenario.diagnose().findings_with_ids("volume-unmounted")
     assert (finding.host, str(finding.severity)) == ("db-2", "critical")
 
 
@@ -105,7 +107,7 @@ def test_fstab_is_compared_with_what_is_mounted(tmp_path, fstab, missing):
     ("version", "remedy"), [("1.24.1-1+deb13u2", "kbpg images update"), ("unknown", "kbpg apply-all")]
 )
 def test_an_older_pgbouncer_is_flagged(version, remedy):
-    world = World()
-    world.say("proxy-1", OutdatedPgbouncerFact(), version)
-    (finding,) = world.diagnose().findings_with_ids("pgbouncer-vulnerable")
+    scenario = Scenario()
+    scenario.say("proxy-1", OutdatedPgbouncerFact(), version)
+    (finding,) = scenario.diagnose().findings_with_ids("pgbouncer-vulnerable")
     assert (finding.host, finding.remedy) == ("proxy-1", remedy)

@@ -6,7 +6,7 @@ import dataclasses
 from typing import Any, cast
 
 import pytest
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, FactTimeout, NotKnown

@@ -10,8 +10,8 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.worlds.health_world import World
-from tests.worlds.validation_world import CONFIG, READ, found, pretended, results, subject, world
+from tests.fakes.health_scenario import Scenario
+from tests.fakes.validation_scenario import CONFIG, READ, found, pretended, results, scenario, subject
 
 from kbpg.credentials.model import generate
 from kbpg.engine.facts import NotKnown
@@ -77,59 +77,61 @@ def test_a_healthy_cluster_passes_with_evidence() -> None:
     assert all(r.evidence for r in found.values())
 
 
-Break = Callable[[World], None]
+Break = Callable[[Scenario], None]
 
 
 def _config(**values: str) -> Break:
-    def change(world: World) -> None:
-        world.answers["proxy-2"][make_pgbouncer_config_fact(world.context).key] = {**CONFIG, **values}
+    def change(scenario: Scenario) -> None:
+        scenario.answers["proxy-2"][make_pgbouncer_config_fact(scenario.context).key] = {**CONFIG, **values}
 
     return change
 
 
-def _second_leader(world: World) -> None:
-    world.change("db-2", world.ask.node, role="primary")
+def _second_leader(scenario: Scenario) -> None:
+    scenario.change("db-2", scenario.ask.node, role="primary")
 
 
-def _stale(world: World) -> None:
-    members = world.get("db-3", world.ask.cluster)
+def _stale(scenario: Scenario) -> None:
+    members = scenario.get("db-3", scenario.ask.cluster)
     roles = [dataclasses.replace(m, role="leader" if m.name == "db-2" else "replica") for m in members]
-    world.say("db-3", world.ask.cluster, tuple(roles))
+    scenario.say("db-3", scenario.ask.cluster, tuple(roles))
 
 
-def _no_replica(world: World) -> None:
-    world.say("db-1", world.ask.views.streaming, (("db-2", "streaming", "async", 0),))
+def _no_replica(scenario: Scenario) -> None:
+    scenario.say("db-1", scenario.ask.views.streaming, (("db-2", "streaming", "async", 0),))
 
 
-def _other_system(world: World) -> None:
-    row = world.get("db-3", world.ask.views.node)[0]
-    world.say("db-3", world.ask.views.node, ((*row[:2], "1", *row[3:]),))
+def _other_system(scenario: Scenario) -> None:
+    row = scenario.get("db-3", scenario.ask.views.node)[0]
+    scenario.say("db-3", scenario.ask.views.node, ((*row[:2], "1", *row[3:]),))
 
 
-def _older(world: World) -> None:
-    world.say("db-2", world.ask.extensions, (("vector", "0.7.4"),))
+def _older(scenario: Scenario) -> None:
+    scenario.say("db-2", scenario.ask.extensions, (("vector", "0.7.4"),))
 
 
-def _away(world: World) -> None:
-    status = world.get("db-1", world.ask.member)
-    world.change("db-1", world.ask.member, partners=dict.fromkeys(status.partners, False), has_quorum=False)
+def _away(scenario: Scenario) -> None:
+    status = scenario.get("db-1", scenario.ask.member)
+    scenario.change(
+        "db-1", scenario.ask.member, partners=dict.fromkeys(status.partners, False), has_quorum=False
+    )
 
 
-def _misrouted(world: World) -> None:
-    world.say("proxy-1", world.ask.views.primary, ((True, "192.0.2.2"),))
+def _misrouted(scenario: Scenario) -> None:
+    scenario.say("proxy-1", scenario.ask.views.primary, ((True, "192.0.2.2"),))
 
 
-def _unchecked(world: World) -> None:
-    servers = world.get("proxy-1", world.ask.haproxy)
+def _unchecked(scenario: Scenario) -> None:
+    servers = scenario.get("proxy-1", scenario.ask.haproxy)
     changed = [
         dataclasses.replace(s, status="no check", check="") if s.name == "db-3" else s for s in servers
     ]
-    world.say("proxy-1", world.ask.haproxy, tuple(changed))
+    scenario.say("proxy-1", scenario.ask.haproxy, tuple(changed))
 
 
-def _session_pool(world: World) -> None:
+def _session_pool(scenario: Scenario) -> None:
     pool = {"database": "keybuzz", "user": "reports", "pool_mode": "session"}
-    world.change("proxy-1", world.ask.pooler, pools=(pool,))
+    scenario.change("proxy-1", scenario.ask.pooler, pools=(pool,))
 
 
 @pytest.mark.parametrize(
@@ -157,7 +159,7 @@ def _session_pool(world: World) -> None:
     ],
 )
 def test_a_fault_fails_its_check(fault: Break, failed: str, words: str) -> None:
-    broken = world()
+    broken = scenario()
     fault(broken)
     result = results(broken)[failed]
     assert result.outcome is CheckOutcome.FAILED
@@ -165,7 +167,7 @@ def test_a_fault_fails_its_check(fault: Break, failed: str, words: str) -> None:
 
 
 def test_replica_that_is_down_does_not_fail_the_primary_check() -> None:
-    broken = world()
+    broken = scenario()
     broken.stop("db-3", "patroni")
     found = results(broken)
     assert found["leader"].outcome is CheckOutcome.PASSED
@@ -173,7 +175,7 @@ def test_replica_that_is_down_does_not_fail_the_primary_check() -> None:
 
 
 def test_checks_that_need_a_primary_are_skipped_without_one() -> None:
-    broken = world()
+    broken = scenario()
     for name in broken.context.db_names:
         broken.change(name, broken.ask.node, role="replica")
     found = results(broken)
@@ -193,7 +195,7 @@ def test_a_credentials_file_must_be_complete_and_private(values: dict[str, Any],
 
 
 def test_readable_private_key_fails_the_credentials_check() -> None:
-    broken = world()
+    broken = scenario()
     exposed = {Path("credentials/pki/ca.key"): 0o640}
     pki = dataclasses.replace(broken.context.pki, exposed=exposed)
     broken.context = dataclasses.replace(broken.context, pki=pki)
@@ -206,7 +208,7 @@ def test_readable_private_key_fails_the_credentials_check() -> None:
 def test_a_weak_rule_is_named(method: str) -> None:
     from kbpg.health.acceptance.access import check_scram_only
 
-    broken = world()
+    broken = scenario()
     rules = build_sql_queries(broken.context).rules
     broken.say("db-2", rules, (("host", "all", "kb_app", "192.0.2.11", method, ""),))
     verdict = check_scram_only(subject(broken))
@@ -218,7 +220,7 @@ def test_a_weak_rule_is_named(method: str) -> None:
 def test_a_role_with_another_password_is_named() -> None:
     from kbpg.health.acceptance.access import check_scram_only
 
-    broken = world()
+    broken = scenario()
     broken.role("kb_app", verifier="md5" + "0" * 32)
     verdict = check_scram_only(subject(broken))
     assert "role kb_app has no SCRAM password" in (verdict.summary, *verdict.evidence)
@@ -296,7 +298,7 @@ def test_single_problem_is_the_summary_and_several_are_counted() -> None:
 
 
 def test_validation_finishes_and_fails_with_all_hosts_unreachable() -> None:
-    context = world().context
+    context = scenario().context
     lost = {h.name: Unreachable(h.name, "no answer") for h in context.inventory.hosts}
     said: list[str] = []
     found_ = validate(context, found(), {}, lost, said.append)

@@ -5,8 +5,8 @@ from __future__ import annotations
 import threading
 
 import pytest
-from tests.worlds.clock import Clock
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.clock import Clock
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.errors import Unreachable
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.health.acceptance.access import DUMMY_PASSWORD, probe_auth_method
 from kbpg.health.acceptance.attempts import AttemptFailed

@@ -10,8 +10,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.session.test_session import write_inventory
-from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.options import Options
 from kbpg.hosts.connect import connect_all

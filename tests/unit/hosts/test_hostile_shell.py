@@ -21,8 +21,8 @@ import pytest
 from hypothesis import assume, example, given, settings
 from hypothesis import strategies as st
 from psycopg import pq
-from tests.worlds import hostile
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes import hostile
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster.replicas import RoomFact
 from kbpg.credentials import file
@@ -35,7 +35,7 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.command import Sudo, command_line_with_markers, wrap_with_timeout
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import quote_ssh_option_path
-from kbpg.operations import attach, removal
+from kbpg.operations import attach, uninstall
 from kbpg.operations.config import LibrariesFact, TrialFact
 from kbpg.resources.files import DataDirectoryFact, DirectoryFact, ListingFact
 from kbpg.resources.system import SysctlFact
@@ -228,7 +228,7 @@ def test_destroy_removes_only_the_given_directory(place: Path, name: str, other:
         for each in (name, other):
             os.mkdir(f"{directory}/{each}")  # noqa: PTH102
             Path(f"{directory}/{each}/file").touch()
-        LocalHost().run(["sh", "-c", removal._REMOVE_DIRECTORIES_SCRIPT, "remove", f"{directory}/{name}"])
+        LocalHost().run(["sh", "-c", uninstall._REMOVE_DIRECTORIES_SCRIPT, "remove", f"{directory}/{name}"])
         left = [each for each in listed(directory) if listed(f"{directory}/{each}")]
         assert left == [other]
 

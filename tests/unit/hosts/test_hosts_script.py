@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.worlds.shell_answers import answers_of
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.shell_answers import answers_of
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.hosts.host import CombinedQueries, ScriptOutput, compose_script
 

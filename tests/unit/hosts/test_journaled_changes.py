@@ -12,8 +12,8 @@ from typing import Any, cast
 import psycopg
 import pytest
 from psycopg.sql import SQL, Identifier, Literal
-from tests.worlds.small_cluster import context
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.small_cluster import context
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster.patroni_change import wake_patroni
 from kbpg.credentials import scram

@@ -6,7 +6,7 @@ import threading
 from typing import Any
 
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import CommandFailed, ConnectionLost, HostError, Unreachable
 from kbpg.hosts import reconnecting as module

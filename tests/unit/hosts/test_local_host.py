@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import CommandFailed, CommandTimeout, HostError
 from kbpg.hosts.controller import LocalHost

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.pki_scenario import Store
+from tests.fakes.small_cluster import context
 from tests.unit.hosts.test_rest_plaintext import Listener
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.pki_world import Store
-from tests.worlds.small_cluster import context
 
 from kbpg.credentials.certificate_store import LeafCertificate, Pki
 from kbpg.engine.context import Context
@@ -79,18 +79,18 @@ def test_server_without_tls_has_no_certificate(host: LocalHost) -> None:
 )
 def test_stale_tls_state_is_described(transport: str, shown: str, behind: str, pki: Pki) -> None:
     mode = TlsState("require" if transport == "require" else "off")
-    world: Context = replace(context(f"tls: {transport}\n"), pki=pki)
-    assert world.tls == mode
+    scenario: Context = replace(context(f"tls: {transport}\n"), pki=pki)
+    assert scenario.tls == mode
     seen = {"own": pki.hosts["db-1"], "other": pki.hosts["db-2"]}.get(shown)
-    assert node._describe_stale_tls(world, "db-1", seen.certificate.decode() if seen else None) == behind
+    assert node._describe_stale_tls(scenario, "db-1", seen.certificate.decode() if seen else None) == behind
 
 
 def test_user_certificate_may_contain_other_text(pki: Pki) -> None:
     own = pki.hosts["db-1"].certificate
     given = b"Bag Attributes\r\n" + own.replace(b"\n", b"\r\n") + pki.ca
     hosts = {**pki.hosts, "db-1": LeafCertificate(given, pki.hosts["db-1"].key)}
-    world = replace(context("tls: require\n"), pki=replace(pki, hosts=hosts))
-    assert node._describe_stale_tls(world, "db-1", own.decode()) == ""
+    scenario = replace(context("tls: require\n"), pki=replace(pki, hosts=hosts))
+    assert node._describe_stale_tls(scenario, "db-1", own.decode()) == ""
 
 
 class Served(FakeHost):
@@ -111,33 +111,33 @@ def test_certificate_changed_with_other_settings_needs_a_second_reload(
 ) -> None:
     host = Served("db-1")
     host.takes = takes
-    world = replace(context("tls: require\n"), pki=pki)
+    scenario = replace(context("tls: require\n"), pki=pki)
 
     def shown(host: Served, port: int) -> str:
         return pki.hosts["db-1" if host.reloads >= host.takes else "db-2"].certificate.decode()
 
     monkeypatch.setattr(rest, "fetch_server_certificate", shown)
-    monkeypatch.setattr(node, "HA_LOOP_MARGIN", -world.inventory.timers.loop_wait)
-    node._wait_for_rest_tls(world, site_at(world, host))
+    monkeypatch.setattr(node, "HA_LOOP_MARGIN", -scenario.inventory.timers.loop_wait)
+    node._wait_for_rest_tls(scenario, site_at(scenario, host))
     assert host.reloads == takes
 
 
 @pytest.mark.usefixtures("clock")
 def test_certificate_that_is_never_applied_is_an_error(pki: Pki, monkeypatch: pytest.MonkeyPatch) -> None:
     host = Served("db-1")
-    world = replace(context("tls: require\n"), pki=pki)
+    scenario = replace(context("tls: require\n"), pki=pki)
     monkeypatch.setattr(
         rest, "fetch_server_certificate", lambda host, port: pki.hosts["db-2"].certificate.decode()
     )
-    monkeypatch.setattr(node, "HA_LOOP_MARGIN", -world.inventory.timers.loop_wait)
+    monkeypatch.setattr(node, "HA_LOOP_MARGIN", -scenario.inventory.timers.loop_wait)
     monkeypatch.setattr(node, "TLS_MARGIN", 0.5)
     with pytest.raises(HostError, match="did not apply its new settings: it still presents its previous"):
-        node._wait_for_rest_tls(world, site_at(world, host))
+        node._wait_for_rest_tls(scenario, site_at(scenario, host))
     assert host.reloads > 1
 
 
-def site_at(world: Context, host: Writer) -> Site:
+def site_at(scenario: Context, host: Writer) -> Site:
     knowledge = FactStore()
     return Site(
-        "db-1", {"db-1": host}, LocalHost(), world, Facts(knowledge, "db-1"), lambda wanted: None, print
+        "db-1", {"db-1": host}, LocalHost(), scenario, Facts(knowledge, "db-1"), lambda wanted: None, print
     )

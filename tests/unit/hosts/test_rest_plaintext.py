@@ -11,11 +11,11 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
-from tests.worlds.certificates import placeholders
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.pki_world import Store
-from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.certificates import placeholders
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.pki_scenario import Store
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.cluster.patroni_change import NO_TLS_HINT, request_patroni_change
 from kbpg.credentials.certificate_store import certificate_file_name, key_file_name
@@ -86,7 +86,7 @@ def store(tmp_path: Path) -> Store:
     return made
 
 
-class World:
+class Scenario:
     """One db host: this machine, with a directory for its files."""
 
     def __init__(self, directory: Path, store: Store, port: int, mode: Mode = "require") -> None:
@@ -112,8 +112,8 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path, store: Store, somebody: Listener) -> World:
-    return World(tmp_path, store, somebody.port)
+def scenario(tmp_path: Path, store: Store, somebody: Listener) -> Scenario:
+    return Scenario(tmp_path, store, somebody.port)
 
 
 REFUSED = (
@@ -124,64 +124,66 @@ REFUSED = (
 
 @pytest.mark.parametrize("heard_before", [False, True])
 def test_password_is_not_sent_to_a_plaintext_server(
-    heard_before: bool, world: World, somebody: Listener
+    heard_before: bool, scenario: Scenario, somebody: Listener
 ) -> None:
-    world.written_for("require")
+    scenario.written_for("require")
     if heard_before:  # a request without credentials goes to any server, and its protocol is remembered
-        assert rest.request(world.host, "GET", somebody.port, "/patroni").status == 200
-        assert not world.trust.expects_tls("db-1", somebody.port)
+        assert rest.request(scenario.host, "GET", somebody.port, "/patroni").status == 200
+        assert not scenario.trust.expects_tls("db-1", somebody.port)
     with pytest.raises(HostError, match=REFUSED) as caught:
-        world.change()
+        scenario.change()
     assert caught.value.hint == NO_TLS_HINT
     assert [login for login in somebody.logins if login] == []
 
 
-def test_rotation_check_sends_no_password_in_plaintext(world: World, somebody: Listener) -> None:
-    world.written_for("require")
+def test_rotation_check_sends_no_password_in_plaintext(scenario: Scenario, somebody: Listener) -> None:
+    scenario.written_for("require")
     with pytest.raises(
         password_rotation.LoginInconclusive, match="TLS is required, so the password was not sent"
     ):
-        password_rotation._rest_api_accepts_password(world.context, world.host, CREDENTIALS.rest_password)
+        password_rotation._rest_api_accepts_password(
+            scenario.context, scenario.host, CREDENTIALS.rest_password
+        )
     assert somebody.logins == []
 
 
-def test_password_is_not_sent_without_a_patroni_config(world: World, somebody: Listener) -> None:
+def test_password_is_not_sent_without_a_patroni_config(scenario: Scenario, somebody: Listener) -> None:
     with pytest.raises(HostError, match=REFUSED):
-        world.change()
+        scenario.change()
     assert somebody.logins == []
 
 
 def test_password_is_not_sent_without_the_ca_certificate(
-    world: World, store: Store, somebody: Listener
+    scenario: Scenario, store: Store, somebody: Listener
 ) -> None:
-    world.written_for("require")
+    scenario.written_for("require")
     (store.directory / certificate_file_name("ca")).unlink()
     with pytest.raises(HostError, match=r"the password was not sent \(.*ca\.crt is missing"):
-        world.change()
+        scenario.change()
     assert somebody.logins == []
 
 
 @pytest.mark.parametrize("tag", [None, "off", "from off to require"])
 def test_plaintext_is_used_until_patroni_is_configured_for_tls(
-    tag: str | None, world: World, somebody: Listener
+    tag: str | None, scenario: Scenario, somebody: Listener
 ) -> None:
     """This is the state before `apply-all` changes `tls`, and after a run that was killed."""
-    world.written_for(tag)
-    world.change()
+    scenario.written_for(tag)
+    scenario.change()
     assert len(somebody.logins) == 1
     assert str(somebody.logins[0]).startswith("Basic ")
 
 
-def test_plaintext_is_allowed_during_a_tls_change(world: World, somebody: Listener) -> None:
-    world.written_for("require")
-    world.trust.changing = True
-    world.change()
+def test_plaintext_is_allowed_during_a_tls_change(scenario: Scenario, somebody: Listener) -> None:
+    scenario.written_for("require")
+    scenario.trust.changing = True
+    scenario.change()
     assert len(somebody.logins) == 1
 
 
 def test_plaintext_is_used_with_tls_off(tmp_path: Path, store: Store, somebody: Listener) -> None:
-    world = World(tmp_path, store, somebody.port, "off")
-    world.change()
+    scenario = Scenario(tmp_path, store, somebody.port, "off")
+    scenario.change()
     assert len(somebody.logins) == 1
 
 
@@ -191,10 +193,10 @@ def test_tls_is_tried_despite_an_earlier_plaintext_response(tmp_path: Path, stor
         store.directory / certificate_file_name("db-1"), store.directory / key_file_name("db-1")
     )
     with Listener().listening(serving) as patroni:
-        world = World(tmp_path, store, patroni.port)
-        world.written_for("require")
-        world.trust.remember_tls_support("db-1", patroni.port, False)
-        world.change()
+        scenario = Scenario(tmp_path, store, patroni.port)
+        scenario.written_for("require")
+        scenario.trust.remember_tls_support("db-1", patroni.port, False)
+        scenario.change()
         assert len(patroni.logins) == 1
 
 
@@ -210,14 +212,14 @@ def test_tls_is_tried_despite_an_earlier_plaintext_response(tmp_path: Path, stor
     ],
 )
 def test_tls_change_is_detected_from_host_files(
-    says: list[str], first_pass: bool, changing: bool, world: World
+    says: list[str], first_pass: bool, changing: bool, scenario: Scenario
 ) -> None:
     hosts = {name: FakeHost(name) for name in DATABASES}
     for host, said in zip(hosts.values(), says, strict=True):
-        host.trust = world.trust
+        host.trust = scenario.trust
         host.answers[TlsFact] = lambda _host, _question, said=said: Output(0, said)
-    assert is_tls_mode_changing(world.context, hosts, FactStore()) is first_pass
-    assert world.trust.changing is changing
+    assert is_tls_mode_changing(scenario.context, hosts, FactStore()) is first_pass
+    assert scenario.trust.changing is changing
 
 
 def test_plaintext_error_from_an_https_server_is_retried_with_tls(tmp_path: Path, store: Store) -> None:
@@ -242,9 +244,9 @@ def test_plaintext_error_from_an_https_server_is_retried_with_tls(tmp_path: Path
         port = listener.getsockname()[1]
         server = threading.Thread(target=serve, args=(listener,), daemon=True)
         server.start()
-        world = World(tmp_path, store, port)
-        world.trust.remember_tls_support("db-1", port, False)
-        assert rest.request(world.host, "GET", port, "/metrics").body == "up 1\n"
+        scenario = Scenario(tmp_path, store, port)
+        scenario.trust.remember_tls_support("db-1", port, False)
+        assert rest.request(scenario.host, "GET", port, "/metrics").body == "up 1\n"
         server.join(HANG_TIMEOUT)
     assert asked == [False, True]
-    assert world.trust.expects_tls("db-1", port)
+    assert scenario.trust.expects_tls("db-1", port)

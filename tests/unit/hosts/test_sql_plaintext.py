@@ -11,7 +11,7 @@ from typing import cast
 
 import psycopg
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.worlds.small_cluster import context, knowing
+from tests.fakes.small_cluster import context, knowing
 
 from kbpg.resources.patroni import HOT_STANDBY_LIMITS, LimitChanges, PrimarySettings, compare_standby_limits
 

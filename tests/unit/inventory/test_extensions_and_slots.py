@@ -1,7 +1,7 @@
 """What follows from listing extensions, publications and slots, and from the major version."""
 
 import pytest
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.errors import InventoryError
 from kbpg.inventory.extensions import extension_packages

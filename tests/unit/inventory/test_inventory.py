@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from pydantic import ValidationError
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.errors import Exit, InventoryError, UsageError
 from kbpg.inventory.document import format_exact_size, split_jump_host, version_tuple

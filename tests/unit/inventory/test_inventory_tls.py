@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.worlds.small_cluster import HOSTS
+from tests.fakes.small_cluster import HOSTS
 
 from kbpg.errors import InventoryError
 from kbpg.inventory.load import parse

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from tests.worlds.small_cluster import HOSTS, context
+from tests.fakes.small_cluster import HOSTS, context
 
 from kbpg.backup.services.pgbackrest import AGENT_SETTINGS_FILE, render_backup_files
 from kbpg.errors import InventoryError

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.drills.workload import ClientMix
 from kbpg.hosts.trust import TlsState

@@ -7,7 +7,7 @@ import threading
 import time
 
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.local import Job, YesNoPrompt, run_parallel_jobs
 from kbpg.prompts import Prompter

@@ -4,7 +4,7 @@ import json
 from dataclasses import asdict, replace
 
 import pytest
-from tests.worlds.health_world import World
+from tests.fakes.health_scenario import Scenario
 
 from kbpg.cdc.services.slots import NodeSlots, SlotState
 from kbpg.migration.health.checks import MIGRATION_CHECKS
@@ -29,17 +29,17 @@ IMPORT = Import("1", "keybuzz", False, 900 * MB, None, {"host": "old", "dbname":
 
 
 def findings(file, state, fact, answer):
-    world = World()
-    world.say("db-1", file.fact(world.context), FileState("0:0", 0o600, "", json.dumps(asdict(state))))
-    world.say("db-1", fact(world), answer)
-    found = [each for check in MIGRATION_CHECKS for each in check.collect_findings(world.snapshot())]
+    scenario = Scenario()
+    scenario.say("db-1", file.fact(scenario.context), FileState("0:0", 0o600, "", json.dumps(asdict(state))))
+    scenario.say("db-1", fact(scenario), answer)
+    found = [each for check in MIGRATION_CHECKS for each in check.collect_findings(scenario.snapshot())]
     return [f"{each.severity} {each.id}: {each.seen}" for each in found]
 
 
 def upgrade_findings(state=UPGRADE, *, active=True, valid=True):
     name = UPGRADE.slots(17)["postgres"]
     slots = NodeSlots({name: SlotState(name, "postgres", "pgoutput", active, valid, 3 * MB, 3 * MB, None)})
-    return findings(UPGRADE_STATE, state, lambda world: world.ask.views.logical_slots, slots)
+    return findings(UPGRADE_STATE, state, lambda scenario: scenario.ask.views.logical_slots, slots)
 
 
 def test_an_upgrade_that_follows_is_a_notice():
@@ -89,7 +89,7 @@ def test_an_import_is_a_warning_once_it_has_stopped(phase, progress, severity, t
     found = findings(
         IMPORT_STATE,
         replace(IMPORT, phase=phase),
-        lambda world: ImportProgressFact(world.context.superuser_login()),
+        lambda scenario: ImportProgressFact(scenario.context.superuser_login()),
         progress,
     )
     assert found == [f"{severity} import-in-progress: import of old:5432/shop: {text}"]

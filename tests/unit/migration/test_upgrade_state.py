@@ -5,7 +5,7 @@ from dataclasses import asdict, replace
 
 import pytest
 import yaml
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.errors import Refused

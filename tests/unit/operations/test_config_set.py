@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.worlds.small_cluster import (
+from tests.fakes.small_cluster import (
     CREDENTIALS,
     DATABASES,
     HOSTS,

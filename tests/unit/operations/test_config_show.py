@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tests.worlds.small_cluster import DATABASES, context, hosts, knowing, site
+from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, site
 
 from kbpg.cli.config import format_settings_comparison
 from kbpg.cli.console import to_plain_text
@@ -76,11 +76,11 @@ def test_differing_settings_are_shown_next_to_the_inventory_values() -> None:
 
 
 def test_pending_restarts_and_unresponsive_nodes_are_shown() -> None:
-    world = answers()
+    scenario = answers()
     waiting = ServerSetting("shared_buffers", "1", "8kB", "postmaster", True, "file", "")
-    world["db-1"][SERVER.key] = {"shared_buffers": waiting}
-    world["db-3"][SERVER.key] = NotKnown("connection refused")
-    found = seen(world)
+    scenario["db-1"][SERVER.key] = {"shared_buffers": waiting}
+    scenario["db-3"][SERVER.key] = NotKnown("connection refused")
+    found = seen(scenario)
     assert not found.matches_inventory
     assert found.pending == {"db-1": ["shared_buffers"], "db-2": []}
     assert found.silent == {"db-3": "connection refused"}
@@ -91,16 +91,16 @@ def test_pending_restarts_and_unresponsive_nodes_are_shown() -> None:
 
 def test_pending_restart_reported_only_by_patroni_is_shown() -> None:
     """A replica that keeps the primary's larger value has nothing pending in PostgreSQL, but does in Patroni."""
-    world = answers()
+    scenario = answers()
     body = {"state": "running", "role": "replica", "pending_restart": True}
-    world["db-1"][NODE.key] = NODE.parse(200, body)
-    assert seen(world).pending["db-1"] == ["reported by Patroni"]
+    scenario["db-1"][NODE.key] = NODE.parse(200, body)
+    assert seen(scenario).pending["db-1"] == ["reported by Patroni"]
 
 
 def test_unknown_host_memory_still_shows_the_cluster_settings() -> None:
-    world = answers({"ttl": 45})
-    world["db-3"][HardwareFact().key] = NotKnown("db-3 is away")
-    found = seen(world)
+    scenario = answers({"ttl": 45})
+    scenario["db-3"][HardwareFact().key] = NotKnown("db-3 is away")
+    found = seen(scenario)
     assert found.unknown == "db-3 is away"
     assert not [row for row in found.rows if row.differs]
     assert not found.matches_inventory

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from tests.worlds.small_cluster import PROXIES, site
+from tests.fakes.small_cluster import PROXIES, site
 
-from kbpg.operations.removal import _SESSIONS, PoolFact, count_connected_clients
+from kbpg.operations.uninstall import _SESSIONS, PoolFact, count_connected_clients
 from kbpg.services import pgbouncer
 from kbpg.services.sql_facts import RowsFact
 

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from tests.fakes.fake_docker import SYSTEM
+from tests.fakes.fake_host import FakeHost, Program
+from tests.fakes.small_cluster import DATABASES, PROXIES, context
+from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.operations.test_ownership import container
-from tests.worlds.fake_docker import SYSTEM
-from tests.worlds.fake_host import FakeHost, Program
-from tests.worlds.small_cluster import DATABASES, PROXIES, context
-from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.cli import destroy as command
 from kbpg.cli.console import Console
@@ -23,8 +23,8 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import CommandFailed, KbpgError
 from kbpg.hosts.host import Output
-from kbpg.operations import removal
-from kbpg.operations.removal import BeforeRemoval, HostFootprint, RemovalOptions, destroy, why_not_destroy
+from kbpg.operations import uninstall
+from kbpg.operations.uninstall import BeforeRemoval, HostFootprint, RemovalOptions, destroy, why_not_destroy
 from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import Image
@@ -36,7 +36,7 @@ LABELED = {"kbpg-haproxy:latest": Image("1"), "somebody-s:latest": Image("")}
 
 
 @dataclass
-class World:
+class Scenario:
     """Five hosts with real files, each under its own directory. Docker commands are only recorded."""
 
     root: Path
@@ -108,8 +108,8 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> World:
-    return World(tmp_path)
+def scenario(tmp_path: Path) -> Scenario:
+    return Scenario(tmp_path)
 
 
 def before(**change: Any) -> BeforeRemoval:
@@ -133,180 +133,184 @@ KEPT = {
 }
 
 
-def test_data_and_ownership_record_are_kept_by_default(world: World) -> None:
-    removed = destroy(world.site(), before(), RemovalOptions())
-    assert all(world.files(name) == KEPT for name in DATABASES)
-    assert not any(world.base(name).exists() for name in PROXIES)
+def test_data_and_ownership_record_are_kept_by_default(scenario: Scenario) -> None:
+    removed = destroy(scenario.site(), before(), RemovalOptions())
+    assert all(scenario.files(name) == KEPT for name in DATABASES)
+    assert not any(scenario.base(name).exists() for name in PROXIES)
     assert removed.items["db-1"] == ["container patroni", "configuration"]
 
 
-def test_with_data_nothing_is_left(world: World) -> None:
-    removed = destroy(world.site(), before(), RemovalOptions(with_data=True))
-    assert not any(world.base(name).exists() for name in (*DATABASES, *PROXIES))
+def test_with_data_nothing_is_left(scenario: Scenario) -> None:
+    removed = destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+    assert not any(scenario.base(name).exists() for name in (*DATABASES, *PROXIES))
     assert removed.items["db-3"] == ["container patroni", "data", "configuration"]
 
 
-def test_former_containers_with_unarchived_logs_are_removed(world: World) -> None:
-    destroy(world.site(), before(), RemovalOptions())
-    asked = {host for host, did in world.did if did == "ps name=kbpg-former-"}
+def test_former_containers_with_unarchived_logs_are_removed(scenario: Scenario) -> None:
+    destroy(scenario.site(), before(), RemovalOptions())
+    asked = {host for host, did in scenario.did if did == "ps name=kbpg-former-"}
     assert asked == {*DATABASES, *PROXIES}
 
 
-def test_firewall_rules_are_removed_regardless_of_the_inventory(world: World) -> None:
-    world.firewalled = ("db-1",)
-    removed = destroy(world.site(), before(), RemovalOptions())
+def test_firewall_rules_are_removed_regardless_of_the_inventory(scenario: Scenario) -> None:
+    scenario.firewalled = ("db-1",)
+    removed = destroy(scenario.site(), before(), RemovalOptions())
     assert removed.items["db-1"] == ["container patroni", "configuration", "firewall rules"]
     assert "firewall rules" not in removed.items["db-2"]
 
 
-def test_foreign_files_in_the_base_directory_are_kept(world: World) -> None:
+def test_foreign_files_in_the_base_directory_are_kept(scenario: Scenario) -> None:
     for name in ("db-1", "px-1"):
-        (world.base(name) / "notes").write_text("mine")
-    destroy(world.site(), before(), RemovalOptions(with_data=True))
-    assert world.files("db-1") == world.files("px-1") == {"notes"}
+        (scenario.base(name) / "notes").write_text("mine")
+    destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+    assert scenario.files("db-1") == scenario.files("px-1") == {"notes"}
 
 
-def test_a_link_out_of_the_data_directory_is_removed_and_not_followed(world: World, tmp_path: Path) -> None:
+def test_a_link_out_of_the_data_directory_is_removed_and_not_followed(
+    scenario: Scenario, tmp_path: Path
+) -> None:
     elsewhere = tmp_path / "elsewhere"
     elsewhere.mkdir()
     (elsewhere / "precious").write_text("1")
-    (world.base("db-1") / "postgres/data/pgdata/link").symlink_to(elsewhere)
-    (world.base("px-1") / "kbpg/loaded/file").unlink()
-    (world.base("px-1") / "kbpg/loaded").rmdir()
-    (world.base("px-1") / "kbpg").rmdir()
-    (world.base("px-1") / "kbpg").symlink_to(elsewhere)
-    destroy(world.site(), before(), RemovalOptions(with_data=True))
+    (scenario.base("db-1") / "postgres/data/pgdata/link").symlink_to(elsewhere)
+    (scenario.base("px-1") / "kbpg/loaded/file").unlink()
+    (scenario.base("px-1") / "kbpg/loaded").rmdir()
+    (scenario.base("px-1") / "kbpg").rmdir()
+    (scenario.base("px-1") / "kbpg").symlink_to(elsewhere)
+    destroy(scenario.site(), before(), RemovalOptions(with_data=True))
     assert (elsewhere / "precious").exists()
 
 
-def test_only_the_data_is_removed_from_a_symlinked_disk(world: World, tmp_path: Path) -> None:
-    disk, data = tmp_path / "disk", world.base("db-1") / "postgres/data"
+def test_only_the_data_is_removed_from_a_symlinked_disk(scenario: Scenario, tmp_path: Path) -> None:
+    disk, data = tmp_path / "disk", scenario.base("db-1") / "postgres/data"
     data.rename(disk)
     data.symlink_to(disk)
     (disk / "precious").write_text("1")
-    destroy(world.site(), before(), RemovalOptions(with_data=True))
+    destroy(scenario.site(), before(), RemovalOptions(with_data=True))
     assert [path.name for path in disk.iterdir()] == ["precious"]
-    assert not world.base("db-1").exists()
+    assert not scenario.base("db-1").exists()
 
 
 @pytest.mark.parametrize("linked", [False, True])
 @pytest.mark.parametrize("with_data", [False, True])
-def test_spooled_wal_and_restored_copies_are_data(world: World, linked: bool, with_data: bool) -> None:
-    world.context = context("prepare: {sysctls: report}\npostgresql: {mounts: [/opt/fast]}\n")
-    data, mount = world.base("db-1") / "postgres/data", world.root / "db-1/opt/fast"
+def test_spooled_wal_and_restored_copies_are_data(scenario: Scenario, linked: bool, with_data: bool) -> None:
+    scenario.context = context("prepare: {sysctls: report}\npostgresql: {mounts: [/opt/fast]}\n")
+    data, mount = scenario.base("db-1") / "postgres/data", scenario.root / "db-1/opt/fast"
     if linked:
-        data.symlink_to(data.rename(world.root / "disk"))
+        data.symlink_to(data.rename(scenario.root / "disk"))
     ours = [data.resolve() / ".archive", data.resolve() / "copy-restored", mount / ".kbpg"]
     for directory in (*ours, mount / "other"):
         directory.mkdir(parents=True)
         (directory / "file").write_text("1")
-    destroy(world.site(), before(), RemovalOptions(with_data=with_data))
+    destroy(scenario.site(), before(), RemovalOptions(with_data=with_data))
     assert [each.exists() for each in ours] == [not with_data] * 3
     assert (mount / "other/file").exists()
 
 
-def test_passwords_saved_before_adoption_are_removed(world: World) -> None:
-    old = world.base("db-1") / "kbpg/before-adoption"
+def test_passwords_saved_before_adoption_are_removed(scenario: Scenario) -> None:
+    old = scenario.base("db-1") / "kbpg/before-adoption"
     old.mkdir()
     (old / "patroni.json").write_text('{"Env": ["PASSWORD=secret"]}')
-    destroy(world.site(), before(), RemovalOptions())
-    assert world.files("db-1") == KEPT
+    destroy(scenario.site(), before(), RemovalOptions())
+    assert scenario.files("db-1") == KEPT
 
 
-def test_stop_order_is_proxies_then_replicas_then_primary(world: World) -> None:
-    destroy(world.site(), before(), RemovalOptions())
-    stopped = [host for host, did in world.did if did.startswith("stop")]
+def test_stop_order_is_proxies_then_replicas_then_primary(scenario: Scenario) -> None:
+    destroy(scenario.site(), before(), RemovalOptions())
+    stopped = [host for host, did in scenario.did if did.startswith("stop")]
     assert set(stopped[:4]) == set(PROXIES)
     assert set(stopped[4:6]) == {"db-1", "db-3"}
     assert stopped[6] == "db-2"
 
 
-def test_only_kbpg_images_are_removed(world: World) -> None:
-    destroy(world.site(), before(), RemovalOptions())
-    removed = {did for host, did in world.did if host == "px-1" and did.startswith("rmi")}
+def test_only_kbpg_images_are_removed(scenario: Scenario) -> None:
+    destroy(scenario.site(), before(), RemovalOptions())
+    removed = {did for host, did in scenario.did if host == "px-1" and did.startswith("rmi")}
     assert removed == {"rmi kbpg-haproxy:latest", "rmi abc"}
-    world.did.clear()
-    destroy(world.site(), before(), RemovalOptions(keep_images=True))
-    assert not any(did.startswith("rmi") for _, did in world.did)
+    scenario.did.clear()
+    destroy(scenario.site(), before(), RemovalOptions(keep_images=True))
+    assert not any(did.startswith("rmi") for _, did in scenario.did)
 
 
-def test_a_run_that_was_killed_is_finished_by_the_next(world: World) -> None:
-    world.dies_at = ("db-3", "stop patroni")
+def test_a_run_that_was_killed_is_finished_by_the_next(scenario: Scenario) -> None:
+    scenario.dies_at = ("db-3", "stop patroni")
     with pytest.raises(KeyboardInterrupt):
-        destroy(world.site(), before(), RemovalOptions(with_data=True))
-    assert world.files("db-2") >= KEPT
-    world.dies_at = None
+        destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+    assert scenario.files("db-2") >= KEPT
+    scenario.dies_at = None
     left = {name: replace(b, containers={}) for name, b in before().stock.items() if name in PROXIES}
-    destroy(world.site(), before(stock={**before().stock, **left}), RemovalOptions(with_data=True))
-    destroy(world.site(), before(stock={**before().stock, **left}), RemovalOptions(with_data=True))
-    assert not any(world.base(name).exists() for name in (*DATABASES, *PROXIES))
+    destroy(scenario.site(), before(stock={**before().stock, **left}), RemovalOptions(with_data=True))
+    destroy(scenario.site(), before(stock={**before().stock, **left}), RemovalOptions(with_data=True))
+    assert not any(scenario.base(name).exists() for name in (*DATABASES, *PROXIES))
 
 
-def test_failing_host_is_reported_and_does_not_block_the_others(world: World) -> None:
-    world.fails = "db-1"
+def test_failing_host_is_reported_and_does_not_block_the_others(scenario: Scenario) -> None:
+    scenario.fails = "db-1"
     with pytest.raises(CommandFailed, match="db-1: "):
-        destroy(world.site(), before(), RemovalOptions(with_data=True))
-    assert not world.base("db-2").exists()
-    assert world.files("db-1") >= KEPT
+        destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+    assert not scenario.base("db-2").exists()
+    assert scenario.files("db-1") >= KEPT
 
 
-def test_several_host_failures_are_one_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_host_failures_are_one_error(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(site: Site, stock: object, removed: object, keep: object, place: str) -> None:
         raise CommandFailed(place, "docker rm", 1, "busy")
 
-    monkeypatch.setattr(removal, "_remove_containers", fail)
+    monkeypatch.setattr(uninstall, "_remove_containers", fail)
     with pytest.raises(KbpgError, match="2 hosts failed") as caught:
-        destroy(world.site(), before(), RemovalOptions())
+        destroy(scenario.site(), before(), RemovalOptions())
     assert caught.value.hint == "run the same command again"
 
 
-def ordered(world: World, monkeypatch: pytest.MonkeyPatch, *seen: BeforeRemoval) -> None:
+def ordered(scenario: Scenario, monkeypatch: pytest.MonkeyPatch, *seen: BeforeRemoval) -> None:
     """Run the command. Each poll returns the next entry of `seen`."""
     looks = iter(seen)
-    monkeypatch.setattr(removal, "read_state_before_removal", lambda site: next(looks))
-    monkeypatch.setattr(command, "site_for_session", lambda session, console: world.site())
-    session = cast(Session, SimpleNamespace(context=world.context))
+    monkeypatch.setattr(uninstall, "read_state_before_removal", lambda site: next(looks))
+    monkeypatch.setattr(command, "site_for_session", lambda session, console: scenario.site())
+    session = cast(Session, SimpleNamespace(context=scenario.context))
     with Console(mask=str) as console:
         command._confirm_and_destroy(session, console, Options(yes=True), RemovalOptions(), None)
 
 
-def test_primary_at_confirmation_time_is_stopped_last(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    ordered(world, monkeypatch, before(), before(leaders=("db-3",)))
-    stopped = [host for host, did in world.did if did.startswith("stop")]
+def test_primary_at_confirmation_time_is_stopped_last(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ordered(scenario, monkeypatch, before(), before(leaders=("db-3",)))
+    stopped = [host for host, did in scenario.did if did.startswith("stop")]
     assert stopped[-1] == "db-3"
 
 
 def test_clients_that_connect_before_confirmation_block_the_destroy(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.raises(KbpgError, match="clients are connected"):
-        ordered(world, monkeypatch, before(), before(clients={"through PgBouncer": 3}))
-    assert world.did == []
+        ordered(scenario, monkeypatch, before(), before(clients={"through PgBouncer": 3}))
+    assert scenario.did == []
 
 
-def refused(world: World, found: BeforeRemoval, **wanted: bool) -> str:
-    refusal = why_not_destroy(world.site(), found, RemovalOptions(**wanted))
+def refused(scenario: Scenario, found: BeforeRemoval, **wanted: bool) -> str:
+    refusal = why_not_destroy(scenario.site(), found, RemovalOptions(**wanted))
     return refusal.message if refusal else ""
 
 
-def test_clients_unreachable_hosts_and_pause_refuse_unless_forced(world: World) -> None:
+def test_clients_unreachable_hosts_and_pause_refuse_unless_forced(scenario: Scenario) -> None:
     clients = before(clients={"through PgBouncer": 3})
-    assert refused(world, clients) == "refusing to destroy: clients are connected"
+    assert refused(scenario, clients) == "refusing to destroy: clients are connected"
     away = before(away=("db-3",))
-    assert refused(world, away, with_data=True) == "refusing to destroy: db-3 is unreachable"
+    assert refused(scenario, away, with_data=True) == "refusing to destroy: db-3 is unreachable"
     paused = before(paused=True)
-    assert refused(world, paused).startswith("refusing to destroy: Patroni is paused")
-    assert refused(world, paused, with_data=True) == ""
-    assert [refused(world, each, force=True) for each in (clients, away, paused)] == ["", "", ""]
+    assert refused(scenario, paused).startswith("refusing to destroy: Patroni is paused")
+    assert refused(scenario, paused, with_data=True) == ""
+    assert [refused(scenario, each, force=True) for each in (clients, away, paused)] == ["", "", ""]
 
 
-def test_force_does_not_override_ownership_problems(world: World) -> None:
+def test_force_does_not_override_ownership_problems(scenario: Scenario) -> None:
     stock = before().stock
     stranger = replace(stock["db-1"], owner=Ownership("other", "7"))
     found = before(stock={**stock, "db-1": stranger})
     assert "not everything on these hosts belongs to this cluster" in refused(
-        world, found, force=True, with_data=True
+        scenario, found, force=True, with_data=True
     )
     with pytest.raises(KbpgError):
-        destroy(world.site(), found, RemovalOptions(with_data=True, force=True))
-    assert not world.did
+        destroy(scenario.site(), found, RemovalOptions(with_data=True, force=True))
+    assert not scenario.did

@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.patroni_server import Served, replica, served
+from tests.fakes.small_cluster import DATABASES, context
 from tests.unit.operations.test_leaderless import REPLICA, SEEN, raft
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.patroni_server import Served, replica, served
-from tests.worlds.small_cluster import DATABASES, context
 
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, NotConverged, Refused
@@ -26,69 +26,72 @@ def site(hosts: dict[str, FakeHost]) -> Any:
 
 
 def test_failover_with_data_loss_is_refused() -> None:
-    world = Served({name: replica() for name in DATABASES})
-    with served(world) as hosts, pytest.raises(Refused, match="db-3 is not the most advanced node"):
+    scenario = Served({name: replica() for name in DATABASES})
+    with served(scenario) as hosts, pytest.raises(Refused, match="db-3 is not the most advanced node"):
         failover.fail_over(site(hosts), replace(SEEN, host="db-3"), accept_loss=False)
-    assert world.asked == []
+    assert scenario.asked == []
 
 
 def test_existing_primary_refuses_failover_even_with_accept_loss() -> None:
-    world = Served({name: replica() for name in DATABASES})
-    with served(world) as hosts, pytest.raises(Refused, match="db-1 is the primary"):
+    scenario = Served({name: replica() for name in DATABASES})
+    with served(scenario) as hosts, pytest.raises(Refused, match="db-1 is the primary"):
         failover.fail_over(site(hosts), replace(SEEN, writable=("db-1",)), accept_loss=True)
-    assert world.asked == []
+    assert scenario.asked == []
 
 
 def test_primary_elected_since_the_first_check_is_not_replaced() -> None:
-    world = Served({name: replica() for name in DATABASES})
-    world.nodes["db-3"].update(role="primary")
-    with served(world) as hosts, pytest.raises(Refused, match="cannot fail over: db-3 is the primary"):
+    scenario = Served({name: replica() for name in DATABASES})
+    scenario.nodes["db-3"].update(role="primary")
+    with served(scenario) as hosts, pytest.raises(Refused, match="cannot fail over: db-3 is the primary"):
         failover.fail_over(site(hosts), SEEN, accept_loss=True)
-    assert world.asked == []
+    assert scenario.asked == []
 
 
 def test_quorum_lost_since_the_first_check_refuses_the_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "read_consensus", lambda site: raft(quorum=False))
-    world = Served({name: replica() for name in DATABASES})
-    with served(world) as hosts, pytest.raises(Refused, match="Raft has no quorum"):
+    scenario = Served({name: replica() for name in DATABASES})
+    with served(scenario) as hosts, pytest.raises(Refused, match="Raft has no quorum"):
         failover.fail_over(site(hosts), SEEN, accept_loss=False)
-    assert world.asked == []
+    assert scenario.asked == []
 
 
 def test_rejection_by_patroni_is_reported() -> None:
-    world = Served({name: replica() for name in DATABASES}, act=lambda *asked: 412)
-    with served(world) as hosts, pytest.raises(HostError, match="rejected the failover with HTTP 412"):
+    scenario = Served({name: replica() for name in DATABASES}, act=lambda *asked: 412)
+    with served(scenario) as hosts, pytest.raises(HostError, match="rejected the failover with HTTP 412"):
         failover.fail_over(site(hosts), SEEN, accept_loss=False)
-    assert world.asked == [("db-2", "POST", "/failover", {"candidate": "db-2"})]
+    assert scenario.asked == [("db-2", "POST", "/failover", {"candidate": "db-2"})]
 
 
 def test_candidate_is_the_member_name_if_it_differs_from_the_host_name() -> None:
     """Patroni knows a renamed host by its former name until it is restarted."""
-    world = Served({name: replica() for name in DATABASES}, act=lambda *asked: 412)
-    world.nodes["db-2"]["patroni"]["name"] = "old-db-2"
+    scenario = Served({name: replica() for name in DATABASES}, act=lambda *asked: 412)
+    scenario.nodes["db-2"]["patroni"]["name"] = "old-db-2"
     seen = replace(SEEN, nodes={**SEEN.nodes, "db-2": replace(REPLICA, name="old-db-2")})
-    with served(world) as hosts, pytest.raises(HostError, match="db-2: Patroni rejected the failover"):
+    with served(scenario) as hosts, pytest.raises(HostError, match="db-2: Patroni rejected the failover"):
         failover.fail_over(site(hosts), seen, accept_loss=False)
-    assert world.asked == [("db-2", "POST", "/failover", {"candidate": "old-db-2"})]
+    assert scenario.asked == [("db-2", "POST", "/failover", {"candidate": "old-db-2"})]
 
 
 def test_promotion_of_another_node_is_an_error() -> None:
-    world = Served({name: replica() for name in DATABASES})
+    scenario = Served({name: replica() for name in DATABASES})
 
     def act(host: str, method: str, path: str, body: Any) -> int:
-        world.nodes["db-3"].update(role="primary")
+        scenario.nodes["db-3"].update(role="primary")
         return 503
 
-    world.act = act
-    with served(world) as hosts, pytest.raises(NotConverged, match="db-3 became the primary instead of db-2"):
+    scenario.act = act
+    with (
+        served(scenario) as hosts,
+        pytest.raises(NotConverged, match="db-3 became the primary instead of db-2"),
+    ):
         failover.fail_over(site(hosts), SEEN, accept_loss=False)
 
 
 @pytest.mark.usefixtures("clock")
 def test_promotion_timeout_includes_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(failover, "PROMOTION_TIMEOUT", 0.3)
-    world = Served({name: replica() for name in DATABASES}, act=lambda *asked: 503)
-    with served(world) as hosts:
+    scenario = Served({name: replica() for name in DATABASES}, act=lambda *asked: 503)
+    with served(scenario) as hosts:
         hosts["db-2"].programs["docker"] = lambda host, argv, stdin: failover_log()
         with pytest.raises(
             NotConverged, match=r"timed out after 0\.3 s waiting for db-2 to become the primary"

@@ -1,9 +1,9 @@
 """Package records, the identity of images, and the revision that a rollback returns to."""
 
 import pytest
-from tests.worlds.fake_docker import image, with_docker
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context
+from tests.fakes.fake_docker import image, with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
 
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import InventoryError, Refused

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.worlds.small_cluster import context
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.small_cluster import context
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.journal import Redactor
 from kbpg.errors import UsageError

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from tests.fakes.small_cluster import context, looking
 from tests.unit.operations.test_leaderless import GONE, REPLICA, SEEN
-from tests.worlds.small_cluster import context, looking
 
 from kbpg.cli.console import to_plain_text
 from kbpg.cli.operate import _format_maintenance_mode, format_data_loss, format_wal_positions

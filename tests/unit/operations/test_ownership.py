@@ -7,12 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
 
 from kbpg.engine.gather import make_cluster_site
 from kbpg.hosts.host import Output
-from kbpg.operations.removal import HostFootprint, find_ownership_problems, read_host_footprints
+from kbpg.operations.uninstall import HostFootprint, find_ownership_problems, read_host_footprints
 from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import FileFact

@@ -8,10 +8,10 @@ from typing import Any
 from unittest.mock import ANY
 
 import pytest
-from tests.worlds.clock import Clock
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.patroni_server import Served, replica, served
-from tests.worlds.small_cluster import DATABASES, context
+from tests.fakes.clock import Clock
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.patroni_server import Served, replica, served
+from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.cluster import patroni_change
 from kbpg.engine.gather import make_cluster_site
@@ -22,16 +22,16 @@ from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact
 
 
-def obeying(world: Served, deaf: str = "") -> None:
+def obeying(scenario: Served, deaf: str = "") -> None:
     """Apply a configuration change on every node but one."""
 
     def act(host: str, method: str, path: str, body: Any) -> int:
-        for name, node in world.nodes.items():
+        for name, node in scenario.nodes.items():
             if name != deaf:
                 patched(node, body)
         return 200
 
-    world.act = act
+    scenario.act = act
 
 
 def patched(node: dict[str, Any], body: dict[str, Any]) -> None:
@@ -45,13 +45,13 @@ def site(hosts: dict[str, FakeHost]) -> Any:
 
 
 def test_pause_and_resume() -> None:
-    world = Served({name: replica() for name in DATABASES})
-    obeying(world)
-    with served(world) as hosts:
+    scenario = Served({name: replica() for name in DATABASES})
+    obeying(scenario)
+    with served(scenario) as hosts:
         assert patroni_pause.pause(site(hosts)) == patroni_pause.PauseObservation(True, True, DATABASES, {})
         assert patroni_pause.pause(site(hosts)) == patroni_pause.PauseObservation(True, False, DATABASES, {})
         assert patroni_pause.resume(site(hosts)) == patroni_pause.PauseObservation(False, True, DATABASES, {})
-    assert world.asked == [
+    assert scenario.asked == [
         ("db-1", "PATCH", "/config", {"pause": True, UNCONFIRMED_PAUSE_KEY: ANY}),
         ("db-1", "PATCH", "/config", {UNCONFIRMED_PAUSE_KEY: None}),
         ("db-1", "PATCH", "/config", {"pause": None, UNCONFIRMED_PAUSE_KEY: None}),
@@ -59,9 +59,9 @@ def test_pause_and_resume() -> None:
 
 
 def test_unresponsive_and_unconnected_nodes_are_reported() -> None:
-    world = Served({"db-2": replica()})
-    obeying(world)
-    with served(world) as hosts:
+    scenario = Served({"db-2": replica()})
+    obeying(scenario)
+    with served(scenario) as hosts:
         del hosts["db-3"]
         seen = patroni_pause.pause(site(hosts))
     assert seen.confirmed == ("db-2",)
@@ -73,15 +73,15 @@ def test_unresponsive_and_unconnected_nodes_are_reported() -> None:
 
 def test_pause_is_rolled_back_if_a_node_does_not_apply_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(patroni_pause, "RELOAD_MARGIN", -3.5)
-    world = Served({name: replica() for name in DATABASES})
-    obeying(world, deaf="db-3")
+    scenario = Served({name: replica() for name in DATABASES})
+    obeying(scenario, deaf="db-3")
     with (
-        served(world) as hosts,
+        served(scenario) as hosts,
         pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back") as caught,
     ):
         patroni_pause.pause(site(hosts))
     assert caught.value.detail == ("db-3 did not confirm that Patroni is paused",)
-    assert not any("pause" in node or UNCONFIRMED_PAUSE_KEY in node for node in world.nodes.values())
+    assert not any("pause" in node or UNCONFIRMED_PAUSE_KEY in node for node in scenario.nodes.values())
 
 
 @pytest.mark.parametrize("set_", [patroni_pause.pause, patroni_pause.resume])
@@ -91,49 +91,49 @@ def test_node_that_stops_responding_is_unconfirmed(
     """It responded before the change, so whether it has applied the change is unknown."""
     monkeypatch.setattr(patroni_pause, "RELOAD_MARGIN", -3.5)
     paused = {} if set_ is patroni_pause.pause else {"pause": True}
-    world = Served({name: replica(**paused) for name in DATABASES})
-    obeying(world)
-    follow = world.act
+    scenario = Served({name: replica(**paused) for name in DATABASES})
+    obeying(scenario)
+    follow = scenario.act
 
     def act(*asked: Any) -> int:
         status = follow(*asked)
-        world.nodes.pop("db-3", None)
+        scenario.nodes.pop("db-3", None)
         return status
 
-    world.act = act
-    with served(world) as hosts:
+    scenario.act = act
+    with served(scenario) as hosts:
         seen = set_(site(hosts))
     assert seen.confirmed == ("db-1", "db-2")
     assert list(seen.silent) == ["db-3"]
 
 
 def test_briefly_unresponsive_node_is_waited_for(clock: Clock) -> None:
-    world = Served({name: replica() for name in DATABASES})
-    obeying(world)
-    follow = world.act
+    scenario = Served({name: replica() for name in DATABASES})
+    obeying(scenario)
+    follow = scenario.act
 
     def act(*asked: Any) -> int:
         status = follow(*asked)
         if "pause" in asked[-1]:
-            clock.after(0.3, partial(world.nodes.update, {"db-3": world.nodes.pop("db-3")}))
+            clock.after(0.3, partial(scenario.nodes.update, {"db-3": scenario.nodes.pop("db-3")}))
         return status
 
-    world.act = act
-    with served(world) as hosts:
+    scenario.act = act
+    with served(scenario) as hosts:
         assert patroni_pause.pause(site(hosts)) == patroni_pause.PauseObservation(True, True, DATABASES, {})
 
 
 def test_pause_is_rolled_back_if_no_node_confirms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(patroni_pause, "RELOAD_MARGIN", -3.5)
-    world = Served({name: replica() for name in DATABASES})
+    scenario = Served({name: replica() for name in DATABASES})
 
     def act(*asked: Any) -> int:
-        world.nodes.clear()
+        scenario.nodes.clear()
         return 200
 
-    world.act = act
+    scenario.act = act
     with (
-        served(world) as hosts,
+        served(scenario) as hosts,
         pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back") as caught,
     ):
         patroni_pause.pause(site(hosts))
@@ -142,13 +142,13 @@ def test_pause_is_rolled_back_if_no_node_confirms(monkeypatch: pytest.MonkeyPatc
 
 def test_rotation_requires_a_node_to_confirm_that_patroni_is_not_paused() -> None:
     """A node that is down does not block the rotation. A paused node does, and so does no response at all."""
-    world = Served({"db-2": replica()})
-    with served(world) as hosts:
+    scenario = Served({"db-2": replica()})
+    with served(scenario) as hosts:
         password_rotation._require_unpaused(site(hosts))
-        world.nodes["db-3"] = replica(pause=True)
+        scenario.nodes["db-3"] = replica(pause=True)
         with pytest.raises(Refused, match="cannot restart nodes while Patroni is paused"):
             password_rotation._require_unpaused(site(hosts))
-        world.nodes.clear()
+        scenario.nodes.clear()
         with pytest.raises(
             NotConverged, match="could not determine whether Patroni is paused: no node responded"
         ):
@@ -165,9 +165,9 @@ def test_pause_fails_if_no_patroni_responds() -> None:
 
 
 def test_rejected_pause_suggests_raft_status() -> None:
-    world = Served({name: replica() for name in DATABASES}, act=lambda *asked: 502)
+    scenario = Served({name: replica() for name in DATABASES}, act=lambda *asked: 502)
     with (
-        served(world) as hosts,
+        served(scenario) as hosts,
         pytest.raises(HostError, match="rejected PATCH /config with HTTP 502") as caught,
     ):
         patroni_pause.pause(site(hosts))
@@ -185,7 +185,7 @@ class Consensus:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, quorum: bool, seen: bool) -> None:
         """`quorum` is whether there is one, and `seen` whether the members report one."""
-        self.world = Served({name: replica() for name in DATABASES}, act=self.take)
+        self.scenario = Served({name: replica() for name in DATABASES}, act=self.take)
         self.quorum, self.seen, self.log = quorum, seen, list[dict[str, Any]]()
         monkeypatch.setattr(patroni_change, "ELECTION_TIMEOUT", 0.0, raising=False)
         monkeypatch.setattr(RaftFact, "fetch", lambda *_: self.status())
@@ -204,13 +204,13 @@ class Consensus:
     def comes_back(self) -> None:
         self.quorum = self.seen = True
         for body in self.log:
-            for node in self.world.nodes.values():
+            for node in self.scenario.nodes.values():
                 patched(node, body)
         self.log.clear()
 
     @property
     def paused(self) -> bool:
-        return any("pause" in node for node in self.world.nodes.values())
+        return any("pause" in node for node in self.scenario.nodes.values())
 
 
 @pytest.mark.parametrize("set_", [patroni_pause.pause, patroni_pause.resume])
@@ -220,9 +220,9 @@ def test_no_request_is_sent_without_a_quorum(
     """Raft would apply it when the hosts return, long after the command has failed."""
     raft = Consensus(monkeypatch, quorum=False, seen=False)
     if set_ is patroni_pause.resume:
-        raft.world.nodes = {name: replica(pause=True) for name in DATABASES}
+        raft.scenario.nodes = {name: replica(pause=True) for name in DATABASES}
     before = raft.paused
-    with served(raft.world) as hosts:
+    with served(raft.scenario) as hosts:
         with pytest.raises(KbpgError) as caught:
             set_(site(hosts))
         raft.comes_back()
@@ -234,10 +234,10 @@ def test_no_request_is_sent_without_a_quorum(
 def test_an_election_is_waited_for(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     raft = Consensus(monkeypatch, quorum=False, seen=False)
     monkeypatch.setattr(patroni_change, "ELECTION_TIMEOUT", 30.0)
-    with served(raft.world) as hosts:
+    with served(raft.scenario) as hosts:
         clock.after(0.3, raft.comes_back)
         assert patroni_pause.pause(site(hosts)).confirmed == DATABASES
-    assert raft.world.asked[0][2:] == ("/config", {"pause": True, UNCONFIRMED_PAUSE_KEY: ANY})
+    assert raft.scenario.asked[0][2:] == ("/config", {"pause": True, UNCONFIRMED_PAUSE_KEY: ANY})
 
 
 def test_pause_that_raft_did_not_confirm_is_rolled_back(
@@ -245,18 +245,18 @@ def test_pause_that_raft_did_not_confirm_is_rolled_back(
 ) -> None:
     """The primary has stepped down meanwhile, and a paused cluster would not fail over."""
     raft = Consensus(monkeypatch, quorum=False, seen=True)
-    with served(raft.world) as hosts:
+    with served(raft.scenario) as hosts:
         clock.after(0.5, raft.comes_back)
         with pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back"):
             patroni_pause.pause(site(hosts))
     assert not raft.paused
-    assert UNCONFIRMED_PAUSE_KEY not in raft.world.nodes["db-3"]
+    assert UNCONFIRMED_PAUSE_KEY not in raft.scenario.nodes["db-3"]
 
 
 def test_resume_is_retried_until_raft_confirms_it(clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
     raft = Consensus(monkeypatch, quorum=False, seen=True)
-    raft.world.nodes = {name: replica(pause=True) for name in DATABASES}
-    with served(raft.world) as hosts:
+    raft.scenario.nodes = {name: replica(pause=True) for name in DATABASES}
+    with served(raft.scenario) as hosts:
         clock.after(0.5, raft.comes_back)
         assert patroni_pause.resume(site(hosts)).confirmed == DATABASES
     assert not raft.paused
@@ -268,7 +268,7 @@ def test_pause_applied_after_its_command_failed_is_marked_unconfirmed(
 ) -> None:
     monkeypatch.setattr(patroni_pause, "UNKNOWN_OUTCOME_TIMEOUT", 0.1)
     raft = Consensus(monkeypatch, quorum=False, seen=True)
-    with served(raft.world) as hosts:
+    with served(raft.scenario) as hosts:
         with pytest.raises(HostError, match="may take effect later") as caught:
             patroni_pause.pause(site(hosts))
         assert "<" not in "".join(caught.value.lines())
@@ -277,11 +277,11 @@ def test_pause_applied_after_its_command_failed_is_marked_unconfirmed(
         )
         assert caught.value.hint == "once there is a quorum again, run kbpg resume"
         raft.comes_back()
-        assert UNCONFIRMED_PAUSE_KEY in raft.world.nodes["db-3"]
+        assert UNCONFIRMED_PAUSE_KEY in raft.scenario.nodes["db-3"]
         # An explicit pause request now confirms it
         assert patroni_pause.pause(site(hosts)).confirmed == DATABASES
     assert raft.paused
-    assert UNCONFIRMED_PAUSE_KEY not in raft.world.nodes["db-3"]
+    assert UNCONFIRMED_PAUSE_KEY not in raft.scenario.nodes["db-3"]
 
 
 def test_request_is_not_sent_to_an_isolated_member(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -289,6 +289,6 @@ def test_request_is_not_sent_to_an_isolated_member(monkeypatch: pytest.MonkeyPat
     raft = Consensus(monkeypatch, quorum=True, seen=True)
     alone = ConsensusMember(None, False, 1, 9, 9, {})
     monkeypatch.setattr(RaftFact, "fetch", lambda _, host: alone if host.name == "db-1" else raft.status())
-    with served(raft.world) as hosts:
+    with served(raft.scenario) as hosts:
         patroni_pause.pause(site(hosts))
-    assert {host for host, *_ in raft.world.asked} == {"db-2"}
+    assert {host for host, *_ in raft.scenario.asked} == {"db-2"}

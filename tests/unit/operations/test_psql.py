@@ -7,9 +7,9 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CREDENTIALS, context
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CREDENTIALS, context
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.hosts.host import Output
 from kbpg.operations import attach

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.worlds.small_cluster import DATABASES, context
+from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.operations.raft import (
     BeforeRebuild,

@@ -10,9 +10,9 @@ from typing import Any, cast
 
 import pytest
 import yaml
-from tests.worlds.fake_docker import with_docker
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 
 from kbpg.cli import consensus as raft_commands
 from kbpg.cli.console import to_plain_text

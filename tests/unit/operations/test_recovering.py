@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CREDENTIALS, DATABASES, PROXIES, context
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, PROXIES, context
 
 from kbpg.backup.services.pgbackrest import SecretsFact, render_backup_files
 from kbpg.credentials import scram

@@ -4,8 +4,8 @@ from dataclasses import asdict
 from types import SimpleNamespace
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, context
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.backup.operations import restore, restore_copy
 from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable

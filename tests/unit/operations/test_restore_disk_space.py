@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context, looking
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context, looking
 
 from kbpg.backup.operations.restore_placement import (
     CopyPlacement,

@@ -3,8 +3,8 @@
 from types import SimpleNamespace
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
 
 from kbpg.backup.operations import restore_replicas
 from kbpg.engine.facts import NotKnown

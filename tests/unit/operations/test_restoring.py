@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context, looking
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context, looking
 
 from kbpg.backup.operations import restore
 from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, SERVING, Cutover

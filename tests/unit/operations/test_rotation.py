@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from tests.worlds.rotation_world import Killed, World, build, secrets_in
-from tests.worlds.small_cluster import DATABASES, PROXIES, context
+from tests.fakes.rotation_scenario import Killed, Scenario, build, secrets_in
+from tests.fakes.small_cluster import DATABASES, PROXIES, context
 
 from kbpg.credentials import rotation, scram
 from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load
@@ -30,34 +30,34 @@ USERS = {
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
+def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
     return build(tmp_path, monkeypatch)
 
 
-def rotate(world: World, *words: str, resume: bool = False) -> int:
+def rotate(scenario: Scenario, *words: str, resume: bool = False) -> int:
     from kbpg.cli.credentials import rotate_passwords
 
-    return rotate_passwords(world.options, words, resume=resume, cut=False)
+    return rotate_passwords(scenario.options, words, resume=resume, cut=False)
 
 
-def killed_at(world: World, moment: tuple[int, str], *words: str) -> str:
+def killed_at(scenario: Scenario, moment: tuple[int, str], *words: str) -> str:
     """Rotate and get killed at `moment`, and return the unchanged old file. The guard resumes PgBouncer."""
-    before, world.kill = world.path.read_text(), moment
+    before, scenario.kill = scenario.path.read_text(), moment
     try:
-        code = rotate(world, *words)
+        code = rotate(scenario, *words)
     except Killed:
-        assert world.path.read_text() == before
+        assert scenario.path.read_text() == before
     else:
         pytest.fail(f"it was to be killed, and ended with {code}")
-    world.kill = None
-    world.paused.clear()
+    scenario.kill = None
+    scenario.paused.clear()
     return before
 
 
-def assert_in_force(world: World, before: str, *names: str) -> None:
+def assert_in_force(scenario: Scenario, before: str, *names: str) -> None:
     """Assert that exactly the passwords in `names` are new, that they work, and that nothing differs."""
-    found, new = _found(world), world.path.read_text()
-    assert not rotation.pending_file_path(world.path).exists()
+    found, new = _found(scenario), scenario.path.read_text()
+    assert not rotation.pending_file_path(scenario.path).exists()
     changed = {
         line.partition("=")[0]
         for line, other in zip(new.splitlines(), before.splitlines(), strict=True)
@@ -66,17 +66,17 @@ def assert_in_force(world: World, before: str, *names: str) -> None:
     assert changed == {rotation.ROTATABLE_PASSWORDS.get(name, name) for name in names}
     credentials = complete_credentials(found)
     for user, field in USERS.items():
-        assert scram.verifier_matches(world.roles[user], getattr(credentials, field)), user
-    assert scram.verifier_matches(world.roles["reporting"], credentials.roles["reporting"])
-    assert set(world.poolers.values()) == {credentials.pgbouncer_password.reveal()}
-    through_pooler = {user: world.roles[user] for user in ("kb_admin", "kb_app", "reporting")}
-    assert list(world.logins.values()) == [through_pooler] * len(PROXIES)
-    assert set(world.patronis.values()) == {credentials.rest_password.reveal()}
-    assert set(world.rafts.values()) == {credentials.raft_password.reveal()}
-    assert world.paused == set()
-    context, _ = read_context(world.options, credentials_exist=True)
+        assert scram.verifier_matches(scenario.roles[user], getattr(credentials, field)), user
+    assert scram.verifier_matches(scenario.roles["reporting"], credentials.roles["reporting"])
+    assert set(scenario.poolers.values()) == {credentials.pgbouncer_password.reveal()}
+    through_pooler = {user: scenario.roles[user] for user in ("kb_admin", "kb_app", "reporting")}
+    assert list(scenario.logins.values()) == [through_pooler] * len(PROXIES)
+    assert set(scenario.patronis.values()) == {credentials.rest_password.reveal()}
+    assert set(scenario.rafts.values()) == {credentials.raft_password.reveal()}
+    assert scenario.paused == set()
+    context, _ = read_context(scenario.options, credentials_exist=True)
     assert context.former is None
-    report = world.run(context).plan(ALL_ROTATION_STEPS)
+    report = scenario.run(context).plan(ALL_ROTATION_STEPS)
     assert [each.lines for each in report.outcomes if each.status is not Status.OK] == []
 
 
@@ -97,11 +97,11 @@ def test_rotation_selects_existing_stages_by_title() -> None:
         select_stages(s02_patroni.stages(plain), ("not paused at all",))
 
 
-def test_all_passwords_are_rotated_in_order(world: World, capsys: pytest.CaptureFixture[str]) -> None:
-    before = world.path.read_text()
-    assert rotate(world, "all") == 0
-    assert_in_force(world, before, *EVERY, "raft")
-    order = [act.replace("px-1", "px").replace("px-2", "px") for act in world.acts]
+def test_all_passwords_are_rotated_in_order(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
+    before = scenario.path.read_text()
+    assert rotate(scenario, "all") == 0
+    assert_in_force(scenario, before, *EVERY, "raft")
+    order = [act.replace("px-1", "px").replace("px-2", "px") for act in scenario.acts]
     raft = order.index("db-2: restart") - 1
     assert [act for act in order[raft:] if "restart" in act] == [
         "db-2: restart",
@@ -118,43 +118,43 @@ def test_all_passwords_are_rotated_in_order(world: World, capsys: pytest.Capture
     assert last["alter reporting"] < last["px: write userlist.txt"] < last["px: kill -HUP 1 pgbouncer"]
     shown = "".join(capsys.readouterr())
     assert not [
-        secret for secret in secrets_in(before) + secrets_in(world.path.read_text()) if secret in shown
+        secret for secret in secrets_in(before) + secrets_in(scenario.path.read_text()) if secret in shown
     ]
 
 
 @pytest.mark.parametrize("word", rotation.ROTATABLE_PASSWORDS)
-def test_rotating_one_password_keeps_the_others(world: World, word: str) -> None:
-    before = world.path.read_text()
-    assert rotate(world, word) == 0
-    assert_in_force(world, before, word)
-    assert sorted(act for act in world.acts if "RESUME" in act) == (
+def test_rotating_one_password_keeps_the_others(scenario: Scenario, word: str) -> None:
+    before = scenario.path.read_text()
+    assert rotate(scenario, word) == 0
+    assert_in_force(scenario, before, word)
+    assert sorted(act for act in scenario.acts if "RESUME" in act) == (
         [f"{name}: RESUME" for name in PROXIES] if word in ("pgbouncer", "raft") else []
     )
 
 
 def test_client_logins_never_fail_during_a_pgbouncer_password_rotation(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     met: list[str] = []
-    plain = World.act
+    plain = Scenario.act
 
-    def act(self: World, text: str) -> object:
+    def act(self: Scenario, text: str) -> object:
         met.extend(filter(None, map(self.client_login_error, PROXIES)))
         return plain(self, text)
 
-    monkeypatch.setattr(World, "act", act)
-    assert rotate(world, "pgbouncer") == 0
+    monkeypatch.setattr(Scenario, "act", act)
+    assert rotate(scenario, "pgbouncer") == 0
     assert met == []
 
 
 def test_pgbouncer_always_has_the_old_or_new_password_of_each_role(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It accepts the old password until it has read the new one. A role missing from its file would be rejected."""
     users, met = ("kb_admin", "kb_app", "reporting"), list[str]()
-    old, plain = complete_credentials(_found(world)), World.act
+    old, plain = complete_credentials(_found(scenario)), Scenario.act
 
-    def act(self: World, text: str) -> object:
+    def act(self: Scenario, text: str) -> object:
         path = rotation.pending_file_path(self.path)
         new = complete_credentials(
             load(path if path.exists() else self.path, ExtraSecrets(("reporting",))) or _found(self)
@@ -168,8 +168,8 @@ def test_pgbouncer_always_has_the_old_or_new_password_of_each_role(
                     met.append(f"{user} on {host}, before {text}")
         return plain(self, text)
 
-    monkeypatch.setattr(World, "act", act)
-    assert rotate(world, "all") == 0
+    monkeypatch.setattr(Scenario, "act", act)
+    assert rotate(scenario, "all") == 0
     assert met == []
 
 
@@ -178,127 +178,127 @@ def moments() -> list[tuple[int, str]]:
 
 
 @pytest.mark.parametrize("moment", moments(), ids=lambda m: f"{m[1]}-{m[0]}")
-def test_rotation_killed_at_any_step_is_resumed(world: World, moment: tuple[int, str]) -> None:
-    before = killed_at(world, moment, *TOGETHER)
-    assert rotate(world, resume=True) == 0
-    assert_in_force(world, before, *EVERY)
+def test_rotation_killed_at_any_step_is_resumed(scenario: Scenario, moment: tuple[int, str]) -> None:
+    before = killed_at(scenario, moment, *TOGETHER)
+    assert rotate(scenario, resume=True) == 0
+    assert_in_force(scenario, before, *EVERY)
 
 
-def test_kill_points_cover_every_step(world: World) -> None:
-    rotate(world, *TOGETHER)
-    assert len(world.acts) == ACTS
+def test_kill_points_cover_every_step(scenario: Scenario) -> None:
+    rotate(scenario, *TOGETHER)
+    assert len(scenario.acts) == ACTS
 
 
-def test_rotation_killed_twice_is_resumed_by_naming_a_password(world: World) -> None:
-    before, world.kill = world.path.read_text(), (2, "before")
+def test_rotation_killed_twice_is_resumed_by_naming_a_password(scenario: Scenario) -> None:
+    before, scenario.kill = scenario.path.read_text(), (2, "before")
     with pytest.raises(Killed):
-        rotate(world, "app", "pgbouncer", "rest")
-    new = rotation.pending_file_path(world.path).read_text()
-    world.kill = (len(world.acts) + 4, "after")
+        rotate(scenario, "app", "pgbouncer", "rest")
+    new = rotation.pending_file_path(scenario.path).read_text()
+    scenario.kill = (len(scenario.acts) + 4, "after")
     with pytest.raises(Killed):
-        rotate(world, resume=True)
-    world.kill = None
-    assert rotate(world, "app") == 0
-    assert_in_force(world, before, "app", "pgbouncer", "rest")
-    assert world.path.read_text() == new
+        rotate(scenario, resume=True)
+    scenario.kill = None
+    assert rotate(scenario, "app") == 0
+    assert_in_force(scenario, before, "app", "pgbouncer", "rest")
+    assert scenario.path.read_text() == new
 
 
-def test_cluster_that_differs_from_the_inventory_is_refused_before_any_change(world: World) -> None:
-    world.roles["replicator"] = scram.make_verifier(complete_credentials(_found(world)).app_password)
-    before = world.path.read_bytes()
+def test_cluster_that_differs_from_the_inventory_is_refused_before_any_change(scenario: Scenario) -> None:
+    scenario.roles["replicator"] = scram.make_verifier(complete_credentials(_found(scenario)).app_password)
+    before = scenario.path.read_bytes()
     with pytest.raises(Refused) as caught:
-        rotate(world, "app")
+        rotate(scenario, "app")
     assert caught.value.detail == ("cluster: role:replicator: password: differs → matches",)
-    assert world.acts == []
-    assert world.path.read_bytes() == before
-    assert not rotation.pending_file_path(world.path).exists()
+    assert scenario.acts == []
+    assert scenario.path.read_bytes() == before
+    assert not rotation.pending_file_path(scenario.path).exists()
 
 
-def _found(world: World) -> ParsedCredentialsFile:
-    found = load(world.path, ExtraSecrets(("reporting",)))
+def _found(scenario: Scenario) -> ParsedCredentialsFile:
+    found = load(scenario.path, ExtraSecrets(("reporting",)))
     assert found is not None
     return found
 
 
 def test_old_password_that_is_still_accepted_keeps_the_old_file(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before = world.path.read_bytes()
-    monkeypatch.setattr(World, "lets_in", lambda *_: "")
+    before = scenario.path.read_bytes()
+    monkeypatch.setattr(Scenario, "lets_in", lambda *_: "")
     with pytest.raises(NotConverged) as caught:
-        rotate(world, "rewind")
+        rotate(scenario, "rewind")
     assert caught.value.detail[0] == (
         "db-1: rewind_user in postgres, port 5432: the old password is still accepted"
     )
     assert "--resume" in caught.value.detail[-1]
-    assert world.path.read_bytes() == before
-    assert rotation.pending_file_path(world.path).exists()
+    assert scenario.path.read_bytes() == before
+    assert rotation.pending_file_path(scenario.path).exists()
 
 
-def test_a_file_edited_meanwhile_is_not_replaced(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_file_edited_meanwhile_is_not_replaced(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     from kbpg.operations import password_rotation
 
     def edited(*_: object) -> list[str]:
-        with world.path.open("a") as file:
+        with scenario.path.open("a") as file:
             file.write("# mine\n")
         return []
 
     monkeypatch.setattr(password_rotation, "verify_passwords", edited)
     with pytest.raises(CredentialsError, match="was modified during the password rotation"):
-        rotate(world, "rest")
-    assert world.path.read_text().endswith("# mine\n")
+        rotate(scenario, "rest")
+    assert scenario.path.read_text().endswith("# mine\n")
 
 
-def test_patroni_is_reloaded_by_signal_if_its_rest_password_is_unknown(world: World) -> None:
+def test_patroni_is_reloaded_by_signal_if_its_rest_password_is_unknown(scenario: Scenario) -> None:
     """PATRONI_REST_PASS was edited, so kbpg does not know the password in use."""
-    world.patronis = dict.fromkeys(DATABASES, "of long ago")
-    text = world.path.read_text().splitlines()
-    world.path.write_text(
+    scenario.patronis = dict.fromkeys(DATABASES, "of long ago")
+    text = scenario.path.read_text().splitlines()
+    scenario.path.write_text(
         "\n".join(s for s in text if "PATRONI_REST" not in s) + "\nPATRONI_REST_PASS=brand-new\n"
     )
-    context, _ = read_context(world.options, credentials_exist=True)
-    assert not world.run(context).apply(ALL_ROTATION_STEPS[:1]).has_failures
-    assert sorted(act for act in world.acts if "kill -HUP 1 " in act) == [
+    context, _ = read_context(scenario.options, credentials_exist=True)
+    assert not scenario.run(context).apply(ALL_ROTATION_STEPS[:1]).has_failures
+    assert sorted(act for act in scenario.acts if "kill -HUP 1 " in act) == [
         f"{n}: kill -HUP 1 patroni" for n in DATABASES
     ]
-    assert set(world.patronis.values()) == {"brand-new"}
+    assert set(scenario.patronis.values()) == {"brand-new"}
 
 
 def test_write_canary_does_not_run_while_clients_are_paused(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tried: list[set[str]] = []
 
     def begin(canary: WriteCanary) -> None:
-        tried.append(set(world.paused) if canary._proxies else set())
+        tried.append(set(scenario.paused) if canary._proxies else set())
 
     monkeypatch.setattr(WriteCanary, "start", begin)
-    assert rotate(world, "pgbouncer") == 0
-    assert rotate(world, "raft") == 0
+    assert rotate(scenario, "pgbouncer") == 0
+    assert rotate(scenario, "raft") == 0
     assert tried
     assert not any(tried)
 
 
-def test_outdated_file_does_not_overwrite_the_raft_password(world: World) -> None:
-    used = dict(world.rafts)
-    text = world.path.read_text()
-    world.path.write_text(
+def test_outdated_file_does_not_overwrite_the_raft_password(scenario: Scenario) -> None:
+    used = dict(scenario.rafts)
+    text = scenario.path.read_text()
+    scenario.path.write_text(
         "\n".join(s for s in text.splitlines() if "RAFT_PASS" not in s) + "\nRAFT_PASS=of-an-older-copy\n"
     )
-    context, _ = read_context(world.options, credentials_exist=True)
-    unmet = world.run(context).unmet_requirements([ALL[2]])
+    context, _ = read_context(scenario.options, credentials_exist=True)
+    unmet = scenario.run(context).unmet_requirements([ALL[2]])
     assert [(each.place, each.resource) for each in unmet] == [(name, "raft:password") for name in DATABASES]
     assert "remove the RAFT_PASS=… line" in unmet[0].lines[1]
-    world.path.write_text(text)
-    context, _ = read_context(world.options, credentials_exist=True)
-    assert not world.run(context).unmet_requirements([ALL[2]])
-    assert world.rafts == used
+    scenario.path.write_text(text)
+    context, _ = read_context(scenario.options, credentials_exist=True)
+    assert not scenario.run(context).unmet_requirements([ALL[2]])
+    assert scenario.rafts == used
 
 
 @pytest.mark.parametrize(("odd", "refused"), [(DATABASES[:1], ()), (DATABASES[:2], DATABASES[:2])])
-def test_a_minority_with_another_raft_password_may_be_repaired(world, odd, refused):
-    context, _ = read_context(world.options, credentials_exist=True)
+def test_a_minority_with_another_raft_password_may_be_repaired(scenario, odd, refused):
+    context, _ = read_context(scenario.options, credentials_exist=True)
     for name in odd:
-        file = world.hosts[name].files["/opt/keybuzz/patroni/secrets.yml"]
+        file = scenario.hosts[name].files["/opt/keybuzz/patroni/secrets.yml"]
         file.content = file.content.replace(context.credentials.raft_password.reveal().encode(), b"another")
-    assert [each.place for each in world.run(context).unmet_requirements([ALL[2]])] == list(refused)
+    assert [each.place for each in scenario.run(context).unmet_requirements([ALL[2]])] == list(refused)

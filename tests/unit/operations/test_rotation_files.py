@@ -10,8 +10,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from tests.fakes.clock import Clock
 from tests.unit.session.test_session import UNUSED, closed_ports, write_inventory
-from tests.worlds.clock import Clock
 
 from kbpg.credentials import rotation
 from kbpg.credentials.file import ParsedCredentialsFile, load, parse, render, write

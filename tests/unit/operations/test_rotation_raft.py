@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.rotation_scenario import Killed, Scenario, build
+from tests.fakes.small_cluster import DATABASES, PROXIES
 from tests.unit.operations.test_rotation import assert_in_force, killed_at, rotate
-from tests.worlds.rotation_world import Killed, World, build
-from tests.worlds.small_cluster import DATABASES, PROXIES
 
 from kbpg.credentials import rotation
 from kbpg.credentials.file import load
@@ -36,7 +36,7 @@ STATUS = ConsensusMember(leader=None, has_quorum=True, term=1, commit_index=1, l
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
+def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
     return build(tmp_path, monkeypatch)
 
 
@@ -95,11 +95,11 @@ def test_restart_must_leave_a_synchronous_standby(counted: list[str], any_of: bo
     assert password_rotation.would_lack_synchronous_standby(counted, "n2", any_of=any_of) is unsafe
 
 
-def test_primary_always_has_a_majority(world: World, capsys: pytest.CaptureFixture[str]) -> None:
-    before = world.path.read_text()
-    assert rotate(world, "raft") == 0
-    assert_in_force(world, before, "raft")
-    assert world.restarts == [
+def test_primary_always_has_a_majority(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
+    before = scenario.path.read_text()
+    assert rotate(scenario, "raft") == 0
+    assert_in_force(scenario, before, "raft")
+    assert scenario.restarts == [
         ("db-2", frozenset({"db-1", "db-3"})),
         ("db-1", frozenset({"db-1", "db-2"})),
         ("db-3", frozenset(DATABASES)),
@@ -110,9 +110,9 @@ def test_primary_always_has_a_majority(world: World, capsys: pytest.CaptureFixtu
     assert "automatic failover was off for " in shown
 
 
-def test_each_node_gets_its_file_just_before_its_restart(world: World) -> None:
-    rotate(world, "raft")
-    order = [act for act in world.acts if "restart" in act or "secrets.yml" in act]
+def test_each_node_gets_its_file_just_before_its_restart(scenario: Scenario) -> None:
+    rotate(scenario, "raft")
+    order = [act for act in scenario.acts if "restart" in act or "secrets.yml" in act]
     assert order == [
         "db-2: write secrets.yml",
         "db-2: restart",
@@ -128,95 +128,95 @@ def test_each_node_gets_its_file_just_before_its_restart(world: World) -> None:
     [(number, when) for number in range(ACTS) if number not in IN_THREADS for when in ("before", "after")],
     ids=lambda m: f"{m[1]}-{m[0]}",
 )
-def test_rotation_killed_at_any_step_is_resumed(world: World, moment: tuple[int, str]) -> None:
-    before = killed_at(world, moment, "raft")
-    assert len(world.side(world.leader)) >= 2
-    assert rotate(world, resume=True) == 0
-    assert_in_force(world, before, "raft")
-    assert sorted(name for name, _ in world.restarts) == sorted(DATABASES)
-    assert all(len(side) >= 2 for _, side in world.restarts)
+def test_rotation_killed_at_any_step_is_resumed(scenario: Scenario, moment: tuple[int, str]) -> None:
+    before = killed_at(scenario, moment, "raft")
+    assert len(scenario.side(scenario.leader)) >= 2
+    assert rotate(scenario, resume=True) == 0
+    assert_in_force(scenario, before, "raft")
+    assert sorted(name for name, _ in scenario.restarts) == sorted(DATABASES)
+    assert all(len(side) >= 2 for _, side in scenario.restarts)
 
 
-def test_kill_points_cover_every_step(world: World) -> None:
-    rotate(world, "raft")
-    assert len(world.acts) == ACTS, world.acts
+def test_kill_points_cover_every_step(scenario: Scenario) -> None:
+    rotate(scenario, "raft")
+    assert len(scenario.acts) == ACTS, scenario.acts
 
 
-def test_resume_follows_a_changed_primary(world: World) -> None:
-    before = world.path.read_text()
-    world.kill = (2, "after")
+def test_resume_follows_a_changed_primary(scenario: Scenario) -> None:
+    before = scenario.path.read_text()
+    scenario.kill = (2, "after")
     with pytest.raises(Killed):
-        rotate(world, "raft")
-    world.kill, world.leader = None, "db-3"
-    assert rotate(world, resume=True) == 0
-    assert_in_force(world, before, "raft")
-    assert [name for name, _ in world.restarts] == ["db-2", "db-3", "db-1"]
+        rotate(scenario, "raft")
+    scenario.kill, scenario.leader = None, "db-3"
+    assert rotate(scenario, resume=True) == 0
+    assert_in_force(scenario, before, "raft")
+    assert [name for name, _ in scenario.restarts] == ["db-2", "db-3", "db-1"]
 
 
-def test_split_without_a_majority_is_repaired_by_the_next_restart(world: World) -> None:
+def test_split_without_a_majority_is_repaired_by_the_next_restart(scenario: Scenario) -> None:
     """The primary's host is down for a while, and the old majority with it."""
-    before = world.path.read_text()
-    world.kill = (2, "after")
+    before = scenario.path.read_text()
+    scenario.kill = (2, "after")
     with pytest.raises(Killed):
-        rotate(world, "raft")
-    world.kill = None
+        rotate(scenario, "raft")
+    scenario.kill = None
     plain = raft._send_command
-    assert world.side("db-1") == {"db-1", "db-3"}
+    assert scenario.side("db-1") == {"db-1", "db-3"}
 
     def answer(reader: object, *words: object) -> object:
         if getattr(reader, "name", "") == "db-1" and ("db-3", 2) not in [
-            (n, len(s)) for n, s in world.restarts
+            (n, len(s)) for n, s in scenario.restarts
         ]:
             raise NotKnown("no answer")
         return plain(reader, *words)  # type: ignore[arg-type]
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(raft, "_send_command", answer)
-        patch.setattr(World, "side", lambda self, name: frozenset({name}))
-        world.leader = ""
+        patch.setattr(Scenario, "side", lambda self, name: frozenset({name}))
+        scenario.leader = ""
         with pytest.raises(NotConverged):
-            rotate(world, resume=True)
-    assert world.rafts["db-3"] == world.rafts["db-2"] != world.rafts["db-1"]
-    world.leader = "db-3"
-    assert rotate(world, resume=True) == 0
-    assert_in_force(world, before, "raft")
+            rotate(scenario, resume=True)
+    assert scenario.rafts["db-3"] == scenario.rafts["db-2"] != scenario.rafts["db-1"]
+    scenario.leader = "db-3"
+    assert rotate(scenario, resume=True) == 0
+    assert_in_force(scenario, before, "raft")
 
 
-def test_degraded_raft_is_refused_before_any_change(world: World) -> None:
-    world.rafts["db-3"] = "another"
+def test_degraded_raft_is_refused_before_any_change(scenario: Scenario) -> None:
+    scenario.rafts["db-3"] = "another"
     with pytest.raises(Refused) as caught:
-        rotate(world, "raft")
+        rotate(scenario, "raft")
     assert "db-3: closed the connection" in caught.value.detail
-    assert world.acts == []
-    assert not rotation.pending_file_path(world.path).exists()
+    assert scenario.acts == []
+    assert not rotation.pending_file_path(scenario.path).exists()
 
 
-def test_interrupted_rotation_of_other_passwords_finishes_first(world: World) -> None:
-    before, world.kill = world.path.read_text(), (2, "before")
+def test_interrupted_rotation_of_other_passwords_finishes_first(scenario: Scenario) -> None:
+    before, scenario.kill = scenario.path.read_text(), (2, "before")
     with pytest.raises(Killed):
-        rotate(world, "app", "rest", "raft")
-    world.kill = None
-    assert rotate(world, "app", "rest", "raft") == 0
-    assert_in_force(world, before, "app", "rest", "raft")
+        rotate(scenario, "app", "rest", "raft")
+    scenario.kill = None
+    assert rotate(scenario, "app", "rest", "raft") == 0
+    assert_in_force(scenario, before, "app", "rest", "raft")
 
 
-def test_members_are_queried_with_both_passwords_during_a_rotation(world: World) -> None:
-    world.kill = (2, "after")
+def test_members_are_queried_with_both_passwords_during_a_rotation(scenario: Scenario) -> None:
+    scenario.kill = (2, "after")
     with pytest.raises(Killed):
-        rotate(world, "raft")
+        rotate(scenario, "raft")
     context: Context
-    context, _ = read_context(world.options, credentials_exist=True)
-    assert [member_status_fact(context).fetch(world.hosts[name]).has_quorum for name in DATABASES] == [
+    context, _ = read_context(scenario.options, credentials_exist=True)
+    assert [member_status_fact(context).fetch(scenario.hosts[name]).has_quorum for name in DATABASES] == [
         True,
         False,
         True,
     ]
-    assert load(world.path, ExtraSecrets(("reporting",))) is not None
-    assert world.paused.isdisjoint(PROXIES)
+    assert load(scenario.path, ExtraSecrets(("reporting",))) is not None
+    assert scenario.paused.isdisjoint(PROXIES)
 
 
 @pytest.fixture
-def lost(world: World, monkeypatch: pytest.MonkeyPatch) -> Site:
+def lost(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Site:
     """A site whose db-2 has lost its connection."""
     plain = raft._send_command
 
@@ -226,8 +226,8 @@ def lost(world: World, monkeypatch: pytest.MonkeyPatch) -> Site:
         return plain(reader, *words)
 
     monkeypatch.setattr(raft, "_send_command", answer)
-    context, _ = read_context(world.options, credentials_exist=True)
-    return make_cluster_site(context, world.hosts, LocalHost())
+    context, _ = read_context(scenario.options, credentials_exist=True)
+    return make_cluster_site(context, scenario.hosts, LocalHost())
 
 
 def test_member_on_a_lost_host_is_unresponsive(lost: Site) -> None:
@@ -235,8 +235,8 @@ def test_member_on_a_lost_host_is_unresponsive(lost: Site) -> None:
     assert (set(seen.new), seen.silent) == ({"db-1", "db-3"}, {"db-2": "the SSH connection was lost"})
 
 
-def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Site, world: World) -> None:
-    world.rafts["db-3"] = "another"
+def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Site, scenario: Scenario) -> None:
+    scenario.rafts["db-3"] = "another"
     with pytest.raises(NotConverged, match="could not verify the new passwords") as caught:
         verify_passwords(lost, ["RAFT_PASS"])
     assert caught.value.detail == (

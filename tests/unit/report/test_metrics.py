@@ -6,8 +6,8 @@ import dataclasses
 import re
 from datetime import UTC, datetime, timedelta
 
+from tests.fakes.health_scenario import Scenario
 from tests.unit.health.test_health_findings import DAY, NOW, shows, waiting
-from tests.worlds.health_world import World
 
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.drills.measurements import DrillMeasurement
@@ -35,8 +35,8 @@ def samples(page: str) -> dict[tuple[str, str], float]:
     return found
 
 
-def page(world: World) -> dict[tuple[str, str], float]:
-    snapshot = world.snapshot()
+def page(scenario: Scenario) -> dict[tuple[str, str], float]:
+    snapshot = scenario.snapshot()
     return samples(
         render_metrics(metrics_from_diagnosis(run_checks(snapshot), snapshot, {}, finished=1.5), same)
     )
@@ -60,9 +60,9 @@ def test_secrets_are_masked() -> None:
 
 
 def test_metrics_of_a_healthy_cluster() -> None:
-    world = World()
+    scenario = Scenario()
     drilled = DrillMeasurement("leader-power-cut", 21.5, 0, "2026-12-01T00:00:00Z", 1)
-    snapshot = world.snapshot()
+    snapshot = scenario.snapshot()
     snapshot.inventory = snapshot.inventory.model_copy(update={"monitoring": Monitoring(check_every=120)})
     metrics = metrics_from_diagnosis(
         run_checks(snapshot), snapshot, {"leader-power-cut": drilled}, finished=1797636138.0
@@ -81,30 +81,30 @@ def test_metrics_of_a_healthy_cluster() -> None:
 
 
 def test_the_newest_backup_is_that_of_the_repository_that_is_behind() -> None:
-    world, fact = World(), BackupStateFact("/opt/keybuzz")
-    seen = world.get("db-1", fact)
+    scenario, fact = Scenario(), BackupStateFact("/opt/keybuzz")
+    seen = scenario.get("db-1", fact)
     (good,) = seen.own_stanza.backups
     older, oldest = (
         dataclasses.replace(good, repository=2, ended=good.ended - timedelta(days=n)) for n in (3, 4)
     )
     stanza = dataclasses.replace(seen.own_stanza, backups=(oldest, older, good))
-    world.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
-    assert abs(page(world)["kbpg_backup_newest_seconds", ""] - older.ended.timestamp()) < 1
+    scenario.say("db-1", fact, dataclasses.replace(seen, stanzas=(stanza,)))
+    assert abs(page(scenario)["kbpg_backup_newest_seconds", ""] - older.ended.timestamp()) < 1
 
 
 def test_certificate_expiry_is_exported() -> None:
-    world = World()
-    shows(world, "db-1", NOW + 10 * DAY)
-    assert page(world)["kbpg_certificate_expires_seconds", 'name="db-1"'] == (NOW + 10 * DAY).timestamp()
+    scenario = Scenario()
+    shows(scenario, "db-1", NOW + 10 * DAY)
+    assert page(scenario)["kbpg_certificate_expires_seconds", 'name="db-1"'] == (NOW + 10 * DAY).timestamp()
 
 
 def test_finding_labels_stay_stable_while_details_change() -> None:
     """An alert fires only after its labels have been stable for some time."""
-    world = World()
-    waiting(world)
-    first, before = page(world), world.diagnose().findings
-    pooler = world.get("proxy-1", world.ask.pooler)
+    scenario = Scenario()
+    waiting(scenario)
+    first, before = page(scenario), scenario.diagnose().findings
+    pooler = scenario.get("proxy-1", scenario.ask.pooler)
     pools = tuple({**row, "cl_waiting": 8, "maxwait": 33} for row in pooler.pools)
-    world.change("proxy-1", world.ask.pooler, pools=pools)
-    assert world.diagnose().findings != before
-    assert page(world) == first
+    scenario.change("proxy-1", scenario.ask.pooler, pools=pools)
+    assert scenario.diagnose().findings != before
+    assert page(scenario) == first

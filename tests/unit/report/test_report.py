@@ -10,7 +10,7 @@ from typing import Any
 from xml.etree import ElementTree as Tree
 
 import pytest
-from tests.worlds.validation_world import document, pretended, world
+from tests.fakes.validation_scenario import document, pretended, scenario
 
 from kbpg.credentials.model import all_secrets
 from kbpg.drills.measurements import DrillMeasurement
@@ -38,7 +38,7 @@ def healthy() -> Document:
 
 @pytest.fixture(scope="module")
 def broken() -> Document:
-    cluster = world()
+    cluster = scenario()
     cluster.stop("db-3", "patroni")
     cluster.off("proxy-2")
     return document(cluster)
@@ -213,7 +213,7 @@ def test_page_is_self_contained(healthy: Document) -> None:
 
 
 def test_no_secret_is_in_any_file(tmp_path: Path) -> None:
-    cluster = world()
+    cluster = scenario()
     secrets = [secret.reveal() for secret in all_secrets(cluster.context.credentials)]
     # Possible sources of a secret: a log line, a response, an error reason
     cluster.stop("db-3", "patroni", "restarting")

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.validation_world import document, world
+from tests.fakes.validation_scenario import document, scenario
 
 from kbpg.report.acceptance import render_html
 
@@ -69,7 +69,7 @@ def browse(profile: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 @pytest.fixture(scope="module")
 def pages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     """Return the page of a healthy cluster and that of a broken one."""
-    broken = world()
+    broken = scenario()
     broken.stop("db-3", "patroni")
     broken.off("proxy-2")
     return {"healthy": render_html(document()), "broken": render_html(document(broken))}

@@ -9,8 +9,7 @@ from typing import Any
 from xml.etree import ElementTree as Tree
 
 import pytest
-from tests.unit.report.test_report import HOSTILE, Page
-from tests.worlds.drill_document import (
+from tests.fakes.drill_document import (
     broken,
     crash,
     document,
@@ -22,6 +21,7 @@ from tests.worlds.drill_document import (
     several,
     switchover,
 )
+from tests.unit.report.test_report import HOSTILE, Page
 
 from kbpg.report.acceptance import render_drill_junit
 from kbpg.report.drill import (

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.drill_document import document, idle, nothing, sequence, several
 from tests.unit.report.test_report_browser import (
     DARK,
     PHONE,
@@ -17,7 +18,6 @@ from tests.unit.report.test_report_browser import (
     pixels,
     pytestmark,  # noqa: F401 - it marks and skips these tests too
 )
-from tests.worlds.drill_document import document, idle, nothing, sequence, several
 
 from kbpg.report.drill import render_html
 

@@ -7,7 +7,7 @@ from itertools import combinations
 from typing import Any
 
 import pytest
-from tests.worlds.drill_document import (
+from tests.fakes.drill_document import (
     broken,
     crash,
     drill,

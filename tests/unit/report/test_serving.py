@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable
 
 import pytest
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.errors import KbpgError, UsageError
 from kbpg.report.http_server import serve_page

@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.cli.test_status_screen import GONE
 from tests.unit.report.test_report_browser import (
     DARK,
@@ -19,7 +20,6 @@ from tests.unit.report.test_report_browser import (
     measure,
     pytestmark,  # noqa: F401 - it marks and skips these tests too
 )
-from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.report.http_server import serve_page
 from kbpg.report.status import render_html

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.worlds.health_world import World
+from tests.fakes.health_scenario import Scenario
 
 from kbpg.credentials import scram
 from kbpg.engine.facts import Facts, NotKnown
@@ -23,111 +23,111 @@ from kbpg.secret import Secret
 from kbpg.services.data_directory import DataFact
 from kbpg.services.sql_facts import RowsFact
 
-Break = Callable[[World], None]
+Break = Callable[[Scenario], None]
 MOUNT = "/opt/keybuzz/postgres/data"
 
 
-def doubts(world: World, host: str = "db-2", rules: Any = ()) -> list[str]:
-    facts: Facts = world.snapshot().facts
-    proof = AdoptionCheck(world.context, facts)
+def doubts(scenario: Scenario, host: str = "db-2", rules: Any = ()) -> list[str]:
+    facts: Facts = scenario.snapshot().facts
+    proof = AdoptionCheck(scenario.context, facts)
     hba = next(f for f in proof.required_facts() if isinstance(f, RowsFact) and f.name == "pg_hba.conf rules")
     if rules:
-        for name in world.context.db_names:
-            world.answers[name][hba.key] = rules
-        proof = AdoptionCheck(world.context, world.snapshot().facts)
+        for name in scenario.context.db_names:
+            scenario.answers[name][hba.key] = rules
+        proof = AdoptionCheck(scenario.context, scenario.snapshot().facts)
     return proof.find_obstacles(host)
 
 
-def where(world: World) -> RowsFact:
+def where(scenario: Scenario) -> RowsFact:
     """Return the query for PostgreSQL's data directory."""
-    facts = AdoptionCheck(world.context, world.snapshot().facts).required_facts()
+    facts = AdoptionCheck(scenario.context, scenario.snapshot().facts).required_facts()
     return next(f for f in facts if isinstance(f, RowsFact) and f.name == "data directory")
 
 
-def unowned() -> World:
-    world = World()
-    world.nobodys()
-    return world
+def unowned() -> Scenario:
+    scenario = Scenario()
+    scenario.nobodys()
+    return scenario
 
 
 def test_matching_cluster_has_no_obstacles() -> None:
-    world = unowned()
-    assert [doubts(world, host) for host in world.context.db_names] == [[], [], []]
+    scenario = unowned()
+    assert [doubts(scenario, host) for host in scenario.context.db_names] == [[], [], []]
 
 
 # --- one host ------------------------------------------------------------------------------------------
 
 
-def other_system(world: World) -> None:
-    world.change("db-2", DataFact(MOUNT), system_identifier="999")
+def other_system(scenario: Scenario) -> None:
+    scenario.change("db-2", DataFact(MOUNT), system_identifier="999")
 
 
-def other_owner(world: World) -> None:
-    world.say("db-2", DataDirectoryFact(f"{MOUNT}/pgdata", 999), DataDirectory("70:70", 0o700, ""))
+def other_owner(scenario: Scenario) -> None:
+    scenario.say("db-2", DataDirectoryFact(f"{MOUNT}/pgdata", 999), DataDirectory("70:70", 0o700, ""))
 
 
-def other_name(world: World) -> None:
-    world.change("db-2", world.ask.node, name="pg2")
+def other_name(scenario: Scenario) -> None:
+    scenario.change("db-2", scenario.ask.node, name="pg2")
 
 
-def other_scope(world: World) -> None:
-    world.change("db-2", world.ask.node, scope="batman")
+def other_scope(scenario: Scenario) -> None:
+    scenario.change("db-2", scenario.ask.node, scope="batman")
 
 
-def other_container(world: World) -> None:
-    world.say("db-2", world.containers("db-2"), {})
+def other_container(scenario: Scenario) -> None:
+    scenario.say("db-2", scenario.containers("db-2"), {})
 
 
-def other_mount(world: World) -> None:
-    world.container("db-2", "patroni")["HostConfig"]["Binds"] = ["/srv/pg:/var/lib/postgresql/data"]
+def other_mount(scenario: Scenario) -> None:
+    scenario.container("db-2", "patroni")["HostConfig"]["Binds"] = ["/srv/pg:/var/lib/postgresql/data"]
 
 
-def old_copy(world: World) -> None:
+def old_copy(scenario: Scenario) -> None:
     """The same cluster runs from another directory of the mount."""
-    fact = where(world)
-    world.say("db-2", fact, (("/var/lib/postgresql/data/main",),))
+    fact = where(scenario)
+    scenario.say("db-2", fact, (("/var/lib/postgresql/data/main",),))
 
 
-def old_log(world: World) -> None:
+def old_log(scenario: Scenario) -> None:
     """Raft uses another directory, and the expected one is not empty."""
-    binds = world.container("db-2", "patroni")["HostConfig"]["Binds"]
+    binds = scenario.container("db-2", "patroni")["HostConfig"]["Binds"]
     binds[:] = [bind for bind in binds if "raft" not in bind]
 
 
-def bridged(world: World) -> None:
-    world.container("db-2", "patroni")["HostConfig"]["NetworkMode"] = "bridge"
+def bridged(scenario: Scenario) -> None:
+    scenario.container("db-2", "patroni")["HostConfig"]["NetworkMode"] = "bridge"
 
 
 # --- the cluster ---------------------------------------------------------------------------------------
 
 
-def away(world: World) -> None:
-    world.lost("db-3")
+def away(scenario: Scenario) -> None:
+    scenario.lost("db-3")
 
 
-def other_raft_password(world: World) -> None:
-    world.silence("db-3", world.ask.member, "Raft on port 7000 uses another password")
+def other_raft_password(scenario: Scenario) -> None:
+    scenario.silence("db-3", scenario.ask.member, "Raft on port 7000 uses another password")
 
 
-def other_member(world: World) -> None:
-    status = world.get("db-1", world.ask.member)
-    world.change("db-1", world.ask.member, partners={**status.partners, "192.0.2.99:7000": True})
+def other_member(scenario: Scenario) -> None:
+    status = scenario.get("db-1", scenario.ask.member)
+    scenario.change("db-1", scenario.ask.member, partners={**status.partners, "192.0.2.99:7000": True})
 
 
-def other_superuser_password(world: World) -> None:
-    world.silence("db-1", world.ask.roles, "port 5432: password authentication failed")
+def other_superuser_password(scenario: Scenario) -> None:
+    scenario.silence("db-1", scenario.ask.roles, "port 5432: password authentication failed")
 
 
-def other_app_password(world: World) -> None:
-    world.role("kb_app", verifier=scram.make_verifier(Secret("another-password")))
+def other_app_password(scenario: Scenario) -> None:
+    scenario.role("kb_app", verifier=scram.make_verifier(Secret("another-password")))
 
 
-def md5(world: World) -> None:
-    world.role("replicator", verifier="md5" + "0" * 32)
+def md5(scenario: Scenario) -> None:
+    scenario.role("replicator", verifier="md5" + "0" * 32)
 
 
-def leaderless(world: World) -> None:
-    world.change("db-1", world.ask.node, role="replica")
+def leaderless(scenario: Scenario) -> None:
+    scenario.change("db-1", scenario.ask.node, role="replica")
 
 
 @pytest.mark.parametrize(
@@ -152,17 +152,17 @@ def leaderless(world: World) -> None:
     ],
 )  # fmt: skip
 def test_each_obstacle_is_reported(damage: Break, said: str) -> None:
-    world = unowned()
-    damage(world)
-    found = doubts(world)
+    scenario = unowned()
+    damage(scenario)
+    found = doubts(scenario)
     assert len(found) == 1, found
     assert said in found[0]
 
 
 def test_unreadable_data_directory_is_an_obstacle() -> None:
-    world = unowned()
-    world.answers["db-2"][DataFact(MOUNT).key] = NotKnown("cannot be read")
-    assert "cannot be read" in doubts(world)[0]
+    scenario = unowned()
+    scenario.answers["db-2"][DataFact(MOUNT).key] = NotKnown("cannot be read")
+    assert "cannot be read" in doubts(scenario)[0]
 
 
 # --- pg_hba.conf ---------------------------------------------------------------------------------------
@@ -189,15 +189,15 @@ def test_hba_rules_that_allow_a_replication_login(rules: list[Any], allowed: boo
 
 
 def test_other_replication_user_requires_an_hba_line_for_kbpg() -> None:
-    world = unowned()
-    leader = world.get("db-1", world.ask.node)
+    scenario = unowned()
+    leader = scenario.get("db-1", scenario.ask.node)
     others = tuple(dataclasses.replace(each, user="repl") for each in leader.replicas)
-    world.change("db-1", world.ask.node, replicas=others)
+    scenario.change("db-1", scenario.ask.node, replicas=others)
     assert (
         "pg_hba.conf on db-1 needs a line such as `host replication replicator"
-        in doubts(world, rules=[WIDE])[0]
+        in doubts(scenario, rules=[WIDE])[0]
     )
-    assert doubts(world, rules=[REPLICATION]) == []
+    assert doubts(scenario, rules=[REPLICATION]) == []
 
 
 # --- mounts --------------------------------------------------------------------------------------------

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from tests.worlds.certificates import placeholders
-from tests.worlds.fake_docker import with_docker
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, context, knowing, site
+from tests.fakes.certificates import placeholders
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, context, knowing, site
 
 from kbpg.engine.compare import compare
 from kbpg.engine.model import CLUSTER, Impact, Placed, Status

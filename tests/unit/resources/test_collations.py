@@ -4,7 +4,7 @@ import json
 from dataclasses import replace
 
 import pytest
-from tests.worlds.small_cluster import context, site
+from tests.fakes.small_cluster import context, site
 
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Impact

@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_docker import docker, image, with_docker
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CREDENTIALS, context
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_docker import docker, image, with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CREDENTIALS, context
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.inventory.rules import DEFAULT_MEMORY_LIMIT, haproxy_memory_limit, pgbouncer_memory_limit
 from kbpg.resources.container import (

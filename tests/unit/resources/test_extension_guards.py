@@ -4,7 +4,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from tests.worlds.small_cluster import context, site
+from tests.fakes.small_cluster import context, site
 
 from kbpg.errors import Refused
 from kbpg.resources import extensions

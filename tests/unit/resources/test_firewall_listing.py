@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.worlds import hostile
+from tests.fakes import hostile
 
 from kbpg.engine.facts import NotKnown
 from kbpg.hosts.host import Output

@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
+from tests.fakes.small_cluster import context
+from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.resources.test_firewall_listing import GUARDED, listed
-from tests.worlds.small_cluster import context
-from tests.worlds.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import ABSENT, Change, Site
@@ -23,7 +23,7 @@ from kbpg.engine.run import Run
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
-from kbpg.operations.removal import remove_firewall
+from kbpg.operations.uninstall import remove_firewall
 from kbpg.resources import firewall
 from kbpg.resources.firewall import (
     FirewallRules,
@@ -65,7 +65,7 @@ exec /bin/sleep "$@"
 
 
 @dataclass(frozen=True)
-class World:
+class Scenario:
     directory: Path
     guard: str
 
@@ -92,110 +92,112 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> World:
+def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
     for name, text in (("nft", NFT), ("sleep", SLEEP)):
         program = tmp_path / name
         program.write_text(text)
         program.chmod(0o755)
-    found = World(tmp_path, str(tmp_path / "guard"))
+    found = Scenario(tmp_path, str(tmp_path / "guard"))
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setattr(firewall, "GUARD_FILE_PREFIX", found.guard)
     return found
 
 
-def test_rules_are_checked_loaded_and_confirmed_and_no_guard_is_left(world: World) -> None:
-    load_rules(world.site(), b"the rules\n")
-    assert world.table == "the rules\n"
-    assert world.calls == ["-c -f -", "-f -"]
-    assert world.guards == []
+def test_rules_are_checked_loaded_and_confirmed_and_no_guard_is_left(scenario: Scenario) -> None:
+    load_rules(scenario.site(), b"the rules\n")
+    assert scenario.table == "the rules\n"
+    assert scenario.calls == ["-c -f -", "-f -"]
+    assert scenario.guards == []
 
 
-def test_invalid_rules_are_not_loaded_and_the_nft_error_is_reported(world: World) -> None:
-    (world.directory / "table").write_text("before")
+def test_invalid_rules_are_not_loaded_and_the_nft_error_is_reported(scenario: Scenario) -> None:
+    (scenario.directory / "table").write_text("before")
     with pytest.raises(CommandFailed) as caught:
-        load_rules(world.site(), b"nonsense\n")
+        load_rules(scenario.site(), b"nonsense\n")
     assert "syntax error" in "\n".join(caught.value.lines())
-    assert (world.table, world.guards, world.calls) == ("before", [], ["-c -f -"])
+    assert (scenario.table, scenario.guards, scenario.calls) == ("before", [], ["-c -f -"])
 
 
-def test_previous_rules_stay_if_the_kernel_rejects_the_new_ones(world: World) -> None:
-    (world.directory / "table").write_text("before")
-    (world.directory / "broken").touch()
+def test_previous_rules_stay_if_the_kernel_rejects_the_new_ones(scenario: Scenario) -> None:
+    (scenario.directory / "table").write_text("before")
+    (scenario.directory / "broken").touch()
     with pytest.raises(CommandFailed) as caught:
-        load_rules(world.site(), b"the rules\n")
+        load_rules(scenario.site(), b"the rules\n")
     assert "Operation not supported" in "\n".join(caught.value.lines())
-    assert (world.table, world.guards) == ("before", [])
+    assert (scenario.table, scenario.guards) == ("before", [])
 
 
-def test_unconfirmed_rules_are_removed_by_the_guard(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    os.mkfifo(world.directory / "taken")
-    os.mkfifo(world.directory / "time-is-up")
-    site = world.site()
+def test_unconfirmed_rules_are_removed_by_the_guard(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    os.mkfifo(scenario.directory / "taken")
+    os.mkfifo(scenario.directory / "time-is-up")
+    site = scenario.site()
     original = LocalHost.run
 
     def cut_off(self: LocalHost, argv: list[str], **more: object) -> Output:
         if argv[2] == firewall._CONFIRM_SCRIPT:
-            (world.directory / "time-is-up").write_text("")
+            (scenario.directory / "time-is-up").write_text("")
             # Reading ends when the guard has removed the table
-            (world.directory / "taken").read_text()
+            (scenario.directory / "taken").read_text()
         return original(self, argv, **more)  # type: ignore[arg-type]
 
     monkeypatch.setattr(LocalHost, "run", cut_off)
     with pytest.raises(NotConverged, match="the host removed the new firewall rules"):
         load_rules(site, b"the rules\n")
-    assert (world.table, world.guards) == (None, [])
+    assert (scenario.table, scenario.guards) == (None, [])
 
 
 @pytest.mark.parametrize("shell", [each for each in ("dash", "bash", "sh") if shutil.which(each)])
-def test_confirmation_terminates_all_guard_processes(world: World, shell: str) -> None:
+def test_confirmation_terminates_all_guard_processes(scenario: Scenario, shell: str) -> None:
     argv = ["sh", "-c", "sleep 60; true"]
     with subprocess.Popen(argv, start_new_session=True, stdout=subprocess.PIPE) as guard:
-        (world.directory / "guard.1").write_text(f"{guard.pid}\n")
-        LocalHost().run([shell, "-c", firewall._CONFIRM_SCRIPT, "kbpg-firewall", f"{world.guard}.1"])
+        (scenario.directory / "guard.1").write_text(f"{guard.pid}\n")
+        LocalHost().run([shell, "-c", firewall._CONFIRM_SCRIPT, "kbpg-firewall", f"{scenario.guard}.1"])
         # Standard output ends with the last process that has it
         assert guard.communicate(timeout=HANG_TIMEOUT) == (b"", None)
-    assert world.guards == []
+    assert scenario.guards == []
 
 
-def test_guard_of_an_earlier_run_is_cancelled(world: World) -> None:
-    (world.directory / "guard.dead").write_text("1\n")
-    (world.directory / "table").write_text("before")
-    (world.directory / "listing").write_text(json.dumps(listed()))
-    assert world.asked().unconfirmed
-    load_rules(world.site(), b"the rules\n")
-    assert world.guards == []
-    assert not world.asked().unconfirmed
+def test_guard_of_an_earlier_run_is_cancelled(scenario: Scenario) -> None:
+    (scenario.directory / "guard.dead").write_text("1\n")
+    (scenario.directory / "table").write_text("before")
+    (scenario.directory / "listing").write_text(json.dumps(listed()))
+    assert scenario.asked().unconfirmed
+    load_rules(scenario.site(), b"the rules\n")
+    assert scenario.guards == []
+    assert not scenario.asked().unconfirmed
 
 
 @pytest.mark.parametrize("before", [None, "table inet kbpg {\n}\n"])
-def test_undo_restores_the_previous_rules(world: World, before: str | None) -> None:
+def test_undo_restores_the_previous_rules(scenario: Scenario, before: str | None) -> None:
     if before:
-        (world.directory / "table").write_text(before)
-    rules, site = FirewallRules(GUARDED, b"the rules\n"), world.site()
+        (scenario.directory / "table").write_text(before)
+    rules, site = FirewallRules(GUARDED, b"the rules\n"), scenario.site()
     change = Change(ABSENT, {"rules": "new"})
     undo = rules.prepare_undo(site, change)
     rules.fix(site, change)
     assert undo is not None
     undo(site)
     anew = f"add table inet kbpg\ndelete table inet kbpg\n{before}"
-    assert world.table == (anew if before else None)
+    assert scenario.table == (anew if before else None)
 
 
 # --- queries -----------------------------------------------------------------------------------------
 
 
-def test_rules_fact_reports_each_host_state(world: World) -> None:
-    assert world.asked() == LoadedRules()
-    (world.directory / "table").touch()
-    (world.directory / "listing").write_text(json.dumps(listed()))
-    assert world.asked() == LoadedRules(firewall.expected_rule_lines(GUARDED))
-    (world.directory / "table").write_text("table inet kbpg {\n\tflags dormant\n")
-    assert world.asked().lines == ("table dormant", *firewall.expected_rule_lines(GUARDED))
-    (world.directory / "silent").touch()
-    assert world.asked().error.endswith("Operation not permitted")
-    (world.directory / "nft").rename(world.directory / "other")
+def test_rules_fact_reports_each_host_state(scenario: Scenario) -> None:
+    assert scenario.asked() == LoadedRules()
+    (scenario.directory / "table").touch()
+    (scenario.directory / "listing").write_text(json.dumps(listed()))
+    assert scenario.asked() == LoadedRules(firewall.expected_rule_lines(GUARDED))
+    (scenario.directory / "table").write_text("table inet kbpg {\n\tflags dormant\n")
+    assert scenario.asked().lines == ("table dormant", *firewall.expected_rule_lines(GUARDED))
+    (scenario.directory / "silent").touch()
+    assert scenario.asked().error.endswith("Operation not permitted")
+    (scenario.directory / "nft").rename(scenario.directory / "other")
     if not any(Path(directory, "nft").exists() for directory in os.environ["PATH"].split(":")):
-        assert world.asked() == LoadedRules(nft=False)
+        assert scenario.asked() == LoadedRules(nft=False)
 
 
 def knowing(**answers: object) -> Facts:
@@ -259,23 +261,23 @@ def test_unreadable_rules_are_unknown_unless_the_firewall_is_off() -> None:
     ]
 
 
-def test_removal_deletes_rules_and_guards(world: World) -> None:
-    (world.directory / "table").touch()
-    (world.directory / "guard.dead").touch()
-    FirewallRules().fix(world.site(), Change({"rules": "1"}, ABSENT))
-    assert (world.table, world.guards) == (None, [])
+def test_removal_deletes_rules_and_guards(scenario: Scenario) -> None:
+    (scenario.directory / "table").touch()
+    (scenario.directory / "guard.dead").touch()
+    FirewallRules().fix(scenario.site(), Change({"rules": "1"}, ABSENT))
+    assert (scenario.table, scenario.guards) == (None, [])
 
 
-def test_destroy_removes_rules_and_unit(world: World) -> None:
-    unit = world.directory / "kbpg-firewall.service"
+def test_destroy_removes_rules_and_unit(scenario: Scenario) -> None:
+    unit = scenario.directory / "kbpg-firewall.service"
     unit.touch()
-    (world.directory / "table").touch()
-    (world.directory / "systemctl").write_text("#!/bin/sh\nexit 0\n")
-    (world.directory / "systemctl").chmod(0o755)
-    assert remove_firewall(LocalHost(), unit=str(unit), guard=world.guard)
+    (scenario.directory / "table").touch()
+    (scenario.directory / "systemctl").write_text("#!/bin/sh\nexit 0\n")
+    (scenario.directory / "systemctl").chmod(0o755)
+    assert remove_firewall(LocalHost(), unit=str(unit), guard=scenario.guard)
     assert not unit.exists()
-    assert world.table is None
-    assert not remove_firewall(LocalHost(), unit=str(unit), guard=world.guard)
+    assert scenario.table is None
+    assert not remove_firewall(LocalHost(), unit=str(unit), guard=scenario.guard)
 
 
 # --- the unit ----------------------------------------------------------------------------------------
@@ -317,10 +319,10 @@ def test_drift_of_the_unit(found: UnitState, lines: list[str]) -> None:
     assert (gone.have(facts) is ABSENT) == (found.text is None)
 
 
-def test_unit_is_removed_without_systemd(world: World) -> None:
-    path = world.directory / "unit"
+def test_unit_is_removed_without_systemd(scenario: Scenario) -> None:
+    path = scenario.directory / "unit"
     path.touch()
-    script = firewall.REMOVE_UNIT_SCRIPT.replace("/run/systemd/system", str(world.directory / "nothing"))
+    script = firewall.REMOVE_UNIT_SCRIPT.replace("/run/systemd/system", str(scenario.directory / "nothing"))
     LocalHost().run(["sh", "-c", script, "kbpg-firewall", str(path), "kbpg-firewall.service"])
     assert not path.exists()
 

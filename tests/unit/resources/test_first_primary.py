@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.worlds.small_cluster import DATABASES, context, hosts, knowing, looking
+from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, looking
 
 from kbpg.errors import Refused
 from kbpg.resources import first_primary

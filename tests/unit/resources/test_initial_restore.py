@@ -3,8 +3,8 @@
 import json
 
 import pytest
-from tests.worlds.fake_host import FakeFile, FakeHost
-from tests.worlds.small_cluster import context, knowing, site
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.small_cluster import context, knowing, site
 
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.resources.initial_restore import NoInterruptedRestore, RestoredData, source_config_directory

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import pytest
-from tests.worlds.fake_host import FakeFile, FakeHost
-from tests.worlds.small_cluster import PROXIES, context, knowing, site
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.small_cluster import PROXIES, context, knowing, site
 
 from kbpg.cluster.pooler_pause import clear_leftover_pauses
 from kbpg.engine.compare import compare

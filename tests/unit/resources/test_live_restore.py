@@ -11,10 +11,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
-from tests.worlds.fake_docker import SYSTEM, with_docker
-from tests.worlds.fake_host import FakeFile, FakeHost
-from tests.worlds.small_cluster import context, stage, step
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_docker import SYSTEM, with_docker
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.small_cluster import context, stage, step
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.model import Impact, Site, Status
 from kbpg.engine.run import Run
@@ -29,7 +29,7 @@ PATH, NOTE = "/etc/docker/daemon.json", "/opt/kbpg/live-restore.json"
 OURS = b'{\r\n  "log-driver": "journald",\r\n  "default-ulimits": {"nofile": {"Name": "nofile", "Hard": 9}}\r\n}\r\n'
 
 
-class World:
+class Scenario:
     """A host whose Docker daemon keeps its settings in memory, and rereads its file on a reload."""
 
     def __init__(
@@ -85,84 +85,84 @@ class World:
 
 @pytest.mark.parametrize("content", [None, b"", OURS, b'{"live-restore": false, "mtu": 1400}', b"{}"])
 def test_setting_is_merged_into_daemon_json_and_reverted(content: bytes | None) -> None:
-    world = World(content)
-    status, impact, lines = world.run(plan=True)
+    scenario = Scenario(content)
+    status, impact, lines = scenario.run(plan=True)
     assert (status, impact) == (Status.DIFFERS, Impact.NONE)
     assert "without a restart" in lines[0]
-    assert world.run()[0] is Status.CHANGED
-    assert world.live
+    assert scenario.run()[0] is Status.CHANGED
+    assert scenario.live
     assert {**json.loads(content or b"{}"), "live-restore": True} == json.loads(
-        world.host.files[PATH].content
+        scenario.host.files[PATH].content
     )
-    assert world.host.files[PATH].mode == (0o644 if content is None else 0o640)
-    assert world.run()[0] is Status.OK
+    assert scenario.host.files[PATH].mode == (0o644 if content is None else 0o640)
+    assert scenario.run()[0] is Status.OK
 
-    assert revert_live_restore(world.site, NOTE)
-    assert not world.live, "a restart of Docker would leave the host's other containers stopped"
-    assert (world.host.files[PATH].content if PATH in world.host.files else None) == (content or None)
-    assert NOTE not in world.host.files
-    assert not revert_live_restore(world.site, NOTE)
+    assert revert_live_restore(scenario.site, NOTE)
+    assert not scenario.live, "a restart of Docker would leave the host's other containers stopped"
+    assert (scenario.host.files[PATH].content if PATH in scenario.host.files else None) == (content or None)
+    assert NOTE not in scenario.host.files
+    assert not revert_live_restore(scenario.site, NOTE)
 
 
 def test_revert_keeps_settings_added_by_others() -> None:
-    world = World(None)
-    world.run()
-    world.host.files[PATH].content = b'{"live-restore": true, "mtu": 1400}'
-    assert revert_live_restore(world.site, NOTE)
-    assert world.host.files[PATH].content == b'{"mtu": 1400}'
+    scenario = Scenario(None)
+    scenario.run()
+    scenario.host.files[PATH].content = b'{"live-restore": true, "mtu": 1400}'
+    assert revert_live_restore(scenario.site, NOTE)
+    assert scenario.host.files[PATH].content == b'{"mtu": 1400}'
 
 
 def test_revert_fails_and_can_be_repeated_if_docker_does_not_reload():
-    world = World(None)
-    world.run()
-    world.obeys = False
+    scenario = Scenario(None)
+    scenario.run()
+    scenario.obeys = False
     with pytest.raises(HostError, match="did not turn off live-restore"):
-        revert_live_restore(world.site, NOTE)
-    assert json.loads(world.host.files[PATH].content) == {"live-restore": True}
-    world.obeys = True
-    assert revert_live_restore(world.site, NOTE)
-    assert not world.live
+        revert_live_restore(scenario.site, NOTE)
+    assert json.loads(scenario.host.files[PATH].content) == {"live-restore": True}
+    scenario.obeys = True
+    assert revert_live_restore(scenario.site, NOTE)
+    assert not scenario.live
 
 
 def test_revert_keeps_a_preexisting_setting() -> None:
-    world = World(b'{"live-restore": true}')
-    assert world.run()[0] is Status.CHANGED, "the file has it, the daemon has not read it"
-    assert revert_live_restore(world.site, NOTE)
-    assert world.live
-    assert world.host.files[PATH].content == b'{"live-restore": true}'
+    scenario = Scenario(b'{"live-restore": true}')
+    assert scenario.run()[0] is Status.CHANGED, "the file has it, the daemon has not read it"
+    assert revert_live_restore(scenario.site, NOTE)
+    assert scenario.live
+    assert scenario.host.files[PATH].content == b'{"live-restore": true}'
 
 
 def test_host_with_live_restore_is_unchanged() -> None:
-    for world in (World(b'{"live-restore": true}'), World(None, "--live-restore")):
-        world.live = True
-        assert world.run()[0] is Status.OK
-        assert world.host.journal == []
-        assert not revert_live_restore(world.site, NOTE)
+    for scenario in (Scenario(b'{"live-restore": true}'), Scenario(None, "--live-restore")):
+        scenario.live = True
+        assert scenario.run()[0] is Status.OK
+        assert scenario.host.journal == []
+        assert not revert_live_restore(scenario.site, NOTE)
 
 
 @pytest.mark.parametrize(
-    ("world", "note"),
+    ("scenario", "note"),
     [
-        (World(OURS, swarm=True), "Docker is in swarm mode"),
-        (World(OURS, "--live-restore=false"), "Docker's command line has --live-restore=false"),
-        (World(b'{\n  # ours\n  "icc": true\n}'), f"{PATH}, line 2: JSON does not allow comments"),
-        (World(b"\xef\xbb\xbf{}", version="20.10.24"), f"{PATH} begins with a byte order mark"),
+        (Scenario(OURS, swarm=True), "Docker is in swarm mode"),
+        (Scenario(OURS, "--live-restore=false"), "Docker's command line has --live-restore=false"),
+        (Scenario(b'{\n  # ours\n  "icc": true\n}'), f"{PATH}, line 2: JSON does not allow comments"),
+        (Scenario(b"\xef\xbb\xbf{}", version="20.10.24"), f"{PATH} begins with a byte order mark"),
     ],
 )
-def test_unsupported_daemon_gets_a_note_and_no_change(world: World, note: str) -> None:
-    status, _, lines = world.run()
+def test_unsupported_daemon_gets_a_note_and_no_change(scenario: Scenario, note: str) -> None:
+    status, _, lines = scenario.run()
     assert status is Status.OK
     assert lines[0].startswith(note)
-    assert world.host.journal == []
+    assert scenario.host.journal == []
 
 
 @pytest.mark.parametrize("content", [None, OURS])
 def test_file_is_restored_if_the_daemon_does_not_load_it(content: bytes | None) -> None:
-    world = World(content)
-    world.obeys = False
+    scenario = Scenario(content)
+    scenario.obeys = False
     with pytest.raises(NotConverged, match="the file was restored"):
-        LiveRestore(NOTE).fix(world.site, None)  # type: ignore[arg-type]
-    assert (world.host.files[PATH].content if PATH in world.host.files else None) == content
+        LiveRestore(NOTE).fix(scenario.site, None)  # type: ignore[arg-type]
+    assert (scenario.host.files[PATH].content if PATH in scenario.host.files else None) == content
 
 
 def test_config_file_and_options_are_read_from_the_command_line() -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context, knowing, site
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context, knowing, site
 
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.facts import NotKnown

@@ -1,7 +1,7 @@
 """Which parameters are corrected in a degraded cluster, and which log lines show a failed start."""
 
 import pytest
-from tests.worlds.small_cluster import context, looking
+from tests.fakes.small_cluster import context, looking
 
 from kbpg.cluster.startup import FailedStartsFact
 from kbpg.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact

@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from tests.worlds.certificates import placeholders
+from tests.fakes.certificates import placeholders
 
 from kbpg.credentials.model import generate
 from kbpg.engine.compare import compare

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from tests.worlds.small_cluster import context, knowing
+from tests.fakes.small_cluster import context, knowing
 
 from kbpg.engine.context import Context
 from kbpg.hosts.host import Output

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pytest
-from tests.worlds.fake_docker import with_docker
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, context, looking
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, context, looking
 
 from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.facts import NotKnown

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tests.worlds.fake_docker import with_docker
-from tests.worlds.fake_host import FakeFile, FakeHost
-from tests.worlds.small_cluster import DATABASES, context, stage, step
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.small_cluster import DATABASES, context, stage, step
 
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Status

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_docker import SYSTEM, image, with_docker
-from tests.worlds.fake_host import FakeFile, FakeHost
-from tests.worlds.shell_answers import answers_of
-from tests.worlds.small_cluster import context, knowing, site, stage, step
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_docker import SYSTEM, image, with_docker
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.shell_answers import answers_of
+from tests.fakes.small_cluster import context, knowing, site, stage, step
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.gather import make_cluster_site
@@ -74,7 +74,7 @@ def host() -> FakeHost:
     return made
 
 
-class World:
+class Scenario:
     """A host, the resources of one service on it, and how often that was reloaded."""
 
     def __init__(self, spec: ContainerSpec = SPEC) -> None:
@@ -120,38 +120,38 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
+def scenario() -> Scenario:
     """A service in its desired state."""
-    world = World()
-    assert Status.FAILED not in world.apply()
-    assert world.apply() == [Status.OK] * 3
-    return world
+    scenario = Scenario()
+    assert Status.FAILED not in scenario.apply()
+    assert scenario.apply() == [Status.OK] * 3
+    return scenario
 
 
 # --- containers --------------------------------------------------------------------------------------
 
 
 def test_new_container_matches_its_spec() -> None:
-    world = World()
-    assert world.apply() == [Status.CHANGED, Status.CHANGED, Status.OK]
-    assert world.host.journal == [
+    scenario = Scenario()
+    assert scenario.apply() == [Status.CHANGED, Status.CHANGED, Status.OK]
+    assert scenario.host.journal == [
         ["rm", "-f", MARKER],
         ["write", PATH, "0:0", "0644"],
         SPEC.docker_run_command(SERVER),
         WRITE_MARKER,
     ]
-    assert SPEC.actual_state(world.inspected) == SPEC.expected_state()
-    assert world.reloads == []
-    assert world.apply() == [Status.OK] * 3
-    assert world.host.journal == []
+    assert SPEC.actual_state(scenario.inspected) == SPEC.expected_state()
+    assert scenario.reloads == []
+    assert scenario.apply() == [Status.OK] * 3
+    assert scenario.host.journal == []
 
 
-def test_container_is_recreated_from_its_inspect_output(world: World) -> None:
-    before = world.inspected
-    world.host.containers.clear()
-    world.host.run(run_command_from_inspect(before))
-    assert parse_container_state(world.inspected) == parse_container_state(before)
-    assert {**world.inspected, "Id": ""} == {**before, "Id": ""}
+def test_container_is_recreated_from_its_inspect_output(scenario: Scenario) -> None:
+    before = scenario.inspected
+    scenario.host.containers.clear()
+    scenario.host.run(run_command_from_inspect(before))
+    assert parse_container_state(scenario.inspected) == parse_container_state(before)
+    assert {**scenario.inspected, "Id": ""} == {**before, "Id": ""}
 
 
 DRIFTS: dict[str, Callable[[dict[str, Any]], object]] = {
@@ -181,22 +181,22 @@ def test_every_compared_option_has_a_drift_case() -> None:
 
 
 @pytest.mark.parametrize("option", DRIFTS)
-def test_drift_of_each_option_recreates_the_container(option: str, world: World) -> None:
-    before = world.inspected["Id"]
-    DRIFTS[option](world.inspected)
-    impact, lines = world.plan()["container:app"]
+def test_drift_of_each_option_recreates_the_container(option: str, scenario: Scenario) -> None:
+    before = scenario.inspected["Id"]
+    DRIFTS[option](scenario.inspected)
+    impact, lines = scenario.plan()["container:app"]
     assert impact is Impact.RESTART
     assert [line.split(":")[0] for line in lines] == [option]
-    assert world.apply() == [Status.OK, Status.CHANGED, Status.OK]
-    assert world.did == [TAKE_AWAY, SPEC.docker_run_command(SERVER), PACK_LOG, WRITE_MARKER]
-    assert world.inspected["Id"] != before
-    assert world.reloads == []
-    assert world.apply() == [Status.OK] * 3
+    assert scenario.apply() == [Status.OK, Status.CHANGED, Status.OK]
+    assert scenario.did == [TAKE_AWAY, SPEC.docker_run_command(SERVER), PACK_LOG, WRITE_MARKER]
+    assert scenario.inspected["Id"] != before
+    assert scenario.reloads == []
+    assert scenario.apply() == [Status.OK] * 3
 
 
-def test_daemon_json_defaults_are_not_drift(world: World) -> None:
+def test_daemon_json_defaults_are_not_drift(scenario: Scenario) -> None:
     # As Docker 26.1 shows it: `default-ulimits`, `log-opts`, `default-ipc-mode`, `default-runtime` …
-    world.inspected["HostConfig"].update(
+    scenario.inspected["HostConfig"].update(
         Ulimits=[{"Name": "nofile", "Soft": 1024, "Hard": 64_000}, {"Name": "core", "Soft": 0, "Hard": 0}],
         LogConfig={"Type": "json-file", "Config": {"max-size": "20m", "max-file": "5", "compress": "true"}},
         IpcMode="shareable",
@@ -206,8 +206,8 @@ def test_daemon_json_defaults_are_not_drift(world: World) -> None:
         Init=True,
         Dns=["192.0.2.53"],
     )
-    assert world.apply() == [Status.OK] * 3
-    assert world.host.journal == []
+    assert scenario.apply() == [Status.OK] * 3
+    assert scenario.host.journal == []
 
 
 def test_host_user_namespace_is_used_with_userns_remap() -> None:
@@ -216,7 +216,7 @@ def test_host_user_namespace_is_used_with_userns_remap() -> None:
     assert "--userns=host" in SPEC.docker_run_command(dataclasses.replace(SERVER, daemon=remapped))
 
 
-def test_low_default_open_files_limit_is_overridden(world: World) -> None:
+def test_low_default_open_files_limit_is_overridden(scenario: Scenario) -> None:
     assert "--ulimit=nofile=1048576:1048576" in SPEC.docker_run_command(SERVER)
     assert "--ulimit=nofile=30000:30000" in SPEC.docker_run_command(
         dataclasses.replace(SERVER, open_files=30_000)
@@ -230,21 +230,21 @@ def test_low_default_open_files_limit_is_overridden(world: World) -> None:
         if "nofile" in word
     ]
     # An older container without its own limit, and a `default-ulimits` that was added later
-    world.inspected["HostConfig"]["Ulimits"] = [{"Name": "nofile", "Soft": 1024, "Hard": 4096}]
-    assert world.plan()["container:app"] == (Impact.RESTART, ("ulimits: nofile=4096 → ",))
-    assert world.apply() == [Status.OK, Status.CHANGED, Status.OK]
-    assert world.apply() == [Status.OK] * 3
+    scenario.inspected["HostConfig"]["Ulimits"] = [{"Name": "nofile", "Soft": 1024, "Hard": 4096}]
+    assert scenario.plan()["container:app"] == (Impact.RESTART, ("ulimits: nofile=4096 → ",))
+    assert scenario.apply() == [Status.OK, Status.CHANGED, Status.OK]
+    assert scenario.apply() == [Status.OK] * 3
 
 
 @pytest.mark.parametrize(("inherited", "enough"), [(1 << 20, True), (4096, False)])
 def test_container_without_an_open_files_limit_inherits_one(
-    inherited: int, enough: bool, world: World
+    inherited: int, enough: bool, scenario: Scenario
 ) -> None:
-    world.inspected["HostConfig"]["Ulimits"] = None
+    scenario.inspected["HostConfig"]["Ulimits"] = None
     system = SystemFact().parse(Output(0, SYSTEM.replace("hard=1048576", f"hard={inherited}")))
-    world.inspected["HostConfig"]["Ulimits"] = None
-    known = {CONTAINERS.key: {"app": world.inspected}, SystemFact().key: system}
-    have = world.container.have(knowing({"px-1": known}, "px-1"))
+    scenario.inspected["HostConfig"]["Ulimits"] = None
+    known = {CONTAINERS.key: {"app": scenario.inspected}, SystemFact().key: system}
+    have = scenario.container.have(knowing({"px-1": known}, "px-1"))
     assert (have == SPEC.expected_state()) is enough
 
 
@@ -309,23 +309,23 @@ def test_options_missing_from_inspect_output_get_defaults() -> None:
 
 
 @pytest.mark.parametrize("shown", [None, 0, -1])
-def test_unsupported_pids_limit_restarts_nothing(shown: int | None, world: World) -> None:
+def test_unsupported_pids_limit_restarts_nothing(shown: int | None, scenario: Scenario) -> None:
     """Docker ignores it with a warning, and would do so again."""
-    world.inspected["HostConfig"]["PidsLimit"] = shown
-    assert world.apply() == [Status.OK] * 3
-    assert world.host.journal == []
+    scenario.inspected["HostConfig"]["PidsLimit"] = shown
+    assert scenario.apply() == [Status.OK] * 3
+    assert scenario.host.journal == []
 
 
-def test_manually_started_container_without_a_pids_limit_differs(world: World) -> None:
-    world.inspected["HostConfig"]["PidsLimit"] = None
-    world.inspected["Config"]["Labels"]["kbpg.spec"] = "0" * 12
-    assert [line.split(":")[0] for line in world.plan()["container:app"][1]] == ["spec", "pids_limit"]
+def test_manually_started_container_without_a_pids_limit_differs(scenario: Scenario) -> None:
+    scenario.inspected["HostConfig"]["PidsLimit"] = None
+    scenario.inspected["Config"]["Labels"]["kbpg.spec"] = "0" * 12
+    assert [line.split(":")[0] for line in scenario.plan()["container:app"][1]] == ["spec", "pids_limit"]
 
 
 @pytest.mark.parametrize("health", ["starting", "unhealthy", "healthy"])
-def test_health_status_is_not_drift(health: str, world: World) -> None:
-    world.inspected["State"]["Health"] = {"Status": health, "FailingStreak": 3}
-    assert world.apply() == [Status.OK] * 3
+def test_health_status_is_not_drift(health: str, scenario: Scenario) -> None:
+    scenario.inspected["State"]["Health"] = {"Status": health, "FailingStreak": 3}
+    assert scenario.apply() == [Status.OK] * 3
 
 
 @pytest.mark.parametrize(
@@ -338,10 +338,10 @@ def test_health_status_is_not_drift(health: str, world: World) -> None:
     ],
 )
 def test_equivalent_security_options_and_selinux_labels_are_not_drift(
-    options: list[str], world: World
+    options: list[str], scenario: Scenario
 ) -> None:
-    world.inspected["HostConfig"]["SecurityOpt"] = options
-    assert world.apply() == [Status.OK] * 3
+    scenario.inspected["HostConfig"]["SecurityOpt"] = options
+    assert scenario.apply() == [Status.OK] * 3
 
 
 def test_the_image_is_compared_by_its_inputs_alone() -> None:
@@ -363,52 +363,52 @@ def test_the_image_is_compared_by_its_inputs_alone() -> None:
     ],
 )
 def test_stopped_container_is_started_without_being_recreated(
-    status: str, verb: str, marked: bool, world: World
+    status: str, verb: str, marked: bool, scenario: Scenario
 ) -> None:
-    before = world.inspected["Id"]
-    world.inspected["State"]["Status"] = status
-    impact, lines = world.plan()["container:app"]
+    before = scenario.inspected["Id"]
+    scenario.inspected["State"]["Status"] = status
+    impact, lines = scenario.plan()["container:app"]
     assert (impact, lines) == (Impact.NONE, (f"status: {status} → running",))
-    assert world.apply() == [Status.OK, Status.CHANGED, Status.OK]
-    assert world.host.journal == [["docker", verb, "app"], *([WRITE_MARKER] if marked else [])]
-    assert world.inspected["Id"] == before
+    assert scenario.apply() == [Status.OK, Status.CHANGED, Status.OK]
+    assert scenario.host.journal == [["docker", verb, "app"], *([WRITE_MARKER] if marked else [])]
+    assert scenario.inspected["Id"] == before
 
 
 def test_replacing_a_stopped_container_has_no_impact(
-    world: World,
+    scenario: Scenario,
 ) -> None:
-    world.inspected["State"]["Status"] = "exited"
-    DRIFTS["user"](world.inspected)
-    assert world.plan()["container:app"][0] is Impact.NONE
-    world.apply()
-    assert world.did == [TAKE_AWAY, SPEC.docker_run_command(SERVER), PACK_LOG, WRITE_MARKER]
+    scenario.inspected["State"]["Status"] = "exited"
+    DRIFTS["user"](scenario.inspected)
+    assert scenario.plan()["container:app"][0] is Impact.NONE
+    scenario.apply()
+    assert scenario.did == [TAKE_AWAY, SPEC.docker_run_command(SERVER), PACK_LOG, WRITE_MARKER]
 
 
-def test_rollback_keeps_the_log_of_the_failed_container(world: World) -> None:
-    before = parse_container_state(world.inspected)
-    place = make_cluster_site(context(), {"px-1": world.host}, FakeHost("controller")).for_place("px-1")
+def test_rollback_keeps_the_log_of_the_failed_container(scenario: Scenario) -> None:
+    before = parse_container_state(scenario.inspected)
+    place = make_cluster_site(context(), {"px-1": scenario.host}, FakeHost("controller")).for_place("px-1")
     place.refresh_facts({"px-1": (CONTAINERS,)})
-    undo = world.container.prepare_undo(place, Change(before, {**SPEC.expected_state(), "user": "1:1"}))
+    undo = scenario.container.prepare_undo(place, Change(before, {**SPEC.expected_state(), "user": "1:1"}))
     assert undo
-    world.host.containers["app"]["Config"]["User"] = "1:1"
-    world.host.programs["sed"] = lambda *_: Output(0, "")
-    world.host.journal.clear()
+    scenario.host.containers["app"]["Config"]["User"] = "1:1"
+    scenario.host.programs["sed"] = lambda *_: Output(0, "")
+    scenario.host.journal.clear()
     undo(place)
-    assert [words[0] for words in world.did] == ["kbpg-take-away", "docker", "kbpg-pack-logs", "sed"]
-    assert world.did[0] == ["kbpg-take-away", "app", "0"]  # at once: clients wait
-    assert parse_container_state(world.inspected) == before
+    assert [words[0] for words in scenario.did] == ["kbpg-take-away", "docker", "kbpg-pack-logs", "sed"]
+    assert scenario.did[0] == ["kbpg-take-away", "app", "0"]  # at once: clients wait
+    assert parse_container_state(scenario.inspected) == before
 
 
-def test_crashing_container_fails_with_its_log_tail(world: World) -> None:
-    world.inspected["State"]["Status"] = "exited"
-    programs = dict(world.host.programs)
+def test_crashing_container_fails_with_its_log_tail(scenario: Scenario) -> None:
+    scenario.inspected["State"]["Status"] = "exited"
+    programs = dict(scenario.host.programs)
 
     def falls_over(host: FakeHost, argv: Any, stdin: bytes) -> Output:
         return Output(0, "app") if argv[0] == "start" else programs["docker"](host, argv, stdin)
 
-    world.host.programs["docker"] = falls_over
-    assert Status.FAILED in world.apply()
-    (failed,) = world.report.outcomes_with_status(Status.FAILED)
+    scenario.host.programs["docker"] = falls_over
+    assert Status.FAILED in scenario.apply()
+    (failed,) = scenario.report.outcomes_with_status(Status.FAILED)
     assert failed.error is not None
     assert failed.error.message == "did not reach the desired state: status: exited → running"
     assert failed.error.detail == (
@@ -427,23 +427,23 @@ def test_log_tail_of_a_disconnected_host_is_empty() -> None:
 # --- loaded ------------------------------------------------------------------------------------------
 
 
-def test_manually_changed_file_is_rewritten_and_reloaded(world: World) -> None:
-    world.host.files[PATH].content = b"by hand\n"
-    assert world.apply() == [Status.CHANGED, Status.OK, Status.CHANGED]
-    assert world.host.journal == [["rm", "-f", MARKER], ["write", PATH, "0:0", "0644"], WRITE_MARKER]
-    assert world.reloads == ["px-1"]
+def test_manually_changed_file_is_rewritten_and_reloaded(scenario: Scenario) -> None:
+    scenario.host.files[PATH].content = b"by hand\n"
+    assert scenario.apply() == [Status.CHANGED, Status.OK, Status.CHANGED]
+    assert scenario.host.journal == [["rm", "-f", MARKER], ["write", PATH, "0:0", "0644"], WRITE_MARKER]
+    assert scenario.reloads == ["px-1"]
 
 
-def test_run_interrupted_before_the_reload_is_finished_by_the_next(world: World) -> None:
-    world.host.files[PATH].content = b"old\n"
-    world.refuses = HostError("px-1", "does not answer")
-    assert world.apply() == [Status.CHANGED, Status.OK, Status.FAILED]
-    assert MARKER not in world.host.files
-    world.refuses = None
-    assert world.plan()["loaded:app"] == (Impact.RELOAD, ("the configuration on disk is not loaded",))
-    assert world.apply() == [Status.OK, Status.OK, Status.CHANGED]
-    assert world.reloads == ["px-1"]
-    assert world.apply() == [Status.OK] * 3
+def test_run_interrupted_before_the_reload_is_finished_by_the_next(scenario: Scenario) -> None:
+    scenario.host.files[PATH].content = b"old\n"
+    scenario.refuses = HostError("px-1", "does not answer")
+    assert scenario.apply() == [Status.CHANGED, Status.OK, Status.FAILED]
+    assert MARKER not in scenario.host.files
+    scenario.refuses = None
+    assert scenario.plan()["loaded:app"] == (Impact.RELOAD, ("the configuration on disk is not loaded",))
+    assert scenario.apply() == [Status.OK, Status.OK, Status.CHANGED]
+    assert scenario.reloads == ["px-1"]
+    assert scenario.apply() == [Status.OK] * 3
 
 
 @pytest.mark.parametrize(
@@ -451,32 +451,32 @@ def test_run_interrupted_before_the_reload_is_finished_by_the_next(world: World)
     [b"", b"config=other container=x\n", b"nonsense", None],
     ids=["empty", "other", "nonsense", "none"],
 )
-def test_mismatched_marker_causes_a_reload(marker: bytes | None, world: World) -> None:
-    world.host.files.pop(MARKER)
+def test_mismatched_marker_causes_a_reload(marker: bytes | None, scenario: Scenario) -> None:
+    scenario.host.files.pop(MARKER)
     if marker is not None:
-        world.host.files[MARKER] = FakeFile(marker)
-    assert world.apply() == [Status.OK, Status.OK, Status.CHANGED]
-    assert world.reloads == ["px-1"]
+        scenario.host.files[MARKER] = FakeFile(marker)
+    assert scenario.apply() == [Status.OK, Status.OK, Status.CHANGED]
+    assert scenario.reloads == ["px-1"]
 
 
-def test_manually_recreated_container_is_reloaded(world: World) -> None:
-    world.inspected["Id"] = "f" * 64
-    assert world.apply() == [Status.OK, Status.OK, Status.CHANGED]
-    assert world.reloads == ["px-1"]
+def test_manually_recreated_container_is_reloaded(scenario: Scenario) -> None:
+    scenario.inspected["Id"] = "f" * 64
+    assert scenario.apply() == [Status.OK, Status.OK, Status.CHANGED]
+    assert scenario.reloads == ["px-1"]
 
 
 @pytest.mark.parametrize("drift", ["user", "status"])
-def test_started_container_is_not_also_reloaded(drift: str, world: World) -> None:
+def test_started_container_is_not_also_reloaded(drift: str, scenario: Scenario) -> None:
     """A run died between writing the file and reloading, and the container is also down or must be recreated."""
-    world.host.files.pop(MARKER)
+    scenario.host.files.pop(MARKER)
     if drift == "status":
-        world.inspected["State"]["Status"] = "exited"
+        scenario.inspected["State"]["Status"] = "exited"
     else:
-        DRIFTS[drift](world.inspected)
-    world.refuses = HostError("px-1", "does not listen yet")
-    assert Status.FAILED not in world.apply()
-    assert world.reloads == []
-    assert world.apply() == [Status.OK] * 3
+        DRIFTS[drift](scenario.inspected)
+    scenario.refuses = HostError("px-1", "does not listen yet")
+    assert Status.FAILED not in scenario.apply()
+    assert scenario.reloads == []
+    assert scenario.apply() == [Status.OK] * 3
 
 
 # --- Docker's output ---------------------------------------------------------------------------------
@@ -588,32 +588,32 @@ ANSWERS = ContainersFact(("other",))
 """Any fact can show whether the service responds."""
 
 
-def ahead(world: World, spec: ContainerSpec) -> LoadedBeforeReplacement:
-    return LoadedBeforeReplacement(world.loaded, Container(spec, CONTAINERS, CONFIG), ANSWERS)
+def ahead(scenario: Scenario, spec: ContainerSpec) -> LoadedBeforeReplacement:
+    return LoadedBeforeReplacement(scenario.loaded, Container(spec, CONTAINERS, CONFIG), ANSWERS)
 
 
-def applied_ahead(world: World, spec: ContainerSpec) -> Status:
-    world.reloads.clear()
-    run = Run(context(), {"px-1": world.host}, FakeHost("controller"))
-    (outcome,) = run.apply([step(stage(("px-1", ahead(world, spec))))]).outcomes
+def applied_ahead(scenario: Scenario, spec: ContainerSpec) -> Status:
+    scenario.reloads.clear()
+    run = Run(context(), {"px-1": scenario.host}, FakeHost("controller"))
+    (outcome,) = run.apply([step(stage(("px-1", ahead(scenario, spec))))]).outcomes
     return outcome.status
 
 
-def test_container_to_be_replaced_is_reloaded_first(world: World) -> None:
-    del world.host.files[MARKER]
-    assert applied_ahead(world, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000")) is Status.CHANGED
-    assert world.reloads == ["px-1"]
-    assert applied_ahead(world, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000")) is Status.OK
+def test_container_to_be_replaced_is_reloaded_first(scenario: Scenario) -> None:
+    del scenario.host.files[MARKER]
+    assert applied_ahead(scenario, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000")) is Status.CHANGED
+    assert scenario.reloads == ["px-1"]
+    assert applied_ahead(scenario, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000")) is Status.OK
 
 
-def test_unchanged_container_is_not_reloaded_first(world: World) -> None:
-    del world.host.files[MARKER]
-    assert applied_ahead(world, SPEC) is Status.OK
-    assert world.reloads == []
+def test_unchanged_container_is_not_reloaded_first(scenario: Scenario) -> None:
+    del scenario.host.files[MARKER]
+    assert applied_ahead(scenario, SPEC) is Status.OK
+    assert scenario.reloads == []
 
 
-def test_unresponsive_service_is_not_reloaded_first(world: World) -> None:
-    del world.host.files[MARKER]
-    facts = knowing({"px-1": {CONTAINERS.key: world.host.containers, FileFact(MARKER).key: None}}, "px-1")
-    resource = ahead(world, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000"))
+def test_unresponsive_service_is_not_reloaded_first(scenario: Scenario) -> None:
+    del scenario.host.files[MARKER]
+    facts = knowing({"px-1": {CONTAINERS.key: scenario.host.containers, FileFact(MARKER).key: None}}, "px-1")
+    resource = ahead(scenario, dataclasses.replace(SPEC, restart_for="192.0.2.9:7000"))
     assert resource.have(facts) == resource.want(facts)

@@ -9,11 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.worlds.fake_docker import with_docker
-from tests.worlds.fake_host import FakeDirectory, FakeFile, FakeHost
-from tests.worlds.shell_answers import answers_of
-from tests.worlds.small_cluster import ValueFact, answer_value, context, put, stage, step
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeDirectory, FakeFile, FakeHost
+from tests.fakes.shell_answers import answers_of
+from tests.fakes.small_cluster import ValueFact, answer_value, context, put, stage, step
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.compare import compare
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact

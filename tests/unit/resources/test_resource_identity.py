@@ -6,9 +6,9 @@ import json
 from unittest.mock import Mock
 
 import pytest
-from tests.worlds.fake_docker import with_docker
-from tests.worlds.fake_host import FakeFile, FakeHost
-from tests.worlds.small_cluster import context, knowing, site, stage, step
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.small_cluster import context, knowing, site, stage, step
 
 from kbpg.engine.compare import compare
 from kbpg.engine.facts import Fact, Facts, NotKnown

@@ -9,9 +9,9 @@ import tarfile
 from collections.abc import Sequence
 
 import pytest
-from tests.worlds.fake_docker import docker, image, with_docker
-from tests.worlds.fake_host import FakeHost, UnsupportedByFake
-from tests.worlds.small_cluster import DATABASES, context, stage, step
+from tests.fakes.fake_docker import docker, image, with_docker
+from tests.fakes.fake_host import FakeHost, UnsupportedByFake
+from tests.fakes.small_cluster import DATABASES, context, stage, step
 
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import CONTROLLER, Placed, Status
@@ -97,7 +97,7 @@ def docker_too(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
     return docker(host, argv, stdin)
 
 
-class World:
+class Scenario:
     def __init__(self, settings: str = "") -> None:
         self.hosts = {name: self._host(name) for name in DATABASES}
         self.controller = self._host(CONTROLLER)
@@ -137,76 +137,78 @@ class World:
 
 
 def test_nothing_is_done_if_all_hosts_have_all_images() -> None:
-    world = World()
-    world.has(*DATABASES)
-    assert world.apply() is Status.OK
-    assert all(host.journal == [] for host in (world.controller, *world.hosts.values()))
+    scenario = Scenario()
+    scenario.has(*DATABASES)
+    assert scenario.apply() is Status.OK
+    assert all(host.journal == [] for host in (scenario.controller, *scenario.hosts.values()))
 
 
 def test_missing_images_are_built_once_on_the_controller_and_sent_to_all() -> None:
-    world = World()
-    assert world.apply() is Status.CHANGED
-    assert world.built() == [CONTROLLER, CONTROLLER]
-    assert world.packed() == [CONTROLLER]
-    assert world.loaded() == list(DATABASES)
-    assert world.whole()
+    scenario = Scenario()
+    assert scenario.apply() is Status.CHANGED
+    assert scenario.built() == [CONTROLLER, CONTROLLER]
+    assert scenario.packed() == [CONTROLLER]
+    assert scenario.loaded() == list(DATABASES)
+    assert scenario.whole()
 
 
 def test_images_on_the_controller_are_sent_from_there() -> None:
-    world = World()
-    world.has(CONTROLLER)
-    assert world.apply() is Status.CHANGED
-    assert (world.built(), world.packed(), world.loaded()) == ([], [CONTROLLER], list(DATABASES))
+    scenario = Scenario()
+    scenario.has(CONTROLLER)
+    assert scenario.apply() is Status.CHANGED
+    assert (scenario.built(), scenario.packed(), scenario.loaded()) == ([], [CONTROLLER], list(DATABASES))
 
 
 @pytest.mark.parametrize("builder", [CONTROLLER, "db-1"])
 def test_retagged_previous_image_is_sent_and_not_built(builder: str) -> None:
     """All other hosts have another label under the same tags."""
-    world = World()
+    scenario = Scenario()
     newer = [dataclasses.replace(spec, inputs="9" * 64) for spec in (ONE, TWO)]
-    world.has(CONTROLLER, *DATABASES, specs=newer)
-    world.has(builder)
-    assert world.apply() is Status.CHANGED
+    scenario.has(CONTROLLER, *DATABASES, specs=newer)
+    scenario.has(builder)
+    assert scenario.apply() is Status.CHANGED
     others = [name for name in DATABASES if name != builder]
-    assert (world.built(), world.packed(), world.loaded()) == ([], [builder], others)
-    assert world.whole()
+    assert (scenario.built(), scenario.packed(), scenario.loaded()) == ([], [builder], others)
+    assert scenario.whole()
 
 
 def test_images_on_one_host_are_sent_to_the_others() -> None:
-    world = World()
-    world.has("db-2")
-    world.has("db-1", specs=[ONE])
-    assert world.apply() is Status.CHANGED
-    assert (world.built(), world.packed(), world.loaded()) == ([], ["db-2"], ["db-1", "db-3"])
-    assert world.whole()
+    scenario = Scenario()
+    scenario.has("db-2")
+    scenario.has("db-1", specs=[ONE])
+    assert scenario.apply() is Status.CHANGED
+    assert (scenario.built(), scenario.packed(), scenario.loaded()) == ([], ["db-2"], ["db-1", "db-3"])
+    assert scenario.whole()
 
 
 def test_image_with_other_inputs_or_no_label_is_replaced() -> None:
-    world = World()
-    world.has(*DATABASES)
-    world.hosts["db-1"].images[ONE.name] = image("9" * 64, ONE.name)
-    world.hosts["db-3"].images[TWO.name] = image(None, TWO.name)
-    run = Run(world.context, world.hosts, world.controller)
+    scenario = Scenario()
+    scenario.has(*DATABASES)
+    scenario.hosts["db-1"].images[ONE.name] = image("9" * 64, ONE.name)
+    scenario.hosts["db-3"].images[TWO.name] = image(None, TWO.name)
+    run = Run(scenario.context, scenario.hosts, scenario.controller)
     (outcome,) = run.plan([step(stage((CONTROLLER, Images("all", (ONE, TWO), DATABASES))))]).outcomes
     assert outcome.lines == (
         "db-1 one:latest: 999999999999 → 111111111111",
         "db-3 two:latest: not built by kbpg → 222222222222",
     )
-    assert world.apply() is Status.CHANGED
-    assert (world.packed(), world.loaded()) == (["db-2"], ["db-1", "db-3"])
-    assert world.whole()
+    assert scenario.apply() is Status.CHANGED
+    assert (scenario.packed(), scenario.loaded()) == (["db-2"], ["db-1", "db-3"])
+    assert scenario.whole()
 
 
 @pytest.mark.parametrize(("without", "form"), [(None, "zstd"), ("db-3", "gzip"), (CONTROLLER, "gzip")])
 def test_zstd_is_used_where_both_ends_have_it(without: str | None, form: str) -> None:
-    world = World()
-    world.has(CONTROLLER)
+    scenario = Scenario()
+    scenario.has(CONTROLLER)
     if without:
-        (world.controller if without == CONTROLLER else world.hosts[without]).zstd = False
-    assert world.apply() is Status.CHANGED
-    assert world.whole()
-    assert (PACK_ZSTD if form == "zstd" else PACK_GZIP) in world.controller.journal
-    assert all((LOAD_ZSTD if form == "zstd" else LOAD_GZIP) in host.journal for host in world.hosts.values())
+        (scenario.controller if without == CONTROLLER else scenario.hosts[without]).zstd = False
+    assert scenario.apply() is Status.CHANGED
+    assert scenario.whole()
+    assert (PACK_ZSTD if form == "zstd" else PACK_GZIP) in scenario.controller.journal
+    assert all(
+        (LOAD_ZSTD if form == "zstd" else LOAD_GZIP) in host.journal for host in scenario.hosts.values()
+    )
 
 
 @pytest.mark.parametrize(
@@ -220,97 +222,101 @@ def test_zstd_is_used_where_both_ends_have_it(without: str | None, form: str) ->
     ],
 )
 def test_build_on_selects_the_builder(on: str, usable: bool, built: str) -> None:
-    world = World(f"build: {{on: {on}}}\n")
-    world.controller.usable = usable
-    assert world.apply() is Status.CHANGED
-    assert set(world.built()) == {built}
-    assert world.loaded() == [name for name in DATABASES if name != built]
-    assert world.whole()
+    scenario = Scenario(f"build: {{on: {on}}}\n")
+    scenario.controller.usable = usable
+    assert scenario.apply() is Status.CHANGED
+    assert set(scenario.built()) == {built}
+    assert scenario.loaded() == [name for name in DATABASES if name != built]
+    assert scenario.whole()
 
 
 def test_a_controller_of_another_architecture_neither_builds_nor_sends():
-    world = World()
-    world.controller.architecture = "arm64"
-    world.has(CONTROLLER, "db-2")
-    for host in (world.controller, world.hosts["db-2"]):
+    scenario = Scenario()
+    scenario.controller.architecture = "arm64"
+    scenario.has(CONTROLLER, "db-2")
+    for host in (scenario.controller, scenario.hosts["db-2"]):
         for each in host.images.values():
             each["Architecture"] = "arm64"
-    assert world.apply() is Status.CHANGED
-    assert (set(world.built()), world.packed(), world.loaded()) == ({"db-1"}, ["db-1"], ["db-2", "db-3"])
-    assert world.whole()
+    assert scenario.apply() is Status.CHANGED
+    assert (set(scenario.built()), scenario.packed(), scenario.loaded()) == (
+        {"db-1"},
+        ["db-1"],
+        ["db-2", "db-3"],
+    )
+    assert scenario.whole()
 
 
 def test_build_on_a_controller_of_another_architecture_fails():
-    world = World("build: {on: controller}\n")
-    world.controller.architecture = "arm64"
-    assert world.apply() is Status.FAILED
-    assert world.error.message == "the controller's Docker builds arm64 images, but the hosts are amd64"
-    assert world.built() == []
+    scenario = Scenario("build: {on: controller}\n")
+    scenario.controller.architecture = "arm64"
+    assert scenario.apply() is Status.FAILED
+    assert scenario.error.message == "the controller's Docker builds arm64 images, but the hosts are amd64"
+    assert scenario.built() == []
 
 
 def test_replaced_images_are_kept_and_come_back_without_a_build_or_a_transfer():
-    world = World()
-    world.has(*DATABASES)
+    scenario = Scenario()
+    scenario.has(*DATABASES)
     newer = [dataclasses.replace(spec, inputs="9" * 64) for spec in (ONE, TWO)]
-    run = Run(world.context, world.hosts, world.controller)
+    run = Run(scenario.context, scenario.hosts, scenario.controller)
     assert not run.apply([step(stage((CONTROLLER, Images("all", newer, DATABASES))))]).has_failures
-    assert not world.whole()
-    before = world.built(), world.loaded()
+    assert not scenario.whole()
+    before = scenario.built(), scenario.loaded()
 
-    assert world.apply() is Status.CHANGED
+    assert scenario.apply() is Status.CHANGED
 
-    assert world.whole()
-    assert (world.built(), world.loaded()) == before
+    assert scenario.whole()
+    assert (scenario.built(), scenario.loaded()) == before
     assert all(
-        host.images[ONE.previous_tag] == image("9" * 64, ONE.previous_tag) for host in world.hosts.values()
+        host.images[ONE.previous_tag] == image("9" * 64, ONE.previous_tag) for host in scenario.hosts.values()
     )
 
 
 def test_build_on_a_controller_without_docker_fails() -> None:
-    world = World("build: {on: controller}\n")
-    world.controller.usable = False
-    assert world.apply() is Status.FAILED
-    assert isinstance(world.error, KbpgError)
-    assert "cannot build images on the controller: Docker is not available" in world.error.message
-    assert world.error.hint is not None
+    scenario = Scenario("build: {on: controller}\n")
+    scenario.controller.usable = False
+    assert scenario.apply() is Status.FAILED
+    assert isinstance(scenario.error, KbpgError)
+    assert "cannot build images on the controller: Docker is not available" in scenario.error.message
+    assert scenario.error.hint is not None
 
 
 def test_failed_load_on_one_host_does_not_affect_the_others() -> None:
-    world = World()
-    world.has(CONTROLLER)
-    world.hosts["db-1"].full = True
-    assert world.apply() is Status.FAILED
-    assert isinstance(world.error, CommandFailed)
-    assert world.error.host == "db-1"
-    assert [name for name, host in world.hosts.items() if host.images] == ["db-2", "db-3"]
+    scenario = Scenario()
+    scenario.has(CONTROLLER)
+    scenario.hosts["db-1"].full = True
+    assert scenario.apply() is Status.FAILED
+    assert isinstance(scenario.error, CommandFailed)
+    assert scenario.error.host == "db-1"
+    assert [name for name, host in scenario.hosts.items() if host.images] == ["db-2", "db-3"]
 
 
 @pytest.mark.parametrize("away", DATABASES)
 def test_disconnected_host_does_not_block_the_others(away: str) -> None:
-    world = World("build: {on: controller}\n")
-    del world.hosts[away]
-    assert world.apply() is Status.CHANGED
-    assert world.built() == [CONTROLLER, CONTROLLER]
-    assert world.whole()
-    assert world.apply() is Status.OK
+    scenario = Scenario("build: {on: controller}\n")
+    del scenario.hosts[away]
+    assert scenario.apply() is Status.CHANGED
+    assert scenario.built() == [CONTROLLER, CONTROLLER]
+    assert scenario.whole()
+    assert scenario.apply() is Status.OK
 
 
 def test_unresponsive_docker_on_a_connected_host_fails() -> None:
-    world = World()
-    world.has(*DATABASES)
-    world.hosts["db-2"].answers[ImagesFact] = lambda host, question: Output(46, "")
-    assert world.apply() is Status.FAILED
-    assert world.error is not None
-    assert "could not read the current state" in world.error.message
+    scenario = Scenario()
+    scenario.has(*DATABASES)
+    scenario.hosts["db-2"].answers[ImagesFact] = lambda host, question: Output(46, "")
+    assert scenario.apply() is Status.FAILED
+    assert scenario.error is not None
+    assert "could not read the current state" in scenario.error.message
 
 
 def test_build_on_a_disconnected_host_fails() -> None:
-    world = World("build: {on: first_db}\n")
-    del world.hosts["db-1"]
-    assert world.apply() is Status.FAILED
-    assert isinstance(world.error, HostError)
-    assert world.error.host == "db-1"
-    assert "not connected" in world.error.reason
+    scenario = Scenario("build: {on: first_db}\n")
+    del scenario.hosts["db-1"]
+    assert scenario.apply() is Status.FAILED
+    assert isinstance(scenario.error, HostError)
+    assert scenario.error.host == "db-1"
+    assert "not connected" in scenario.error.reason
 
 
 def test_build_context_is_reproducible() -> None:
@@ -348,10 +354,10 @@ def test_missing_images_are_reported_per_host() -> None:
     assert Placed(CONTROLLER, images).resource.id == "image:all"
 
 
-def planned(world, monkeypatch):
+def planned(scenario, monkeypatch):
     """Return the warnings of a plan, in which no builder reaches a registry."""
     monkeypatch.setattr("kbpg.resources.image.unreachable_sources", lambda *_: ["debian: no such host"])
-    run = Run(world.context, world.hosts, world.controller)
+    run = Run(scenario.context, scenario.hosts, scenario.controller)
     (outcome,) = run.plan([step(stage((CONTROLLER, Images("all", (ONE, TWO), DATABASES))))]).outcomes
     assert outcome.status is Status.DIFFERS
     return [line for line in outcome.lines if line.startswith("warning")]
@@ -359,12 +365,12 @@ def planned(world, monkeypatch):
 
 @pytest.mark.parametrize(("on", "name"), [("auto", CONTROLLER), ("first_db", DATABASES[0])])
 def test_plan_warns_about_sources_the_builder_cannot_fetch(monkeypatch, on, name):
-    warnings = planned(World(f"build: {{'on': {on}}}\n"), monkeypatch)
+    warnings = planned(Scenario(f"build: {{'on': {on}}}\n"), monkeypatch)
     assert warnings == [f"warning: the build on {name} cannot fetch debian: no such host"]
 
 
 @pytest.mark.parametrize("holder", [CONTROLLER, DATABASES[1]])
 def test_plan_does_not_check_the_builder_if_nothing_will_be_built(monkeypatch, holder):
-    world = World()
-    world.has(holder)
-    assert planned(world, monkeypatch) == []
+    scenario = Scenario()
+    scenario.has(holder)
+    assert planned(scenario, monkeypatch) == []

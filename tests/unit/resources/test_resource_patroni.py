@@ -19,8 +19,8 @@ from unittest.mock import Mock, patch
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CREDENTIALS, DATABASES, HOSTS, context, knowing, site
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, context, knowing, site
 
 from kbpg.cluster import restart
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change
@@ -423,17 +423,17 @@ class Patroni:
 
 @pytest.fixture
 def patroni() -> Iterator[Patroni]:
-    world = Patroni()
+    scenario = Patroni()
 
     class Api(BaseHTTPRequestHandler):
         def answer(self) -> None:
             body = self.rfile.read(int(self.headers["Content-Length"]))
             login = b64decode(self.headers["Authorization"].removeprefix("Basic ")).decode()
-            world.asked.append((self.command, self.path, json.loads(body), login))
-            if world.raw is not None:
-                self.wfile.write(world.raw)
+            scenario.asked.append((self.command, self.path, json.loads(body), login))
+            if scenario.raw is not None:
+                self.wfile.write(scenario.raw)
                 return
-            status, text = next(world.answers, world.answer)
+            status, text = next(scenario.answers, scenario.answer)
             self.send_response(status)
             self.send_header("Content-Length", str(len(text)))
             self.end_headers()
@@ -447,13 +447,13 @@ def patroni() -> Iterator[Patroni]:
     with ThreadingHTTPServer(("127.0.0.1", 0), Api) as server:
         thread = Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
-        world.port = server.server_address[1]  # type: ignore[attr-defined]
-        yield world
+        scenario.port = server.server_address[1]  # type: ignore[attr-defined]
+        yield scenario
         server.shutdown()
         thread.join()
 
 
-def world(patroni: Patroni) -> dict[str, FakeHost]:
+def scenario(patroni: Patroni) -> dict[str, FakeHost]:
     services = {("127.0.0.1", 8008): ("127.0.0.1", patroni.port)}  # type: ignore[attr-defined]
     return {name: FakeHost(name, services=services) for name in DATABASES}
 
@@ -462,7 +462,7 @@ LOGIN = f"kbpg:{CREDENTIALS.rest_password.reveal()}"
 
 
 def test_change_request_is_authenticated(patroni: Patroni) -> None:
-    request_patroni_change(CONTEXT, world(patroni)["db-1"], "PATCH", "/config", {"ttl": 20})
+    request_patroni_change(CONTEXT, scenario(patroni)["db-1"], "PATCH", "/config", {"ttl": 20})
     assert patroni.asked == [("PATCH", "/config", {"ttl": 20}, LOGIN)]
 
 
@@ -495,7 +495,7 @@ def test_failed_change_raises_host_error(
 ) -> None:
     patroni.answer, patroni.raw = answer, raw
     with pytest.raises(HostError) as caught:
-        request_patroni_change(CONTEXT, world(patroni)["db-1"], "PATCH", "/config", {})
+        request_patroni_change(CONTEXT, scenario(patroni)["db-1"], "PATCH", "/config", {})
     assert caught.value.message.startswith(why)
     assert isinstance(caught.value, PatroniRefused) is ("rejected" in why)
     assert "<" not in caught.value.message
@@ -545,7 +545,7 @@ class Looking:
 def fixed(patroni: Patroni, config: dict[str, Any], looks: Sequence[Mapping[str, object]]) -> Looking:
     resource = DynamicConfig(CONTEXT)
     looking = Looking(answers(config), looks)
-    there = looking.site(CLUSTER, world(patroni))
+    there = looking.site(CLUSTER, scenario(patroni))
     change = Change(resource.have(there.facts), resource.want(there.facts))
     with patch("kbpg.resources.patroni.require_startable"):
         resource.fix(there, change)
@@ -623,7 +623,7 @@ def test_pending_restart_of_an_unresponsive_node_is_unknown() -> None:
 
 
 def test_restart_is_requested_on_the_node_itself(patroni: Patroni) -> None:
-    there = site("db-3", world(patroni))
+    there = site("db-3", scenario(patroni))
     PendingRestart(CONTEXT).fix(there, Change({"pending restart": True}, {"pending restart": False}))
     assert patroni.asked == [("POST", "/restart", {"timeout": 90}, LOGIN)]
 
@@ -662,14 +662,14 @@ def test_primary_restart_has_a_checkpoint_and_a_failover_timeout(
 ) -> None:
     written: list[str] = []
     monkeypatch.setattr(restart, "checkpoint", lambda site, leader: written.append(leader))
-    there = site("db-2", world(patroni), leading("250"))
+    there = site("db-2", scenario(patroni), leading("250"))
     PendingRestart(CONTEXT).fix(there, Change({"pending restart": True}, {"pending restart": False}))
     assert patroni.asked == [("POST", "/restart", {"timeout": 90}, LOGIN)]
     assert written == ["db-2"]
 
 
 def test_a_node_that_a_switchover_has_restarted_is_left_alone(patroni: Patroni) -> None:
-    there = site("db-2", world(patroni), leading("200", pending=False))
+    there = site("db-2", scenario(patroni), leading("200", pending=False))
     PendingRestart(CONTEXT).fix(there, Change({"pending restart": True}, {"pending restart": False}))
     assert patroni.asked == []
 
@@ -679,7 +679,7 @@ def test_restart_is_retried_while_patroni_is_busy(patroni: Patroni, monkeypatch:
     patroni.answers = iter(
         [(503, "demote already in progress"), (503, "follow already in progress"), (200, "")]
     )
-    PendingRestart(CONTEXT).fix(site("db-3", world(patroni)), Change({"pending restart": True}, {}))
+    PendingRestart(CONTEXT).fix(site("db-3", scenario(patroni)), Change({"pending restart": True}, {}))
     assert len(patroni.asked) == 3
 
 
@@ -691,7 +691,7 @@ def test_rejected_restart_is_reported(patroni: Patroni, monkeypatch: pytest.Monk
     with pytest.raises(
         HostError, match="Patroni rejected POST /restart with HTTP 503: demote already in progress"
     ):
-        PendingRestart(CONTEXT).fix(site("db-3", world(patroni)), Change({"pending restart": True}, {}))
+        PendingRestart(CONTEXT).fix(site("db-3", scenario(patroni)), Change({"pending restart": True}, {}))
 
 
 def restarting(patroni: Patroni, *states: str) -> Site:
@@ -702,7 +702,7 @@ def restarting(patroni: Patroni, *states: str) -> Site:
     patroni.answers = iter([(503, "restart failed")])
     before = replace(NODE.parse(200, {"state": "running", "role": "replica"}), started="12:00")
     views = iter([before, before, *(replace(before, state=state, started="12:05") for state in states)])
-    there = site("db-3", world(patroni))
+    there = site("db-3", scenario(patroni))
 
     def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
         if NODE in wanted["db-3"]:
@@ -732,7 +732,7 @@ def test_replica_that_fails_to_start_raises_host_error(
 
 def test_restart_timeout_grows_with_the_wal_to_replay(patroni: Patroni) -> None:
     to_replay = RowsFact(CONTEXT.superuser_login(), "to replay", restart._TO_REPLAY, live=True)
-    there = site("db-3", world(patroni), {"db-3": {to_replay.key: ((5 * GB,),)}})
+    there = site("db-3", scenario(patroni), {"db-3": {to_replay.key: ((5 * GB,),)}})
     restart.restart_postgresql(there)
     assert patroni.asked == [("POST", "/restart", {"timeout": 90 + 512}, LOGIN)]
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
+from tests.fakes.small_cluster import HOSTS, context
 from tests.unit.resources.test_resource_sql import LEADER, Statements, compared, fix, statements
-from tests.worlds.small_cluster import HOSTS, context
 
 from kbpg.errors import InventoryError
 from kbpg.inventory.load import parse

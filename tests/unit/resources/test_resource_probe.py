@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CountingHost, ValueFact, context, hosts, put, stage, step
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CountingHost, ValueFact, context, hosts, put, stage, step
 
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import Status
@@ -29,8 +29,8 @@ def waiting(deadline: float, evidence: Sequence[str] = ()) -> Probe:
     return Probe("both", wanted, see, SOURCES, deadline=deadline, evidence_of=lambda site: list(evidence))
 
 
-def run(world: dict[str, CountingHost], resource: Probe) -> Run:
-    run = Run(context(), world, FakeHost("controller"))
+def run(scenario: dict[str, CountingHost], resource: Probe) -> Run:
+    run = Run(context(), scenario, FakeHost("controller"))
     run.apply([step(stage(("db-1", resource)))])
     return run
 
@@ -41,32 +41,32 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_satisfied_condition_is_not_polled() -> None:
-    world = hosts()
-    put(world["db-1"], a="1")
-    put(world["db-2"], b="2")
-    (outcome,) = run(world, waiting(0)).report.outcomes
+    scenario = hosts()
+    put(scenario["db-1"], a="1")
+    put(scenario["db-2"], b="2")
+    (outcome,) = run(scenario, waiting(0)).report.outcomes
     assert outcome.status is Status.OK
-    assert [len(world[name].reads) for name in ("db-1", "db-2")] == [1, 1]
+    assert [len(scenario[name].reads) for name in ("db-1", "db-2")] == [1, 1]
 
 
 @pytest.mark.parametrize("first", [None, "?", "0"], ids=["absent", "unknown", "different"])
 def test_condition_is_polled_until_satisfied(first: str | None) -> None:
     """This holds even if the condition is unreadable at first."""
-    world = hosts()
-    put(world["db-2"], b="2")
+    scenario = hosts()
+    put(scenario["db-2"], b="2")
     if first is not None:
-        put(world["db-1"], a=first)
-    read = world["db-1"].read
+        put(scenario["db-1"], a=first)
+    read = scenario["db-1"].read
 
     def fifth(questions: object, *, timeout: float = 0) -> object:
-        if len(world["db-1"].reads) == 4:
-            put(world["db-1"], a="1")
+        if len(scenario["db-1"].reads) == 4:
+            put(scenario["db-1"], a="1")
         return read(questions, timeout=timeout)  # type: ignore[arg-type]
 
-    world["db-1"].read = fifth  # type: ignore[method-assign, assignment]
-    (outcome,) = run(world, waiting(10)).report.outcomes
+    scenario["db-1"].read = fifth  # type: ignore[method-assign, assignment]
+    (outcome,) = run(scenario, waiting(10)).report.outcomes
     assert outcome.status is Status.CHANGED
-    assert world["db-1"].asked(A.key) >= 5
+    assert scenario["db-1"].asked(A.key) >= 5
 
 
 @pytest.mark.parametrize(
@@ -74,10 +74,12 @@ def test_condition_is_polled_until_satisfied(first: str | None) -> None:
     [("0", "a: 0 → 1"), ("?", "not known yet: waits for something")],
 )
 def test_timeout_is_reported_with_evidence(first: str, seen: str) -> None:
-    world = hosts()
-    put(world["db-1"], a=first)
-    put(world["db-2"], b="2")
-    (outcome,) = run(world, waiting(0.05, ["last lines of the container's log:", "  FATAL"])).report.outcomes
+    scenario = hosts()
+    put(scenario["db-1"], a=first)
+    put(scenario["db-2"], b="2")
+    (outcome,) = run(
+        scenario, waiting(0.05, ["last lines of the container's log:", "  FATAL"])
+    ).report.outcomes
     assert outcome.status is Status.FAILED
     assert isinstance(outcome.error, NotConverged)
     assert outcome.error.message == f"timed out after 0.05 s: {seen}"
@@ -85,17 +87,17 @@ def test_timeout_is_reported_with_evidence(first: str, seen: str) -> None:
 
 
 def test_zero_deadline_polls_once_more() -> None:
-    world = hosts()
-    put(world["db-2"], b="2")
-    (outcome,) = run(world, waiting(0)).report.outcomes
+    scenario = hosts()
+    put(scenario["db-2"], b="2")
+    (outcome,) = run(scenario, waiting(0)).report.outcomes
     assert outcome.status is Status.FAILED
-    assert world["db-1"].asked(A.key) == 2
+    assert scenario["db-1"].asked(A.key) == 2
 
 
 def test_only_source_hosts_are_polled() -> None:
-    world = hosts()
-    run(world, waiting(0))
-    assert {name: len(host.reads) for name, host in world.items()} == {
+    scenario = hosts()
+    run(scenario, waiting(0))
+    assert {name: len(host.reads) for name, host in scenario.items()} == {
         "db-1": 2,
         "db-2": 2,
         "db-3": 0,
@@ -105,12 +107,12 @@ def test_only_source_hosts_are_polled() -> None:
 
 
 def test_lost_connection_ends_the_wait() -> None:
-    world = hosts()
-    put(world["db-1"], a="1")
-    world["db-2"].ended = ConnectionLost("db-2", "the SSH connection was lost")
-    (outcome,) = run(world, waiting(30)).report.outcomes
+    scenario = hosts()
+    put(scenario["db-1"], a="1")
+    scenario["db-2"].ended = ConnectionLost("db-2", "the SSH connection was lost")
+    (outcome,) = run(scenario, waiting(30)).report.outcomes
     assert outcome.error is not None
     assert outcome.error.message == "db-2: the SSH connection was lost"
-    put(world["db-2"], b="2")
-    (outcome,) = run(world, waiting(30)).report.outcomes
+    put(scenario["db-2"], b="2")
+    (outcome,) = run(scenario, waiting(30)).report.outcomes
     assert outcome.status is Status.OK

@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 from psycopg.sql import SQL, Composed
-from tests.worlds.certificates import placeholders
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, HOSTS, knowing, site
+from tests.fakes.certificates import placeholders
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, HOSTS, knowing, site
 
 from kbpg.cli import output
 from kbpg.cli.output import plan_to_json
@@ -103,9 +103,9 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 def fix(resource: Resource, **answers: object) -> None:
     change = compared(resource, **answers).change
     assert change is not None
-    world = {name: FakeHost(name) for name in DATABASES}
+    scenario = {name: FakeHost(name) for name in DATABASES}
     by_name = {name.replace("_", " "): answer for name, answer in answers.items()}
-    resource.fix(site(CLUSTER, world, known(resource, by_name)), change)
+    resource.fix(site(CLUSTER, scenario, known(resource, by_name)), change)
 
 
 # --- roles -------------------------------------------------------------------------------------------

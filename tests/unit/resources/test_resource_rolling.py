@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.restart import MendingFact

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from psycopg.sql import SQL, Composed
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import DATABASES, context, knowing, site
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, context, knowing, site
 
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
@@ -78,8 +78,8 @@ def statements(monkeypatch: pytest.MonkeyPatch) -> Statements:
 def fix(resource: Resource, answer: object) -> None:
     change = compared(resource, answer).change
     assert change is not None
-    world = {name: FakeHost(name) for name in DATABASES}
-    resource.fix(site(CLUSTER, world, known(resource, answer)), change)
+    scenario = {name: FakeHost(name) for name in DATABASES}
+    resource.fix(site(CLUSTER, scenario, known(resource, answer)), change)
 
 
 # --- on the primary ----------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.worlds.small_cluster import CREDENTIALS, context, knowing
+from tests.fakes.small_cluster import CREDENTIALS, context, knowing
 
 from kbpg.credentials import scram
 from kbpg.engine.compare import compare

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.worlds.small_cluster import context, site
+from tests.fakes.small_cluster import context, site
 
 from kbpg.cdc.cluster import slots as cluster
 from kbpg.cdc.cluster.slots import ClusterSlots

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_docker import listed
-from tests.worlds.shell_answers import answers_of
-from tests.worlds.small_cluster import DATABASES, context
+from tests.fakes.fake_docker import listed
+from tests.fakes.shell_answers import answers_of
+from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown

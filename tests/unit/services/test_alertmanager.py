@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.worlds.small_cluster import HOSTS, context
+from tests.fakes.small_cluster import HOSTS, context
 
 from kbpg.errors import UsageError
 from kbpg.inventory.load import parse

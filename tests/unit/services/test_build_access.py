@@ -1,7 +1,7 @@
 """templates/docker/build-access.sh, run by a real shell with a fake Docker and apt."""
 
 import pytest
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.hosts.controller import LocalHost
 from kbpg.services.build_access import unreachable_sources

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 from cryptography import x509
-from tests.worlds.small_cluster import PROXIES, context, knowing
+from tests.fakes.small_cluster import PROXIES, context, knowing
 
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.services.consensus import member_status_fact

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_installed_store, with_store

@@ -5,7 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 import yaml
-from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context, knowing
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing
 
 from kbpg.credentials import certificates
 from kbpg.credentials.external_etcd import load_etcd_certificates

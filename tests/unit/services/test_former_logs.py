@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context
-from tests.worlds.waiting import HANG_TIMEOUT, until
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context
+from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
@@ -54,7 +54,7 @@ esac
 """
 
 
-class World:
+class Scenario:
     """A host whose shell and files are real."""
 
     def __init__(self, root: Path) -> None:
@@ -117,31 +117,31 @@ class World:
 
 
 @pytest.fixture
-def world(tmp_path: Path) -> World:
-    world = World(tmp_path)
-    world.start("patroni", "10:00 one", "11:00 two")
-    return world
+def scenario(tmp_path: Path) -> Scenario:
+    scenario = Scenario(tmp_path)
+    scenario.start("patroni", "10:00 one", "11:00 two")
+    return scenario
 
 
 @pytest.fixture
-def thrice(world: World) -> World:
+def thrice(scenario: Scenario) -> Scenario:
     """Return a host whose second container has just been removed, with its log not yet saved."""
-    world.replace("patroni", "12:00 three", "13:00 four")
-    world.start("patroni-exporter", "12:00 somebody else's")
-    world.host.run(["sh", "-c", saved_logs._STOP_AND_RENAME, "kbpg-take-away", "patroni", "10"])
-    world.start("patroni", "14:00 five", "15:00 six")
-    return world
+    scenario.replace("patroni", "12:00 three", "13:00 four")
+    scenario.start("patroni-exporter", "12:00 somebody else's")
+    scenario.host.run(["sh", "-c", saved_logs._STOP_AND_RENAME, "kbpg-take-away", "patroni", "10"])
+    scenario.start("patroni", "14:00 five", "15:00 six")
+    return scenario
 
 
-def test_the_log_of_a_replaced_container_is_saved_for_root_only(world: World) -> None:
-    world.replace("patroni", "12:00 three")
-    (file,) = world.logs.iterdir()
+def test_the_log_of_a_replaced_container_is_saved_for_root_only(scenario: Scenario) -> None:
+    scenario.replace("patroni", "12:00 three")
+    (file,) = scenario.logs.iterdir()
     assert file.stat().st_mode & 0o777 == 0o600
-    assert world.logs.stat().st_mode & 0o777 == 0o700
-    assert world.shown(lines=5) == ["one", "two", "three"]
+    assert scenario.logs.stat().st_mode & 0o777 == 0o700
+    assert scenario.shown(lines=5) == ["one", "two", "three"]
 
 
-def test_lines_of_all_containers_come_once_and_in_order(thrice: World) -> None:
+def test_lines_of_all_containers_come_once_and_in_order(thrice: Scenario) -> None:
     assert thrice.shown(since="2020-11-23") == ["one", "two", "three", "four", "five", "six"]
     assert thrice.shown(since="2020-11-23T11:00:00Z") == ["two", "three", "four", "five", "six"]
     assert thrice.shown(since="2020-11-23T14:30:00+01:00") == ["five", "six"]
@@ -149,58 +149,58 @@ def test_lines_of_all_containers_come_once_and_in_order(thrice: World) -> None:
 
 
 @pytest.mark.parametrize("lines", range(8))
-def test_the_last_lines_span_as_many_containers_as_needed(lines: int, thrice: World) -> None:
+def test_the_last_lines_span_as_many_containers_as_needed(lines: int, thrice: Scenario) -> None:
     everything = ["one", "two", "three", "four", "five", "six"]
     assert thrice.shown(lines=lines) == everything[max(0, 6 - lines) :]
     assert thrice.shown(lines=lines, follow=True) == everything[max(0, 6 - lines) :]
 
 
-def test_since_a_duration(thrice: World) -> None:
+def test_since_a_duration(thrice: Scenario) -> None:
     minutes = int(time.time() - 1_606_131_000) // 60  # 2020-11-23T11:30:00Z
     assert thrice.shown(since=f"{minutes // 60}h{minutes % 60}m") == ["three", "four", "five", "six"]
 
 
-def test_a_long_line_is_reassembled(world: World) -> None:
+def test_a_long_line_is_reassembled(scenario: Scenario) -> None:
     """Docker splits it and timestamps each piece, so a password could span two of them."""
     stamp = "2020-11-23T12:00:00.000000000Z "
     line = "x" * 16380 + "password" + "y" * 20000
     pieces = "".join(stamp + line[at : at + 16384] for at in range(0, len(line), 16384))
-    (world.containers / "patroni/log").write_text(f"{pieces}\n")
-    world.replace("patroni", "13:00 next")
-    assert world.shown(lines=2) == [line, "next"]
+    (scenario.containers / "patroni/log").write_text(f"{pieces}\n")
+    scenario.replace("patroni", "13:00 next")
+    assert scenario.shown(lines=2) == [line, "next"]
 
 
-def test_an_unreadable_log_does_not_block_the_replacement(world: World) -> None:
-    (world.containers / "patroni/unreadable").touch()
-    world.replace("patroni", "12:00 three")
-    assert list(world.logs.iterdir()) == []
-    assert world.shown(lines=5) == ["three"]
+def test_an_unreadable_log_does_not_block_the_replacement(scenario: Scenario) -> None:
+    (scenario.containers / "patroni/unreadable").touch()
+    scenario.replace("patroni", "12:00 three")
+    assert list(scenario.logs.iterdir()) == []
+    assert scenario.shown(lines=5) == ["three"]
 
 
-def test_a_container_that_cannot_be_renamed_is_removed(world: World) -> None:
-    (world.containers / "patroni/stuck").touch()
-    world.replace("patroni", "12:00 three")
-    assert world.shown(lines=5) == ["three"]
+def test_a_container_that_cannot_be_renamed_is_removed(scenario: Scenario) -> None:
+    (scenario.containers / "patroni/stuck").touch()
+    scenario.replace("patroni", "12:00 three")
+    assert scenario.shown(lines=5) == ["three"]
 
 
-def test_no_log_is_saved_on_a_nearly_full_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_log_is_saved_on_a_nearly_full_disk(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(saved_logs, "MIN_FREE_BYTES", 1 << 60)
-    world.replace("patroni", "12:00 three")
-    assert list(world.logs.iterdir()) == []
+    scenario.replace("patroni", "12:00 three")
+    assert list(scenario.logs.iterdir()) == []
 
 
-def test_the_oldest_logs_are_deleted_first(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oldest_logs_are_deleted_first(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     for hour in (12, 13, 14):
-        world.replace("patroni", f"{hour}:00 more")
-    size = max(file.stat().st_size for file in world.logs.iterdir())
+        scenario.replace("patroni", f"{hour}:00 more")
+    size = max(file.stat().st_size for file in scenario.logs.iterdir())
     monkeypatch.setattr(saved_logs, "MAX_TOTAL_BYTES", 2 * size + 10)
-    kept = sorted(world.logs.iterdir())[-1:]
-    world.replace("patroni", "15:00 last")
-    assert sorted(world.logs.iterdir())[:-1] == kept
-    assert world.shown(lines=9) == ["more", "more", "last"]
+    kept = sorted(scenario.logs.iterdir())[-1:]
+    scenario.replace("patroni", "15:00 last")
+    assert sorted(scenario.logs.iterdir())[:-1] == kept
+    assert scenario.shown(lines=9) == ["more", "more", "last"]
 
 
-def test_containers_with_unsaved_logs_are_removed_with_the_cluster(thrice: World) -> None:
+def test_containers_with_unsaved_logs_are_removed_with_the_cluster(thrice: Scenario) -> None:
     remove_retired_containers(thrice.host)
     assert sorted(path.name for path in thrice.containers.iterdir()) == ["patroni", "patroni-exporter"]
     remove_retired_containers(thrice.host)

@@ -16,8 +16,8 @@ import pytest
 import yaml
 from hypothesis import assume, event, given, settings
 from hypothesis import strategies as st
-from tests.worlds import hostile
-from tests.worlds.hostile_world import (
+from tests.fakes import hostile
+from tests.fakes.hostile_scenario import (
     BASE,
     CORES,
     CREDENTIALS,

@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 import pytest
+from tests.fakes.small_cluster import context
 from tests.unit.inventory.test_layouts import inventory
-from tests.worlds.small_cluster import context
 
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.hosts.address_book import FILE_NAME, read_address_book, update_address_book
@@ -12,13 +12,13 @@ from kbpg.hosts.trust import TlsState
 from kbpg.inventory.model import HostSsh
 from kbpg.resources.new_servers import add_new_hosts, find_new_hosts
 from kbpg.services.files import FileFact, FileState
-from kbpg.services.membership import Departure, find_departures, membership_facts
+from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.templates import render
 from kbpg.steps.node import render_patroni_config
 
 
-def departures(before, after, partners=()):
+def unlisted_hosts(before, after, partners=()):
     """Compare `after` with hosts that have the configuration of `before`, matched by name."""
     old, new, store = replace(context(), inventory=before), replace(context(), inventory=after), FactStore()
     for name, facts in membership_facts(new).items():
@@ -30,25 +30,25 @@ def departures(before, after, partners=()):
             elif before.is_db(name):
                 text = render_patroni_config(old, before.host(name))
                 store.put(name, {fact.key: FileState("0:0", 0o600, "", text)})
-    return find_departures(new, Facts(store, ""))
+    return find_unlisted_hosts(new, Facts(store, ""))
 
 
-def test_nothing_departs_from_an_unchanged_or_growing_cluster():
-    assert departures(inventory(), inventory(), ["192.0.2.2:7000"]) == []
-    assert departures(inventory((1,), (1,)), inventory()) == []
+def test_nothing_is_removed_from_an_unchanged_or_growing_cluster():
+    assert unlisted_hosts(inventory(), inventory(), ["192.0.2.2:7000"]) == []
+    assert unlisted_hosts(inventory((1,), (1,)), inventory()) == []
 
 
 def test_each_lost_role_is_found():
-    assert departures(inventory((1, 2, 3), (1, 2, 3, 4)), inventory((1,), (1, 2))) == [
-        Departure("192.0.2.2", frozenset({"db"})),
-        Departure("192.0.2.3", frozenset({"db", "proxy"})),
-        Departure("192.0.2.4", frozenset({"proxy"})),
+    assert unlisted_hosts(inventory((1, 2, 3), (1, 2, 3, 4)), inventory((1,), (1, 2))) == [
+        UnlistedHost("192.0.2.2", frozenset({"db"})),
+        UnlistedHost("192.0.2.3", frozenset({"db", "proxy"})),
+        UnlistedHost("192.0.2.4", frozenset({"proxy"})),
     ]
 
 
 def test_a_member_that_only_raft_knows_is_found():
-    assert departures(inventory(), inventory(), ["192.0.2.8:7000"]) == [
-        Departure("192.0.2.8", frozenset({"db"}))
+    assert unlisted_hosts(inventory(), inventory(), ["192.0.2.8:7000"]) == [
+        UnlistedHost("192.0.2.8", frozenset({"db"}))
     ]
 
 
@@ -56,11 +56,11 @@ def test_a_new_address_is_not_a_removed_host():
     before = inventory(proxies=(4,))
     moved = before.db[2].model_copy(update={"address": "192.0.2.33"})
     after = before.model_copy(update={"db": (*before.db[:2], moved)})
-    assert departures(before, after) == [Departure("192.0.2.3", frozenset({"db"}), moved="h3")]
+    assert unlisted_hosts(before, after) == [UnlistedHost("192.0.2.3", frozenset({"db"}), moved="h3")]
 
 
 def test_the_configuration_of_another_cluster_is_ignored():
-    assert departures(inventory(cluster={"name": "kb2"}), inventory((1,), (1,))) == []
+    assert unlisted_hosts(inventory(cluster={"name": "kb2"}), inventory((1,), (1,))) == []
 
 
 @pytest.mark.parametrize("tls", [TlsState("require"), TlsState("off"), TlsState("require", between=True)])

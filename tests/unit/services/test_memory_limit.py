@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_docker import docker, image, with_docker
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context, stage, step
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_docker import docker, image, with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context, stage, step
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.run import Run
@@ -46,7 +46,7 @@ def update(memory: int, swap: int | None = None) -> list[str]:
     ]
 
 
-class World:
+class Scenario:
     """A host, a container on it that was started with `started`, and the memory use that Docker reports."""
 
     def __init__(self, started: ContainerSpec) -> None:
@@ -96,49 +96,49 @@ class World:
 
 
 @pytest.fixture
-def world() -> World:
+def scenario() -> Scenario:
     """A container that was started with a limit of 1 GB."""
-    return World(SPEC)
+    return Scenario(SPEC)
 
 
-def test_a_container_is_started_with_its_limit_and_without_swap(world: World) -> None:
-    assert world.shown == (GB, GB)
-    assert world.apply(SPEC) == [Status.OK] * 2
-    assert world.host.journal == []
+def test_a_container_is_started_with_its_limit_and_without_swap(scenario: Scenario) -> None:
+    assert scenario.shown == (GB, GB)
+    assert scenario.apply(SPEC) == [Status.OK] * 2
+    assert scenario.host.journal == []
     assert PLAIN.docker_run_command() == [
         word for word in SPEC.docker_run_command() if not word.startswith("--memory")
     ]
 
 
 def test_a_container_without_a_limit_gets_one_while_running() -> None:
-    world = World(PLAIN)
-    before = world.found["Id"]
-    assert world.plan(SPEC) == {"memory:app": (Impact.NONE, ("limit: none → 1GB",))}
-    assert world.apply(SPEC) == [Status.OK, Status.CHANGED]
-    assert world.host.journal == [STATS, update(GB)]
-    assert (world.shown, world.found["Id"]) == ((GB, GB), before)
-    assert world.apply(SPEC) == [Status.OK] * 2
+    scenario = Scenario(PLAIN)
+    before = scenario.found["Id"]
+    assert scenario.plan(SPEC) == {"memory:app": (Impact.NONE, ("limit: none → 1GB",))}
+    assert scenario.apply(SPEC) == [Status.OK, Status.CHANGED]
+    assert scenario.host.journal == [STATS, update(GB)]
+    assert (scenario.shown, scenario.found["Id"]) == ((GB, GB), before)
+    assert scenario.apply(SPEC) == [Status.OK] * 2
 
 
 @pytest.mark.parametrize(
     ("memory", "asked"), [(2 * GB, []), (512 * MB, [STATS])], ids=["more", "less, for which it has to fit"]
 )
-def test_a_changed_limit_replaces_nothing(memory: int, asked: list[list[str]], world: World) -> None:
+def test_a_changed_limit_replaces_nothing(memory: int, asked: list[list[str]], scenario: Scenario) -> None:
     """Memory and swap change together, because Docker rejects a value that does not fit the other."""
-    before = world.found["Id"]
-    assert world.apply(dataclasses.replace(SPEC, memory=memory)) == [Status.OK, Status.CHANGED]
-    assert world.host.journal == [*asked, update(memory)]
-    assert (world.shown, world.found["Id"]) == ((memory, memory), before)
+    before = scenario.found["Id"]
+    assert scenario.apply(dataclasses.replace(SPEC, memory=memory)) == [Status.OK, Status.CHANGED]
+    assert scenario.host.journal == [*asked, update(memory)]
+    assert (scenario.shown, scenario.found["Id"]) == ((memory, memory), before)
 
 
-def test_a_limit_is_removed_while_running(world: World) -> None:
+def test_a_limit_is_removed_while_running(scenario: Scenario) -> None:
     """Docker cannot remove a limit, so one that no host can reach stands for none."""
-    assert world.plan(PLAIN) == {"memory:app": (Impact.NONE, ("limit: 1GB → none",))}
-    assert world.apply(PLAIN) == [Status.OK, Status.CHANGED]
-    assert world.host.journal == [update(1 << 60, 1 << 61)]
-    assert world.apply(PLAIN) == [Status.OK] * 2
-    assert world.apply(SPEC) == [Status.OK, Status.CHANGED]
-    assert world.shown == (GB, GB)
+    assert scenario.plan(PLAIN) == {"memory:app": (Impact.NONE, ("limit: 1GB → none",))}
+    assert scenario.apply(PLAIN) == [Status.OK, Status.CHANGED]
+    assert scenario.host.journal == [update(1 << 60, 1 << 61)]
+    assert scenario.apply(PLAIN) == [Status.OK] * 2
+    assert scenario.apply(SPEC) == [Status.OK, Status.CHANGED]
+    assert scenario.shown == (GB, GB)
 
 
 @pytest.mark.parametrize(
@@ -150,84 +150,84 @@ def test_a_limit_is_removed_while_running(world: World) -> None:
     ],
 )
 def test_a_manually_changed_limit_is_detected_and_repaired(
-    memory: int, swap: int, lines: str, world: World
+    memory: int, swap: int, lines: str, scenario: Scenario
 ) -> None:
-    world.found["HostConfig"].update(Memory=memory, MemorySwap=swap)
-    assert world.plan(SPEC) == {"memory:app": (Impact.NONE, (lines,))}
-    assert world.apply(SPEC) == [Status.OK, Status.CHANGED]
-    assert world.shown == (GB, GB)
+    scenario.found["HostConfig"].update(Memory=memory, MemorySwap=swap)
+    assert scenario.plan(SPEC) == {"memory:app": (Impact.NONE, (lines,))}
+    assert scenario.apply(SPEC) == [Status.OK, Status.CHANGED]
+    assert scenario.shown == (GB, GB)
 
 
-def test_a_kernel_without_swap_accounting_causes_no_change(world: World) -> None:
-    world.found["HostConfig"]["MemorySwap"] = -1
-    assert world.plan(SPEC) == {}
+def test_a_kernel_without_swap_accounting_causes_no_change(scenario: Scenario) -> None:
+    scenario.found["HostConfig"]["MemorySwap"] = -1
+    assert scenario.plan(SPEC) == {}
 
 
 @pytest.mark.parametrize("memory", [0, 2 * GB])
-def test_a_kernel_without_memory_cgroup_gives_a_note_and_no_change(memory: int, world: World) -> None:
+def test_a_kernel_without_memory_cgroup_gives_a_note_and_no_change(memory: int, scenario: Scenario) -> None:
     """Docker ignores the limit with a warning, and would do so again."""
-    world.host.answers[MemoryCgroupFact] = lambda host, question: Output(0, "")
-    world.found["HostConfig"].update(Memory=memory, MemorySwap=memory)
+    scenario.host.answers[MemoryCgroupFact] = lambda host, question: Output(0, "")
+    scenario.found["HostConfig"].update(Memory=memory, MemorySwap=memory)
     remark = "`memory_limit` has no effect: this host's kernel has no memory cgroup"
-    assert world.plan(SPEC) == {"memory:app": (Impact.NONE, (remark,))}
-    assert world.apply(SPEC) == [Status.OK] * 2
-    assert world.host.journal == []
-    assert world.plan(PLAIN) == {}
+    assert scenario.plan(SPEC) == {"memory:app": (Impact.NONE, (remark,))}
+    assert scenario.apply(SPEC) == [Status.OK] * 2
+    assert scenario.host.journal == []
+    assert scenario.plan(PLAIN) == {}
 
 
 @pytest.mark.parametrize("used", ["1.001GiB / 23.5GiB", "2TiB / 4TiB", "1025MiB / 2GiB"])
 def test_a_limit_below_current_usage_is_refused(used: str) -> None:
-    world = World(PLAIN)
-    world.used = used
-    assert world.apply(SPEC) == [Status.OK, Status.FAILED]
-    assert world.host.journal == [STATS]
-    assert "of memory, more than the new limit of 1GB" in world.error().message
-    assert "app.memory_limit" in (world.error().hint or "")
-    assert world.shown == (0, 0)
+    scenario = Scenario(PLAIN)
+    scenario.used = used
+    assert scenario.apply(SPEC) == [Status.OK, Status.FAILED]
+    assert scenario.host.journal == [STATS]
+    assert "of memory, more than the new limit of 1GB" in scenario.error().message
+    assert "app.memory_limit" in (scenario.error().hint or "")
+    assert scenario.shown == (0, 0)
 
 
 @pytest.mark.parametrize("used", ["1GiB / 23.5GiB", "1024MiB / 2GiB", "0B / 0B", "712KiB / 2GiB"])
 def test_a_limit_that_is_enough_is_not_refused(used: str) -> None:
-    world = World(PLAIN)
-    world.used = used
-    assert world.apply(SPEC) == [Status.OK, Status.CHANGED]
+    scenario = Scenario(PLAIN)
+    scenario.used = used
+    assert scenario.apply(SPEC) == [Status.OK, Status.CHANGED]
 
 
 @pytest.mark.parametrize("said", ["-- / --", "", "much"])
 def test_nothing_is_changed_if_usage_is_unknown(said: str) -> None:
-    world = World(PLAIN)
-    world.used = said
-    assert world.apply(SPEC) == [Status.OK, Status.FAILED]
-    assert world.error().message == f"px-1: could not read the memory usage of app from Docker: {said}"
-    assert world.shown == (0, 0)
+    scenario = Scenario(PLAIN)
+    scenario.used = said
+    assert scenario.apply(SPEC) == [Status.OK, Status.FAILED]
+    assert scenario.error().message == f"px-1: could not read the memory usage of app from Docker: {said}"
+    assert scenario.shown == (0, 0)
 
 
 def test_the_limit_of_an_exited_container_is_changed_without_a_usage_check() -> None:
     """The limit may be the reason why it exited."""
-    world = World(PLAIN)
-    world.found["State"]["Status"] = "exited"
-    world.falls_over = True
-    assert world.apply(SPEC) == [Status.FAILED, Status.CHANGED]
-    assert [argv[1] for argv in world.host.journal if argv[0] == "docker"] == ["start", "update", "logs"]
-    assert world.shown == (GB, GB)
+    scenario = Scenario(PLAIN)
+    scenario.found["State"]["Status"] = "exited"
+    scenario.falls_over = True
+    assert scenario.apply(SPEC) == [Status.FAILED, Status.CHANGED]
+    assert [argv[1] for argv in scenario.host.journal if argv[0] == "docker"] == ["start", "update", "logs"]
+    assert scenario.shown == (GB, GB)
 
 
 @pytest.mark.parametrize("label", ["0" * 12, None], ids=["an older spec", "not kbpg's"])
 def test_no_limit_change_is_planned_for_a_container_that_will_be_replaced(label: str | None) -> None:
-    world = World(PLAIN)
-    world.found["Config"]["Labels"].update({"kbpg.spec": label})
-    assert list(world.plan(SPEC)) == ["container:app"]
-    assert world.apply(SPEC) == [Status.CHANGED, Status.OK]
-    assert world.shown == (GB, GB)
+    scenario = Scenario(PLAIN)
+    scenario.found["Config"]["Labels"].update({"kbpg.spec": label})
+    assert list(scenario.plan(SPEC)) == ["container:app"]
+    assert scenario.apply(SPEC) == [Status.CHANGED, Status.OK]
+    assert scenario.shown == (GB, GB)
 
 
 def test_a_container_that_was_just_replaced_is_not_changed_again() -> None:
-    world = World(PLAIN)
-    world.found["Config"]["User"] = "0:0"  # by hand, so that the label is still that of the spec
-    assert list(world.plan(SPEC)) == ["container:app", "memory:app"]
-    assert world.apply(SPEC) == [Status.CHANGED] * 2
-    assert [argv[1] for argv in world.host.journal if argv[0] == "docker"] == ["run"]
-    assert world.shown == (GB, GB)
+    scenario = Scenario(PLAIN)
+    scenario.found["Config"]["User"] = "0:0"  # by hand, so that the label is still that of the spec
+    assert list(scenario.plan(SPEC)) == ["container:app", "memory:app"]
+    assert scenario.apply(SPEC) == [Status.CHANGED] * 2
+    assert [argv[1] for argv in scenario.host.journal if argv[0] == "docker"] == ["run"]
+    assert scenario.shown == (GB, GB)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.worlds.health_world import World
+from tests.fakes.health_scenario import Scenario
 
 from kbpg.health.diagnose import run_checks
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis
@@ -33,7 +33,7 @@ def expressions() -> Iterator[tuple[str, str]]:
         for panel in json.loads(text)["panels"]:
             for target in panel["targets"]:
                 yield f"{file}: {panel['title']}", target["expr"]
-    for alarm in alert_rules(World().context.inventory):
+    for alarm in alert_rules(Scenario().context.inventory):
         yield alarm.name, alarm.to_prometheus_rule("test")["expr"]
 
 
@@ -43,7 +43,7 @@ def test_names_are_found_in_an_expression() -> None:
 
 
 def test_every_queried_metric_exists() -> None:
-    snapshot = World().snapshot()
+    snapshot = Scenario().snapshot()
     own = {metric.name for metric in metrics_from_diagnosis(run_checks(snapshot), snapshot, {}, finished=0)}
     known = {*RECORDED.read_text().split(), *own, "ALERTS"}  # the last one is Prometheus's own
     for where, expression in expressions():

@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 import yaml
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.monitoring.services.alertmanager import render_alertmanager_config
 from kbpg.monitoring.services.alerts import CRITICAL, INHIBITIONS, alert_rules

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.worlds.small_cluster import context
+from tests.fakes.small_cluster import context
 
 from kbpg.monitoring.services.alerts import alert_rules
 from kbpg.monitoring.services.prometheus import render_prometheus_files

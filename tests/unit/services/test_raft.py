@@ -24,8 +24,8 @@ from typing import Any
 
 import pytest
 from cryptography.fernet import Fernet
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import FactStore, NotKnown
 from kbpg.engine.gather import gather
@@ -149,7 +149,7 @@ def answering(answer: object) -> Behaviour:
     return behaviour
 
 
-def figures(status: ConsensusMember) -> tuple[object, ...]:
+def member_state(status: ConsensusMember) -> tuple[object, ...]:
     return (status.leader, status.has_quorum, status.term, status.commit_index, status.log_length)
 
 
@@ -172,14 +172,14 @@ def test_a_recorded_response_is_parsed(who: str, monkeypatch: pytest.MonkeyPatch
     others = [address for address in recorded["addresses"] if address != recorded["self"]]
     away = recorded["addresses"][2]
     status_read = ask(replay)
-    assert figures(status_read) == (recorded["leader"], True, 1, 2, 2)
+    assert member_state(status_read) == (recorded["leader"], True, 1, 2, 2)
     assert status_read.partners == {address: address != away for address in others}
     assert heard == [b"k" * 32, ["status"]]
 
 
 def test_every_status_field_is_parsed() -> None:
     status = ask(answering(STATUS))
-    assert figures(status) == ("192.0.2.1:7000", True, 7, 1234, 99)
+    assert member_state(status) == ("192.0.2.1:7000", True, 7, 1234, 99)
     assert status.partners == {"192.0.2.2:7000": True, "192.0.2.3:7000": False}
 
 

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from psycopg.conninfo import conninfo_to_dict
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.model import Credentials, ExtraSecrets, generate
 from kbpg.inventory.load import parse

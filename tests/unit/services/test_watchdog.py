@@ -24,7 +24,7 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.certificate_store import SubjectAltNames
 from kbpg.credentials.certificates import (

@@ -18,8 +18,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg import session as session_module
 from kbpg.credentials import certificate_store

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_docker import with_docker
-from tests.worlds.fake_host import FakeFile, FakeHost
-from tests.worlds.small_cluster import HOSTS
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.small_cluster import HOSTS
 
 import kbpg.session as session_module
 from kbpg.backup.operations import restore

@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from tests.worlds.certificates import placeholders
-from tests.worlds.fake_docker import SYSTEM
-from tests.worlds.fake_host import FakeHost
+from tests.fakes.certificates import placeholders
+from tests.fakes.fake_docker import SYSTEM
+from tests.fakes.fake_host import FakeHost
 
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context

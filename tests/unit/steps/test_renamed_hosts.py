@@ -7,11 +7,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from tests.worlds import small_cluster
-from tests.worlds.fake_docker import with_docker
-from tests.worlds.fake_host import FakeFile, FakeHost
-from tests.worlds.small_cluster import HOSTS, context
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes import small_cluster
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.small_cluster import HOSTS, context
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
@@ -97,7 +97,7 @@ def test_unchanged_name_is_still_verified(monkeypatch: pytest.MonkeyPatch) -> No
     assert "verifyhost 'old'" not in between
 
 
-class World:
+class Scenario:
     """A proxy that checks the db hosts by their former names. `reloads` counts reloads, which may fail."""
 
     def __init__(self, text: str) -> None:
@@ -125,28 +125,28 @@ class World:
 
 
 def test_old_names_are_removed_from_haproxy_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(configuration(before(monkeypatch)))
-    assert world.apply() == [Status.CHANGED], world.report.outcomes
-    assert world.apply() == [Status.OK]
-    assert world.reloads == 1
-    assert b"verifyhost" not in world.host.files[CONFIG].content
+    scenario = Scenario(configuration(before(monkeypatch)))
+    assert scenario.apply() == [Status.CHANGED], scenario.report.outcomes
+    assert scenario.apply() == [Status.OK]
+    assert scenario.reloads == 1
+    assert b"verifyhost" not in scenario.host.files[CONFIG].content
 
 
 def test_run_interrupted_before_the_reload_is_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(configuration(before(monkeypatch)))
-    world.broken = True
-    assert world.apply() == [Status.FAILED]
-    world.broken = False
-    assert [world.apply(), world.apply()] == [[Status.CHANGED], [Status.OK]]
-    assert world.reloads == 1
+    scenario = Scenario(configuration(before(monkeypatch)))
+    scenario.broken = True
+    assert scenario.apply() == [Status.FAILED]
+    scenario.broken = False
+    assert [scenario.apply(), scenario.apply()] == [[Status.CHANGED], [Status.OK]]
+    assert scenario.reloads == 1
 
 
 def test_partial_run_is_refused_during_a_rename(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = World(configuration(before(monkeypatch)))
+    scenario = Scenario(configuration(before(monkeypatch)))
     with pytest.raises(Refused, match=r"db-1 \(old-1\), .*; one step would apply only part of the rename"):
-        refuse_partial_run_during_rename(world.context, {"px-1": world.host}, "one step")
-    world.host.files[CONFIG] = FakeFile(configuration(world.context).encode())
-    refuse_partial_run_during_rename(world.context, {"px-1": world.host}, "one step")
+        refuse_partial_run_during_rename(scenario.context, {"px-1": scenario.host}, "one step")
+    scenario.host.files[CONFIG] = FakeFile(configuration(scenario.context).encode())
+    refuse_partial_run_during_rename(scenario.context, {"px-1": scenario.host}, "one step")
 
 
 def test_server_state_file_gets_the_new_names(tmp_path: Path) -> None:

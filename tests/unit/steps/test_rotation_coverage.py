@@ -4,7 +4,7 @@ import re
 from dataclasses import replace
 
 import pytest
-from tests.worlds.health_world import INVENTORY
+from tests.fakes.health_scenario import INVENTORY
 
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate

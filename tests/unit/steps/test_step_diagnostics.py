@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import pytest
-from tests.worlds.small_cluster import CREDENTIALS, DATABASES, context, knowing, site
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing, site
 
 from kbpg.cluster.restart import CloneAwareTimeout
 from kbpg.credentials import scram

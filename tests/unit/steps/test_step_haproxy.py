@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.worlds.fake_docker import docker, image, with_docker
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import context, site
+from tests.fakes.fake_docker import docker, image, with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import context, site
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Site, Stage, StartFailed, Status, Step
@@ -24,7 +24,7 @@ from kbpg.steps.images import proxy_images
 CONFIG, MARKER = "/opt/keybuzz/haproxy/haproxy.cfg", "/opt/keybuzz/kbpg/loaded/haproxy"
 
 
-class World:
+class Scenario:
     """A proxy with both images.
 
     `refuses` is HAProxy's configuration error, and `answers` are its reload responses.
@@ -71,65 +71,65 @@ class World:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> World:
+def scenario(monkeypatch: pytest.MonkeyPatch) -> Scenario:
     """A HAProxy in its desired state, and a PgBouncer console that records its commands."""
-    world = World()
+    scenario = Scenario()
 
     def reconnect(context: Context, host: Reader, through: str) -> None:
-        world.pgbouncer.append(f"RECONNECT {through}")
+        scenario.pgbouncer.append(f"RECONNECT {through}")
 
     monkeypatch.setattr("kbpg.cluster.pooler_reconnect.reconnect_servers", reconnect)
-    assert world.apply() == [*[Status.CHANGED] * 8, Status.OK, Status.OK]
-    assert world.apply() == [Status.OK] * 10
-    world.checked.clear()
-    return world
+    assert scenario.apply() == [*[Status.CHANGED] * 8, Status.OK, Status.OK]
+    assert scenario.apply() == [Status.OK] * 10
+    scenario.checked.clear()
+    return scenario
 
 
-def test_a_configuration_that_haproxy_refuses_never_reaches_the_disk(world: World) -> None:
-    before = world.host.files[CONFIG].content
-    world.set(context("haproxy: {max_connections: 777}\n"))
-    world.refuses = "[ALERT] config : parsing [/dev/stdin:3] : unknown keyword"
-    assert world.apply()[6] is Status.FAILED
-    (failed,) = world.report.outcomes_with_status(Status.FAILED)
+def test_a_configuration_that_haproxy_refuses_never_reaches_the_disk(scenario: Scenario) -> None:
+    before = scenario.host.files[CONFIG].content
+    scenario.set(context("haproxy: {max_connections: 777}\n"))
+    scenario.refuses = "[ALERT] config : parsing [/dev/stdin:3] : unknown keyword"
+    assert scenario.apply()[6] is Status.FAILED
+    (failed,) = scenario.report.outcomes_with_status(Status.FAILED)
     assert isinstance(failed.error, NotConverged)
     assert failed.error.message == "HAProxy rejected the new configuration"
-    assert failed.error.detail[0] == world.refuses
-    assert world.host.files[CONFIG].content == before
-    assert MARKER in world.host.files
+    assert failed.error.detail[0] == scenario.refuses
+    assert scenario.host.files[CONFIG].content == before
+    assert MARKER in scenario.host.files
 
 
-def test_a_changed_configuration_is_checked_written_and_reloaded(world: World) -> None:
-    world.set(context("haproxy: {max_connections: 777}\n"))
-    world.answers = ["Success=1\n"]
-    assert world.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
-    assert world.checked == [world.host.files[CONFIG].content]
-    assert b"777" in world.checked[0]
-    assert world.ran() == [
+def test_a_changed_configuration_is_checked_written_and_reloaded(scenario: Scenario) -> None:
+    scenario.set(context("haproxy: {max_connections: 777}\n"))
+    scenario.answers = ["Success=1\n"]
+    assert scenario.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
+    assert scenario.checked == [scenario.host.files[CONFIG].content]
+    assert b"777" in scenario.checked[0]
+    assert scenario.ran() == [
         "docker exec --interactive",
         f"rm -f {MARKER}",
         f"write {CONFIG} 999:999",
         "docker exec haproxy",
         f"write {MARKER} 0:0",
     ]
-    assert world.pgbouncer == []  # there is none here
+    assert scenario.pgbouncer == []  # there is none here
 
 
 @pytest.mark.parametrize("balance", ["roundrobin", "source"])
-def test_changed_balance_algorithm_is_a_reload(world: World, balance: str) -> None:
-    assert b"    balance leastconn\n" in world.host.files[CONFIG].content
-    world.set(context(f"haproxy: {{balance: {balance}}}\n"))
-    world.answers = ["Success=1\n"]
-    assert world.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
+def test_changed_balance_algorithm_is_a_reload(scenario: Scenario, balance: str) -> None:
+    assert b"    balance leastconn\n" in scenario.host.files[CONFIG].content
+    scenario.set(context(f"haproxy: {{balance: {balance}}}\n"))
+    scenario.answers = ["Success=1\n"]
+    assert scenario.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
     how = "hash var(sess.client)" if balance == "source" else balance
-    assert f"    balance {how}\n".encode() in world.host.files[CONFIG].content
+    assert f"    balance {how}\n".encode() in scenario.host.files[CONFIG].content
 
 
-def test_higher_connection_and_memory_limits_need_only_a_reload(world: World) -> None:
-    before = world.host.containers["haproxy"]["Id"]
-    world.set(context("haproxy: {max_connections: 20000}\n"))
-    world.answers = ["Success=1\n"]
-    assert world.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.CHANGED, Status.CHANGED]
-    assert world.ran() == [
+def test_higher_connection_and_memory_limits_need_only_a_reload(scenario: Scenario) -> None:
+    before = scenario.host.containers["haproxy"]["Id"]
+    scenario.set(context("haproxy: {max_connections: 20000}\n"))
+    scenario.answers = ["Success=1\n"]
+    assert scenario.apply() == [*[Status.OK] * 6, Status.CHANGED, Status.OK, Status.CHANGED, Status.CHANGED]
+    assert scenario.ran() == [
         "docker exec --interactive",  # beside the running one, although its limit is another
         f"rm -f {MARKER}",
         f"write {CONFIG} 999:999",
@@ -137,15 +137,15 @@ def test_higher_connection_and_memory_limits_need_only_a_reload(world: World) ->
         "docker exec haproxy",
         f"write {MARKER} 0:0",
     ]
-    assert world.host.containers["haproxy"]["Id"] == before
+    assert scenario.host.containers["haproxy"]["Id"] == before
 
 
-def test_check_uses_a_one_off_container_if_the_image_differs(world: World) -> None:
-    world.host.containers["haproxy"]["Config"]["Labels"]["kbpg.inputs"] = "0" * 64
-    world.set(context("haproxy: {max_connections: 777}\n"))
-    world.answers = ["Success=1\n"]
-    assert Status.FAILED not in world.apply()
-    check = world.host.journal[0]
+def test_check_uses_a_one_off_container_if_the_image_differs(scenario: Scenario) -> None:
+    scenario.host.containers["haproxy"]["Config"]["Labels"]["kbpg.inputs"] = "0" * 64
+    scenario.set(context("haproxy: {max_connections: 777}\n"))
+    scenario.answers = ["Success=1\n"]
+    assert Status.FAILED not in scenario.apply()
+    check = scenario.host.journal[0]
     assert check[:2] == ["docker", "run"]
     assert "--rm" in check
     assert check[check.index("--network") + 1] == "none"
@@ -155,21 +155,21 @@ PGBOUNCER = {"Name": "/pgbouncer", "State": {"Status": "running"}}
 STOPPED = {"Name": "/pgbouncer", "State": {"Status": "exited"}}
 
 
-def reload(world: World, at: Site | None = None) -> None:
+def reload(scenario: Scenario, at: Site | None = None) -> None:
     """Reload as the resource would."""
     (loaded,) = [
         i.resource
-        for i in world.step.stages(world.context)[0].items
+        for i in scenario.step.stages(scenario.context)[0].items
         if isinstance(i.resource, LoadedConfiguration)
     ]
-    loaded._reload(at or there(world))
+    loaded._reload(at or there(scenario))
 
 
-def there(world: World, said: list[str] | None = None, **others: dict[str, Any]) -> Site:
+def there(scenario: Scenario, said: list[str] | None = None, **others: dict[str, Any]) -> Site:
     """Return the site at px-1. `others` are the other proxies' containers, with "_" for "-" in their names."""
-    containers = {"px-1": dict(world.host.containers)}
+    containers = {"px-1": dict(scenario.host.containers)}
     containers |= {name.replace("_", "-"): found for name, found in others.items()}
-    hosts = {name: FakeHost(name) for name in containers} | {"px-1": world.host}
+    hosts = {name: FakeHost(name) for name in containers} | {"px-1": scenario.host}
     known = {name: {"containers:haproxy,pgbouncer": found} for name, found in containers.items()}
     return site("px-1", hosts, known, said=said)
 
@@ -200,25 +200,25 @@ def test_reload_waits_until_the_new_check_reports_a_primary(tmp_path: Path, know
     assert (tmp_path / "servers.state").exists() != early
 
 
-def test_reload_is_retried_until_haproxy_is_ready(world: World) -> None:
-    world.answers = ["", "socat: refused", "Success=1\n--\n"]
-    reload(world)
-    assert len(world.answers) == 1
+def test_reload_is_retried_until_haproxy_is_ready(scenario: Scenario) -> None:
+    scenario.answers = ["", "socat: refused", "Success=1\n--\n"]
+    reload(scenario)
+    assert len(scenario.answers) == 1
 
 
-def test_after_a_reload_pgbouncer_opens_new_connections(world: World) -> None:
+def test_after_a_reload_pgbouncer_opens_new_connections(scenario: Scenario) -> None:
     """The old worker keeps its connections, but no longer checks any server."""
-    world.answers = ["Success=1\n"]
-    world.host.containers["pgbouncer"] = PGBOUNCER
-    reload(world)
-    assert world.pgbouncer == ["RECONNECT 127.0.0.1"]
+    scenario.answers = ["Success=1\n"]
+    scenario.host.containers["pgbouncer"] = PGBOUNCER
+    reload(scenario)
+    assert scenario.pgbouncer == ["RECONNECT 127.0.0.1"]
 
 
-def test_a_pgbouncer_that_is_stopped_is_left_for_step_04_to_start(world: World) -> None:
-    world.answers = ["Success=1\n"]
-    world.host.containers["pgbouncer"] = STOPPED
-    reload(world, there(world, px_2={"pgbouncer": STOPPED}))
-    assert world.pgbouncer == []
+def test_a_pgbouncer_that_is_stopped_is_left_for_step_04_to_start(scenario: Scenario) -> None:
+    scenario.answers = ["Success=1\n"]
+    scenario.host.containers["pgbouncer"] = STOPPED
+    reload(scenario, there(scenario, px_2={"pgbouncer": STOPPED}))
+    assert scenario.pgbouncer == []
 
 
 def refusing(monkeypatch: pytest.MonkeyPatch, error: HostError) -> None:
@@ -231,11 +231,13 @@ def refusing(monkeypatch: pytest.MonkeyPatch, error: HostError) -> None:
     monkeypatch.setattr("kbpg.cluster.pooler_reconnect.reconnect_servers", reconnect)
 
 
-def test_failed_reconnect_on_another_proxy_is_a_note(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    world.answers, said = ["Success=1\n"], list[str]()
-    world.host.containers["pgbouncer"] = PGBOUNCER
+def test_failed_reconnect_on_another_proxy_is_a_note(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    scenario.answers, said = ["Success=1\n"], list[str]()
+    scenario.host.containers["pgbouncer"] = PGBOUNCER
     refusing(monkeypatch, HostError("px-2", "could not run RECONNECT on PgBouncer: refused"))
-    reload(world, there(world, said, px_2={"pgbouncer": PGBOUNCER}))
+    reload(scenario, there(scenario, said, px_2={"pgbouncer": PGBOUNCER}))
     (note,) = said
     assert note.startswith("px-2: could not run RECONNECT on PgBouncer: refused; ")
 
@@ -244,22 +246,22 @@ def test_failed_reconnect_on_another_proxy_is_a_note(world: World, monkeypatch: 
     "error", [HostError("px-1", "could not run RECONNECT on PgBouncer"), LockLost("px-2", "the lock is lost")]
 )
 def test_failed_local_reconnect_or_lost_lock_is_an_error(
-    world: World, monkeypatch: pytest.MonkeyPatch, error: HostError
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch, error: HostError
 ) -> None:
     """Nothing would move the local PgBouncer's connections later, and a kbpg that has lost a lock must stop."""
-    world.answers = ["Success=1\n"]
-    world.host.containers["pgbouncer"] = PGBOUNCER
+    scenario.answers = ["Success=1\n"]
+    scenario.host.containers["pgbouncer"] = PGBOUNCER
     refusing(monkeypatch, error)
     with pytest.raises(type(error)):
-        reload(world, there(world, px_2={"pgbouncer": PGBOUNCER}))
+        reload(scenario, there(scenario, px_2={"pgbouncer": PGBOUNCER}))
 
 
-def test_failed_reload_reports_haproxys_output(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_reload_reports_haproxys_output(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(s03_haproxy, "RELOAD_DEADLINE", 0.0)
-    world.answers = ["Success=0\n--\n[ALERT] cannot bind socket\n"]
-    world.host.containers["pgbouncer"] = PGBOUNCER
+    scenario.answers = ["Success=0\n--\n[ALERT] cannot bind socket\n"]
+    scenario.host.containers["pgbouncer"] = PGBOUNCER
     with pytest.raises(StartFailed, match="could not reload HAProxy") as caught:
-        reload(world)
+        reload(scenario)
     assert "[ALERT] cannot bind socket" in caught.value.detail
     assert "last lines of the container's log:" in caught.value.detail
-    assert world.pgbouncer == []
+    assert scenario.pgbouncer == []

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.worlds.fake_docker import SYSTEM, image, with_docker
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CREDENTIALS, HOSTS
-from tests.worlds.small_cluster import context as plain
+from tests.fakes.fake_docker import SYSTEM, image, with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CREDENTIALS, HOSTS
+from tests.fakes.small_cluster import context as plain
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
@@ -41,7 +41,7 @@ def context(settings: str = "", password: str = PASSWORD) -> Context:
     return replace(given, credentials=replace(CREDENTIALS, roles={METRICS_ROLE: Secret(password)}))
 
 
-class World:
+class Scenario:
     """One host with Docker and the exporters' image, and the stages that concern only that host."""
 
     def __init__(self, name: str) -> None:
@@ -87,16 +87,16 @@ class World:
 
 
 @pytest.fixture(params=["db-1", "px-1"])
-def world(request: pytest.FixtureRequest) -> World:
-    world = World(request.param)
-    assert Status.CHANGED in world.apply()
-    assert world.apply() == {Status.OK}
-    return world
+def scenario(request: pytest.FixtureRequest) -> Scenario:
+    scenario = Scenario(request.param)
+    assert Status.CHANGED in scenario.apply()
+    assert scenario.apply() == {Status.OK}
+    return scenario
 
 
-def test_exporters_are_read_only_and_own_their_files(world: World) -> None:
-    assert len(world.host.containers) == 2
-    for name, shown in world.host.containers.items():
+def test_exporters_are_read_only_and_own_their_files(scenario: Scenario) -> None:
+    assert len(scenario.host.containers) == 2
+    for name, shown in scenario.host.containers.items():
         host = shown["HostConfig"]
         assert (host["ReadonlyRootfs"], host["CapDrop"], host["CapAdd"]) == (True, ["ALL"], None)
         assert host["SecurityOpt"] == ["no-new-privileges"]
@@ -104,47 +104,47 @@ def test_exporters_are_read_only_and_own_their_files(world: World) -> None:
         assert all(":ro" in bind for bind in host["Binds"])
         own = f"{BASE}/{name.removeprefix('kbpg-')}"
         assert f"{own}:/etc/exporter:ro" in host["Binds"]
-        mine = {path: file for path, file in world.host.files.items() if path.startswith(f"{own}/")}
+        mine = {path: file for path, file in scenario.host.files.items() if path.startswith(f"{own}/")}
         assert {(file.owner, file.mode) for file in mine.values()} == {(shown["Config"]["User"], 0o600)}
 
 
-def test_host_exporter_owns_no_password_file(world: World) -> None:
-    sees = [name for name, shown in world.host.containers.items() if "/:/host" in str(shown)]
+def test_host_exporter_owns_no_password_file(scenario: Scenario) -> None:
+    sees = [name for name, shown in scenario.host.containers.items() if "/:/host" in str(shown)]
     assert sees == ["kbpg-host-metrics"]
     with_password = {
-        file.owner for path, file in world.host.files.items() if path.endswith(("/password", "/pgpass"))
+        file.owner for path, file in scenario.host.files.items() if path.endswith(("/password", "/pgpass"))
     }
     assert len(with_password) == 1
-    assert world.shown(sees[0])["Config"]["User"] not in with_password
+    assert scenario.shown(sees[0])["Config"]["User"] not in with_password
 
 
-def test_root_mount_uses_rslave_unless_it_is_private(world: World) -> None:
+def test_root_mount_uses_rslave_unless_it_is_private(scenario: Scenario) -> None:
     """Docker refuses to start it with `rslave` where `/` is private."""
-    binds = world.shown("kbpg-host-metrics")["HostConfig"]["Binds"]
+    binds = scenario.shown("kbpg-host-metrics")["HostConfig"]["Binds"]
     assert "/:/host:ro,rslave" in binds
-    world.host.answers[SystemFact] = lambda host, question: Output(0, f"{SYSTEM}root=private\n")
-    assert world.apply() == {Status.OK}
-    del world.host.containers["kbpg-host-metrics"]
-    assert Status.CHANGED in world.apply()
-    assert "/:/host:ro" in world.shown("kbpg-host-metrics")["HostConfig"]["Binds"]
-    assert world.apply() == {Status.OK}
+    scenario.host.answers[SystemFact] = lambda host, question: Output(0, f"{SYSTEM}root=private\n")
+    assert scenario.apply() == {Status.OK}
+    del scenario.host.containers["kbpg-host-metrics"]
+    assert Status.CHANGED in scenario.apply()
+    assert "/:/host:ro" in scenario.shown("kbpg-host-metrics")["HostConfig"]["Binds"]
+    assert scenario.apply() == {Status.OK}
 
 
-def test_no_password_is_in_a_command(world: World) -> None:
-    world.set(context(password="another"))
-    world.apply()
-    said = " ".join(shlex.join(argv) for argv in world.host.journal) + str(world.host.containers)
+def test_no_password_is_in_a_command(scenario: Scenario) -> None:
+    scenario.set(context(password="another"))
+    scenario.apply()
+    said = " ".join(shlex.join(argv) for argv in scenario.host.journal) + str(scenario.host.containers)
     assert "another" not in said
     assert PASSWORD not in said
 
 
-def test_new_password_restarts_only_the_exporter_that_uses_it(world: World) -> None:
-    world.set(context(password="another"))
-    assert Status.CHANGED in world.apply()
-    (name,) = world.host.containers.keys() - {"kbpg-host-metrics"}
-    restarted = [argv[-1] for argv in world.host.journal if argv[:2] == ["docker", "restart"]]
+def test_new_password_restarts_only_the_exporter_that_uses_it(scenario: Scenario) -> None:
+    scenario.set(context(password="another"))
+    assert Status.CHANGED in scenario.apply()
+    (name,) = scenario.host.containers.keys() - {"kbpg-host-metrics"}
+    restarted = [argv[-1] for argv in scenario.host.journal if argv[:2] == ["docker", "restart"]]
     assert restarted == [name]
-    assert world.apply() == {Status.OK}
+    assert scenario.apply() == {Status.OK}
 
 
 def test_password_is_written_in_each_exporters_format() -> None:
@@ -158,11 +158,11 @@ def test_password_is_written_in_each_exporters_format() -> None:
 
 @pytest.mark.parametrize("mode", ["off", "require"])
 def test_metrics_and_logins_follow_the_clusters_tls_mode(mode: str) -> None:
-    world = World("px-1")
-    world.set(context(f"tls: {mode}\n"))
-    world.apply()
-    command = " ".join(world.shown("kbpg-pgbouncer-metrics")["Config"]["Cmd"])
-    web = yaml.safe_load(world.host.files[f"{BASE}/pgbouncer-metrics/web.yml"].content)
+    scenario = Scenario("px-1")
+    scenario.set(context(f"tls: {mode}\n"))
+    scenario.apply()
+    command = " ".join(scenario.shown("kbpg-pgbouncer-metrics")["Config"]["Cmd"])
+    web = yaml.safe_load(scenario.host.files[f"{BASE}/pgbouncer-metrics/web.yml"].content)
     if mode == "off":
         assert "?sslmode=disable" in command
         assert web == {}
@@ -172,35 +172,35 @@ def test_metrics_and_logins_follow_the_clusters_tls_mode(mode: str) -> None:
 
 
 def test_nothing_is_done_without_a_monitoring_section() -> None:
-    world = World("db-1")
-    world.set(plain())
-    assert world.apply() == {Status.OK}
-    assert world.host.journal == []
+    scenario = Scenario("db-1")
+    scenario.set(plain())
+    assert scenario.apply() == {Status.OK}
+    assert scenario.host.journal == []
 
 
-def test_disabling_monitoring_removes_only_the_exporters(world: World) -> None:
+def test_disabling_monitoring_removes_only_the_exporters(scenario: Scenario) -> None:
     other = f"{BASE}/prometheus/data"
-    world.host.directories[other] = world.host.directories[BASE]
-    world.set(plain())
-    assert Status.CHANGED in world.apply()
-    assert world.host.containers == {}
-    assert [path for path in (*world.host.files, *world.host.directories) if path.startswith(f"{BASE}/")] == [
-        other
-    ]
-    assert world.apply() == {Status.OK}
+    scenario.host.directories[other] = scenario.host.directories[BASE]
+    scenario.set(plain())
+    assert Status.CHANGED in scenario.apply()
+    assert scenario.host.containers == {}
+    assert [
+        path for path in (*scenario.host.files, *scenario.host.directories) if path.startswith(f"{BASE}/")
+    ] == [other]
+    assert scenario.apply() == {Status.OK}
 
 
-def test_interrupted_removal_is_resumed(world: World) -> None:
+def test_interrupted_removal_is_resumed(scenario: Scenario) -> None:
     def dies(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         raise KeyboardInterrupt
 
-    world.set(plain())
-    remove, world.host.programs["rmdir"] = world.host.programs["rmdir"], dies
+    scenario.set(plain())
+    remove, scenario.host.programs["rmdir"] = scenario.host.programs["rmdir"], dies
     with pytest.raises(KeyboardInterrupt):
-        world.apply()
-    world.host.programs["rmdir"] = remove
-    assert Status.CHANGED in world.apply()
-    assert BASE not in world.host.directories
+        scenario.apply()
+    scenario.host.programs["rmdir"] = remove
+    assert Status.CHANGED in scenario.apply()
+    assert BASE not in scenario.host.directories
 
 
 # --- the role ----------------------------------------------------------------------------------------

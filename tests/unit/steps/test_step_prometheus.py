@@ -10,10 +10,10 @@ from pathlib import Path
 from threading import Thread
 
 import pytest
-from tests.worlds.fake_docker import docker, image, with_docker
-from tests.worlds.fake_host import PROGRAMS, FakeHost
-from tests.worlds.small_cluster import context
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_docker import docker, image, with_docker
+from tests.fakes.fake_host import PROGRAMS, FakeHost
+from tests.fakes.small_cluster import context
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import CONTROLLER, Stage, Status, Step
@@ -47,7 +47,7 @@ def ready() -> Iterator[tuple[str, int]]:
         server.shutdown()
 
 
-class World:
+class Scenario:
     """Both proxies, of which the first has the image. `refuses` maps file contents to promtool's and amtool's
     errors.
     """
@@ -110,24 +110,24 @@ class World:
 
 
 @pytest.fixture
-def world(ready: tuple[str, int], tmp_path: Path) -> World:
+def scenario(ready: tuple[str, int], tmp_path: Path) -> Scenario:
     """A server in its desired state."""
-    found = World(ready, tmp_path / "receivers.yaml")
+    found = Scenario(ready, tmp_path / "receivers.yaml")
     assert Status.CHANGED in found.apply()
     assert set(found.apply()) == {Status.OK}
     return found
 
 
-def test_webhook_token_is_only_in_alertmanagers_private_file(world: World) -> None:
-    host = world.hosts["px-1"]
+def test_webhook_token_is_only_in_alertmanagers_private_file(scenario: Scenario) -> None:
+    host = scenario.hosts["px-1"]
     file = host.files[ALERTMANAGER]
     assert TOKEN.encode() in file.content
     assert (file.owner, file.mode) == ("999:999", 0o600)
     assert TOKEN not in json.dumps([host.journal, host.containers])
 
 
-def test_unauthenticated_web_interfaces_listen_only_on_loopback(world: World) -> None:
-    commands = [container["Config"]["Cmd"] for container in world.hosts["px-1"].containers.values()]
+def test_unauthenticated_web_interfaces_listen_only_on_loopback(scenario: Scenario) -> None:
+    commands = [container["Config"]["Cmd"] for container in scenario.hosts["px-1"].containers.values()]
     listens = [word for command in commands for word in command if "listen-address" in word]
     assert sorted(listens) == [
         "--cluster.listen-address=",
@@ -136,59 +136,59 @@ def test_unauthenticated_web_interfaces_listen_only_on_loopback(world: World) ->
     ]
 
 
-def test_changed_receivers_are_reloaded_and_not_shown(world: World) -> None:
-    host = world.hosts["px-1"]
+def test_changed_receivers_are_reloaded_and_not_shown(scenario: Scenario) -> None:
+    host = scenario.hosts["px-1"]
     before = {name: each["Id"] for name, each in host.containers.items()}
-    world.receivers.write_text("receivers: [{name: other, webhook_configs: [{url: http://h/NEW}]}]\n")
-    world.context = world.wanted("px-1")
-    world.apply()
+    scenario.receivers.write_text("receivers: [{name: other, webhook_configs: [{url: http://h/NEW}]}]\n")
+    scenario.context = scenario.wanted("px-1")
+    scenario.apply()
     assert b"NEW" in host.files[ALERTMANAGER].content
-    assert world.reloaded == ["kbpg-alertmanager"]
+    assert scenario.reloaded == ["kbpg-alertmanager"]
     assert {name: each["Id"] for name, each in host.containers.items()} == before
-    shown = [line for outcome in world.report.outcomes for line in outcome.lines]
+    shown = [line for outcome in scenario.report.outcomes for line in outcome.lines]
     assert "content: differs → matches" in shown
     assert "NEW" not in " ".join(shown)
 
 
 @pytest.mark.parametrize("path", [ALERTMANAGER, RULES])
-def test_rejected_configuration_does_not_replace_the_current_one(world: World, path: str) -> None:
-    host = world.hosts["px-1"]
+def test_rejected_configuration_does_not_replace_the_current_one(scenario: Scenario, path: str) -> None:
+    host = scenario.hosts["px-1"]
     before = host.files[path].content
-    world.receivers.write_text(
+    scenario.receivers.write_text(
         f"receivers: [{{name: hook, webhook_configs: [{{url: 'http://h:x/{TOKEN}'}}]}}]\n"
     )
     # The rules change with the inventory: there are others with backups
-    world.context = context(
-        f"monitoring: {{server: px-1, receivers: {world.receivers}}}\nbackup: {{repositories: [{{type: host}}]}}\n"
+    scenario.context = context(
+        f"monitoring: {{server: px-1, receivers: {scenario.receivers}}}\nbackup: {{repositories: [{{type: host}}]}}\n"
     )
     part = b"h:x" if path == ALERTMANAGER else b"BackupTooOld"
-    world.refuses = {part: f'parse "http://h:x/{TOKEN}": invalid port ":x" after host'}
-    world.apply()
+    scenario.refuses = {part: f'parse "http://h:x/{TOKEN}": invalid port ":x" after host'}
+    scenario.apply()
     assert host.files[path].content == before
-    (failed,) = world.report.outcomes_with_status(Status.FAILED)
+    (failed,) = scenario.report.outcomes_with_status(Status.FAILED)
     assert isinstance(failed.error, NotConverged)
     assert "its previous configuration remains in effect" in failed.error.message
     if path == ALERTMANAGER:
         assert failed.error.detail[-1] == "parse …: invalid port … after host"
 
 
-def test_moving_the_server_cleans_up_the_old_proxy(world: World) -> None:
-    world.context = world.wanted("px-2")
-    world.apply()
-    assert set(world.apply()) == {Status.OK}
-    assert [sorted(host.containers) for host in world.hosts.values()] == [
+def test_moving_the_server_cleans_up_the_old_proxy(scenario: Scenario) -> None:
+    scenario.context = scenario.wanted("px-2")
+    scenario.apply()
+    assert set(scenario.apply()) == {Status.OK}
+    assert [sorted(host.containers) for host in scenario.hosts.values()] == [
         [],
         ["kbpg-alertmanager", "kbpg-prometheus"],
     ]
-    left = world.hosts["px-1"]
+    left = scenario.hosts["px-1"]
     assert not [path for path in (*left.files, *left.directories) if path.startswith(f"{BASE}/")]
 
 
-def test_containers_are_removed_without_a_server(world: World) -> None:
-    world.context = world.wanted(None)
-    assert Status.CHANGED in world.apply()
-    assert not any(host.containers for host in world.hosts.values())
-    assert set(world.apply()) == {Status.OK}
+def test_containers_are_removed_without_a_server(scenario: Scenario) -> None:
+    scenario.context = scenario.wanted(None)
+    assert Status.CHANGED in scenario.apply()
+    assert not any(host.containers for host in scenario.hosts.values())
+    assert set(scenario.apply()) == {Status.OK}
 
 
 def test_reload_signals_the_containers_process() -> None:

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.worlds.certificates import placeholders
-from tests.worlds.fake_host import FakeHost
+from tests.fakes.certificates import placeholders
+from tests.fakes.fake_host import FakeHost
 
 from kbpg.backup.services import pgbackrest
 from kbpg.cli import output

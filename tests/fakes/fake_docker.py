@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from tests.worlds.fake_host import Answer, FakeDirectory, FakeHost, UnsupportedByFake
+from tests.fakes.fake_host import Answer, FakeDirectory, FakeHost, UnsupportedByFake
 
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact

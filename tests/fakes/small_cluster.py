@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from tests.worlds.certificates import placeholders
-from tests.worlds.fake_host import FakeFile, FakeHost
+from tests.fakes.certificates import placeholders
+from tests.fakes.fake_host import FakeFile, FakeHost
 
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context

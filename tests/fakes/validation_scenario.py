@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from tests.worlds.health_world import CREDENTIALS, World
+from tests.fakes.health_scenario import CREDENTIALS, Scenario
 
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.health.acceptance import access, cluster
@@ -41,28 +41,30 @@ def found(**values: Any) -> ParsedCredentialsFile:
     return dataclasses.replace(whole, **values)
 
 
-def world() -> World:
+def scenario() -> Scenario:
     """Return a healthy cluster that also has the facts that only validate queries."""
-    world = World()
-    for name in world.context.proxy_names:
-        world.answers[name][make_pgbouncer_config_fact(world.context).key] = dict(CONFIG)
-        world.answers[name][HaproxyVersionFact().key] = "3.0.11-1"
-        world.change(name, world.ask.pooler, pools=(POOL,))
-    return world
+    scenario = Scenario()
+    for name in scenario.context.proxy_names:
+        scenario.answers[name][make_pgbouncer_config_fact(scenario.context).key] = dict(CONFIG)
+        scenario.answers[name][HaproxyVersionFact().key] = "3.0.11-1"
+        scenario.change(name, scenario.ask.pooler, pools=(POOL,))
+    return scenario
 
 
-def subject(broken: World | None = None, file: ParsedCredentialsFile | None = None) -> AcceptanceSubject:
+def subject(broken: Scenario | None = None, file: ParsedCredentialsFile | None = None) -> AcceptanceSubject:
     """Return a cluster to validate. No host is connected, so active checks cannot run."""
-    chosen = broken or world()
+    chosen = broken or scenario()
     return AcceptanceSubject(chosen.context, file or found(), {}, chosen.snapshot())
 
 
-def results(broken: World | None = None, file: ParsedCredentialsFile | None = None) -> dict[str, CheckResult]:
+def results(
+    broken: Scenario | None = None, file: ParsedCredentialsFile | None = None
+) -> dict[str, CheckResult]:
     """Return the results of the checks that need only the snapshot."""
     return {result.id: result for result in run_checks(subject(broken, file), CHECKS)}
 
 
-def pretended(broken: World | None = None) -> ValidationResult:
+def pretended(broken: Scenario | None = None) -> ValidationResult:
     """Return a complete validation in which all active checks pass, for testing reports."""
     chosen = subject(broken)
 
@@ -75,6 +77,6 @@ def pretended(broken: World | None = None) -> ValidationResult:
     return ValidationResult(chosen, tuple(run_checks(chosen, checks)), started, 1.25, 2.8)
 
 
-def document(broken: World | None = None) -> dict[str, Any]:
+def document(broken: Scenario | None = None) -> dict[str, Any]:
     """Return the report of such a validation."""
     return build_report(pretended(broken))

@@ -16,10 +16,10 @@ from kbpg.errors import Refused
 from kbpg.hosts.address_book import read_address_book
 from kbpg.hosts.connect import connect_all
 from kbpg.inventory.model import Host
-from kbpg.operations.departure import DepartingHost, Removal, with_departing_hosts
+from kbpg.operations.host_removal import HostToRemove, Removal, with_hosts_to_remove
 from kbpg.records.applied import APPLIED_STATE, read_copies
 from kbpg.services.haproxy import ConfiguredServersFact
-from kbpg.services.membership import Departure
+from kbpg.services.membership import UnlistedHost
 from kbpg.services.patroni import NO_PRIMARY
 from kbpg.session import Session
 
@@ -27,7 +27,9 @@ STEP, RESOURCE = steps.PREPARE, "removed host"
 POSTPONED = "the cluster is not running: kbpg apply-all starts it, and a second run removes this host"
 
 
-def _name_departures(options: Options, site: Site, departures: Sequence[Departure]) -> list[DepartingHost]:
+def _name_unlisted_hosts(
+    options: Options, site: Site, unlisted_hosts: Sequence[UnlistedHost]
+) -> list[HostToRemove]:
     """Give each address a unique name: from the inventory, the address book or HAProxy's configuration."""
     context, fact = site.context, ConfiguredServersFact(site.context.inventory.cluster.base_dir)
     facts = site.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
@@ -38,7 +40,7 @@ def _name_departures(options: Options, site: Site, departures: Sequence[Departur
     }
     listed, known = {host.address: host for host in context.hosts}, read_address_book(options.state_directory)
     found, taken = [], set(context.host_names)
-    for each in departures:
+    for each in unlisted_hosts:
         entry = listed.get(each.address)
         if entry is None:
             anonymous = f"former-{each.address.replace('.', '-')}"
@@ -47,17 +49,17 @@ def _name_departures(options: Options, site: Site, departures: Sequence[Departur
             )
             entry = entry.model_copy(update={"name": anonymous}) if entry.name in taken else entry
         taken.add(entry.name)
-        found.append(DepartingHost(entry, each))
+        found.append(HostToRemove(entry, each))
     return found
 
 
 @contextmanager
 def _open_removal(
-    options: Options, console: Console, session: Session, departures: Sequence[Departure]
+    options: Options, console: Console, session: Session, unlisted_hosts: Sequence[UnlistedHost]
 ) -> Iterator[tuple[Removal, Site]]:
-    """Connect to the departing hosts that respond. An unknown host key is rejected without a prompt."""
-    hosts = _name_departures(options, site_for_session(session, console), departures)
-    inventory = with_departing_hosts(session.context.inventory, hosts)
+    """Connect to the unlisted hosts that respond. An unknown host key is rejected without a prompt."""
+    hosts = _name_unlisted_hosts(options, site_for_session(session, console), unlisted_hosts)
+    inventory = with_hosts_to_remove(session.context.inventory, hosts)
     with ExitStack() as stack:
         names = [each.name for each in hosts if each.name not in session.hosts]
         strict = replace(options, accept_new_host_keys=False)
@@ -81,10 +83,10 @@ def _outcomes(removal: Removal, status: Status) -> list[ResourceOutcome]:
 
 
 def plan_removal(
-    options: Options, console: Console, session: Session, departures: Sequence[Departure]
+    options: Options, console: Console, session: Session, unlisted_hosts: Sequence[UnlistedHost]
 ) -> list[ResourceOutcome]:
     """Return what `remove_hosts` would do, or its refusal as a failure."""
-    with _open_removal(options, console, session, departures) as (removal, _):
+    with _open_removal(options, console, session, unlisted_hosts) as (removal, _):
         planned = _outcomes(removal, Status.DIFFERS)
         if removal.must_wait:
             return [replace(each, lines=(POSTPONED,), impact=Impact.NONE) for each in planned]
@@ -99,7 +101,7 @@ def plan_removal(
 def prepend_removal(
     removal: Sequence[ResourceOutcome], later: Sequence[ResourceOutcome]
 ) -> list[ResourceOutcome]:
-    """Return the whole plan. The steps read only the inventory's hosts, so they do not see a departing primary."""
+    """Return the whole plan. The steps read only the inventory's hosts, so they do not see an unlisted primary."""
     primary = next((each.place for each in removal if each.impact is Impact.SWITCHOVER), None)
     if primary:
         reason = f"checked after the switchover from {primary}"
@@ -113,10 +115,10 @@ def prepend_removal(
 
 
 def remove_hosts(
-    options: Options, console: Console, session: Session, departures: Sequence[Departure]
+    options: Options, console: Console, session: Session, unlisted_hosts: Sequence[UnlistedHost]
 ) -> list[ResourceOutcome]:
     """Remove the hosts, after a confirmation on a terminal, and return what was done. Raises `KbpgError`."""
-    with _open_removal(options, console, session, departures) as (removal, site):
+    with _open_removal(options, console, session, unlisted_hosts) as (removal, site):
         if removal.must_wait:
             console.log([Line(f"{each.name}: {POSTPONED}", Style.WARNING) for each in removal.hosts])
             return []

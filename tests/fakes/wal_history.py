@@ -3,7 +3,7 @@
 import random
 from dataclasses import dataclass, replace
 
-from tests.worlds.agent_host import SIZE, at, backup, segment
+from tests.fakes.agent_host import SIZE, at, backup, segment
 
 from kbpg.backup.agent.catalog import Catalog, Cutover, Position
 from kbpg.backup.agent.planner import Planner, WalRecord

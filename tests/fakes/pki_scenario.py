@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from cryptography import x509
-from tests.worlds.small_cluster import HOSTS
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.small_cluster import HOSTS
+from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.credentials.certificate_store import LeafCertificate, Pki, load, required_alt_names, write
 from kbpg.credentials.certificates import complete_pki

@@ -54,7 +54,7 @@ def drill(name: str, title: str, events: Iterable[tuple[float, str, str]], **mor
         "problems": [],
         "fault_at": 5.0,
         "events": [{"at": at, "kind": kind, "text": text} for at, kind, text in events],
-        "figures": figures(),
+        "figures": drill_measurements(),
         "predicted": None,
         "difference": None,
         "goal": None,
@@ -63,7 +63,7 @@ def drill(name: str, title: str, events: Iterable[tuple[float, str, str]], **mor
     }
 
 
-def figures(pooled: float | None = None, direct: float | None = None, **more: Any) -> Document:
+def drill_measurements(pooled: float | None = None, direct: float | None = None, **more: Any) -> Document:
     """Return the measurements of a drill that lost nothing."""
     return {
         "pooled": {"rto": pooled, "errors": 3, "acknowledged": 4210, "refused": 0, "unknown": 3},
@@ -129,7 +129,7 @@ def poweroff(run: int = 1, of: int = 1) -> Document:
         summary="the host of the leader is switched off without a word to anybody, and on again after 30 s",
         run=run,
         of=of,
-        figures=figures(round(end - 5, 1), round(end - 4.3, 1)),
+        figures=drill_measurements(round(end - 5, 1), round(end - 4.3, 1)),
         predicted={
             "fault": "leader-power-cut",
             "low": 18.3,
@@ -160,7 +160,9 @@ def crash(run: int = 1, of: int = 1) -> Document:
         run=run,
         of=of,
         seconds=24.0,
-        figures=figures(round(end - 5, 1), round(end - 4.8, 1), timelines=[7, 8], redundant_after=9.0),
+        figures=drill_measurements(
+            round(end - 5, 1), round(end - 4.8, 1), timelines=[7, 8], redundant_after=9.0
+        ),
         predicted={
             "fault": "postgresql-crash",
             "low": 0.3,
@@ -174,7 +176,7 @@ def crash(run: int = 1, of: int = 1) -> Document:
 
 def switchover() -> Document:
     """Return a planned switchover, in which no PgBouncer client sees an error."""
-    found = figures(2.6, 2.9, redundant_after=4.1)
+    found = drill_measurements(2.6, 2.9, redundant_after=4.1)
     found["pooled"] |= {"errors": 0, "unknown": 0}
     return drill(
         "switchover",
@@ -211,7 +213,7 @@ def proxy() -> Document:
         summary="one of the two proxies is switched off; clients have both addresses in their connection string",
         target="haproxy-01",
         seconds=30.0,
-        figures=figures(0.9, 1.1, timelines=[9], redundant_after=16.5),
+        figures=drill_measurements(0.9, 1.1, timelines=[9], redundant_after=16.5),
         goal={"rto": 2.0, "met": True},
         series=changed,
     )
@@ -234,7 +236,7 @@ def broken() -> Document:
             "2 acknowledged rows are lost: 4711 and 4712 of session pooled-3",
             "no acknowledged write for 55 s, the goal is 23 s",
         ],
-        figures=figures(
+        figures=drill_measurements(
             55.0, None, lost=2, duplicated=1, timelines=[9], redundant_after=None, unknown_gone=None
         ),
         predicted={"fault": "leader-network-cut", "low": 18.3, "high": 26.5, "formula": "leader lock expiry"},
@@ -262,7 +264,7 @@ def sequence(faults: int = 12) -> Document:
         target=None,
         seconds=620.0,
         fault_at=None,
-        figures=figures(2.5, 3.1, timelines=[9, 10, 11, 12]),
+        figures=drill_measurements(2.5, 3.1, timelines=[9, 10, 11, 12]),
         series=series(620.0, pooled=(116.0, 118.5)),
     )
 

@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-from tests.worlds.fake_host import FakeHost
-from tests.worlds.small_cluster import CREDENTIALS, DATABASES
-from tests.worlds.waiting import HANG_TIMEOUT
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES
+from tests.fakes.waiting import HANG_TIMEOUT
 
 LOGIN = "Basic " + base64.b64encode(f"kbpg:{CREDENTIALS.rest_password.reveal()}".encode()).decode()
 
@@ -32,9 +32,9 @@ def replica(**more: Any) -> dict[str, Any]:
 
 
 @contextmanager
-def served(world: Served) -> Iterator[dict[str, FakeHost]]:
+def served(scenario: Served) -> Iterator[dict[str, FakeHost]]:
     """Serve a REST API for each db host on a local port, and yield hosts that connect to them."""
-    servers = {name: ThreadingHTTPServer(("127.0.0.1", 0), _responder(world, name)) for name in DATABASES}
+    servers = {name: ThreadingHTTPServer(("127.0.0.1", 0), _responder(scenario, name)) for name in DATABASES}
     threads = [threading.Thread(target=server.serve_forever, args=(0.01,)) for server in servers.values()]
     for thread in threads:
         thread.start()
@@ -54,10 +54,10 @@ def served(world: Served) -> Iterator[dict[str, FakeHost]]:
             thread.join(HANG_TIMEOUT)
 
 
-def _responder(world: Served, host: str) -> type[BaseHTTPRequestHandler]:
+def _responder(scenario: Served, host: str) -> type[BaseHTTPRequestHandler]:
     class Responder(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            node = world.nodes.get(host)
+            node = scenario.nodes.get(host)
             self._say(503 if node is None else 200, node or "no status")
 
         def do_PATCH(self) -> None:
@@ -71,8 +71,8 @@ def _responder(world: Served, host: str) -> type[BaseHTTPRequestHandler]:
             if self.headers["Authorization"] != LOGIN:
                 self._say(401, "no")
                 return
-            world.asked.append((host, self.command, self.path, body))
-            self._say(world.act(host, self.command, self.path, body), "done")
+            scenario.asked.append((host, self.command, self.path, body))
+            self._say(scenario.act(host, self.command, self.path, body), "done")
 
         def _say(self, status: int, body: Any) -> None:
             text = json.dumps(body).encode()

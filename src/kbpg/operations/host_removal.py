@@ -1,7 +1,7 @@
 """Remove the hosts that the inventory no longer lists from a running cluster. Their data is kept.
 
 This precedes the steps, which would lock those hosts out. It works on a context that has both the inventory's hosts
-and the departing ones, and every part of it can be repeated. See docs/adr/0032-changing-the-layout.md.
+and the unlisted ones, and every part of it can be repeated. See docs/adr/0032-changing-the-layout.md.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from kbpg.engine.model import Impact, Site
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.model import DbHost, Host, Inventory, ProxyHost
-from kbpg.operations import removal
+from kbpg.operations import uninstall
 from kbpg.resources.etcd import discard_member
 from kbpg.services.consensus import consensus_store
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, PGBACKREST_SERVER, host_paths
-from kbpg.services.membership import Departure, is_listening
+from kbpg.services.membership import UnlistedHost, is_listening
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
 from kbpg.services.quorum import Consensus, keeps_quorum_without
 from kbpg.services.raft import move_raft_directory_aside
@@ -37,11 +37,11 @@ _SLOTS = "select slot_name::text, active from pg_catalog.pg_replication_slots wh
 
 
 @dataclass(frozen=True)
-class DepartingHost:
-    """A departure, and the entry under which kbpg connects to that host."""
+class HostToRemove:
+    """An unlisted host, and the entry under which kbpg connects to that host."""
 
     entry: Host
-    departure: Departure
+    unlisted: UnlistedHost
 
     @property
     def name(self) -> str:
@@ -49,27 +49,28 @@ class DepartingHost:
 
     @property
     def was_db(self) -> bool:
-        return "db" in self.departure.roles
+        return "db" in self.unlisted.roles
 
 
-def with_departing_hosts(inventory: Inventory, hosts: Sequence[DepartingHost]) -> Inventory:
+def with_hosts_to_remove(inventory: Inventory, hosts: Sequence[HostToRemove]) -> Inventory:
     """Return the inventory with these hosts added in their former roles."""
     db = [DbHost(**dict(each.entry)) for each in hosts if each.was_db]
-    proxies = [ProxyHost(**dict(each.entry)) for each in hosts if "proxy" in each.departure.roles]
+    proxies = [ProxyHost(**dict(each.entry)) for each in hosts if "proxy" in each.unlisted.roles]
     return inventory.model_copy(
         update={"db": (*inventory.db, *db), "proxies": (*inventory.proxies, *proxies)}
     )
 
 
 class Removal:
-    """`site` has the departing hosts, and `target` is the context without them. Creating this changes nothing."""
+    """`site` has the unlisted hosts, and `target` is the context without them. Creating this changes nothing."""
 
-    def __init__(self, site: Site, target: Context, hosts: Sequence[DepartingHost]) -> None:
+    def __init__(self, site: Site, target: Context, hosts: Sequence[HostToRemove]) -> None:
         self._target = target
-        self._footprints = removal.read_host_footprints(site)
+        self._footprints = uninstall.read_host_footprints(site)
         # Another machine may have such an address by now
         foreign = {
-            line.partition(":")[0] for line in removal.find_ownership_problems(site.context, self._footprints)
+            line.partition(":")[0]
+            for line in uninstall.find_ownership_problems(site.context, self._footprints)
         }
         ours = {
             name: host
@@ -84,19 +85,19 @@ class Removal:
         with suppress(Refused):
             self.primary = find_primary(self._site)
 
-    def _with_new_address(self, host: DepartingHost) -> DepartingHost:
+    def _with_new_address(self, host: HostToRemove) -> HostToRemove:
         """Notice that the machine at an old address is one of the inventory's."""
         if host.name in self._target.host_names or host.name not in self._site.hosts:
             return host
         fact = AddressesFact()
         own = self._site.refresh_facts({host.name: (fact,)}).get_or_none(fact, host.name) or {}
-        moved = next((each.name for each in self._target.hosts if each.address in own), host.departure.moved)
-        return replace(host, departure=replace(host.departure, moved=moved))
+        moved = next((each.name for each in self._target.hosts if each.address in own), host.unlisted.moved)
+        return replace(host, unlisted=replace(host.unlisted, moved=moved))
 
-    def _member_address(self, host: DepartingHost) -> str:
+    def _member_address(self, host: HostToRemove) -> str:
         return self._consensus.members[host.name]
 
-    def _is_connected_member(self, host: DepartingHost, seen: Consensus) -> bool:
+    def _is_connected_member(self, host: HostToRemove, seen: Consensus) -> bool:
         address = self._member_address(host)
         if seen.external:
             return self._is_patroni_listening(host.entry.address)
@@ -110,9 +111,9 @@ class Removal:
             self._listening[address] = host is not None and is_listening(host, address, port)
         return self._listening[address]
 
-    def _reachable_as(self, host: DepartingHost) -> str:
+    def _reachable_as(self, host: HostToRemove) -> str:
         """Return the name of the connection to that machine, or "" without one."""
-        return next((name for name in (host.departure.moved, host.name) if name in self._site.hosts), "")
+        return next((name for name in (host.unlisted.moved, host.name) if name in self._site.hosts), "")
 
     # --- Planning ---
 
@@ -129,7 +130,7 @@ class Removal:
         )
 
     @property
-    def _alive(self) -> list[DepartingHost]:
+    def _alive(self) -> list[HostToRemove]:
         return [
             each for each in self.hosts if each.was_db and self._is_connected_member(each, self._consensus)
         ]
@@ -164,16 +165,16 @@ class Removal:
         streaming = streaming_replicas(self._site.facts, node, self.primary, names)
         return [name for name in self._target.db_names if name == self.primary or name in streaming]
 
-    def impact(self, host: DepartingHost) -> Impact:
+    def impact(self, host: HostToRemove) -> Impact:
         if host.name == self.primary and host.was_db:
             return Impact.SWITCHOVER
         return Impact.RESTART if self._reachable_as(host) else Impact.NONE
 
-    def describe(self, host: DepartingHost) -> list[str]:
+    def describe(self, host: HostToRemove) -> list[str]:
         """Return what the removal of this host does."""
-        paths, roles = host_paths(self._target), host.departure.roles
-        if host.departure.moved:
-            return [f"{host.departure.moved} no longer has the address {host.entry.address}"]
+        paths, roles = host_paths(self._target), host.unlisted.roles
+        if host.unlisted.moved:
+            return [f"{host.unlisted.moved} no longer has the address {host.entry.address}"]
         lines = [
             f"{host.entry.address} is no longer listed under {' or '.join(_LISTS[r] for r in sorted(roles))}"
         ]
@@ -230,7 +231,7 @@ class Removal:
     def _member_leaders(seen: Consensus) -> list[str]:
         return [name for name, status in seen.responding_members.items() if status.state == "leader"]
 
-    def _remove_node(self, host: DepartingHost) -> None:
+    def _remove_node(self, host: HostToRemove) -> None:
         """Stop Patroni, and remove its member. The last but one member must leave while it can still vote."""
         site, address, reachable = self._site, self._member_address(host), self._reachable_as(host)
         if find_primary(site) == host.name:
@@ -249,8 +250,8 @@ class Removal:
                 wake_patroni(site.context, site.hosts[self.primary])
         request_member_removal(site, address)
 
-    def _uninstall(self, host: DepartingHost) -> None:
-        if host.departure.moved or host.name not in self._site.hosts:
+    def _uninstall(self, host: HostToRemove) -> None:
+        if host.unlisted.moved or host.name not in self._site.hosts:
             return
         site, footprint = self._site, self._footprints[host.name]
         site.say(f"{host.name}: removing its containers and configuration")
@@ -260,9 +261,9 @@ class Removal:
             )
             discard_member(site.for_place(host.name))
         if host.name in self._target.host_names:
-            removal.remove_roles(site, footprint, host.departure.roles)
+            uninstall.remove_roles(site, footprint, host.unlisted.roles)
         else:
-            removal.remove_host(site, footprint)
+            uninstall.remove_host(site, footprint)
 
     def _drop_slots(self) -> None:
         """Let Patroni drop the slots now. It would recreate them until `member_slots_ttl` has passed."""

@@ -1,13 +1,13 @@
-"""Write down which alarms each fault drill sets off, how soon, and how long they last.
+"""Write down which alerts each fault drill sets off, how soon, and how long they last.
 
-    .venv/bin/python bench/alarms.py [--lab .lab] [--only leader-poweroff,switchover] [--quiet MINUTES] [--json FILE]
+    .venv/bin/python bench/alerts.py [--lab .lab] [--only leader-poweroff,switchover] [--quiet MINUTES] [--json FILE]
 
-Runs every drill of `kbpg drill` on a lab, one after the other, and asks Prometheus when which alarm fired. Where the
+Runs every drill of `kbpg drill` on a lab, one after the other, and asks Prometheus when which alert fired. Where the
 lab's inventory has no `monitoring.server`, the last proxy is it meanwhile. Before each drill the cluster is whole and
-no alarm is left of the one before. A drill repairs its fault after about a minute, so alarms that wait longer do not
+no alert is left of the one before. A drill repairs its fault after about a minute, so alerts that wait longer do not
 fire. In `switchover` and `rolling-restart`, and in the quiet minutes that `--quiet` begins with, none may fire.
 
-Standard output gets a table, `--json FILE` each result as soon as there is one. Exit code 1: an alarm fired where
+Standard output gets a table, `--json FILE` each result as soon as there is one. Exit code 1: an alert fired where
 none may, or a drill failed.
 """
 
@@ -27,19 +27,19 @@ from kbpg.drills.catalogue import ALL_DRILLS
 from monitored import Monitored, last_line, monitored
 
 QUIET = ("switchover", "rolling-restart")
-"""Drills in which no alarm may fire."""
+"""Drills in which no alert may fire."""
 EVALUATED = 15.0
 """Seconds between two looks of Prometheus at its rules, and at each exporter."""
 DRILL = 900.0
 """Seconds after which a drill is ended."""
 CALM = 600.0
-"""Seconds to wait for a whole cluster, and for the last alarm to end."""
+"""Seconds to wait for a whole cluster, and for the last alert to end."""
 
 Result = dict[str, Any]
 
 
 def spells(samples: Sequence[Any], since: float, now: float) -> Iterator[tuple[float, float | None]]:
-    """Yield when an alarm began and ended, in seconds from `since`; None where it has not ended.
+    """Yield when an alert began and ended, in seconds from `since`; None where it has not ended.
 
     `samples` are its moments and values in Prometheus, which has one for each look at the rules while it fires.
     """
@@ -51,12 +51,12 @@ def spells(samples: Sequence[Any], since: float, now: float) -> Iterator[tuple[f
 
 
 def fired(cluster: Monitored, since: float, state: str = "firing") -> list[Result]:
-    """Return the alarms that fired since a moment, the first one first."""
+    """Return the alerts that fired since a moment, the first one first."""
     now = time.time()
     query = f'ALERTS{{alertstate="{state}"}}[{max(1, round(now - since))}s]'
     found = [
         {
-            "alarm": series["metric"]["alertname"],
+            "alert": series["metric"]["alertname"],
             "on": series["metric"].get("host", ""),
             "after": begin,
             "until": end,
@@ -68,11 +68,11 @@ def fired(cluster: Monitored, since: float, state: str = "firing") -> list[Resul
 
 
 def await_calm(cluster: Monitored) -> str:
-    """Wait until the cluster is healthy, with no alarm that fires or is about to; return what is in the way."""
+    """Wait until the cluster is healthy, with no alert that fires or is about to; return what is in the way."""
     began, left = time.monotonic(), ""
     while time.monotonic() - began < CALM:
         left = restless(cluster)
-        # An alarm shows only once Prometheus has asked the exporters, and then looked at its rules
+        # An alert shows only once Prometheus has asked the exporters, and then looked at its rules
         if not left and time.monotonic() - began > 2 * EVALUATED:
             return ""
         time.sleep(5)
@@ -80,19 +80,19 @@ def await_calm(cluster: Monitored) -> str:
 
 
 def restless(cluster: Monitored) -> str:
-    """Return what is wrong with the cluster, and which alarms there are; "" for neither."""
+    """Return what is wrong with the cluster, and which alerts there are; "" for neither."""
     try:
-        alarms = sorted({each["metric"]["alertname"] for each in cluster.ask("ALERTS")})
+        alerts = sorted({each["metric"]["alertname"] for each in cluster.ask("ALERTS")})
     except OSError as error:
         return str(error)
-    return ", ".join([*filter(None, [cluster.trouble()]), *alarms])
+    return ", ".join([*filter(None, [cluster.trouble()]), *alerts])
 
 
 def quiet(cluster: Monitored, minutes: float) -> Result:
     """Do nothing, and return what fired."""
     since = time.time()
     time.sleep(minutes * 60)
-    return {"drill": f"quiet, {minutes:g} min", "alarms": fired(cluster, since), "problems": []}
+    return {"drill": f"quiet, {minutes:g} min", "alerts": fired(cluster, since), "problems": []}
 
 
 def drilled(cluster: Monitored, name: str) -> Result:
@@ -114,13 +114,13 @@ def drilled(cluster: Monitored, name: str) -> Result:
     if left := await_calm(cluster):
         problems.append(f"left: {left}")
     try:
-        alarms = fired(cluster, fault(found) if found else since)
+        alerts = fired(cluster, fault(found) if found else since)
     except OSError as error:
-        alarms = []
+        alerts = []
         problems.append(str(error))
     pooled = found.get("figures", {}).get("pooled", {})
     seen = {"errors": pooled.get("errors"), "longest_wait": pooled.get("rto")}
-    return {"drill": name, "alarms": alarms, **seen, "problems": problems}
+    return {"drill": name, "alerts": alerts, **seen, "problems": problems}
 
 
 def fault(drill: Result) -> float:
@@ -130,31 +130,31 @@ def fault(drill: Result) -> float:
 
 
 def wrong(result: Result) -> bool:
-    """Return whether a drill failed, or an alarm fired where none may."""
+    """Return whether a drill failed, or an alert fired where none may."""
     silent = result["drill"] in QUIET or result["drill"].startswith("quiet")
-    return bool(result["problems"] or (silent and result["alarms"]))
+    return bool(result["problems"] or (silent and result["alerts"]))
 
 
 def table(results: Iterable[Result]) -> Iterator[str]:
-    """Yield a table in Markdown: for each alarm the seconds from the fault until it fired, and until it ended."""
-    yield "| drill | alarms | errors of 6432 | longest wait |"
+    """Yield a table in Markdown: for each alert the seconds from the fault until it fired, and until it ended."""
+    yield "| drill | alerts | errors of 6432 | longest wait |"
     yield "|---|---|---|---|"
     for each in results:
-        alarms = ", ".join(map(spoken, each["alarms"])) or "none"
+        alerts = ", ".join(map(spoken, each["alerts"])) or "none"
         waited = each.get("longest_wait")
         errors = each.get("errors")
         yield (
-            f"| {each['drill']} | {alarms}{' (**wrong**)' if wrong(each) else ''} "
+            f"| {each['drill']} | {alerts}{' (**wrong**)' if wrong(each) else ''} "
             f"| {'–' if errors is None else errors} | {'–' if waited is None else f'{waited:.2f} s'} |"
         )
     for each in results:
         yield from (f"{each['drill']}: {problem}" for problem in each["problems"])
 
 
-def spoken(alarm: Result) -> str:
-    """Return one alarm as `HostDown db-1, 195–240 s`."""
-    until = "…" if alarm["until"] is None else alarm["until"]
-    return f"{' '.join(filter(None, (alarm['alarm'], alarm['on'])))} {alarm['after']}–{until} s"
+def spoken(alert: Result) -> str:
+    """Return one alert as `HostDown db-1, 195–240 s`."""
+    until = "…" if alert["until"] is None else alert["until"]
+    return f"{' '.join(filter(None, (alert['alert'], alert['on'])))} {alert['after']}–{until} s"
 
 
 def main() -> int:

@@ -10,8 +10,8 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from tests.worlds.certificates import placeholders
-from tests.worlds.fake_docker import listed
+from tests.fakes.certificates import placeholders
+from tests.fakes.fake_docker import listed
 
 from kbpg.backup.resources.repository import StanzasFact
 from kbpg.backup.services.archiver import Archiver, ArchiverFact
@@ -166,7 +166,7 @@ class QueriedFacts(FactStore):
         return super().get(host, key)
 
 
-class World:
+class Scenario:
     """A healthy cluster whose primary is db-1. `answers` has each host's facts by key; change them to break it."""
 
     def __init__(self, text: str = INVENTORY) -> None:
@@ -577,14 +577,14 @@ class World:
 
 
 @functools.lru_cache(maxsize=8)
-def _healthy(text: str, _here: Path) -> World:
-    """Return a shared cluster that must not be modified. Each test gets its own `World` with these facts.
+def _healthy(text: str, _here: Path) -> Scenario:
+    """Return a shared cluster that must not be modified. Each test gets its own `Scenario` with these facts.
 
     The paths of the controller's files depend on where the test runs.
     """
-    world = World.__new__(World)
-    world._build(text)
-    return world
+    scenario = Scenario.__new__(Scenario)
+    scenario._build(text)
+    return scenario
 
 
 SETTINGS = (

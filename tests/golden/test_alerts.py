@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 
 import pytest
+from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.golden.containers import container, docker, server_image
-from tests.worlds.small_cluster import DATABASES, PROXIES, context
 
 from kbpg.monitoring.services.alerts import alert_rules
 from kbpg.monitoring.services.prometheus import RULES, render_prometheus_files

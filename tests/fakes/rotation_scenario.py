@@ -18,9 +18,9 @@ from typing import Any
 import psycopg
 import pytest
 import yaml
-from tests.worlds.fake_docker import docker, image, with_docker
-from tests.worlds.fake_host import FakeDirectory, FakeHost
-from tests.worlds.small_cluster import DATABASES, HOSTS, PROXIES
+from tests.fakes.fake_docker import docker, image, with_docker
+from tests.fakes.fake_host import FakeDirectory, FakeHost
+from tests.fakes.small_cluster import DATABASES, HOSTS, PROXIES
 
 from kbpg.cluster import pooler_pause
 from kbpg.credentials import certificate_store, scram
@@ -66,7 +66,7 @@ class Killed(BaseException):
 
 
 @dataclass
-class World:
+class Scenario:
     """`roles` are PostgreSQL's verifiers, and `logins` are PgBouncer's. `poolers`, `patronis` and `rafts` are the
     passwords that those services have loaded.
 
@@ -160,16 +160,16 @@ class World:
 
 
 class Host(FakeHost):
-    """A fake host whose files and programs are those of the world."""
+    """A fake host whose files and programs are those of the scenario."""
 
-    world: World
+    scenario: Scenario
 
     @contextlib.contextmanager
     def forward_port(self, port: int, *, address: str | None = None) -> Iterator[int]:  # type: ignore[override]
         yield [*DATABASES, *PROXIES].index(self.name)
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
-        with self.world.act(f"{self.name}: write {path.rpartition('/')[2]}"):
+        with self.scenario.act(f"{self.name}: write {path.rpartition('/')[2]}"):
             super().write(path, content, owner=owner, mode=mode)
 
 
@@ -177,7 +177,7 @@ class Host(FakeHost):
 class Connection:
     """A connection that PostgreSQL or PgBouncer has accepted."""
 
-    world: World
+    scenario: Scenario
     host: str
     login: Login
     adapters: Any = psycopg.adapters
@@ -200,25 +200,25 @@ class Connection:
         return self
 
     def _answer(self, text: str) -> list[tuple[Any, ...]]:
-        world = self.world
+        scenario = self.scenario
         if text.startswith("select rolname, rolcanlogin"):
             special = {"kb_admin": (True, True), "replicator": (False, True)}
             return [
                 (name, True, *special.get(name, (False, False)), verifier, True)
-                for name, verifier in world.roles.items()
+                for name, verifier in scenario.roles.items()
             ]
         if "rolconnlimit" in text:
-            return [(name, -1, False, False, False, True, []) for name in world.roles]
+            return [(name, -1, False, False, False, True, []) for name in scenario.roles]
         if found := ALTERED.search(text):
-            with world.act(f"alter {found[1]}"):
-                world.roles[found[1]] = found[2]
+            with scenario.act(f"alter {found[1]}"):
+                scenario.roles[found[1]] = found[2]
         elif text in ("PAUSE", "RESUME"):
-            with world.act(f"{self.host}: {text}"):
-                (world.paused.add if text == "PAUSE" else world.paused.discard)(self.host)
+            with scenario.act(f"{self.host}: {text}"):
+                (scenario.paused.add if text == "PAUSE" else scenario.paused.discard)(self.host)
         elif "pg_is_in_recovery" in text:
-            return [(self.host != world.leader,)]
+            return [(self.host != scenario.leader,)]
         elif "inet_server_addr" in text:
-            return [(ADDRESSES[world.leader],)]
+            return [(ADDRESSES[scenario.leader],)]
         elif text == "SHOW POOLS":
             return [(0,)]
         elif text == "show pools":
@@ -230,43 +230,43 @@ class Connection:
 
 
 def _programs(host: Host) -> None:
-    world = host.world
+    scenario = host.scenario
 
     def run(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         if argv[0] == "restart" and host.name in DATABASES:
-            with world.act(f"{host.name}: restart"):
-                world.restarted(host.name)
+            with scenario.act(f"{host.name}: restart"):
+                scenario.restarted(host.name)
         if argv[0] != "exec":
             return docker(host, argv, stdin)
         container = argv[1]
-        with world.act(f"{host.name}: {argv[-1]} {container}"):
+        with scenario.act(f"{host.name}: {argv[-1]} {container}"):
             if argv[-1] == "kill -HUP 1":
-                load(world, host.name)
+                load(scenario, host.name)
         return Output(0, "")
 
     def over(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         """Emulates the script that restarts the primary, with or without pausing PgBouncer clients."""
-        assert world.paused == set(PROXIES)
-        with world.act(f"{host.name}: restart as leader"):
-            world.restarted(host.name)
+        assert scenario.paused == set(PROXIES)
+        with scenario.act(f"{host.name}: restart as leader"):
+            scenario.restarted(host.name)
         return Output(0, "")
 
     host.programs["docker"] = run
     host.programs["setsid"] = over
 
 
-def load(world: World, name: str) -> None:
+def load(scenario: Scenario, name: str) -> None:
     """Make the service on this host reread its files."""
     base = "/opt/keybuzz"
-    files = world.hosts[name].files
+    files = scenario.hosts[name].files
     if name in PROXIES:
         lines = files[f"{base}/pgbouncer/userlist.txt"].content.decode().splitlines()
         listed = dict(line.replace('"', "").split(" ") for line in lines)
-        world.poolers[name] = listed.pop(POOLER_USER)
-        world.logins[name] = listed
+        scenario.poolers[name] = listed.pop(POOLER_USER)
+        scenario.logins[name] = listed
     else:
         secrets = _parsed(files[f"{base}/patroni/secrets.yml"].content)
-        world.patronis[name] = secrets["restapi"]["authentication"]["password"]
+        scenario.patronis[name] = secrets["restapi"]["authentication"]["password"]
 
 
 def _encryption(host: FakeHost) -> dict[str, str]:
@@ -294,14 +294,14 @@ def in_use(host: FakeHost) -> Output:
     return Output(0, f"file\n{written(host).stdout}")
 
 
-def _member(world: World) -> Any:
+def _member(scenario: Scenario) -> Any:
     """Return a Raft member's response (`raft._send_command`)."""
 
     def answer(reader: Any, port: int, password: Secret, words: list[str], timeout: float) -> Any:
         name = reader.name
-        if password.reveal() != world.rafts[name]:
+        if password.reveal() != scenario.rafts[name]:
             raise raft.RaftPasswordMismatch("closed the connection")
-        side = world.side(name)
+        side = scenario.side(name)
         partners = {f"{ADDRESSES[each]}:{port}": 2 * (each in side) for each in DATABASES if each != name}
         quorum = len(side) > len(DATABASES) / 2
         return {
@@ -318,7 +318,7 @@ def _member(world: World) -> Any:
     return answer
 
 
-def _rest(world: World) -> Any:
+def _rest(scenario: Scenario) -> Any:
     def request(
         reader: Any,
         method: str,
@@ -333,49 +333,49 @@ def _rest(world: World) -> Any:
     ) -> rest.Response:
         name = reader.name
         if method == "GET":
-            leads = name == world.leader
+            leads = name == scenario.leader
             replicas = [
                 {"application_name": n, "state": "streaming", "sync_state": "quorum"}
                 for n in DATABASES
-                if n != world.leader
+                if n != scenario.leader
             ]
             node = {"state": "running", "role": "primary" if leads else "replica", "timeline": 1}
             own = {"replication": replicas} if leads else {"replication_state": "streaming"}
             return rest.Response(200, {**node, **own})
-        if login[1].reveal() != world.patronis[name]:
+        if login[1].reveal() != scenario.patronis[name]:
             return rest.Response(401, "not authenticated")
         if path == "/reload":
-            with world.act(f"{name}: reload"):
-                load(world, name)
+            with scenario.act(f"{name}: reload"):
+                load(scenario, name)
         return rest.Response(200, "")
 
     return request
 
 
-def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
+def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
     """Return a cluster that matches its inventory and credentials file."""
-    world = World(directory)
+    scenario = Scenario(directory)
     (directory / "inventory.yaml").write_text(INVENTORY)
     made = generate("kb_admin", "kb_app", ExtraSecrets(("reporting",)))
-    write(world.path, render(made))
+    write(scenario.path, render(made))
     inventory = load_inventory(directory / "inventory.yaml")
     certificate_store.write(pki_for_inventory(inventory), certificate_store.load(inventory.pki_path))
-    _instead(world, monkeypatch)
+    _instead(scenario, monkeypatch)
     # Its own tests are in test_canary.py; here each command counts
     monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda canary: None)
-    context, _ = read_context(world.options)
+    context, _ = read_context(scenario.options)
     paths = host_paths(context)
     specs = (patroni_image(context), *proxy_images(context))
     for number, name in enumerate((*DATABASES, *PROXIES), 1):
         host = Host(name, f"192.0.2.{number}")
-        host.world = world
+        host.scenario = scenario
         with_docker(host)
         own = (paths.patroni_dir, paths.pgbouncer_dir, paths.haproxy_dir)
         for path in (*own, *(f"{each}/tls" for each in own), f"{paths.base}/kbpg/loaded"):
             host.directories[path] = FakeDirectory()
         for spec in specs:
             host.images[spec.name] = image(spec.inputs, spec.name)
-        world.hosts[name] = host
+        scenario.hosts[name] = host
         host.answers[PatroniInUseFact] = lambda host, fact: in_use(host)
         host.answers[WrittenSecretsFact] = lambda host, fact: written(host)
         host.answers[DataFact] = lambda host, fact: Output(
@@ -390,19 +390,19 @@ def build(directory: Path, monkeypatch: pytest.MonkeyPatch) -> World:
         (POOLER_USER, made.pgbouncer_password),
         ("reporting", made.roles["reporting"]),
     ):
-        world.roles[user] = scram.make_verifier(password)
-    world.poolers = dict.fromkeys(PROXIES, made.pgbouncer_password.reveal())
-    world.logins = {name: {} for name in PROXIES}
-    world.patronis = dict.fromkeys(DATABASES, made.rest_password.reveal())
-    world.rafts = dict.fromkeys(DATABASES, made.raft_password.reveal())
-    _converge(world, context)
+        scenario.roles[user] = scram.make_verifier(password)
+    scenario.poolers = dict.fromkeys(PROXIES, made.pgbouncer_password.reveal())
+    scenario.logins = {name: {} for name in PROXIES}
+    scenario.patronis = dict.fromkeys(DATABASES, made.rest_password.reveal())
+    scenario.rafts = dict.fromkeys(DATABASES, made.raft_password.reveal())
+    _converge(scenario, context)
     for name in PROXIES:
-        load(world, name)
-    world.counting = True
-    return world
+        load(scenario, name)
+    scenario.counting = True
+    return scenario
 
 
-def _converge(world: World, context: Any) -> None:
+def _converge(scenario: Scenario, context: Any) -> None:
     """Start the containers and write the files, as the steps do."""
     from kbpg.engine.model import Stage, Step
     from kbpg.steps import s02_patroni, s04_pgbouncer
@@ -411,7 +411,7 @@ def _converge(world: World, context: Any) -> None:
         chosen = [Stage(s.title, s.items) for s in stages(context) if s.title == "nodes"]
         files = ALL_ROTATION_STEPS[0].stages(context) if stages is s02_patroni.stages else []
         chosen = [*(Stage(s.title, s.items) for s in files if s.title == "files"), *chosen]
-        report = world.run(context).apply([Step(9, "start", "", lambda _, c=chosen: c)])  # type: ignore[misc]
+        report = scenario.run(context).apply([Step(9, "start", "", lambda _, c=chosen: c)])  # type: ignore[misc]
         assert not report.has_failures, [each.lines for each in report.outcomes]
 
 
@@ -426,15 +426,15 @@ def _dockerfile(template: str, inventory: Any) -> str:
     return _DOCKERFILES[key]
 
 
-def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def _instead(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     names = [*DATABASES, *PROXIES]
 
     def attempt(reader: Any, login: Login, port: int, **more: Any) -> Any:
-        why = world.lets_in(names[port], login, login.password)
+        why = scenario.lets_in(names[port], login, login.password)
         if why:
-            world.refused.append(f"{login.user} at {names[port]}:{login.port}: {why}")
+            scenario.refused.append(f"{login.user} at {names[port]}:{login.port}: {why}")
             raise psycopg.OperationalError(f"FATAL:  {why}")
-        return Connection(world, names[port], login)
+        return Connection(scenario, names[port], login)
 
     @contextlib.contextmanager
     def uncut(*_: object) -> Iterator[None]:
@@ -443,23 +443,23 @@ def _instead(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     @contextlib.contextmanager
     def opened(options: Any, *_: object, **more: object) -> Iterator[Session]:
         context, found = read_context(options, credentials_exist=True)
-        yield Session(context, found, world.hosts, LocalHost(), NullRecorder())
+        yield Session(context, found, scenario.hosts, LocalHost(), NullRecorder())
 
     monkeypatch.setattr("kbpg.steps.images.render", _dockerfile)
     monkeypatch.setattr(sql, "connect_via_local_port", attempt)
     monkeypatch.setattr(
-        pgbouncer, "run_show_command", lambda context, host, what: [_encryption(world.hosts[host.name])]
+        pgbouncer, "run_show_command", lambda context, host, what: [_encryption(scenario.hosts[host.name])]
     )
     monkeypatch.setattr(
-        rest, "fetch_server_certificate", lambda host, port: _certificate(world.hosts[host.name])
+        rest, "fetch_server_certificate", lambda host, port: _certificate(scenario.hosts[host.name])
     )
     monkeypatch.setattr(
         "kbpg.cluster.pooler_reconnect.reconnect_servers", lambda context, host, through=None: None
     )
     monkeypatch.setattr(sql, "disconnect_after", uncut)
-    monkeypatch.setattr(rest, "request", _rest(world))
+    monkeypatch.setattr(rest, "request", _rest(scenario))
     monkeypatch.setattr(raft, "RECONNECT_GRACE", 0.0)
-    monkeypatch.setattr(raft, "_send_command", _member(world))
+    monkeypatch.setattr(raft, "_send_command", _member(scenario))
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.01)
     for deadline in ("POLL_INTERVAL", "RESPONSE_TIMEOUT", "READY_TIMEOUT", "REJOIN_TIMEOUT"):
         monkeypatch.setattr(password_rotation, deadline, 0.01 if deadline == "POLL_INTERVAL" else 0.1)

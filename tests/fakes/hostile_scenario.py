@@ -9,7 +9,7 @@ from typing import Any
 
 from hypothesis import assume
 from hypothesis import strategies as st
-from tests.worlds import hostile
+from tests.fakes import hostile
 
 from kbpg.credentials.file import parse as parse_credentials
 from kbpg.credentials.file import render as render_credentials

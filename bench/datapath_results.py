@@ -1,4 +1,4 @@
-"""What pgbench printed, made into figures: ratios to the direct way, goals, a table. Pure; for bench/datapath.py."""
+"""Parse the output of pgbench, and tabulate it relative to a direct connection. Used by bench/datapath.py."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ WORKLOADS: Mapping[str, tuple[str, ...]] = {
 FEW, MANY = 8, 1000
 """The numbers of clients that the goals speak of."""
 
-_FIGURES = {
+_MEASUREMENTS = {
     "transactions": r"number of transactions actually processed: (\d+)",
     "failed": r"number of failed transactions: (\d+) ",
     "latency_ms": r"latency average = ([\d.]+) ms",
@@ -29,7 +29,7 @@ _ABORTED = re.compile(r"client \d+ aborted")
 
 
 @dataclass(frozen=True)
-class Figures:
+class Measurements:
     """One run of pgbench. `connect_ms` is the time until all clients were in; with --connect, of one login."""
 
     transactions: int
@@ -52,7 +52,7 @@ class Cell:
     workload: str
     clients: int
     way: str
-    figures: Figures | None = None
+    measurements: Measurements | None = None
     errors: int = 0
     why: str = ""
 
@@ -62,9 +62,9 @@ class Cell:
         return self.workload, self.clients, self.way
 
     @property
-    def clean(self) -> Figures | None:
-        """The figures of a run without an error; others say nothing about speed."""
-        return None if self.errors else self.figures
+    def clean(self) -> Measurements | None:
+        """The measurements of a run without an error; others say nothing about speed."""
+        return None if self.errors else self.measurements
 
 
 @dataclass(frozen=True)
@@ -106,17 +106,17 @@ class Goal:
     met: bool | None
 
 
-def parse(text: str) -> Figures:
-    """Return the figures in what pgbench 14 to 16 print. Raises ValueError where one is missing."""
+def parse(text: str) -> Measurements:
+    """Return the measurements in what pgbench 14 to 16 print. Raises ValueError where one is missing."""
     found: dict[str, str] = {}
-    for name, pattern in _FIGURES.items():
+    for name, pattern in _MEASUREMENTS.items():
         match = re.search(f"^{pattern}", text, re.MULTILINE)
         if match is None:
             if name == "failed":  # printed since pgbench 15
                 continue
             raise ValueError(f"pgbench printed no {name}")
         found[name] = match[1]
-    return Figures(
+    return Measurements(
         transactions=int(found["transactions"]),
         failed=int(found.get("failed", 0)),
         latency_ms=float(found["latency_ms"]),
@@ -125,18 +125,18 @@ def parse(text: str) -> Figures:
     )
 
 
-def judge(way: str, code: int, out: str, err: str) -> tuple[Figures | None, int, str]:
-    """Return figures, errors and why of a run: past the pools, PostgreSQL's limit is no error but a fact."""
+def judge(way: str, code: int, out: str, err: str) -> tuple[Measurements | None, int, str]:
+    """Return measurements, errors and why of a run: past the pools, PostgreSQL's limit is no error but a fact."""
     if way != "pgbouncer" and _NO_SLOT.search(err):
         return None, 0, "not possible: PostgreSQL had no connection left"
     try:
-        figures = parse(out)
+        measurements = parse(out)
     except ValueError as error:
         return None, max(1, len(_ABORTED.findall(err))), _first(err) or str(error)
-    errors = figures.failed + len(_ABORTED.findall(err))
+    errors = measurements.failed + len(_ABORTED.findall(err))
     if code and not errors:
         errors = 1
-    return figures, errors, _first(err) or f"{errors} failed" if errors else ""
+    return measurements, errors, _first(err) or f"{errors} failed" if errors else ""
 
 
 def _first(err: str) -> str:
@@ -213,16 +213,18 @@ def _goal(
 
 
 def table(rows: Sequence[Row], reached: Sequence[Goal]) -> str:
-    """Return the figures and the goals for people; minimum, median and maximum where there are three."""
+    """Return the measurements and the goals for people; minimum, median and maximum where there are three."""
     lines = [
         f"{'workload':<14}{'clients':>7}  {'way':<11}{'transactions per second':<27}"
         f"{'of direct':<21}{'latency, ms':<27}errors"
     ]
-    lines += [f"{row.workload:<14}{row.clients:>7}  {row.way:<11}{_figures(row)}".rstrip() for row in rows]
+    lines += [
+        f"{row.workload:<14}{row.clients:>7}  {row.way:<11}{_measurements(row)}".rstrip() for row in rows
+    ]
     return "\n".join([*lines, "", *map(_reached, reached)])
 
 
-def _figures(row: Row) -> str:
+def _measurements(row: Row) -> str:
     more = f"{row.errors}: {row.why}" if row.why else str(row.errors)
     if row.tps is None or row.latency_ms is None:
         return more if row.errors else row.why
