@@ -13,6 +13,7 @@ from kbpg.cli.app import build_root_command
 from kbpg.cli.options import redact_arguments
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
+from kbpg.phases import FAILPOINT_VARIABLE, failpoint_enabled
 from kbpg.prompts import SudoPasswords
 
 
@@ -38,7 +39,8 @@ def _clear_libpq_environment() -> None:
 def _run_and_report_errors(arguments: Sequence[str], options: Options) -> int:
     try:
         options.passwords = SudoPasswords.from_environment(os.environ)
-        code = build_root_command().main(list(arguments), "kbpg", standalone_mode=False, obj=options)
+        with failpoint_enabled(os.environ.get(FAILPOINT_VARIABLE, "")):
+            code = build_root_command().main(list(arguments), "kbpg", standalone_mode=False, obj=options)
     except KbpgError as error:
         return console.report_error(error, options)
     except typer.TyperException as error:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost
 from kbpg.engine.model import Site
+from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
@@ -45,6 +49,32 @@ class StateFile:
 
     def remove(self, context: Context, host: Writer) -> None:
         host.run(["rm", "-f", self.path(context)])
+
+    def save(
+        self, site: Site, names: Iterable[str], state: Mapping[str, object], *, optional: Collection[str] = ()
+    ) -> list[HostError]:
+        """Write JSON on these hosts, in order. Raises `HostError`, but returns the errors of `optional` hosts."""
+        errors = []
+        for name in names:
+            try:
+                self.write(site.context, _connected_host(site, name), json.dumps(state) + "\n")
+            except HostError as error:
+                if name not in optional:
+                    raise
+                errors.append(error)
+        return errors
+
+    def clear(self, site: Site, names: Iterable[str], *, optional: Collection[str] = ()) -> None:
+        """Remove the file from these hosts, in order. Raises `HostError`, except for the `optional` hosts."""
+        for name in names:
+            with suppress(HostError) if name in optional else nullcontext():
+                self.remove(site.context, _connected_host(site, name))
+
+
+def _connected_host(site: Site, name: str) -> Writer:
+    if name not in site.hosts:
+        raise HostError(name, "is unreachable")
+    return site.hosts[name]
 
 
 RESTORE_STATE = StateFile("restore.json")

@@ -1,0 +1,81 @@
+"""Polling at an interval until a deadline."""
+
+from __future__ import annotations
+
+import time
+from unittest.mock import Mock
+
+import pytest
+
+from kbpg.wait import Poll, periodically
+
+
+class Clock:
+    """Time that passes only during a sleep."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now = 100.0
+        monkeypatch.setattr(time, "monotonic", lambda: self.now)
+        monkeypatch.setattr(time, "sleep", self.sleep)
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+
+def test_last_poll_is_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(monkeypatch)
+    assert [clock.now for _ in Poll(1.0, 0.4)] == pytest.approx([100.0, 100.4, 100.8, 101.2])
+
+
+@pytest.mark.parametrize("seconds", [0.0, -1.0])
+def test_zero_or_negative_timeout_polls_once(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
+    clock = Clock(monkeypatch)
+    assert [clock.now for _ in Poll(seconds, 0.4)] == [100.0]
+
+
+def test_callback_can_decide_when_polling_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(monkeypatch)
+    looks = [clock.now for _ in Poll(0.0, 1.0, over=lambda: clock.now >= 102.0)]
+    assert looks == [100.0, 101.0, 102.0]
+
+
+def test_ctrl_c_during_a_sleep_stops_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted(_: float) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(time, "sleep", interrupted)
+    looks: list[None] = []
+    with pytest.raises(KeyboardInterrupt):
+        looks.extend(Poll(60.0, 1.0))
+    assert looks == [None]
+
+
+def test_until_returns_the_first_true_result_and_ignores_only_the_given_errors(clock) -> None:
+    assert Poll(9, 1).until(Mock(side_effect=["", KeyError, "db-1"]), KeyError) == "db-1"
+    assert clock.now == 2
+    assert Poll(9, 1).until(lambda: "") is None
+    with pytest.raises(IndexError):
+        Poll(9, 1).until(Mock(side_effect=IndexError), KeyError)
+
+
+def test_retry_accepts_any_result_and_raises_the_last_error_on_timeout(clock) -> None:
+    assert Poll(9, 1).retry(Mock(side_effect=[KeyError, 0]), KeyError) == 0
+    with pytest.raises(KeyError, match="last"):
+        Poll(1, 1).retry(Mock(side_effect=[KeyError("first"), KeyError("last")]), KeyError)
+
+
+@pytest.mark.parametrize("method", [Poll.until, Poll.retry])
+def test_error_that_ends_the_wait_is_never_ignored(clock, method) -> None:
+    with pytest.raises(KeyError, match="lost"):
+        method(
+            Poll(9, 1, after_miss=Mock(side_effect=KeyError("lost"))), Mock(side_effect=KeyError), KeyError
+        )
+    assert clock.now == 0
+
+
+def test_period_includes_the_work(clock) -> None:
+    starts = []
+    for work, _ in zip((1, 7, 1), periodically(lambda: 5), strict=False):
+        starts.append(clock.now)
+        clock.sleep(work)
+    assert starts == [0, 5, 12]
