@@ -28,9 +28,13 @@ LAB = Path(os.environ.get("KBPG_LAB") or Path(__file__).parents[1] / ".lab")
 
 @functools.cache
 def lab_addresses() -> tuple[str, ...]:
-    """Return the addresses of the running lab hosts. A stopped host must never be dialled."""
-    from kbpg.lab.lab import running_addresses
+    """Return the addresses of the lab hosts, after starting those that an earlier run left powered off."""
+    from kbpg.lab.docker import docker
+    from kbpg.lab.lab import running_addresses, status
 
+    for host in status(LAB).hosts:
+        if host.state == "exited":
+            docker("start", host.container)
     return tuple(running_addresses(LAB))
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import psycopg
-from tests.lab.conftest import PROXIES, Lab
+from tests.lab.harness import Lab
 
 from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL
 
@@ -40,8 +40,10 @@ class Client:
     longest: float = 0.0
     longest_at: float = 0.0
     last: float = field(default_factory=time.monotonic)
+    rows: set[int] = field(default_factory=set)
 
-    def acknowledge(self) -> None:
+    def acknowledge(self, row: int) -> None:
+        self.rows.add(row)
         now = time.monotonic()
         if now - self.last > self.longest:
             self.longest, self.longest_at = now - self.last, self.last
@@ -70,7 +72,8 @@ class Seen:
 class Load:
     """Twenty clients that write until `stop`."""
 
-    def __init__(self, lab: Lab, clients: int = CLIENTS, proxies: Sequence[str] = PROXIES) -> None:
+    def __init__(self, lab: Lab, clients: int = CLIENTS, proxies: Sequence[str] = ()) -> None:
+        proxies = proxies or lab.proxies
         self._lab, self._ends, self._proxy = lab, threading.Event(), proxies[0]
         with lab.connect(proxies[0], 6432) as connection:
             connection.execute(f"drop table if exists {TABLE}")
@@ -103,8 +106,8 @@ class Load:
         self._ends.set()
         for thread in self._threads:
             thread.join(timeout=90)
-        there = dict(self._counts())
-        lost = sum(max(0, c.acknowledged - there.get(c.number, 0)) for c in self.clients)
+        there = dict(self._stored_rows())
+        lost = sum(len(c.rows.difference(there.get(c.number, ()))) for c in self.clients)
         return self._seen(lost)
 
     def _seen(self, lost: int) -> Seen:
@@ -117,9 +120,9 @@ class Load:
         )
         return Seen(sum(c.acknowledged for c in self.clients), errors, longest, lost)
 
-    def _counts(self) -> list[tuple[int, int]]:
+    def _stored_rows(self) -> list[tuple[int, list[int]]]:
         with self._lab.connect(self._proxy, 6432) as connection:
-            return connection.execute(f"select client, count(*) from {TABLE} group by 1").fetchall()  # noqa: S608
+            return connection.execute(f"select client, array_agg(n) from {TABLE} group by 1").fetchall()  # noqa: S608
 
     def _write(self, client: Client) -> None:
         n = 0
@@ -129,7 +132,7 @@ class Load:
                     while not self._ends.is_set():
                         n += 1
                         connection.execute(f"insert into {TABLE} values (%s, %s)", (client.number, n))  # noqa: S608
-                        client.acknowledge()
+                        client.acknowledge(n)
                         time.sleep(BREAK)
             except (OSError, psycopg.Error) as error:
                 client.errors.append((time.monotonic(), str(error).strip().splitlines()[0]))

@@ -17,14 +17,15 @@ from typing import Any
 
 import psycopg
 import pytest
-from tests.lab.conftest import DB, HOSTS, PROXIES, REST, STATISTICS, Lab
+from tests.lab import snapshots
 from tests.lab.faults import psql
+from tests.lab.harness import DB, HOSTS, PROXIES, REST, STATISTICS, Lab
 from tests.lab.load import writing
 
 from kbpg.inventory.load import load
 from kbpg.monitoring.services.scrape_targets import list_scrape_targets
 
-pytestmark = [pytest.mark.lab, pytest.mark.journey, pytest.mark.ordered, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.ordered, pytest.mark.timeout(1200)]
 
 TIMEOUT = 180
 """Seconds to wait for a condition before the cluster counts as stuck."""
@@ -33,22 +34,17 @@ ORDERS = [1, 2, 3]
 
 
 @pytest.fixture(scope="module")
-def cluster(lab: Lab) -> Iterator[Lab]:
+def cluster(lab: Lab) -> Lab:
     """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
+    empty = snapshots.empty_hosts(lab.directory, "monitored")
     settings = {
-        "cluster": {**lab.settings["cluster"], "protect": True},
         # With shorter timeouts, a busy machine makes HAProxy or Patroni give up on a healthy primary
         "failover": "balanced",
         "haproxy": {"check_interval": 2000},
         "timers": {"loop_wait": 2},
-        "backup": {"repositories": [{"type": "host"}], "restore_test_every": 0},
-        "monitoring": {"server": PROXIES[0]},
     }
-    lab.wipe()
-    path = lab.edited(lab.directory / "journey.yaml", lambda inventory: inventory.update(settings))
-    yield Lab(lab.directory, path)
-    lab.wipe()
-    path.unlink()
+    empty.edit(**settings)
+    return empty
 
 
 def kbpg(lab: Lab, *args: str, code: int = 0) -> Any:

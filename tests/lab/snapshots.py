@@ -1,0 +1,215 @@
+"""Install each layout once, and restore it for every test. `python -m tests.lab.snapshots LAYOUT` restores one.
+
+A snapshot has the files and container definitions of each host, and the controller's credentials and state. It is
+valid only for the source that installed it.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from shlex import quote
+
+import psycopg
+from tests.conftest import LAB
+from tests.lab.harness import DB, HOSTS, PROXIES, Lab
+from tests.plugins.results import fingerprint
+
+BACKUP = {"repositories": [{"type": "host"}], "restore_test_every": 0}
+TABLESPACES = "/srv/tablespaces"
+
+
+def with_backups(lab):
+    """Little WAL is kept, so that tests reach its limits quickly."""
+    lab.edit(backup=BACKUP)
+    sizes = {
+        "min_wal_size": "32MB",
+        "max_wal_size": "64MB",
+        "wal_keep_size": "96MB",
+        "max_slot_wal_keep_size": "160MB",
+    }
+    lab.set("postgresql", mounts=[TABLESPACES], parameters={"wal_level": "logical", **sizes})
+
+
+def with_direct_access(lab):
+    """Admit this machine to every db host, so that no proxy can hide a second primary."""
+    lab.edit(roles=[{"name": "kb_app", "direct_from": [f"{lab.addresses[DB[0]].rpartition('.')[0]}.1"]}])
+
+
+def with_etcd(lab):
+    with_direct_access(lab)
+    lab.edit(consensus="etcd")
+    lab.set("cluster", failsafe_mode=True)
+
+
+def with_monitoring(lab):
+    lab.edit(backup=BACKUP, monitoring={"server": PROXIES[0]})
+
+
+def combined_with_default_timers(lab):
+    lab.list_hosts(DB, DB)
+    with_etcd(lab)
+    lab.edited(lab.inventory, lambda settings: settings.pop("failover"))
+
+
+LAYOUTS = {
+    "default": with_direct_access,
+    "backup": with_backups,
+    "monitored": with_monitoring,
+    "etcd": with_etcd,
+    "combined": combined_with_default_timers,
+    "single": lambda lab: lab.list_hosts(DB[:1], DB[:1]),
+}
+"""Each function edits the inventory that `kbpg lab up` wrote."""
+
+LAB_FILES = ("inventory.yaml", "known_hosts")
+CONTROLLER_STATE = ("credentials", ".kbpg")
+BEFORE_REBOOT = """
+rm -f /usr/local/bin/* /etc/systemd/system/kbpg-* /etc/docker/daemon.json /opt/keybuzz/kbpg/firewall.nft
+sed -i 's/"unless-stopped"/"no"/' /var/lib/docker/containers/*/hostconfig.json || true
+"""
+"""Removes what would outlast a reboot, and keeps the containers from starting."""
+KEEP_IMAGES = """
+for id in $(docker images -q --filter label=kbpg.inputs --filter reference='*:latest'); do
+  docker tag $id lab-cache:$id
+done
+"""
+"""kbpg removes outdated images, whose layers another test would have to build and load again."""
+STOP_POSTGRESQL = """
+pkill -STOP python; pkill -STOP patroni
+pkill -INT -o -x postgres
+while pgrep -x -r R,S,D postgres; do sleep 0.05; done
+"""
+"""A clean shutdown that Patroni does not react to."""
+
+
+def on_every_host(function):
+    with ThreadPoolExecutor(len(HOSTS)) as pool:
+        return dict(zip(HOSTS, pool.map(function, HOSTS), strict=True))
+
+
+def reboot(lab, host):
+    """Clear packet filters, mounts, addresses and frozen processes."""
+    container = f"kbpg-{host}"
+    subprocess.run(["docker", "unpause", container], capture_output=True, check=False)
+    subprocess.run(["docker", "start", container], capture_output=True, check=True)
+    lab.sh(host, BEFORE_REBOOT)
+    subprocess.run(["docker", "kill", container], capture_output=True, check=True)
+    subprocess.run(["docker", "start", container], capture_output=True, check=True)
+    lab.sh(host, "until test -s /run/sshd.pid; do sleep 0.1; done", timeout=180)
+
+
+def reset_controller(directory):
+    original = directory / "snapshots"
+    original.mkdir(exist_ok=True)
+    for name in LAB_FILES:
+        if not (original / name).exists():
+            shutil.copy(directory / name, original)
+        shutil.copy(original / name, directory)
+    for name in CONTROLLER_STATE:
+        shutil.rmtree(directory / name, ignore_errors=True)
+
+
+def empty_hosts(directory, layout="default"):
+    reset_controller(directory)
+    lab = Lab(directory, directory / "inventory.yaml")
+    on_every_host(lambda host: reboot(lab, host))
+    lab.wipe()
+    subprocess.run(["sh", "-c", KEEP_IMAGES], check=True)
+    lab.everywhere(f"rm -rf /srv/*; install -d -o 999 -g 999 -m 700 {TABLESPACES}")
+    LAYOUTS[layout](lab)
+    return lab
+
+
+def restore(directory, layout):
+    lab = empty_hosts(directory, layout)
+    snapshot = Snapshot(lab, layout)
+    if not snapshot.is_usable():
+        lab.apply(timeout=900)
+        wait_until_ready(lab)
+        if "backup" in lab.settings:
+            lab.until(lambda: lab.json("backup", "list")["backups"], 120, "the first backup")
+        snapshot.save()
+    snapshot.start()
+    return wait_until_ready(lab)
+
+
+def wait_until_ready(lab):
+    def routes(proxy):
+        query = "select pg_is_in_recovery()"
+        try:
+            return not lab.one(proxy, 6432, query) and lab.one(proxy, 5433, query) == (len(lab.db) > 1)
+        except psycopg.OperationalError:
+            return False
+
+    lab.await_streaming(90)
+    lab.until(lambda: all(map(routes, lab.proxies)), 60, "the proxies route writes and reads")
+    lab.until(lambda: lab.kbpg("status").code == 0, 60, "the cluster is healthy")
+    return lab
+
+
+class Snapshot:
+    def __init__(self, lab, layout):
+        self._lab = lab
+        self._directory = lab.directory / "snapshots" / layout
+        self._archive = f"/var/lib/docker/snapshot-{layout}.tar.zst"
+        source = fingerprint(Path(__file__).parents[2], "src", "templates", "tests/lab/snapshots.py")
+        self._containers = self._directory / f"containers-{source}.json"
+
+    def _containers_of(self, host):
+        return json.loads(self._containers.read_text())[host]
+
+    def is_usable(self):
+        def has_images(host):
+            images = self._lab.sh(host, "docker images -aq --no-trunc")
+            return all(each["Image"] in images for each in self._containers_of(host))
+
+        return self._containers.exists() and all(on_every_host(has_images).values())
+
+    def save(self):
+        """Stop the cluster and move it into the snapshot."""
+        lab = self._lab
+        shutil.rmtree(self._directory, ignore_errors=True)
+        containers = lab.everywhere("docker ps -q | xargs -r docker inspect")
+        primary = lab.leader()
+        lab.sh(primary, STOP_POSTGRESQL)
+        for host in set(lab.db) - {primary}:
+            lab.sh(host, STOP_POSTGRESQL)
+        lab.everywhere(
+            f"{KEEP_IMAGES} docker ps -aq | xargs -r docker rm -f; cd /;"
+            f"tar --ignore-failed-read --numeric-owner -caf {self._archive} opt/keybuzz etc/docker/daemon.json"
+        )
+        for name in CONTROLLER_STATE:
+            shutil.copytree(lab.directory / name, self._directory / name)
+        self._containers.write_text(
+            json.dumps({h: json.loads(text or "[]") for h, text in containers.items()})
+        )
+
+    def start(self):
+        for name in CONTROLLER_STATE:
+            shutil.copytree(self._directory / name, self._lab.directory / name, dirs_exist_ok=True)
+        on_every_host(self._start_host)
+
+    def _start_host(self, host):
+        script = ["set -e", f"tar -C / --numeric-owner -xf {self._archive}", "pkill -HUP -x dockerd"]
+        for each in self._containers_of(host):
+            name, definition = (
+                each["Name"][1:],
+                json.dumps({**each["Config"], "HostConfig": each["HostConfig"]}),
+            )
+            script += [
+                f"api 'images/{each['Image']}/tag?repo={each['Config']['Image']}'",
+                f"id=$(api 'containers/create?name={name}' --json {quote(definition)} | cut -c8-19)",
+                f"sed -i s/{each['Id'][:12]}/$id/ /opt/keybuzz/kbpg/loaded/*",
+                "api containers/$id/start",
+            ]
+        api = 'api() { p=$1; shift; curl -sSf -X POST --unix-socket /run/docker.sock "http://localhost/$p" "$@"; }'
+        self._lab.sh(host, "\n".join([api, *script]))
+
+
+if __name__ == "__main__":
+    restore(LAB, sys.argv[1])
