@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 import psycopg
-from tests.lab.conftest import DB, PROXIES
+from tests.lab.harness import DB
 
 INSERT = "insert into direct_rows values (%s) returning left(pg_walfile_name(pg_current_wal_lsn()), 8)"
 
@@ -28,16 +28,22 @@ def direct_access(lab):
 
 
 @contextmanager
-def writing_directly(cluster, nodes=DB):
-    """Yield a function that waits for more writes. At the end, require one primary at a time, and every row."""
+def writing_directly(cluster, nodes=DB, *, synchronous=True):
+    """Yield a function that waits for more writes. At the end, require one primary at a time, and every row.
+
+    Commits that are not `synchronous` may be lost. They reveal a primary that no replica follows.
+    """
+    options = {} if synchronous else {"options": "-c synchronous_commit=local"}
     writes, rows, stop = [], itertools.count(), threading.Event()
     cluster.one(
-        PROXIES[0], 5432, "select 1; drop table if exists direct_rows; create table direct_rows (n int)"
+        cluster.proxies[0],
+        5432,
+        "select 1; drop table if exists direct_rows; create table direct_rows (n int)",
     )
 
     def write(node):
         while not stop.wait(0.3):
-            with suppress(psycopg.OperationalError), cluster.connect(node, 5432) as connection:
+            with suppress(psycopg.OperationalError), cluster.connect(node, 5432, **options) as connection:
                 while not stop.wait(0.1):
                     with suppress(psycopg.errors.ReadOnlySqlTransaction, psycopg.errors.UndefinedTable):
                         row, started = next(rows), time.monotonic()
@@ -60,10 +66,9 @@ def writing_directly(cluster, nodes=DB):
         for thread in threads:
             thread.join(10)
         assert_one_primary_at_a_time(writes)
-    stored = cluster.one(writes[-1].node, 5432, "select array_agg(n) from direct_rows")
-    assert {each.row for each in writes} - set(stored) == set(), "acknowledged rows are lost"
-    wait = max(later.ended - earlier.ended for earlier, later in itertools.pairwise(writes))
-    print(f"\n{len(writes)} rows, none lost, longest wait {wait:.1f} s")
+    if synchronous:
+        stored = cluster.one(writes[-1].node, 5432, "select array_agg(n) from direct_rows")
+        assert {each.row for each in writes} - set(stored) == set(), "acknowledged rows are lost"
 
 
 def assert_one_primary_at_a_time(writes):

@@ -5,8 +5,10 @@ Each fault is a function that takes the lab, causes the damage and returns the p
 
 from __future__ import annotations
 
+import json
 import shlex
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -14,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import psycopg
-from tests.lab.conftest import DB, Lab
+from tests.lab.harness import DB, Lab
 
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames
@@ -59,6 +61,63 @@ class Fault:
 
 def replica(lab: Lab) -> str:
     return next(host for host in reversed(DB) if host != lab.leader())
+
+
+def primary_and_replicas(lab: Lab) -> tuple[str, ...]:
+    primary = lab.leader()
+    return primary, *(host for host in lab.db if host != primary)
+
+
+def role(lab: Lab, host: str) -> str:
+    try:
+        return str(lab.rest(host)["role"])
+    except (OSError, ValueError):
+        return "unresponsive"
+
+
+def await_promotion(lab: Lab, candidates: Sequence[str]) -> None:
+    lab.until(lambda: any(role(lab, host) == "primary" for host in candidates), 90, "a failover")
+
+
+def await_log(lab: Lab, host: str, message: str) -> None:
+    """Wait for a message among the last lines of Patroni's log."""
+    script = "docker logs --tail 200 patroni 2>&1"
+    lab.until(lambda: message in lab.sh(host, script, check=False), 60, f"{host} logs: {message}")
+
+
+def await_findings(lab: Lab, expected: set[tuple[str, str]]) -> dict[tuple[str, str], dict[str, Any]]:
+    """Wait until `diagnose` reports these (host, id) pairs, and return all its findings by such pairs."""
+    deadline = time.monotonic() + 40
+    while True:
+        ran = lab.kbpg("diagnose", "--json")
+        assert ran.out, ran.err
+        assert not [name for name, secret in passwords(lab).items() if secret in ran.output]
+        document = json.loads(ran.out)
+        assert ran.code == {"critical": 1, "warning": 3}.get(document["worst"], 0)
+        found = {(each["host"], each["id"]): each for each in document["findings"]}
+        if expected <= found.keys():
+            return found
+        assert time.monotonic() < deadline, f"missing: {expected - found.keys()}\n{ran.out}"
+
+
+def passwords(lab: Lab) -> dict[str, str]:
+    """Return all variables of the credentials file."""
+    lines = (lab.directory / "credentials" / "postgres.env").read_text().splitlines()
+    found = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
+    return {name: shlex.split(value)[0] for name, value in found.items() if name.endswith("_PASS")}
+
+
+def write_row(lab: Lab) -> None:
+    with lab.connect("haproxy-01", 6432) as connection:
+        connection.execute("drop table if exists kept; create table kept (n int primary key)")
+        connection.execute("insert into kept values (42)")
+
+
+def assert_kept(lab: Lab) -> None:
+    """Assert that every node has the row of `write_row`."""
+    lab.await_streaming(60)
+    query = "select distinct n from public.kept"
+    lab.until(lambda: all(psql(lab, host, query, "keybuzz") == "42" for host in DB), 10, "the row everywhere")
 
 
 def on(host: str, script: str) -> Make:
@@ -119,6 +178,7 @@ def cut(*rules: str) -> str:
     return "; ".join(f"iptables -I {rule} -j DROP" for rule in rules)
 
 
+NO_QUORUM = cut("INPUT ! -i lo -p tcp -m multiport --ports 7000,2379,2380")
 MENDED_CABLE = "iptables -F INPUT; iptables -F OUTPUT"
 RAFT = tuple(f"{chain} -i eth0 -p tcp --{side}port 7000" for chain in ("INPUT",) for side in ("s", "d"))
 
@@ -203,6 +263,26 @@ def without_quorum(lab: Lab) -> str:
 
 def everywhere(script: str, hosts: tuple[str, ...] = DB) -> Undo:
     return lambda lab, _: lab.everywhere(script, hosts)
+
+
+RAFT_ADMIN = (
+    "docker exec -i -u 999 patroni python3 - <<'END'\n"
+    "import yaml\n"
+    "from pysyncobj.utility import TcpUtility\n"
+    "password = yaml.safe_load(open('/etc/patroni/secrets.yml'))['raft']['password']\n"
+    "address = yaml.safe_load(open('/etc/patroni/patroni.yml'))['raft']['self_addr']\n"
+    "try:\n"
+    "    print(TcpUtility(password, 3).executeCommand(address, {command!r}))\n"
+    "except Exception as error:\n"
+    "    print('no answer:', error)\n"
+    "END"
+)
+"""pysyncobj's admin tool. It runs inside the container, so that the password is not in any argument."""
+
+
+def add_stale_raft_member(lab: Lab, through: str, port: int) -> None:
+    """Add a member at a proxy's port, where nothing listens."""
+    lab.sh(through, RAFT_ADMIN.format(command=["add", f"{lab.addresses['haproxy-01']}:{port}"]))
 
 
 def syncobj(lab: Lab, host: str, command: str) -> str:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from tests.lab.conftest import DB, PROXIES, REST, Lab
 from tests.lab.faults import (
     CLUSTER,
     MENDED_CABLE,
@@ -17,6 +16,7 @@ from tests.lab.faults import (
     psql,
     replica,
 )
+from tests.lab.harness import DB, PROXIES, REST, Lab
 
 PAUSED = {"pause": True}
 _SECRETS = "/opt/keybuzz/patroni/secrets.yml"

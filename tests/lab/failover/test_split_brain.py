@@ -6,19 +6,10 @@ import json
 import shlex
 
 import pytest
-from tests.lab.conftest import DB, PROXIES
 from tests.lab.faults import psql
-from tests.lab.layouts import empty_hosts
+from tests.lab.harness import DB, PROXIES
 
-pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(900)]
-
-
-@pytest.fixture(scope="module")
-def cluster(lab):
-    with empty_hosts(lab, backup={"repositories": [{"type": "host"}], "restore_test_every": 0}) as found:
-        found.apply(timeout=900)
-        found.until(lambda: found.json("backup", "list")["backups"], 120, "the first backup")
-        yield found
+pytestmark = pytest.mark.layout("backup")
 
 
 def insert(cluster, host, rows):
@@ -33,10 +24,9 @@ def rows_in_directory(cluster, host, path):
 
 @pytest.mark.parametrize("busier", ["older timeline", "without the lock"])
 def test_the_remedy_keeps_the_primary_that_has_written_more(cluster, busier):
-    cluster.await_streaming(60)
     old = cluster.leader()
     promoted = next(name for name in DB if name != old)
-    psql(cluster, old, "drop table if exists split; create table split ()")
+    psql(cluster, old, "create table split ()")
     cluster.json("pause")
     psql(cluster, promoted, "select pg_promote()")
     keep, other = (old, promoted) if busier == "older timeline" else (promoted, old)
@@ -46,6 +36,8 @@ def test_the_remedy_keeps_the_primary_that_has_written_more(cluster, busier):
 
     finding = cluster.findings()["two-leaders"]
     assert "they diverged at " in finding["evidence"][0]
+    # Resuming Patroni would rewind one of the primaries
+    assert cluster.json("diagnose", "--repair", code=1)["repairs"] == []
     assert cluster.kbpg("resume").code != 0
     ran = cluster.kbpg(*shlex.split(finding["remedy"])[3:], "--yes", "--json")
     assert ran.code == 0, ran.output

@@ -1,0 +1,144 @@
+"""Whatever happens to the primary, two nodes never accept writes at once, and no acknowledged row is lost."""
+
+import re
+import time
+from contextlib import ExitStack, contextmanager
+
+import pytest
+from tests.lab.every_node import writing_directly
+from tests.lab.faults import NO_QUORUM, await_findings, await_promotion, cut, primary_and_replicas
+from tests.lab.harness import DB, PROXIES, REST, killed_on_exit
+from tests.lab.layouts import power, writing
+from tests.lab.silent import KINDS, silent
+
+TTL = 10
+"""Seconds until the leader lock expires, with `failover: instant`."""
+
+# Stops only Patroni's main thread, which renews the lock; the REST API's threads keep running. After PTRACE_SEIZE
+# and PTRACE_INTERRUPT it stays stopped until it is killed.
+STOP_THE_LOOP = r"""
+rm -f /run/stopped
+docker exec -i --privileged -u 0 patroni python3 - >/run/stopped 2>&1 <<'END' &
+import ctypes, os
+from pathlib import Path
+process = min(int(f.parent.name) for f in Path("/proc").glob("[0-9]*/comm") if f.read_text() == "patroni\n")
+ptrace = ctypes.CDLL(None, use_errno=True).ptrace
+ptrace.argtypes = [ctypes.c_long, ctypes.c_long, ctypes.c_void_p, ctypes.c_void_p]
+for request in (0x4206, 0x4207):
+    if ptrace(request, process, None, None):
+        raise OSError(ctypes.get_errno(), "ptrace")
+os.waitpid(process, 0)
+print("stopped", flush=True)
+os.waitpid(process, 0)
+END
+timeout 10 sh -c 'until [ -s /run/stopped ]; do sleep 0.1; done'
+cat /run/stopped
+grep -qx stopped /run/stopped
+"""
+
+
+@contextmanager
+def checking_for_two_primaries(cluster):
+    """Yield the PgBouncer clients. Afterwards, repair the network and wait for all nodes to rejoin."""
+    with writing(cluster, PROXIES, 4) as load, writing_directly(cluster, synchronous=False):
+        yield load
+        load.keep_writing_for(2)
+        cluster.everywhere("iptables -F", DB)
+        cluster.await_streaming(120)
+
+
+def addresses(cluster, hosts):
+    return ",".join(cluster.addresses[name] for name in hosts)
+
+
+def partition(cluster, host, others):
+    peers = addresses(cluster, others)
+    cluster.sh(host, cut(f"INPUT -s {peers}", f"OUTPUT -d {peers}"))
+
+
+@pytest.mark.keeps_cluster
+def test_a_partitioned_primary_stops_before_a_replica_is_promoted(cluster):
+    """Clients still reach it, so asynchronous replication would lose their rows."""
+    primary, *replicas = primary_and_replicas(cluster)
+    with checking_for_two_primaries(cluster) as load:
+        partition(cluster, primary, replicas)
+        await_promotion(cluster, replicas)
+        load.keep_writing_for(0)
+        await_findings(cluster, {(primary, "raft-isolated")})
+        status = cluster.json("status")
+        assert (status["status"], status["leader"] in replicas) == ("degraded", True)
+
+
+@pytest.mark.keeps_cluster
+def test_the_watchdog_kills_a_hung_patroni_although_its_rest_api_responds(cluster):
+    """The requests of `status --watch` make Patroni read the store, which must not count as a renewal."""
+    primary = cluster.leader()
+    start_time = "docker inspect -f '{{.State.StartedAt}}' patroni"
+    started = cluster.sh(primary, start_time)
+    with checking_for_two_primaries(cluster), killed_on_exit(cluster.start("status", "--watch")):
+        cluster.sh(primary, STOP_THE_LOOP)
+        assert cluster.rest(primary)["role"] == "primary"
+        cluster.until(lambda: cluster.sh(primary, start_time) != started, 3 * TTL, "the container restarts")
+    log = cluster.sh(primary, "docker logs patroni 2>&1")
+    overdue = re.findall(r"watchdog: Patroni has not renewed the leader lock for ([\d.]+) s", log)[-1]
+    assert TTL / 2 <= float(overdue) < TTL
+
+
+@pytest.mark.keeps_cluster
+def test_idle_rest_connections_cause_no_failover(cluster):
+    primary, started = cluster.leader(), cluster.started()
+    with writing(cluster, PROXIES, 2) as load, ExitStack() as stack:
+        for kind in KINDS:
+            stack.enter_context(silent([(cluster.addresses[primary], REST)], kind, 100, TTL + 5))
+    assert (load.result.errors, cluster.leader(), cluster.started()) == ((), primary, started)
+
+
+@pytest.mark.layout("etcd")
+@pytest.mark.keeps_cluster
+def test_failsafe_mode_keeps_the_primary_only_while_it_reaches_all_nodes(cluster):
+    primary, *replicas = primary_and_replicas(cluster)
+    started = cluster.started()
+    with checking_for_two_primaries(cluster) as load:
+        cluster.everywhere(NO_QUORUM, DB)
+        load.keep_writing_for(TTL + 5)
+        assert cluster.rest(primary)["failsafe_mode_is_active"]
+        assert (load.seen().errors, cluster.started()) == ((), started)
+
+        partition(cluster, primary, replicas)
+        cluster.everywhere("iptables -F", replicas)
+        await_promotion(cluster, replicas)
+
+
+@pytest.mark.layout("etcd")
+@pytest.mark.keeps_cluster
+def test_a_primary_in_failsafe_mode_is_replaced_only_after_it_is_fenced(cluster):
+    """The replicas have a quorum and no leader lock, and cannot query the primary. It still reaches them."""
+    primary, *replicas = primary_and_replicas(cluster)
+    no_requests = cut(f"INPUT -s {addresses(cluster, replicas)} -p tcp --dport {REST}")
+    with checking_for_two_primaries(cluster) as load:
+        cluster.sh(primary, f"{NO_QUORUM}; {no_requests}")
+        load.keep_writing_for(TTL + 5)
+        assert cluster.leader() == primary
+
+        cluster.everywhere("pkill -KILL -x patroni", replicas)  # they restart, and have forgotten the primary
+        time.sleep(TTL + 5)  # time for a promotion that must not happen
+
+        cluster.sh(primary, "pkill -STOP -x patroni")
+        await_promotion(cluster, replicas)
+        load.keep_writing_for(2)
+        cluster.sh(primary, "pkill -CONT -x patroni; true")
+
+
+@pytest.mark.layout("combined")
+def test_power_loss_of_a_combined_host_with_the_default_timers(cluster):
+    """The primary, a member of etcd and a proxy fail together."""
+    primary, *replicas = primary_and_replicas(cluster)
+    with writing(cluster, replicas, 4) as load:
+        power("kill", primary)
+        await_findings(cluster, {(primary, "host-unreachable")})
+        await_promotion(cluster, replicas)
+        load.keep_writing_for(0, deadline=90)
+        assert f"{primary} unreachable" in cluster.json("status")["summary"]
+        power("start", primary)
+        cluster.await_streaming(120)
+    assert cluster.leader() in replicas

@@ -1,0 +1,59 @@
+"""Switchovers that go wrong never leave clients paused, and never lose an acknowledged row."""
+
+import pytest
+from tests.lab.faults import await_findings, primary_and_replicas
+from tests.lab.harness import PROXIES, killed_on_exit
+from tests.lab.layouts import writing
+
+pytestmark = pytest.mark.keeps_cluster
+
+PAUSE_FILE = "/opt/keybuzz/kbpg/pause"
+
+
+def test_clients_resume_if_kbpg_is_killed_during_the_pause(cluster):
+    first = cluster.leader()
+    with writing(cluster, PROXIES, 4) as load:
+        cluster.interrupt("switchover.resume-clients", "switchover")
+        load.keep_writing_for(1, deadline=30)
+        await_findings(cluster, {(proxy, "pause-unfinished") for proxy in PROXIES})
+        load.reset()
+        ran = cluster.kbpg("switchover", "--to", first)
+        assert ran.code == 0, ran.output
+        assert "an earlier kbpg command paused PgBouncer and did not resume it" in ran.err
+    cluster.await_streaming(60)
+    assert (load.result.errors, cluster.leader()) == ((), first)
+    cluster.everywhere(f"test ! -e {PAUSE_FILE}", PROXIES)
+
+
+def test_clients_resume_if_the_candidate_dies_during_the_pause(cluster):
+    _, candidate, _ = primary_and_replicas(cluster)
+    requested = f"until grep -qs 'the switchover was requested' {PAUSE_FILE}; do sleep 0.02; done"
+    with writing(cluster, PROXIES, 4) as load:
+        with killed_on_exit(cluster.start("switchover", "--to", candidate)) as process:
+            cluster.sh(PROXIES[0], f'timeout 30 sh -c "{requested}"')
+            cluster.sh(candidate, "docker kill patroni")
+            load.keep_writing_for(0.5)
+            assert "Traceback" not in process.communicate(timeout=120)[1]
+        cluster.sh(candidate, "docker start patroni")
+        cluster.await_streaming(90)
+    cluster.everywhere(f"test ! -e {PAUSE_FILE}", PROXIES)
+
+
+def test_a_switchover_warns_of_unlogged_tables_and_waits_for_a_long_transaction(cluster):
+    primary, table = cluster.leader(), "table public.cache in keybuzz"
+    with cluster.connect(PROXIES[0], 6432) as client:
+        client.execute("create unlogged table public.cache as select 1 as id")
+        client.execute("create unlogged table public.unused (id serial)")
+        client.execute("begin; lock table public.cache")
+        assert cluster.findings()["unlogged-tables"]["evidence"] == [table]
+        with killed_on_exit(cluster.start("switchover")) as process:
+            assert any(table in line for line in process.stderr)
+            assert any(f"through {PROXIES[0]}, idle in transaction" in line for line in process.stderr)
+            assert (
+                cluster.one(PROXIES[1], 6432, "select host(inet_server_addr())") == cluster.addresses[primary]
+            )
+            client.execute("commit")
+            assert process.wait(60) == 0, process.stderr.read()
+        assert client.execute("select count(*) from public.cache").fetchone() == (0,)
+        client.execute("drop table public.cache, public.unused")
+    cluster.await_streaming(60)
