@@ -10,6 +10,7 @@ from tests.lab.virtual_ip import await_ready, move_address, seconds_until_new_co
 
 def test_virtual_ip(cluster):
     cluster.use_virtual_ip()
+    cluster.set("prepare", firewall="managed")
     cluster.allow_connections()
     an_address_in_use_is_refused(cluster)
     cluster.apply(timeout=500)
@@ -19,6 +20,7 @@ def test_virtual_ip(cluster):
     for fault in ("haproxy", "pgbouncer", "route"):
         move_address(cluster, fault)
     blocked_vrrp_is_reported(cluster)
+    a_stopped_keepalived_releases_it(cluster)
     (holder,) = cluster.holders()
     power("kill", holder)
     seconds_until_new_connections_work(cluster, time.monotonic())
@@ -57,6 +59,15 @@ def blocked_vrrp_is_reported(cluster):
     assert "VRRP" in cluster.findings()["virtual-ip"]["remedy"]
     assert cluster.json("status")["status"] == "degraded"
     cluster.sh(backup, "iptables -F")
+    await_ready(cluster)
+
+
+def a_stopped_keepalived_releases_it(cluster):
+    (holder,) = cluster.holders()
+    cluster.sh(holder, "docker stop keepalived")
+    assert cluster.findings()["keepalived-down"]["host"] == holder
+    assert cluster.holders() == list(set(PROXIES) - {holder})
+    cluster.sh(holder, "docker start keepalived")
     await_ready(cluster)
 
 
