@@ -41,9 +41,9 @@ from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load, read_inventory_bytes
 from kbpg.local import YesNoPrompt, current_username
-from kbpg.migration.services.state import read_state_files, serving_context
 from kbpg.records.keeper import Records, applied_facts
 from kbpg.services.consensus_record import describe_migration, find_record, record_facts, with_installed_store
+from kbpg.services.serving import serving_context
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.workflow import (
     OpeningSession,
@@ -86,7 +86,8 @@ class SessionRequirements:
     clients, so an interrupted pause or Raft rebuild is dealt with first. `salvaging`: it recovers from the hosts
     those entries of a lost credentials file that only the user could otherwise supply. `during_upgrade`: it may
     run during a major version upgrade, and then sees only the cluster that serves clients. `migrates`: it makes
-    the consensus store match the inventory, which must happen before any other change.
+    the consensus store match the inventory, which must happen before any other change. `rebuilds`: it installs
+    the cluster on empty db hosts from existing data, whatever the other hosts have recorded.
     """
 
     lock: bool = False
@@ -98,6 +99,7 @@ class SessionRequirements:
     salvaging: bool = False
     during_upgrade: bool = True
     migrates: bool = False
+    rebuilds: bool = False
     unfinished_rotation: UnfinishedRotation = UnfinishedRotation.REFUSE
 
 
@@ -218,7 +220,7 @@ def _check_local_files(
             _warn_about_local_files(opening, read_records, facts)
         return None
     records = read_records(facts)
-    if opening.options.initial_data:  # it requires empty db hosts, and these may be the only files left
+    if needs.rebuilds:  # it requires empty db hosts, and these may be the only files left
         records.warn(records.superseded, records.stale)
         return records
     records.require_current_secrets()
@@ -349,7 +351,6 @@ def _load_inventory_and_credentials(
         credentials,
         adopting=options.adopt,
         allow_collation_change=options.allow_collation_change,
-        initial_data=options.initial_data,
         limit=options.limit,
         pki=pki,
         etcd_certificates=load_etcd_certificates(inventory, lenient=lenient),
@@ -477,12 +478,14 @@ def open_session(
         elif not (needs.lenient or needs.salvaging):
             gather(hosts, known, merge_facts(UPGRADE_STATE.facts_by_host(context), state))
         getting_ready.join()
-        read_records = functools.partial(Records, opening, doing, source, ask=talk.ask)
+        read_records = functools.partial(
+            Records, opening, doing, source, ask=talk.ask, rebuilds=needs.rebuilds
+        )
         if needs.lenient:
             stack.callback(_warn_in_background(opening, read_records).join)
         records = _check_local_files(opening, doing, needs, read_records, known)
         context = _with_installed_store(context, Facts(known, CONTROLLER), needs)
-        if records and _applies_inventory(doing, needs) and doing != "destroy" and not options.initial_data:
+        if records and _applies_inventory(doing, needs) and doing != "destroy" and not needs.rebuilds:
             records.confirm_guarded(records.guarded_changes(context))
         whole, context = context, serving_context(context, Facts(known, CONTROLLER))
         if context.split and not needs.during_upgrade:
@@ -493,7 +496,9 @@ def open_session(
         if needs.lock:
             finish_unfinished_work(replace(opening, context=context), left, interrupted)
         if needs.lock and context.split:  # an interrupted cutover may have ended either way
-            context = serving_context(whole, read_state_files(opening.make_site()))
+            context = serving_context(
+                whole, opening.make_site().refresh_facts(UPGRADE_STATE.facts_by_host(whole))
+            )
         unknown = None
         if found and found.missing_names and not found.has_only_external_secrets:
             context, completed = _read_missing_passwords_from_hosts(

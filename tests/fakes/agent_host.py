@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 from kbpg.backup.agent import host
 from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.wal import DEFAULT_SEGMENT_SIZE, Fork, History, segment_name, segment_number
+from kbpg.wal import DEFAULT_SEGMENT_SIZE, Fork, History, segment_name, segment_number
 
 NOON = datetime(2026, 12, 24, 12, tzinfo=UTC)
 SIZE = DEFAULT_SEGMENT_SIZE

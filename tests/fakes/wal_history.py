@@ -7,7 +7,7 @@ from tests.fakes.agent_host import SIZE, at, backup, segment
 
 from kbpg.backup.agent.catalog import Catalog, Cutover, Position
 from kbpg.backup.agent.planner import Planner, WalRecord
-from kbpg.backup.agent.wal import Fork, History
+from kbpg.wal import Fork, History
 
 RECORD = 64
 """The length of every WAL record."""

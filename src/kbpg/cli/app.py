@@ -1,78 +1,86 @@
 """The command tree of `kbpg`. A command's module is imported only when that command is used.
 
 Command modules can therefore import what they need at the top, and `kbpg --help` stays fast, because it is built from
-the table below alone.
+the table below and the capabilities' entries alone.
 """
 
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Annotated, Any
 
 import typer
 
 from kbpg import __version__
+from kbpg.capabilities import CAPABILITIES
+from kbpg.capability import CommandEntry
 from kbpg.cli.options import add_global_options, add_global_options_recursively
 
+CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
+    "Build the cluster": (
+        CommandEntry("init", "kbpg.cli.init", "write an inventory with your hosts"),
+        CommandEntry("plan", "kbpg.cli.install", "show what apply-all would change"),
+        CommandEntry("apply-all", "kbpg.cli.install", "install or update the cluster to match the inventory"),
+        CommandEntry("step", "kbpg.cli.install", "run one step of apply-all"),
+        CommandEntry(
+            "inventory", "kbpg.cli.inventory", "validate the inventory, compare it with the applied ones"
+        ),
+        CommandEntry(
+            "credentials", "kbpg.cli.credentials", "show, rotate and recover passwords, renew certificates"
+        ),
+        CommandEntry("config", "kbpg.cli.config", "show and change PostgreSQL and Patroni settings"),
+    ),
+    "Connect and inspect": (
+        CommandEntry("status", "kbpg.cli.status", "show the cluster on one screen"),
+        CommandEntry("diagnose", "kbpg.cli.diagnose", "run health checks, with causes and fixes"),
+        CommandEntry("validate", "kbpg.cli.validate", "run acceptance tests and write a report"),
+        CommandEntry("uri", "kbpg.cli.uri", "print a connection string, for any driver"),
+        CommandEntry("app", "kbpg.cli.application", "add a database and its owner role for an application"),
+        CommandEntry("psql", "kbpg.cli.attach", "open psql on the primary"),
+        CommandEntry("top", "kbpg.cli.activity", "show active queries and blocked sessions"),
+        CommandEntry("queries", "kbpg.cli.activity", "show the most expensive statements"),
+        CommandEntry("logs", "kbpg.cli.attach", "show a service's log"),
+        CommandEntry("journal", "kbpg.cli.journal", "show the history of kbpg runs"),
+    ),
+    "Operate": (
+        CommandEntry("switchover", "kbpg.cli.operate", "switch the primary role to a replica"),
+        CommandEntry("reconnect", "kbpg.cli.operate", "replace PgBouncer's server connections"),
+        CommandEntry("restart", "kbpg.cli.operate", "restart PostgreSQL, one node at a time"),
+        CommandEntry(
+            "reboot", "kbpg.cli.reboot", "reboot the hosts one at a time, optionally upgrading packages"
+        ),
+        CommandEntry(
+            "images", "kbpg.cli.images", "update and roll back the images; save and load them offline"
+        ),
+        CommandEntry("pause", "kbpg.cli.operate", "disable automatic failover"),
+        CommandEntry("resume", "kbpg.cli.operate", "enable automatic failover again"),
+        CommandEntry("destroy", "kbpg.cli.destroy", "uninstall the cluster; the data is kept"),
+    ),
+    "Recover": (
+        CommandEntry("reinit", "kbpg.cli.operate", "reinitialize a replica from the primary"),
+        CommandEntry("failover", "kbpg.cli.operate", "promote a node when there is no primary"),
+        CommandEntry(
+            "consensus", "kbpg.cli.consensus", "inspect and repair the consensus store, Raft or etcd"
+        ),
+        CommandEntry("raft", "kbpg.cli.consensus", "another name for consensus"),
+    ),
+    "Try": (
+        CommandEntry("drill", "kbpg.cli.drill", "inject faults and measure what clients see"),
+        CommandEntry("lab", "kbpg.cli.lab", "five disposable hosts on this machine"),
+    ),
+}
 
-@dataclass(frozen=True)
-class CommandEntry:
-    """A command, or a group of commands: the module of `kbpg.cli` that defines it, and its line in `kbpg --help`."""
 
-    module: str
-    summary: str
+def _with_capability_commands(section: Sequence[CommandEntry]) -> Iterator[CommandEntry]:
+    for entry in section:
+        yield from (added for each in CAPABILITIES for added in each.commands if added.before == entry.name)
+        yield entry
 
 
-HELP_SECTIONS: Mapping[str, Mapping[str, CommandEntry]] = {
-    "Build the cluster": {
-        "init": CommandEntry("init", "write an inventory with your hosts"),
-        "plan": CommandEntry("install", "show what apply-all would change"),
-        "apply-all": CommandEntry("install", "install or update the cluster to match the inventory"),
-        "step": CommandEntry("install", "run one step of apply-all"),
-        "inventory": CommandEntry("inventory", "validate the inventory, compare it with the applied ones"),
-        "credentials": CommandEntry("credentials", "show, rotate and recover passwords, renew certificates"),
-        "config": CommandEntry("config", "show and change PostgreSQL and Patroni settings"),
-    },
-    "Connect and inspect": {
-        "status": CommandEntry("status", "show the cluster on one screen"),
-        "diagnose": CommandEntry("diagnose", "run health checks, with causes and fixes"),
-        "monitoring": CommandEntry("monitoring", "export health checks as metrics; Prometheus files"),
-        "validate": CommandEntry("validate", "run acceptance tests and write a report"),
-        "uri": CommandEntry("uri", "print a connection string, for any driver"),
-        "app": CommandEntry("application", "add a database and its owner role for an application"),
-        "psql": CommandEntry("attach", "open psql on the primary"),
-        "top": CommandEntry("activity", "show active queries and blocked sessions"),
-        "queries": CommandEntry("activity", "show the most expensive statements"),
-        "logs": CommandEntry("attach", "show a service's log"),
-        "journal": CommandEntry("journal", "show the history of kbpg runs"),
-    },
-    "Operate": {
-        "switchover": CommandEntry("operate", "switch the primary role to a replica"),
-        "reconnect": CommandEntry("operate", "replace PgBouncer's server connections"),
-        "restart": CommandEntry("operate", "restart PostgreSQL, one node at a time"),
-        "reboot": CommandEntry("reboot", "reboot the hosts one at a time, optionally upgrading packages"),
-        "images": CommandEntry("images", "update and roll back the images; save and load them offline"),
-        "upgrade": CommandEntry("upgrade", "move to a new major version of PostgreSQL"),
-        "import": CommandEntry("importing", "move a database here from another server"),
-        "slots": CommandEntry("slots", "list, reset and drop logical replication slots"),
-        "pause": CommandEntry("operate", "disable automatic failover"),
-        "resume": CommandEntry("operate", "enable automatic failover again"),
-        "destroy": CommandEntry("destroy", "uninstall the cluster; the data is kept"),
-    },
-    "Recover": {
-        "backup": CommandEntry("backup", "take, list, check and expire backups"),
-        "restore": CommandEntry("restore", "point-in-time recovery, disaster recovery and clones"),
-        "reinit": CommandEntry("operate", "reinitialize a replica from the primary"),
-        "failover": CommandEntry("operate", "promote a node when there is no primary"),
-        "consensus": CommandEntry("consensus", "inspect and repair the consensus store, Raft or etcd"),
-        "raft": CommandEntry("consensus", "another name for consensus"),
-    },
-    "Try": {
-        "drill": CommandEntry("drill", "inject faults and measure what clients see"),
-        "lab": CommandEntry("lab", "five disposable hosts on this machine"),
-    },
+HELP_SECTIONS = {
+    title: {entry.name: entry for entry in _with_capability_commands(section)}
+    for title, section in CORE_COMMANDS.items()
 }
 """What `kbpg --help` shows, in its order."""
 
@@ -86,7 +94,7 @@ class _LazyCommands(Mapping[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._loaded:
-            module = importlib.import_module(f"kbpg.cli.{self._entries[name].module}")
+            module = importlib.import_module(self._entries[name].module)
             group: Any = typer.main.get_group(module.app)
             command = group.commands.get(name, group)  # a group is a module's whole `app`
             command.name = name

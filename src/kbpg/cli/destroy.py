@@ -8,7 +8,6 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.backup.services.pgbackrest import repository_path
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, site_for_session
@@ -16,7 +15,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.operations import uninstall
 from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
-from kbpg.services.layout import host_paths
+from kbpg.services.layout import host_paths, repository_path
 from kbpg.session import CHANGE_REACHABLE_HOSTS, Session, read_context
 
 app = command_group()

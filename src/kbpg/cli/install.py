@@ -29,6 +29,7 @@ from kbpg.engine.run import Run
 from kbpg.errors import Exit, UsageError
 from kbpg.hosts.address_book import update_address_book
 from kbpg.hosts.host import Writer
+from kbpg.secret import Secret
 from kbpg.services.layout import PATRONI
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
 from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN, OtherProblemsCallback, Session
@@ -178,11 +179,14 @@ def apply_steps(
     after: Sequence[Step] = (),
     removes_hosts: bool = False,
     migrates: bool = False,
+    rebuilds: bool = False,
+    other_secrets: Sequence[Secret] = (),
 ) -> int:
     """Run the steps, show what they do, and return the exit code.
 
     The requirements of the earlier steps in `after` must also be met. With `removes_hosts`, the hosts that the
-    inventory no longer lists are removed first. With `migrates`, the cluster may move to another consensus store.
+    inventory no longer lists are removed first. For `migrates` and `rebuilds`, see `SessionRequirements`.
+    `other_secrets` are masked like the cluster's own.
     """
     started = time.monotonic()
     # Only step 00 saves new passwords and certificates, and unsaved ones must never reach a cluster
@@ -193,12 +197,13 @@ def apply_steps(
             options,
             console,
             doing,
-            replace(INSTALL if writing else CHANGE_ALL_HOSTS, migrates=migrates),
+            replace(INSTALL if writing else CHANGE_ALL_HOSTS, migrates=migrates, rebuilds=rebuilds),
             then=READING_HOSTS_MESSAGE,
             besides=_unreachable_details_callback([*after, *steps]),
             ahead=ahead.compute,
             first=partial(_first_queries, membership=removes_hosts),
         ) as session:
+            session.learn(other_secrets)
             if not writing:
                 require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
             part = "--limit" if options.limit else "a single step" if after else ""

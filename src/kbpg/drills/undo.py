@@ -16,7 +16,6 @@ from functools import partial
 from pathlib import Path
 
 from kbpg.backup.drills.backups import revert_restore_drill
-from kbpg.backup.services.pgbackrest import repository_server_name
 from kbpg.cluster.replicas import find_primary
 from kbpg.drills import host_faults
 from kbpg.drills.observer import reconnecting_host_links
@@ -32,7 +31,7 @@ from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import replace_file
 from kbpg.operations.patroni_pause import CONTINUE
 from kbpg.services.docker import main_containers
-from kbpg.services.layout import OWNER, PATRONI, PGBOUNCER, host_paths
+from kbpg.services.layout import OWNER, PATRONI, PGBOUNCER, host_paths, repository_server_name
 from kbpg.workflow import DRILL_STATE_FILE, OpeningSession, UnfinishedWork
 
 

@@ -9,24 +9,10 @@ from kbpg.hosts.sql import Login
 from kbpg.hosts.trust import TlsState
 
 if TYPE_CHECKING:
-    from kbpg.backup.agent.planner import Target
     from kbpg.credentials.certificate_store import Pki
     from kbpg.credentials.external_etcd import EtcdCertificates
     from kbpg.credentials.model import Credentials
     from kbpg.inventory.model import ConsensusName, DbHost, Host, Inventory
-
-
-@dataclass(frozen=True)
-class InitialData:
-    """The backup that a new cluster starts from: its own, or with `source` another cluster's.
-
-    `text` is `target` as the user entered it. `identifier` selects one of several clusters with the same name.
-    """
-
-    text: str
-    target: Target
-    identifier: str = ""
-    source: Context | None = None
 
 
 @dataclass(frozen=True)
@@ -50,7 +36,7 @@ class Context:
     `between`: all services accept connections with and without TLS, during a change to the inventory's TLS mode.
     `adopting`: take over a cluster that kbpg did not start, once it is verified to match the inventory.
     `allow_collation_change`: roll out an image even if it changes the version of a collation in use.
-    `initial_data`: a new cluster starts from this backup. `former`: the previous credentials during an unfinished
+    `former`: the previous credentials during an unfinished
     rotation. `limit`: the hosts named by `--limit`; empty means all. `future_primary`: roles and databases are
     applied on this host, which runs a restored copy, instead of on the primary. `next_consensus`: the store in
     the inventory file while a migration is due or unfinished; `inventory` then has the one in use.
@@ -63,7 +49,6 @@ class Context:
     between: bool = False
     former: Credentials | None = None
     limit: frozenset[str] = frozenset()
-    initial_data: InitialData | None = None
     future_primary: str = ""
     split: Split | None = None
     next_consensus: ConsensusName | None = None

@@ -31,6 +31,10 @@ class NotConnected(NotKnown):
     """The host is not connected: it was unreachable, and `--limit` or the command skips it."""
 
 
+class LoginRejected(NotKnown):
+    """The server is running, but has refused this login."""
+
+
 class FactTimeout(NotKnown):
     """The query timed out without being refused, so a later one may succeed."""
 

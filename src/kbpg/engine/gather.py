@@ -18,6 +18,7 @@ from kbpg.engine.facts import (
     FactStore,
     FactTimeout,
     LocalFact,
+    LoginRejected,
     NotConnected,
     NotKnown,
     RestFact,
@@ -169,20 +170,25 @@ def _connect_and_query(
     import psycopg  # takes 0.1 s, which commands without SQL should not pay
 
     answers: FactResults = {}
+    connected = False
     seconds = POOLED_TIMEOUT if pooled else sql.SESSION_DEADLINE
     try:
         with sql.connect(reader, login, pooled=pooled, catalog=not pooled, seconds=seconds) as connection:
+            connected = True
             for fact in facts:
                 answers[fact.key] = _run_fact_query(connection, fact)
     except HostError as error:
-        reason = error.reason
+        failure = NotKnown(error.reason)
     except (OSError, psycopg.Error) as error:
-        reason = _prefer_connection_error(
-            reader, NotKnown(f"port {login.port}: {sql.short_error_message(error)}")
-        ).reason
+        message = sql.short_error_message(error)
+        rejected = (
+            not connected and "FATAL:" in str(error) and not message.startswith("the database system is")
+        )
+        kind = LoginRejected if rejected else NotKnown
+        failure = _prefer_connection_error(reader, kind(f"port {login.port}: {message}"))
     else:
         return answers
-    return {fact.key: answers.get(fact.key, NotKnown(reason)) for fact in facts}
+    return {fact.key: answers.get(fact.key, failure) for fact in facts}
 
 
 def _run_fact_query(connection: Any, fact: SqlFact[object]) -> object:

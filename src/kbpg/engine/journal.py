@@ -281,8 +281,6 @@ class Redactor:
         redactor = cls(all_secrets(context.credentials), keys=keys)
         if context.former:
             redactor.add(all_secrets(context.former))
-        if context.initial_data and context.initial_data.source:
-            redactor.add(all_secrets(context.initial_data.source.credentials))
         return redactor
 
     def add(self, secrets: Iterable[Secret]) -> None:

@@ -13,12 +13,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from enum import Enum, IntEnum, StrEnum
-from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar, runtime_checkable
 
 from kbpg.engine.facts import Fact, Facts, FactsByHost
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
-from kbpg.local import poll
+from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -89,6 +89,7 @@ class RecordingWriter(Writer):
 
 
 RefreshFacts = Callable[[FactsByHost], None]
+T = TypeVar("T")
 
 
 @dataclass
@@ -119,6 +120,19 @@ class Site:
         self.refresh(wanted)
         return self.facts
 
+    def read(self, fact: Fact[T], host: str) -> T | None:
+        """Query one fact again, and return its value; None if the query failed."""
+        return self.refresh_facts({host: (fact,)}).get_or_none(fact, host)
+
+    def wait_for(
+        self, fact: Fact[T], host: str, seconds: float, condition: Callable[[T], object] = bool
+    ) -> bool:
+        """Return whether a fact met the condition in time. Raises `HostError` if the connection is lost."""
+        for _ in self.poll(seconds, each=[host]):
+            if (value := self.read(fact, host)) is not None and condition(value):
+                return True
+        return False
+
     def poll(
         self,
         seconds: float = 0.0,
@@ -126,20 +140,20 @@ class Site:
         each: Collection[str] = (),
         some: Collection[str] = (),
         over: Callable[[], bool] | None = None,
-    ) -> Iterator[None]:
-        """Yield immediately, then every `POLL_INTERVAL` for `seconds`, and one last time after the deadline.
-
-        `over` replaces the deadline if the end of the wait is not known in advance.
+    ) -> Poll:
+        """Return attempts every `POLL_INTERVAL` that end early if a host is lost.
 
         The wait needs all hosts in `each` and at least one in `some`. After an unsuccessful poll, raises the
         `HostError` of a needed host whose connection was lost. Hosts that were never connected are ignored.
         """
-        for _ in poll(seconds, POLL_INTERVAL, over=over):
-            yield
+
+        def require_hosts() -> None:
             self.require_connected(each)
             ended = [self.hosts[name].connection_error() for name in some if name in self.hosts]
             if all(ended):
                 self.require_connected(some)
+
+        return Poll(seconds, POLL_INTERVAL, over, require_hosts)
 
     def require_connected(self, names: Iterable[str]) -> None:
         """Raise the `HostError` of the first of these hosts whose connection was lost."""

@@ -12,7 +12,6 @@ from kbpg.hosts.options import ConnectOptions
 from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY
 
 if TYPE_CHECKING:
-    from kbpg.engine.context import InitialData
     from kbpg.engine.journal import Journal
 
 
@@ -25,7 +24,7 @@ class Options(ConnectOptions):
     """The global options and per-run state; `ctx.obj` of every command.
 
     `limit` selects hosts; empty means all. `adopt` allows taking over a running cluster that kbpg did not start.
-    `initial_data` is the backup that a new cluster starts from. `renew_tls` reissues every host's certificate.
+    `renew_tls` reissues every host's certificate.
     `forced_undo` leaves an upgrade's interrupted cutover to `kbpg upgrade --undo --force`.
     `mask` redacts the secrets known so far. `words` is the command line without secrets. `journals` record the exit
     code, and `ending` the reason for a failure.
@@ -39,7 +38,6 @@ class Options(ConnectOptions):
     color: bool = True
     adopt: bool = False
     allow_collation_change: bool = False
-    initial_data: InitialData | None = None
     renew_tls: bool = False
     forced_undo: bool = False
     allow_revert: bool = False

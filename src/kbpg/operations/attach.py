@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 from kbpg.backup.services import wal_stream
-from kbpg.backup.services.pgbackrest import repository_server_name
 from kbpg.engine.context import Context
 from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
@@ -26,6 +25,7 @@ from kbpg.services.layout import (
     PGBACKREST_SERVER,
     PGBOUNCER,
     WAL_STREAM,
+    repository_server_name,
 )
 from kbpg.services.saved_logs import READ_SAVED_LOGS_SCRIPT
 

@@ -45,15 +45,24 @@ def applied_facts(context: Context) -> FactsByHost:
 class Records:
     """`source` is the inventory file as the session read it, and `facts` has the results of `applied_facts`.
 
+    A run that `rebuilds` the cluster records its secrets even if it fails.
     Raises `Refused` if a host has a newer state format.
     """
 
     def __init__(
-        self, opening: OpeningSession, doing: str, source: bytes, facts: Facts, ask: YesNoPrompt | None = None
+        self,
+        opening: OpeningSession,
+        doing: str,
+        source: bytes,
+        facts: Facts,
+        ask: YesNoPrompt | None = None,
+        *,
+        rebuilds: bool = False,
     ) -> None:
         self._opening, self._doing, self._source, self._facts, self._ask = opening, doing, source, facts, ask
         self._context, self._options, self._say = opening.context, opening.options, opening.say
         self._inventory = opening.context.inventory
+        self._rebuilds = rebuilds
         self._confirmed = False
         copies, name = read_copies(self._context, facts), self._inventory.cluster.name
         self._serials = {host: each.serial if each else -1 for host, each in copies.items()}
@@ -214,7 +223,7 @@ class Records:
             return report
         result: Result = "failed" if report.has_failures else "applied" if whole else "partial"
         self._set_revision(self._inventory, self.snapshot, result)
-        if passwords and (not report.has_failures or context.initial_data):
+        if passwords and (not report.has_failures or self._rebuilds):
             self._set_secrets(context)
         self._save(everywhere=True)
         return report

@@ -6,14 +6,21 @@ import shlex
 from contextlib import suppress
 from dataclasses import dataclass
 
-from kbpg.backup.services import pgbackrest
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, ShellFact
 from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
 from kbpg.resources.files import CHOWN_TIMEOUT
-from kbpg.services.layout import ALERTMANAGER, CONTAINER_UID, OWNER, PATRONI, PROMETHEUS, host_paths
+from kbpg.services.layout import (
+    ALERTMANAGER,
+    CONTAINER_UID,
+    OWNER,
+    PATRONI,
+    PROMETHEUS,
+    host_paths,
+    repository_path,
+)
 
 
 @dataclass(frozen=True)
@@ -49,9 +56,7 @@ class ServiceFilesOwner(Resource):
             paths.monitoring_service_dir(ALERTMANAGER): ["data"],
         }
         if context.inventory.is_repository_host(host):
-            entries.setdefault(pgbackrest.repository_path(context), []).extend(
-                ["archive", "backup", "stream"]
-            )
+            entries.setdefault(repository_path(context), []).extend(["archive", "backup", "stream"])
         self._fact = ForeignFileFact(
             " ".join(f"{shlex.quote(path)}/{name}" for path, names in entries.items() for name in names)
         )

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from kbpg.cdc.services.slots import managed_slot_names
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
 from kbpg.cluster.pooler_pause import LeftoverPause, clear_leftover_pause, parse_pause_state_file
 from kbpg.cluster.restart import restart_postgresql
@@ -220,7 +220,7 @@ def desired_configuration(
         inventory,
         disk,
         connections,
-        managed_slot_names(present or {}),
+        [name for each in CAPABILITIES for name in each.slot_names(present or {})],
         _parse_int(found.get("max_wal_senders")),
     )
     if away:

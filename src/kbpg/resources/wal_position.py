@@ -6,7 +6,6 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kbpg.backup.agent.wal import parse_lsn
 from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError
@@ -15,6 +14,7 @@ from kbpg.local import load_host_script, parallel_map
 from kbpg.resources.container import ONE_OFF_OPTIONS
 from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import OWNER, host_paths, patroni_image_name
+from kbpg.wal import parse_lsn
 
 NO_DATA = "holds no data"
 """The result for a node that certainly has no data. Any other text means that its data may be the most advanced."""

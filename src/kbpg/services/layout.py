@@ -190,3 +190,16 @@ def host_paths(context: Context) -> Layout:
 
 def patroni_image_name(major: int) -> str:
     return f"patroni-pg{major}-raft:latest"
+
+
+def repository_server_name(context: Context) -> str:
+    """Return the container that serves the repository of type host."""
+    host = context.inventory.repository_host
+    return PGBACKREST_SERVER if host and context.inventory.is_db(host.name) else PGBACKREST
+
+
+def repository_path(context: Context) -> str:
+    """Return the directory of the repository on a proxy's disk."""
+    backup = context.inventory.backup
+    found = [each.path for each in backup.repositories if each.type == "host"] if backup else []
+    return (found[0] if found else None) or f"{host_paths(context).backup_config_dir}/repository"

@@ -12,13 +12,13 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 
-from kbpg.backup.services import pgbackrest, wal_stream
 from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
 from kbpg.cluster.restart import restart_primary_in_place
+from kbpg.credentials.certificates import common_name, parse_certificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
-from kbpg.errors import HostError
+from kbpg.errors import CredentialsError, HostError
 from kbpg.hosts import rest
 from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
@@ -47,6 +47,7 @@ from kbpg.services.patroni import REST_USER, NodeFact
 from kbpg.services.postgres import container_shm_size, max_connections
 from kbpg.services.scripts import GUARD, WATCHDOG
 from kbpg.services.templates import render
+from kbpg.steps.hooks import install_hooks
 from kbpg.steps.images import patroni_image
 
 # --- Certificates ---
@@ -262,8 +263,28 @@ def render_patroni_config(context: Context, host: Host) -> str:
         inventory=context.inventory,
         host=host,
         tls=context.tls,
-        receiver=wal_stream.receiver_common_name(context),
+        receiver=_receiver_common_name(context),
     )
+
+
+def _receiver_common_name(context: Context) -> str:
+    """Return the common name in the certificate of the proxy that receives WAL; "" if none does.
+
+    Raises `CredentialsError` for a certificate without one.
+    """
+    backup, keeper = context.inventory.backup, context.inventory.repository_host
+    if not (backup and backup.stream_wal and keeper):
+        return ""
+    if context.pki.ca_key is not None:
+        return keeper.name
+    name = common_name(parse_certificates(context.pki.hosts[keeper.name].certificate)[0])
+    if not name or '"' in name:
+        raise CredentialsError(
+            f"the certificate of {keeper.name} has no common name that is valid in pg_ident.conf, which PostgreSQL "
+            "needs to authenticate the WAL receiver",
+            hint="reissue it with a common name, or turn off backup.stream_wal",
+        )
+    return name
 
 
 def render_patroni_secrets(context: Context, host: Host) -> str:
@@ -312,7 +333,7 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
             *dict.fromkeys(
                 (
                     *(f"{path}:{path}:rw" for path in context.inventory.postgresql.mounts),
-                    *pgbackrest.repository_mounts(context),
+                    *(mount for hooks in install_hooks() for mount in hooks.node_mounts(context)),
                 )
             ),
         ),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import PurePosixPath
 
-from kbpg.backup.services import pgbackrest
 from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Resource, Stage
 from kbpg.hosts.trust import TLS_DIRECTORY
@@ -22,24 +21,19 @@ from kbpg.resources.virtual_ip import virtual_ip_requirement
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import (
-    ALERTMANAGER,
     ETCD,
     HAPROXY,
-    HOST_METRICS,
     OWNER,
     PATRONI,
     PATRONI_STOP_TIMEOUT,
-    PGBACKREST,
-    PGBACKREST_SERVER,
     PGBOUNCER,
-    PGBOUNCER_METRICS,
-    POSTGRESQL_METRICS,
-    PROMETHEUS,
     SHUTDOWN_UNIT,
     host_paths,
+    repository_path,
 )
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps import s03_haproxy, s04_pgbouncer
+from kbpg.steps.hooks import install_hooks
 
 
 def stages(context: Context) -> Sequence[Stage]:
@@ -89,10 +83,11 @@ def host_requirements(context: Context, host: Host) -> HostRequirements:
         ports += _proxy_ports(context, host)
         files["HAProxy"] = s03_haproxy.required_open_files(inventory.haproxy.max_connections)
         files["PgBouncer"] = s04_pgbouncer.required_open_files(inventory)
-    repository = (pgbackrest.repository_path(context),) if inventory.is_repository_host(host.name) else ()
+    ports += [port for hooks in install_hooks() for port in hooks.ports(context, host)]
+    repository = (repository_path(context),) if inventory.is_repository_host(host.name) else ()
     return HostRequirements(
         main_containers(inventory, host.name),
-        (*ports, *_metrics_ports(context, host)),
+        tuple(ports),
         files,
         tuple(rooms),
         tuple(dict.fromkeys(mounts)),
@@ -115,33 +110,11 @@ def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
 
 def _proxy_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     ports, clients = context.inventory.ports, context.inventory.listen_addresses(host)
-    # The server changes its name when its host becomes a db host too, or stops being one
-    server = RequiredPort(ports.backup, "pgBackRest's server", PGBACKREST, (host.address,), PGBACKREST_SERVER)
     return (
-        *([server] if context.inventory.is_repository_host(host.name) else []),
         RequiredPort(ports.primary, "HAProxy to the primary", HAPROXY, clients),
         RequiredPort(ports.replicas, "HAProxy to the replicas", HAPROXY, clients),
         RequiredPort(ports.stats, "HAProxy's statistics", HAPROXY, (host.address,)),
         RequiredPort(ports.pgbouncer, "PgBouncer", PGBOUNCER, clients),
-    )
-
-
-def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
-    if context.inventory.monitoring is None:
-        return ()
-    ports, at = context.inventory.ports, (host.address,)
-    postgresql = RequiredPort(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
-    pgbouncer = RequiredPort(ports.pgbouncer_metrics, "PgBouncer metrics", PGBOUNCER_METRICS, at)
-    server = (
-        RequiredPort(ports.prometheus, "Prometheus", PROMETHEUS, (LOOPBACK,)),
-        RequiredPort(ports.alertmanager, "Alertmanager", ALERTMANAGER, (LOOPBACK,)),
-    )
-    here = context.inventory.monitoring.server == host.name
-    return (
-        RequiredPort(ports.host_metrics, "host metrics", HOST_METRICS, at),
-        *[postgresql] * context.inventory.is_db(host.name),
-        *[pgbouncer] * context.inventory.is_proxy(host.name),
-        *(server if here else ()),
     )
 
 

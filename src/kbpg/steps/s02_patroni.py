@@ -5,13 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from kbpg.backup.resources.initial_restore import NoInterruptedRestore
-from kbpg.cdc.services.slots import lost_slots_config
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Stage
 from kbpg.inventory.model import Host
-from kbpg.migration.resources.leftovers import NoUpgradeLeftovers
 from kbpg.resources.adoption import (
     AdoptedClusterRecord,
     AdoptionDone,
@@ -23,7 +20,6 @@ from kbpg.resources.databases import Role
 from kbpg.resources.files import File
 from kbpg.resources.identity import (
     HostClaim,
-    NoExistingCluster,
     NotBlockedByPreRestoreData,
     RecordedSystemIdentifier,
     RemovedFile,
@@ -53,7 +49,8 @@ from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpda
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
-from kbpg.steps import consensus, s07_backup
+from kbpg.steps import consensus
+from kbpg.steps.hooks import install_hooks
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import (
     cluster_healthy_probe,
@@ -71,7 +68,8 @@ RESTARTS, ROLES = "restarts", "roles"
 """Titles of the stages that other operations select."""
 
 
-def stages(context: Context) -> Sequence[Stage]:
+def stages(context: Context, *, first_data: Sequence[Stage] = ()) -> Sequence[Stage]:
+    """The stages in `first_data` fill the first node's data directory, in place of initdb."""
     names, config = context.db_names, DynamicConfig(context)
     node = NodeFact(context.inventory.ports.patroni)
     image, needed = patroni_image(context), wanted_locales(context.inventory)
@@ -90,7 +88,7 @@ def stages(context: Context) -> Sequence[Stage]:
             requirement=True,
         ),
         Stage(RAFT_PASSWORD, tuple(Placed(n, SameRaftPassword(context)) for n in names), requirement=True),
-        *([_initial_restore_requirement(context)] if context.inventory.backup else ()),
+        *(stage for hooks in install_hooks() for stage in hooks.node_requirements(context)),
         *(
             []
             if context.adopting
@@ -103,7 +101,7 @@ def stages(context: Context) -> Sequence[Stage]:
             else ()
         ),
         *consensus.stages_before_nodes(context),
-        *(s07_backup.initial_restore_stages(context, context.initial_data) if context.initial_data else ()),
+        *first_data,
         *(_adoption_stages(context) if context.adopting else _managed_node_stages(context)),
         Stage(CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
         Stage("identity", tuple(Placed(name, RecordedSystemIdentifier(context, node)) for name in names)),
@@ -113,7 +111,7 @@ def stages(context: Context) -> Sequence[Stage]:
         ),
         *consensus.stages_after_nodes(context),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),  # before any stage that logs in
-        *leftover_stages(context),
+        *(stage for hooks in install_hooks() for stage in hooks.cleanup_stages(context)),
         Stage(CONFIGURATION, (Placed(CLUSTER, config),)),
         Stage(
             RESTARTS,
@@ -124,27 +122,6 @@ def stages(context: Context) -> Sequence[Stage]:
         Stage("rewind", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
         Stage("versions", (Placed(CLUSTER, RecordedVersions(context)),)),
     )
-
-
-def leftover_stages(context: Context) -> Sequence[Stage]:
-    """Return the stage that opens data which was restored from the time of an upgrade, unless one is in progress."""
-    return (
-        ()
-        if context.split
-        else (Stage("upgrade leftovers", (Placed(CLUSTER, NoUpgradeLeftovers(context)),)),)
-    )
-
-
-def _initial_restore_requirement(context: Context) -> Stage:
-    """Return the requirement that the db hosts are empty for an initial restore, or that none was interrupted."""
-    if context.initial_data:
-        return Stage(
-            "db hosts are empty",
-            tuple(Placed(n, NoExistingCluster(context)) for n in context.db_names),
-            requirement=True,
-        )
-    first = context.inventory.first_db.name
-    return Stage("no interrupted restore", (Placed(first, NoInterruptedRestore(context)),), requirement=True)
 
 
 def _managed_node_stages(context: Context) -> Sequence[Stage]:
@@ -219,7 +196,8 @@ def _bootstrap_file(context: Context) -> File:
     def render_bootstrap(facts: Facts) -> bytes:
         dynamic = desired_configuration(context, facts)
         if is_disaster_recovery(context, facts):
-            dynamic |= lost_slots_config(context.inventory)
+            for hooks in install_hooks():
+                dynamic |= hooks.recovery_config(context.inventory)
         values = {
             "inventory": context.inventory,
             "dynamic": dynamic,

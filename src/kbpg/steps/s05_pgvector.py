@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kbpg.cdc.resources.publications import ManagedPublication
-from kbpg.cdc.resources.slots import ManagedSlot
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State
@@ -32,6 +30,7 @@ from kbpg.resources.roles import (
     role_settings,
 )
 from kbpg.services.sql_facts import RowsFact
+from kbpg.steps.hooks import install_hooks
 from kbpg.steps.s04_pgbouncer import userlist_stage
 
 # --- The inventory's databases and roles ---
@@ -103,17 +102,6 @@ def database_stages(context: Context) -> Iterator[Stage]:
     yield Stage("not in the inventory", _place_on_cluster([UnmanagedObjects(context)]))
 
 
-def cdc_stages(context: Context) -> Iterator[Stage]:
-    """Yield the publications, then the slots: pgoutput fails on changes that are older than their publication."""
-    databases = context.inventory.databases
-    if publications := [
-        ManagedPublication(context, d.name, each) for d in databases for each in d.publications
-    ]:
-        yield Stage("publications", _place_on_cluster(publications))
-    if slots := [ManagedSlot(context, d.name, each) for d in databases for each in d.slots]:
-        yield Stage("slots", _place_on_cluster(slots))
-
-
 def _schemas_to_create(inventory: Inventory, database: OwnDatabase) -> list[str]:
     """Return the schemas to create, besides public.
 
@@ -176,7 +164,7 @@ def stages(context: Context) -> Sequence[Stage]:
         *role_stages(context),
         userlist_stage(context),
         *database_stages(context),
-        *cdc_stages(context),
+        *(stage for hooks in install_hooks() for stage in hooks.database_stages(context)),
         Stage(
             "recorded passwords",
             tuple(Placed(n, NoPasswordsInStatStatements(context)) for n in context.db_names),

@@ -7,7 +7,7 @@ from tests.fakes.agent_host import STANZA, configure
 
 from kbpg.backup.agent import cluster, host
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of
-from kbpg.backup.agent.wal import is_segment
+from kbpg.wal import is_segment
 
 
 @pytest.fixture

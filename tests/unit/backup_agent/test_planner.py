@@ -8,7 +8,7 @@ from tests.fakes.agent_host import SIZE, at, backup, history, segment
 from kbpg.backup.agent import AgentError
 from kbpg.backup.agent.catalog import Catalog, Cutover, Position
 from kbpg.backup.agent.planner import Planner, Target, WalRecord
-from kbpg.backup.agent.wal import History
+from kbpg.wal import History
 
 # A restore at minute 30 went back to LSN 100; timeline 1 had served until then
 BACKUPS = [backup(0, 50), backup(20, 200), backup(40, 150, 2)]

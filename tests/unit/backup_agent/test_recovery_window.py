@@ -6,7 +6,7 @@ from tests.fakes.wal_history import SimulatedCluster
 
 from kbpg.backup.agent import AgentError
 from kbpg.backup.agent.planner import Target
-from kbpg.backup.agent.wal import format_lsn
+from kbpg.wal import format_lsn
 
 WEIGHTS = {"commit": 8, "switch": 3, "backup": 3, "damaged_backup": 1, "failover": 2, "restore": 2, "undo": 1}
 SEEDS = range(60)

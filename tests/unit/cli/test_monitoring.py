@@ -18,7 +18,6 @@ from tests.unit.cli.test_json_document import sections
 from tests.unit.health.test_health_findings import wrong_mode
 
 from kbpg.__main__ import run_command_line
-from kbpg.cli import monitoring
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate
@@ -26,6 +25,7 @@ from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
+from kbpg.monitoring.cli import monitoring
 from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, read_context
 
 Capture = pytest.CaptureFixture[str]
@@ -140,7 +140,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch, *each: Callable[[], object]) -> list
         seconds.append(length)
         waiting.pop(0)()
 
-    monkeypatch.setattr("kbpg.cli.monitoring.sleep", pause)
+    monkeypatch.setattr("kbpg.monitoring.cli.monitoring.sleep", pause)
     return seconds
 
 

@@ -11,10 +11,10 @@ from tests.fakes.small_cluster import CREDENTIALS, context
 
 from kbpg.__main__ import run_command_line
 from kbpg.backup.agent.planner import Target
+from kbpg.backup.cli.recovery_target import parse_target, parse_time
+from kbpg.backup.cli.restore import _confirm_fewer_replicas, _validate_clone_inventory
 from kbpg.backup.operations.restore_placement import CopyPlacement
 from kbpg.cli.console import Console
-from kbpg.cli.recovery_target import parse_target, parse_time
-from kbpg.cli.restore import _confirm_fewer_replicas, _validate_clone_inventory
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.secret import Secret

@@ -4,11 +4,15 @@ import ast
 from functools import cache
 from pathlib import Path
 
+from kbpg.capabilities import CAPABILITIES
+
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
-CAPABILITIES = ("backup", "cdc", "migration", "monitoring")
+REGISTRY = {"kbpg.capability", "kbpg.capabilities"}
+"""Any layer may import these. They load other code only when it is called for."""
+PACKAGES = [type(each).__module__.split(".")[1] for each in CAPABILITIES]
 """Packages whose subpackages belong to the layer of the same name."""
 LAYERS = (
-    {"errors", "secret", "prompts", "local"},
+    {"errors", "secret", "prompts", "local", "wait", "phases", "wal"},
     {"agent"},
     {"inventory"},
     {"credentials"},
@@ -27,6 +31,7 @@ LAYERS = (
     {"report"},
     {"session"},
     {"cli"},
+    {"capability", "capabilities"},
     {"__main__"},
 )
 """Lowest first. A layer imports only itself and the layers below it."""
@@ -38,7 +43,7 @@ MODULES = {
 
 @cache
 def imports(module):
-    """Return the modules of kbpg that a module imports, anywhere in its text."""
+    """Return the modules of kbpg that a module imports, anywhere in its text, except `REGISTRY`."""
     names = set()
     for node in ast.walk(ast.parse(MODULES[module].read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
@@ -46,13 +51,13 @@ def imports(module):
         elif isinstance(node, ast.ImportFrom):
             full = (f"{node.module}.{alias.name}" for alias in node.names)
             names |= {name if name in MODULES else node.module for name in full}
-    return names & MODULES.keys() - {module}
+    return names & MODULES.keys() - {module} - REGISTRY
 
 
 def layer(module):
     """Return a module's layer; None for the `__init__` of kbpg and of a capability."""
     parts = module.split(".")[1:]
-    if parts and parts[0] in CAPABILITIES:
+    if parts and parts[0] in PACKAGES:
         parts = parts[1:]
     return parts[0] if parts else None
 

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from kbpg.cli.importing import parse_source
 from kbpg.errors import UsageError
+from kbpg.migration.cli.importing import parse_source
 from kbpg.migration.services.agent import _program, password_file
 from kbpg.secret import Secret
 

@@ -7,12 +7,12 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
+from kbpg.backup.cli.recovery_target import parse_target
 from kbpg.backup.operations import restore, restore_copy
 from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
 from kbpg.backup.operations.restore_placement import DiskSpace
 from kbpg.backup.services import agent
 from kbpg.backup.services.restore_state import COPYING, Cutover
-from kbpg.cli.recovery_target import parse_target
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
 

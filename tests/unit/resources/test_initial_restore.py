@@ -7,9 +7,13 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import context, knowing, site
 
 from kbpg.backup.agent.planner import Target
-from kbpg.backup.resources.initial_restore import NoInterruptedRestore, RestoredData, source_config_directory
+from kbpg.backup.resources.initial_restore import (
+    InitialData,
+    NoInterruptedRestore,
+    RestoredData,
+    source_config_directory,
+)
 from kbpg.engine.compare import compare
-from kbpg.engine.context import InitialData
 from kbpg.engine.model import Placed
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output

@@ -21,13 +21,13 @@ from kbpg.backup.resources.repository import (
 )
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.backup.services.pgbackrest import SecretsFact
+from kbpg.backup.steps.backup_key import SameBackupKey
+from kbpg.backup.steps.s07_backup import stages
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Change
 from kbpg.hosts.host import Output
 from kbpg.secret import Secret
 from kbpg.services.layout import host_paths
-from kbpg.steps.s00_credentials import SameBackupKey
-from kbpg.steps.s07_backup import stages
 
 # The first bytes of a backup.info by pgBackRest 2.55.1, with this passphrase
 KEY = Secret("keyA")

@@ -21,13 +21,12 @@ from kbpg.engine.run import Run
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
 from kbpg.inventory.types import METRICS_ROLE
-from kbpg.monitoring.steps import exporter_containers
+from kbpg.monitoring.steps import exporter_containers, s08_monitoring
 from kbpg.monitoring.steps.exporter_containers import MetricsFact
 from kbpg.secret import Secret
 from kbpg.services.machine import SystemFact
 from kbpg.services.postgres import max_connections
 from kbpg.services.templates import render
-from kbpg.steps import s08_monitoring
 from kbpg.steps.images import exporters_image
 from kbpg.steps.rotation import OTHER_SERVICES_STEP
 from kbpg.steps.s01_prepare import host_requirements

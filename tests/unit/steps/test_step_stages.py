@@ -17,6 +17,7 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeHost
 
 from kbpg.backup.services import pgbackrest
+from kbpg.backup.steps import s07_backup
 from kbpg.cli import output
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
@@ -40,7 +41,7 @@ from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.machine import DiskFact, Hardware, HardwareFact, SystemFact
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.volumes import MissingVolumesFact
-from kbpg.steps import ALL, s02_patroni, s07_backup
+from kbpg.steps import ALL, s02_patroni
 from kbpg.steps.images import patroni_image, proxy_images
 
 ROOT = Path(__file__).parents[3]

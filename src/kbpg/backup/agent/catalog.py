@@ -11,7 +11,7 @@ from functools import cached_property
 from typing import Any
 
 from kbpg.backup.agent import AgentError
-from kbpg.backup.agent.wal import (
+from kbpg.wal import (
     DEFAULT_SEGMENT_SIZE,
     History,
     history_name,

@@ -12,7 +12,7 @@ from contextlib import suppress
 from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.repository import repos
 from kbpg.backup.agent.spool import contains_named_segment
-from kbpg.backup.agent.wal import History, history_name, parse_lsn, segment_number, timeline_of
+from kbpg.wal import History, history_name, parse_lsn, segment_number, timeline_of
 
 PREFETCH_SEGMENTS = 64
 """Segments that are fetched ahead of replay."""

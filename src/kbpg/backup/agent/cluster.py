@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kbpg.backup.agent import AgentError, host
-from kbpg.backup.agent.wal import parse_lsn
+from kbpg.wal import parse_lsn
 
 if TYPE_CHECKING:  # slow imports are left to the functions that need them: most commands are short
     import psycopg

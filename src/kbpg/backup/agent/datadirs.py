@@ -14,7 +14,7 @@ from pathlib import Path
 
 from kbpg.backup.agent import AgentError, cluster, host, tablespaces
 from kbpg.backup.agent.instance import Instance
-from kbpg.backup.agent.wal import History, history_name
+from kbpg.wal import History, history_name
 
 PREFIX = "copy-"
 RESTORED, TESTED, VACATED = "restored", "proof", "vacated"

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from kbpg.backup.agent import AgentError
 from kbpg.backup.agent.catalog import Catalog, Period, Position, SeenBackup, format_time
-from kbpg.backup.agent.wal import History, format_lsn, parse_lsn, segment_name
+from kbpg.wal import History, format_lsn, parse_lsn, segment_name
 
 MISSING_WAL = "the WAL archive is missing"
 

@@ -17,7 +17,7 @@ from kbpg.backup.agent.catalog import EPOCH, Cutover, Position
 from kbpg.backup.agent.instance import Instance, quote_ident, quote_literal
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool, contains_named_segment, ready_files
-from kbpg.backup.agent.wal import is_segment, timeline_of
+from kbpg.wal import is_segment, timeline_of
 
 SUSPENDED_JOBS_FILE = "kbpg-suspended.json"
 """In a data directory: the statements, by database, that re-enable its subscriptions and pg_cron jobs."""

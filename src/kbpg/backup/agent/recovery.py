@@ -20,7 +20,7 @@ from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.planner import RecoveryPlan
 from kbpg.backup.agent.repository import Repo, repos, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.sources import WalSources
-from kbpg.backup.agent.wal import History, format_lsn, history_name, is_segment, segment_number, timeline_of
+from kbpg.wal import History, format_lsn, history_name, is_segment, segment_number, timeline_of
 
 PREFETCH = 3
 OUTAGE_TIMEOUT = 600.0

@@ -22,7 +22,7 @@ from typing import Any
 
 from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.catalog import OTHER_KEY, SeenBackup
-from kbpg.backup.agent.wal import is_segment
+from kbpg.wal import is_segment
 
 QUICK, TRANSFER = "--io-timeout=2", "--io-timeout=15"
 """How long pgBackRest retries a connection, for queries and for WAL."""

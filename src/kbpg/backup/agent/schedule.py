@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.host import AgentSettings
-from kbpg.backup.agent.wal import History
+from kbpg.wal import History
 
 FULL_BACKUP_TOLERANCE = timedelta(hours=1)
 """A full backup may be this early; otherwise it would slip to the next day."""

@@ -17,7 +17,7 @@ from kbpg.backup.agent.repository import NO_BACKUP, OK, Repo, combined_info, rep
 from kbpg.backup.agent.schedule import backup_due, restore_test_due
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool, contains_named_segment, local_history, ready_files
-from kbpg.backup.agent.wal import History
+from kbpg.wal import History
 
 POLL_INTERVAL = 60.0
 RECHECK_INTERVAL = 10.0

@@ -19,7 +19,7 @@ from kbpg.backup.agent.catalog import Catalog, Cutover, SeenBackup
 from kbpg.backup.agent.planner import MISSING_WAL, Planner, WalRecord
 from kbpg.backup.agent.repository import ArchivedFile, Repo, repos
 from kbpg.backup.agent.spool import Spool, contains_named_segment
-from kbpg.backup.agent.wal import (
+from kbpg.wal import (
     History,
     format_lsn,
     is_segment,

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from kbpg.backup.agent import host
-from kbpg.backup.agent.wal import History, history_name, segment_number
+from kbpg.wal import History, history_name, segment_number
 
 _PAGE_HEADER = struct.Struct("=8xQ8xQI")
 """xlp_pageaddr, xlp_sysid and xlp_seg_size of `XLogLongPageHeaderData`."""

@@ -15,7 +15,7 @@ from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
 from kbpg.backup.agent.sources import conflict_marker
 from kbpg.backup.agent.spool import Spool, contains_named_segment, file_age, ready_files
-from kbpg.backup.agent.wal import is_segment, timeline_of
+from kbpg.wal import is_segment, timeline_of
 
 READY_GRACE = 3.0
 """Seconds that archive_command on the primary has for a file before the uploader steps in."""

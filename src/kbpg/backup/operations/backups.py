@@ -15,13 +15,13 @@ from kbpg.backup.services.pgbackrest import (
     Stanza,
     backup_container_name,
     parse_stanzas,
-    repository_server_name,
 )
 from kbpg.backup.services.wal_stream import SafeFact
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
+from kbpg.services.layout import repository_server_name
 
 
 @dataclass(frozen=True)

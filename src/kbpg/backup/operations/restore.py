@@ -41,6 +41,7 @@ from kbpg.backup.services.restore_state import (
     cutovers_by_host,
     find_unfinished_restore,
 )
+from kbpg.backup.steps.restored import LOGINS_STEP, ROLES_STEP
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import request_restart
@@ -60,7 +61,6 @@ from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, host
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import RESTORE_STATE
-from kbpg.steps.restored import LOGINS_STEP, ROLES_STEP
 from kbpg.workflow import UnfinishedWork
 
 COPY = "restored"

@@ -12,7 +12,6 @@ from datetime import UTC
 from typing import Any
 
 from kbpg.backup.agent.planner import MISSING_WAL, Target
-from kbpg.backup.agent.wal import parse_lsn, timeline_of
 from kbpg.backup.operations import restore
 from kbpg.backup.operations.restore_placement import (
     CopyPlacement,
@@ -32,6 +31,7 @@ from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
+from kbpg.wal import parse_lsn, timeline_of
 
 
 @dataclass(frozen=True)

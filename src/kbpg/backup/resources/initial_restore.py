@@ -6,13 +6,14 @@ The backup is recovered and verified on the first db host before Patroni starts.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from typing import Any
 
 from kbpg.backup.agent.catalog import format_time
+from kbpg.backup.agent.planner import Target
 from kbpg.backup.services import agent
-from kbpg.engine.context import Context, InitialData
+from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Site, Want
 from kbpg.errors import Refused
@@ -27,6 +28,19 @@ from kbpg.services.machine import read_system_info
 def source_config_directory(context: Context) -> str:
     """Return the directory on the first db host with the source's repository settings and keys during a restore."""
     return f"{host_paths(context).backup_config_dir}/source"
+
+
+@dataclass(frozen=True)
+class InitialData:
+    """The backup that a new cluster starts from: its own, or with `source` another cluster's.
+
+    `text` is `target` as the user entered it. `identifier` selects one of several clusters with the same name.
+    """
+
+    text: str
+    target: Target
+    identifier: str = ""
+    source: Context | None = None
 
 
 class RestoredData(ClusterRecord):

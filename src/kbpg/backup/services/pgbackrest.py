@@ -14,6 +14,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from kbpg import wal
 from kbpg.backup import agent
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.host import SMALLEST_RESERVE, AgentSettings
@@ -25,7 +26,8 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.backup import DAY
 from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
-from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER, Layout, host_paths
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, host_paths
+from kbpg.services.layout import repository_path as repository_path
 from kbpg.services.templates import render, templates_directory
 
 if TYPE_CHECKING:
@@ -61,12 +63,6 @@ def backup_container_name(context: Context) -> str:
     return PGBACKREST_BACKUP if tablespace_mounts(context) else PGBACKREST
 
 
-def repository_server_name(context: Context) -> str:
-    """Return the container that serves the repository of type host."""
-    host = context.inventory.repository_host
-    return PGBACKREST_SERVER if host and context.inventory.is_db(host.name) else PGBACKREST
-
-
 def repository_mounts(context: Context) -> tuple[str, ...]:
     """Return the mounts that a container on a db host needs to reach every repository; none without backups."""
     backup = context.inventory.backup
@@ -74,13 +70,6 @@ def repository_mounts(context: Context) -> tuple[str, ...]:
         return ()
     shared = [f"{each.path}:{each.path}:rw" for each in backup.repositories if each.type == "directory"]
     return f"{host_paths(context).backup_config_dir}:{CONTAINER_CONFIG_DIR}:ro", *shared
-
-
-def repository_path(context: Context) -> str:
-    """Return the directory of the repository on a proxy's disk."""
-    backup = context.inventory.backup
-    found = [each.path for each in backup.repositories if each.type == "host"] if backup else []
-    return (found[0] if found else None) or f"{host_paths(context).backup_config_dir}/repository"
 
 
 def render_backup_files(
@@ -139,6 +128,7 @@ def _agent_zip() -> bytes:
     with zipfile.ZipFile(content, "w") as archive:
         for package in ("kbpg", "kbpg/backup"):
             archive.writestr(zipfile.ZipInfo(f"{package}/__init__.py"), b"")
+        archive.writestr(zipfile.ZipInfo("kbpg/wal.py"), Path(wal.__file__).read_bytes())
         for path in sorted(Path(agent.__file__).parent.glob("*.py")):
             archive.writestr(zipfile.ZipInfo(f"kbpg/backup/agent/{path.name}"), path.read_bytes())
     return content.getvalue()

@@ -7,12 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from kbpg.backup.services import pgbackrest
 from kbpg.backup.services.archiver import PRIMARY_SINCE
 from kbpg.engine.facts import SqlFact
-from kbpg.errors import CredentialsError
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
+from kbpg.services.layout import repository_path
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -29,31 +28,9 @@ def is_streaming_enabled(context: Context) -> bool:
     return bool(backup and backup.stream_wal)
 
 
-def receiver_common_name(context: Context) -> str:
-    """Return the common name in the certificate of the proxy that receives WAL; "" if none does.
-
-    Raises `CredentialsError` for a certificate without one.
-    """
-    keeper = context.inventory.repository_host
-    if not is_streaming_enabled(context) or keeper is None:
-        return ""
-    if context.pki.ca_key is not None:
-        return keeper.name
-    from kbpg.credentials.certificates import common_name, parse_certificates
-
-    name = common_name(parse_certificates(context.pki.hosts[keeper.name].certificate)[0])
-    if not name or '"' in name:
-        raise CredentialsError(
-            f"the certificate of {keeper.name} has no common name that is valid in pg_ident.conf, which PostgreSQL "
-            "needs to authenticate the WAL receiver",
-            hint="reissue it with a common name, or turn off backup.stream_wal",
-        )
-    return name
-
-
 def received_wal_path(context: Context) -> str:
     """Return the directory of the received WAL."""
-    return f"{pgbackrest.repository_path(context)}/{DIRECTORY}"
+    return f"{repository_path(context)}/{DIRECTORY}"
 
 
 @dataclass(frozen=True)

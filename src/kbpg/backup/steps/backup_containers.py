@@ -47,6 +47,8 @@ from kbpg.services.layout import (
     PGBACKREST_BACKUP,
     PGBACKREST_SERVER,
     host_paths,
+    repository_path,
+    repository_server_name,
 )
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.saved_logs import remove_container_keeping_log
@@ -68,11 +70,11 @@ def existing_backup_checks(context: Context, keeper: Host | None) -> list[Stage]
     repositories = backup.repositories if backup else ()
     shared = [each.path for each in repositories if each.type == "directory"]
     places = [(context.db_names[0], path) for path in shared if path]
-    places += [(keeper.name, pgbackrest.repository_path(context))] if keeper else []
+    places += [(keeper.name, repository_path(context))] if keeper else []
     items = tuple(Placed(name, ReadableBackups(context, path)) for name, path in places)
     found = [Stage("existing backups", items, requirement=True)] if items else []
     if keeper and not any(each.host for each in repositories if each.type == "host"):
-        elsewhere = NoBackupsElsewhere(context, pgbackrest.repository_path(context), keeper.name)
+        elsewhere = NoBackupsElsewhere(context, repository_path(context), keeper.name)
         found.append(Stage("backups on other proxies", (Placed(CLUSTER, elsewhere),), requirement=True))
     return found
 
@@ -89,10 +91,10 @@ def source_client_tls_files(source: Context) -> Mapping[str, bytes]:
 def repository_server_resources(context: Context, host: Host) -> list[Resource]:
     """Return the resources of the pgBackRest server for a repository on this proxy's disk."""
     paths, image = host_paths(context), patroni_image(context)
-    server = pgbackrest.repository_server_name(context)
+    server = repository_server_name(context)
     directory = paths.backup_config_dir if server == PGBACKREST else paths.backup_server_dir
     path, marker, fact = (
-        pgbackrest.repository_path(context),
+        repository_path(context),
         paths.loaded_config_marker(server),
         ContainersFact((server,)),
     )

@@ -29,7 +29,7 @@ from kbpg.resources.files import Directory, File
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import STREAM_CONTAINER
 from kbpg.services.files import combined_digest
-from kbpg.services.layout import OWNER, WAL_STREAM, host_paths
+from kbpg.services.layout import OWNER, WAL_STREAM, host_paths, repository_path
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.scripts import WAL_RECEIVER
 from kbpg.steps.images import patroni_image
@@ -98,7 +98,7 @@ def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
         ),
         mounts=(
             f"{paths.wal_receiver_dir}:{CONTAINER_CONFIG_DIR}:ro",
-            f"{pgbackrest.repository_path(context)}:{pgbackrest.CONTAINER_REPOSITORY_DIR}:ro",
+            f"{repository_path(context)}:{pgbackrest.CONTAINER_REPOSITORY_DIR}:ro",
             f"{received}:/stream:rw",
         ),
         stop_timeout=STOP_TIMEOUT,

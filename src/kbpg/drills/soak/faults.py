@@ -10,11 +10,11 @@ from collections.abc import Collection
 from pathlib import Path
 
 from kbpg.backup.drills.backups import repository_ports
-from kbpg.backup.services.pgbackrest import repository_server_name
 from kbpg.drills import host_faults, undo
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.undo import BOOT_TIMEOUT, UndoKind, UndoPlan, UndoStep
 from kbpg.hosts.host import BackgroundProcess, Writer
+from kbpg.services.layout import repository_server_name
 
 MAX_OUTAGE_SECONDS = 120.0
 """Seconds that an outage is expected to last at most; `host_faults.block_outgoing_ports` adds its own margin."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from kbpg.backup.resources.initial_restore import RestoredData, source_config_directory
+from kbpg.backup.resources.initial_restore import InitialData, RestoredData, source_config_directory
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.steps import wal_stream
 from kbpg.backup.steps.backup_containers import (
@@ -18,16 +18,20 @@ from kbpg.backup.steps.backup_containers import (
     repository_server_resources,
     source_client_tls_files,
 )
-from kbpg.engine.context import Context, InitialData
+from kbpg.backup.steps.hooks import NO_INTERRUPTED_RESTORE
+from kbpg.engine.context import Context
 from kbpg.engine.model import (
     CLUSTER,
     CONTROLLER,
     Placed,
     Stage,
+    Step,
 )
 from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.resources.identity import NoExistingCluster
 from kbpg.resources.image import Images
 from kbpg.services.layout import PGBACKREST
+from kbpg.steps import ALL, PATRONI, s02_patroni
 from kbpg.steps.images import patroni_image
 
 
@@ -79,7 +83,19 @@ def _unused_combined_servers(context: Context) -> tuple[Placed, ...]:
     return tuple(Placed(name, combined_server_removal(context)) for name in names)
 
 
-def initial_restore_stages(context: Context, initial: InitialData) -> Sequence[Stage]:
+def steps_with_initial_data(initial: InitialData) -> list[Step]:
+    """Return all steps, for a cluster that starts from a backup. They also resume an interrupted restore."""
+
+    def patroni_stages(context: Context) -> Sequence[Stage]:
+        checks = tuple(Placed(name, NoExistingCluster(context)) for name in context.db_names)
+        empty = Stage("db hosts are empty", checks, requirement=True)
+        usual = s02_patroni.stages(context, first_data=_initial_restore_stages(context, initial))
+        return [empty if stage.title == NO_INTERRUPTED_RESTORE else stage for stage in usual]
+
+    return [replace(step, stages=patroni_stages) if step is PATRONI else step for step in ALL]
+
+
+def _initial_restore_stages(context: Context, initial: InitialData) -> Sequence[Stage]:
     """Return the stages that restore a new cluster's first data, before Patroni starts."""
     source, directory = initial.source or context, source_config_directory(context)
     files = pgbackrest.render_backup_files(source, source.inventory.first_db, context)

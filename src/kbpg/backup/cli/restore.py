@@ -11,26 +11,28 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.backup.cli.backup import progress_callback
+from kbpg.backup.cli.recovery_target import parse_target
 from kbpg.backup.operations import backups, restore, restore_copy
 from kbpg.backup.operations.restore import CutoverResult
 from kbpg.backup.operations.restore_copy import CopyRequest, RestoredCopy
 from kbpg.backup.operations.restore_placement import CopyPlacement
+from kbpg.backup.resources.initial_restore import InitialData
 from kbpg.backup.services.agent import describe_recovery
-from kbpg.backup.services.pgbackrest import repository_path
-from kbpg.cli.backup import progress_callback
+from kbpg.backup.steps.s07_backup import steps_with_initial_data
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.install import apply_steps
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count
-from kbpg.cli.recovery_target import parse_target
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
-from kbpg.engine.context import Context, InitialData
+from kbpg.credentials.model import all_secrets
+from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.resources.ownership import repair_service_file_owners
+from kbpg.services.layout import repository_path
 from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, read_context
-from kbpg.steps import ALL
 
 app = command_group()
 COPY_KEPT = (
@@ -174,8 +176,13 @@ def _build_cluster_from_backup(options: Options, initial: InitialData, source: P
         other, _ = read_context(Options(chosen=source), credentials_exist=True)
         _validate_clone_inventory(context, other, source)
         initial = replace(initial, source=other)
-    options.initial_data = initial
-    return apply_steps(options, ALL, doing="restore --from" if source else "restore --from-nothing")
+    return apply_steps(
+        options,
+        steps_with_initial_data(initial),
+        doing="restore --from" if source else "restore --from-nothing",
+        rebuilds=True,
+        other_secrets=all_secrets(initial.source.credentials) if initial.source else (),
+    )
 
 
 def _validate_clone_inventory(clone: Context, source: Context, path: Path) -> None:

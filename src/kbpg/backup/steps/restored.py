@@ -8,7 +8,8 @@ from kbpg.backup.steps import wal_stream
 from kbpg.engine.context import Context
 from kbpg.engine.model import Stage, Step
 from kbpg.resources.databases import PrimaryResource
-from kbpg.steps import s02_patroni, s04_pgbouncer, s05_pgvector
+from kbpg.steps import s04_pgbouncer, s05_pgvector
+from kbpg.steps.hooks import install_hooks
 
 
 def _sql_stages(context: Context) -> Sequence[Stage]:
@@ -18,7 +19,7 @@ def _sql_stages(context: Context) -> Sequence[Stage]:
     chosen = (
         stage for stage in every if all(isinstance(item.resource, PrimaryResource) for item in stage.items)
     )
-    return [*s02_patroni.leftover_stages(context), *chosen]
+    return [*(stage for hooks in install_hooks() for stage in hooks.cleanup_stages(context)), *chosen]
 
 
 ROLES_STEP = Step(5, "pgvector", "roles, databases and privileges", _sql_stages)

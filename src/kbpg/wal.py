@@ -1,4 +1,4 @@
-"""LSNs, WAL segment names and timeline histories."""
+"""LSNs, WAL segment names and timeline histories. Shipped with the backup agent, so it imports nothing of kbpg."""
 
 from __future__ import annotations
 

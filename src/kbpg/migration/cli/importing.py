@@ -10,7 +10,6 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.obstacles import report_check, require_no_obstacles
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.credentials.certificate_store import normalize_pem
@@ -18,6 +17,7 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.local import EncodingError, expand_tilde
+from kbpg.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.migration.operations.importing import Importer, Source, check_import
 from kbpg.migration.services.agent import password_file
 from kbpg.migration.services.state import COPYING, FOLLOWING, Import, find_import, read_state_files

@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.obstacles import report_check, require_no_obstacles
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.engine.model import Site
@@ -16,6 +15,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 from kbpg.migration.agent.obstacles import Obstacle
+from kbpg.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.migration.operations import check, cutover, nodes, upgrade
 from kbpg.migration.operations.cutover import Waits
 from kbpg.migration.operations.sides import Sides

@@ -1,0 +1,1 @@
+"""`kbpg backup` and `kbpg restore`."""

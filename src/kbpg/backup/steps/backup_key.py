@@ -1,0 +1,95 @@
+"""The requirement of step 00 that protects the key of existing backups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from kbpg.backup.agent.catalog import OTHER_KEY
+from kbpg.backup.services.backup_state import BackupStateFact
+from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
+from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts
+from kbpg.engine.model import CONTROLLER, Change, Placed, Resource, Site, Stage, Want
+from kbpg.errors import Refused
+from kbpg.services.files import FileFact
+from kbpg.services.layout import host_paths
+from kbpg.steps.s00_credentials import CredentialsFact
+
+
+class BackupKeyNotLost(Resource):
+    """Never generate a key for existing backups: if the file has none, the host must have no backup configuration."""
+
+    id = "backup key:lost"
+
+    def __init__(self, context: Context) -> None:
+        self._file = CredentialsFact.from_context(context)
+        self._there = FileFact(f"{host_paths(context).backup_config_dir}/{CONFIG_FILE}", secret=True)
+        self.facts = (self._there,)
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        return [(CONTROLLER, self._file), (place, self._there)]
+
+    def want(self, facts: Facts) -> Want:
+        return {"backups without their key": "none"}
+
+    def have(self, facts: Facts) -> Want:
+        found = facts.get(self._file, CONTROLLER)
+        if (found is not None and BACKUP_KEY in found.values) or facts.get(self._there) is None:
+            return self.want(facts)
+        return {"backups without their key": self._there.path}
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        return [
+            f"{self._file.path} has no {BACKUP_KEY}, but this host already takes backups ({self._there.path}), which "
+            "would be unreadable with a new key",
+            f"hint: restore the line {BACKUP_KEY}=… from your copy of the file; if the backups were never encrypted, "
+            "set backup.encrypt to false",
+        ]
+
+    def fix(self, site: Site, change: Change) -> None:
+        raise Refused("cannot generate a backup key while backups exist")
+
+
+class SameBackupKey(Resource):
+    """The host's backup key is the one in the file. Otherwise a run would overwrite the key to the backups."""
+
+    id = "backup key:another"
+
+    def __init__(self, context: Context) -> None:
+        self._path, self._key = (
+            context.inventory.credentials_path,
+            context.credentials.external.get(BACKUP_KEY),
+        )
+        self._there, self._state = (
+            SecretsFact(host_paths(context).base),
+            BackupStateFact(host_paths(context).base),
+        )
+        self.facts = (self._there, self._state)
+
+    def want(self, facts: Facts) -> Want:
+        return {"backup key": "matches the file"}
+
+    def have(self, facts: Facts) -> Want:
+        """Compare the keys. A key that cannot decrypt the repository may be replaced."""
+        used, state = facts.get(self._there).get(BACKUP_KEY, self._key), facts.get_or_none(self._state)
+        opens = state is None or OTHER_KEY not in state.error
+        return {"backup key": "different" if used != self._key and opens else "matches the file"}
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        return [
+            f"{BACKUP_KEY} in {self._path} differs from the key that this host encrypts backups with, so they would "
+            "become unreadable",
+            f"hint: remove the line {BACKUP_KEY}=… from the file, and kbpg will read the key from the db hosts",
+        ]
+
+    def fix(self, site: Site, change: Change) -> None:
+        raise Refused("cannot replace the backup key while backups exist")
+
+
+def backup_key_requirement(context: Context) -> Iterator[Stage]:
+    """Yield the check that must pass before a backup key is written, on the controller or on the hosts."""
+    if BACKUP_KEY in ExtraSecrets.from_inventory(context.inventory).external:
+        known = BackupKeyNotLost if BACKUP_KEY in context.credentials.generated else SameBackupKey
+        places = tuple(Placed(name, known(context)) for name in context.db_names)
+        yield Stage("check the backup key", places, requirement=True, unlimited=True)

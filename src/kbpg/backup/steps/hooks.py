@@ -1,0 +1,38 @@
+"""Additions to the core's steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kbpg.backup.resources.initial_restore import NoInterruptedRestore
+from kbpg.backup.services.pgbackrest import repository_mounts
+from kbpg.backup.steps.backup_key import backup_key_requirement
+from kbpg.engine.context import Context
+from kbpg.engine.model import Placed, Stage
+from kbpg.inventory.model import Host
+from kbpg.resources.preflight import RequiredPort
+from kbpg.services.layout import PGBACKREST, PGBACKREST_SERVER
+from kbpg.steps.hooks import InstallHooks
+
+NO_INTERRUPTED_RESTORE = "no interrupted restore"
+
+
+def _server_ports(context: Context, host: Host) -> Iterator[RequiredPort]:
+    if context.inventory.is_repository_host(host.name):
+        port = context.inventory.ports.backup
+        # The server changes its name when its host becomes a db host too, or stops being one
+        yield RequiredPort(port, "pgBackRest's server", PGBACKREST, (host.address,), PGBACKREST_SERVER)
+
+
+def _no_interrupted_restore(context: Context) -> Iterator[Stage]:
+    if context.inventory.backup:
+        check = Placed(context.inventory.first_db.name, NoInterruptedRestore(context))
+        yield Stage(NO_INTERRUPTED_RESTORE, (check,), requirement=True)
+
+
+INSTALL = InstallHooks(
+    credential_requirements=backup_key_requirement,
+    ports=_server_ports,
+    node_requirements=_no_interrupted_restore,
+    node_mounts=repository_mounts,
+)

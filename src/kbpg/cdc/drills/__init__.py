@@ -1,0 +1,1 @@
+"""Additions to drills and the soak test."""

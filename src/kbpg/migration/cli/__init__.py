@@ -1,0 +1,1 @@
+"""`kbpg upgrade` and `kbpg import`."""

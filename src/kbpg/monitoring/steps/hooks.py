@@ -1,0 +1,38 @@
+"""Additions to the core's steps."""
+
+from __future__ import annotations
+
+from kbpg.engine.context import Context
+from kbpg.inventory.model import Host
+from kbpg.inventory.types import LOOPBACK
+from kbpg.resources.preflight import RequiredPort
+from kbpg.services.layout import (
+    ALERTMANAGER,
+    HOST_METRICS,
+    PGBOUNCER_METRICS,
+    POSTGRESQL_METRICS,
+    PROMETHEUS,
+)
+from kbpg.steps.hooks import InstallHooks
+
+
+def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
+    if context.inventory.monitoring is None:
+        return ()
+    ports, at = context.inventory.ports, (host.address,)
+    postgresql = RequiredPort(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
+    pgbouncer = RequiredPort(ports.pgbouncer_metrics, "PgBouncer metrics", PGBOUNCER_METRICS, at)
+    server = (
+        RequiredPort(ports.prometheus, "Prometheus", PROMETHEUS, (LOOPBACK,)),
+        RequiredPort(ports.alertmanager, "Alertmanager", ALERTMANAGER, (LOOPBACK,)),
+    )
+    here = context.inventory.monitoring.server == host.name
+    return (
+        RequiredPort(ports.host_metrics, "host metrics", HOST_METRICS, at),
+        *[postgresql] * context.inventory.is_db(host.name),
+        *[pgbouncer] * context.inventory.is_proxy(host.name),
+        *(server if here else ()),
+    )
+
+
+INSTALL = InstallHooks(ports=_metrics_ports)

@@ -1,0 +1,39 @@
+"""What a capability adds to the core's steps."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kbpg.capabilities import CAPABILITIES
+from kbpg.engine.context import Context
+from kbpg.engine.model import Stage
+from kbpg.inventory.model import Host, Inventory
+from kbpg.resources.preflight import RequiredPort
+
+Stages = Callable[[Context], Iterable[Stage]]
+
+
+@dataclass(frozen=True)
+class InstallHooks:
+    """Pure functions, like the steps that call them."""
+
+    credential_requirements: Stages = lambda context: ()
+    """Step 00: what must hold before a secret is saved."""
+    ports: Callable[[Context, Host], Iterable[RequiredPort]] = lambda context, host: ()
+    """Step 01: the ports that must be free for its services."""
+    node_requirements: Stages = lambda context: ()
+    """Step 02: what must hold before Patroni is started."""
+    node_mounts: Callable[[Context], Iterable[str]] = lambda context: ()
+    """Step 02: further mounts of Patroni's container."""
+    recovery_config: Callable[[Inventory], Mapping[str, Any]] = lambda inventory: {}
+    """Step 02: additions to Patroni's first configuration in disaster recovery."""
+    cleanup_stages: Stages = lambda context: ()
+    """Step 02, before any other SQL change: remove what restored data may still contain."""
+    database_stages: Stages = lambda context: ()
+    """Step 05: its objects in the databases."""
+
+
+def install_hooks() -> list[InstallHooks]:
+    return [hooks for each in CAPABILITIES if (hooks := each.install())]
