@@ -2,17 +2,10 @@
 
 from __future__ import annotations
 
-import itertools
-import json
-import threading
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from contextlib import suppress
 
-import psycopg
 import yaml
-from tests.lab.conftest import DB, PROXIES, Lab
+from tests.lab.harness import DB, PROXIES, Lab
 
 SUPER, APP, REPLICATION, REWIND = "hand-super-1", "hand-app-22", "hand-repl-333", "hand-rewind-4"
 RAFT, REST = "hand-raft-55555", "hand-rest-66666"
@@ -155,102 +148,3 @@ def build(lab: Lab) -> None:
     path.parent.mkdir(mode=0o700, exist_ok=True)
     path.write_text(FOUR)
     path.chmod(0o600)
-
-
-def rest_states(lab: Lab) -> dict[str, bool]:
-    """Return whether each node's Patroni responds."""
-    found = {}
-    for host in DB:
-        try:
-            found[host] = bool(lab.rest(host))
-        except OSError:
-            found[host] = False
-    return found
-
-
-@dataclass
-class Writer:
-    """One client that writes rows through a proxy, and reconnects after an error."""
-
-    lab: Lab
-    proxy: str = "haproxy-01"
-    port: int = 6432
-    acknowledged: list[tuple[float, int]] = field(default_factory=list)
-    away: list[tuple[float, list[str]]] = field(default_factory=list)
-    _stop: threading.Event = field(default_factory=threading.Event)
-
-    @property
-    def longest_gap(self) -> float:
-        """Return the longest time between two acknowledged writes, in seconds."""
-        times = [at for at, _ in self.acknowledged]
-        return max((b - a for a, b in itertools.pairwise(times)), default=0.0)
-
-    def gaps(self, over: float) -> list[tuple[float, float]]:
-        """Return the start (seconds since the first write) and length of each gap longer than `over` seconds."""
-        times = [at for at, _ in self.acknowledged]
-        return [(a - times[0], b - a) for a, b in itertools.pairwise(times) if b - a > over]
-
-    @contextmanager
-    def writing(self) -> Iterator[Writer]:
-        """Write rows and poll each Patroni while the block runs."""
-        threads = [threading.Thread(target=work, daemon=True) for work in (self._write, self._watch)]
-        for thread in threads:
-            thread.start()
-        try:
-            self.lab.until(lambda: len(self.acknowledged) > 10, 30, "the client writes")
-            yield self
-            count = len(self.acknowledged)
-            self.lab.until(lambda: len(self.acknowledged) > count + 10, 30, "the client writes afterwards")
-        finally:
-            self._stop.set()
-            for thread in threads:
-                thread.join(20)
-
-    def _write(self) -> None:
-        number = 0
-        while not self._stop.is_set():
-            try:
-                with self._connection() as connection:
-                    while not self._stop.is_set():
-                        number += 1
-                        connection.execute("insert into written values (%s)", (number,))
-                        self.acknowledged.append((time.monotonic(), number))
-                        self._stop.wait(0.01)
-            except psycopg.Error:
-                self._stop.wait(0.05)
-
-    def _connection(self) -> psycopg.Connection[object]:
-        return psycopg.connect(
-            host=self.lab.addresses[self.proxy],
-            port=self.port,
-            dbname="keybuzz",
-            user="kb_app",
-            password=self.lab.credentials["POSTGRES_APP_PASS"],
-            connect_timeout=3,
-            autocommit=True,
-            prepare_threshold=None,
-        )
-
-    def _watch(self) -> None:
-        while not self._stop.is_set():
-            away = [host for host, there in rest_states(self.lab).items() if not there]
-            if away:
-                self.away.append((time.monotonic(), away))
-            self._stop.wait(0.2)
-
-    def lost(self) -> set[int]:
-        """Return the acknowledged rows that are missing."""
-        with self._connection() as connection:
-            rows = {int(row[0]) for row in connection.execute("select n from written").fetchall()}  # type: ignore[index]
-        return {number for _, number in self.acknowledged} - rows
-
-    def polls_with_two_down(self) -> list[list[str]]:
-        """Return the polls in which more than one Patroni was down."""
-        return [hosts for _, hosts in self.away if len(hosts) > 1]
-
-    def summary(self) -> str:
-        """Return the measurements, for the test's output."""
-        gaps = "; ".join(f"{length:.2f} s at {at:.0f} s" for at, length in self.gaps(0.8))
-        return json.dumps(
-            {"rows": len(self.acknowledged), "longest": round(self.longest_gap, 2), "gaps": gaps}
-        )

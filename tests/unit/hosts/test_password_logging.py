@@ -58,7 +58,7 @@ def test_modifying_sql_disables_logging_with_current_and_previous_password(
 def test_modifying_sql_is_hidden_from_extensions_and_pg_stat_activity(
     opened: list[dict[str, str]],
 ) -> None:
-    """Members of pg_monitor can read both. tests/lab/test_secrets.py checks this on a real cluster."""
+    """Members of pg_monitor can read both. tests/lab/install/test_drift.py checks this on a real cluster."""
     with pytest.raises(HostError):
         sql.execute(cast(Reader, Host()), LOGIN, SQL("select 1"))
     unseen = {"pg_stat_statements.track_utility": "off", "pgaudit.log": "none", "track_activities": "off"}

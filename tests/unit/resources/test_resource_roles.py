@@ -444,7 +444,7 @@ def test_regranted_membership_needs_cascade(statements: list[str]) -> None:
 
 
 def test_a_grantee_of_two_grantors_is_counted_once() -> None:
-    """tests/lab/test_roles.py checks this on a real cluster."""
+    """tests/golden/test_roles.py checks this on a real PostgreSQL."""
     fact = grant("read").facts[0]
     assert isinstance(fact, SqlFact)
     assert "count(distinct o.oid)" in fact.query

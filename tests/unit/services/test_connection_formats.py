@@ -1,4 +1,4 @@
-"""Connection formats, read back by their language, a shell or libpq. tests/lab/drivers uses the real drivers."""
+"""Connection formats, read back by their language, a shell or libpq. A lab test uses the real drivers."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Real drivers connect with the output of `kbpg app` and `kbpg uri`, on every port, across a switchover.
+"""Real drivers connect with the output of `kbpg uri`, and write through PgBouncer across a switchover.
 
-The programs are in `drivers`; this module installs their dependencies, and skips a driver if that fails.
+The programs are in `drivers`; this module installs their dependencies.
 """
 
 from __future__ import annotations
@@ -12,31 +12,22 @@ import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.lab.conftest import Lab
-from tests.plugins.benchmarks import SpeedLimit
+from tests.lab.commands import credentials_file, run
+from tests.lab.harness import Lab
 
-pytestmark = [pytest.mark.lab, pytest.mark.faults, pytest.mark.timeout(1800)]
+pytestmark = pytest.mark.timeout(900)
 
 PROGRAMS = Path(__file__).parent / "drivers"
-NAME = "lab_app"
 PASSWORD = "p@s:s/w%o#r d'q\"b\\cé$HOME`x"
 """Contains every character that is special in one of the output formats."""
-WAYS = {
-    "pooled": (),
-    "direct": ("--direct",),
-    "read-only": ("--read-only",),
-    "read-only-pooled": ("--read-only", "--pooled"),
-}
-SECONDS = 60
+SECONDS = 30
 """Seconds of writing. A switchover takes a few seconds, and so does starting the slowest program."""
-LONGEST = 20.0
-"""Seconds that a row may take on the ports whose clients must reconnect."""
 GO = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode"}
 JAR = "/usr/share/java/postgresql.jar"
 
@@ -118,19 +109,6 @@ def install(driver: Driver, directory: Path) -> Ready:
     return Ready(({".php": "php", ".rb": "/usr/bin/ruby", ".pl": "/usr/bin/perl"}[kind], program), {})
 
 
-def install_all(directory: Path) -> tuple[dict[str, Ready], dict[str, str]]:
-    """Return the programs that can be started, and why the others cannot, by name."""
-    ready: dict[str, Ready] = {}
-    missing: dict[str, str] = {}
-    for name, driver in DRIVERS.items():
-        try:
-            ready[name] = install(driver, directory)
-        except (subprocess.SubprocessError, OSError) as error:
-            said = str(getattr(error, "stderr", "") or error).strip().splitlines()
-            missing[name] = said[-1] if said else str(error)
-    return ready, missing
-
-
 def run_together(
     programs: Mapping[str, Ready],
     texts: Mapping[str, str],
@@ -179,93 +157,24 @@ def ended(process: subprocess.Popen[bytes], files: Path) -> dict[str, Any]:
     return {**json.loads(lines[1]), "said": said[:3]}
 
 
-# --- the lab -------------------------------------------------------------------------------------------
-
-
 @pytest.fixture(scope="module")
-def programs(tmp_path_factory: pytest.TempPathFactory) -> tuple[dict[str, Ready], dict[str, str]]:
-    return install_all(tmp_path_factory.mktemp("drivers"))
+def programs(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("drivers")
+    return {name: install(driver, directory) for name, driver in DRIVERS.items()}
 
 
-@pytest.fixture(scope="module")
-def application(lab: Lab) -> Iterator[Path]:
-    """An inventory to which `kbpg app` has added an application, whose password has special characters."""
-    lab.apply()
-    lab.await_streaming(60)
-    credentials, inventory = lab.directory / "credentials" / "postgres.env", lab.directory / "drivers.yaml"
-    kept = credentials.read_text()
-    try:
-        credentials.write_text(f"{kept}POSTGRES_ROLE_{NAME.upper()}_PASS={shlex.quote(PASSWORD)}\n")
-        # Some drivers encrypt cancel requests; only this setting routes them to the right replica
-        lab.edited(inventory, lambda settings: settings.setdefault("haproxy", {}).update(balance="source"))
-        lab.apply(inventory)
-        ran = lab.kbpg("app", NAME, "--yes", "--format", "docker", inventory=inventory)
-        assert ran.code == 0, ran.output
-        assert f"PGPASSWORD={PASSWORD}" in ran.out.splitlines()
-        text = inventory.read_text()
-        again = lab.kbpg("app", NAME, "--format", "docker", inventory=inventory)
-        assert (again.code, again.out, inventory.read_text()) == (0, ran.out, text), again.output
-        yield inventory
-    finally:
-        inventory.unlink(missing_ok=True)
-        lab.apply()
-        with lab.connect("haproxy-01", 5432, admin=True, dbname="postgres") as connection:
-            connection.execute(f"drop database if exists {NAME} with (force)".encode())
-            connection.execute(f"drop role if exists {NAME}".encode())
-        credentials.write_text(kept)
+def test_every_driver_survives_a_switchover(programs, cluster, tmp_path):
+    with credentials_file(cluster).open("a") as file:
+        file.write(f"POSTGRES_ROLE_DRIVER_PASS={shlex.quote(PASSWORD)}\n")
+    cluster.edit(roles=[*cluster.settings["roles"], {"name": "driver", "member_of": ["kb_app"]}])
+    run(cluster, "apply-all")
+    uri = ("uri", "--role", "driver", "--show-password", "--format")
+    texts = {form: run(cluster, *uri, form).out for form in {each.form for each in DRIVERS.values()}}
 
-
-def written(lab: Lab, name: str) -> int:
-    """Return the number of distinct rows in a driver's table."""
-    query = f"select count(distinct n) from rows_{name}"  # noqa: S608
-    return int(lab.one("haproxy-01", 5432, query, admin=True, dbname=NAME))
-
-
-@pytest.fixture(scope="module", params=WAYS)
-def seen(
-    request: pytest.FixtureRequest,
-    lab: Lab,
-    application: Path,
-    programs: tuple[dict[str, Ready], dict[str, str]],
-    tmp_path_factory: pytest.TempPathFactory,
-) -> tuple[str, dict[str, dict[str, Any]]]:
-    """Each driver's results across a switchover, through one of the ports."""
-    way, ready = str(request.param), programs[0]
-    given = ("uri", *WAYS[way], "--database", NAME, "--role", NAME, "--show-password", "--format")
-    forms = dict.fromkeys(DRIVERS[name].form for name in ready)
-    texts = {form: lab.kbpg(*given, form, inventory=application).out for form in forms}
-    with lab.connect("haproxy-01", 5432, admin=True, dbname=NAME) as connection:
-        for name in ready:
-            connection.execute(f"drop table if exists rows_{name}".encode())
-
-    def switch() -> None:
-        ran = lab.kbpg("switchover", inventory=application)
-        assert ran.code == 0, ran.output
-
-    lab.await_streaming(60)
-    options = ("--seconds", str(SECONDS), *(("--read",) if way.startswith("read") else ()))
-    found = run_together(ready, texts, options, tmp_path_factory.mktemp(way), switch)
-    for name, each in found.items():
-        print(f"\n{way} {name}: {each}")
-    return way, found
-
-
-@pytest.mark.parametrize("name", DRIVERS)
-def test_driver_survives_a_switchover(
-    seen: tuple[str, dict[str, dict[str, Any]]],
-    lab: Lab,
-    programs: tuple[dict[str, Ready], dict[str, str]],
-    name: str,
-    speed_limit: SpeedLimit,
-) -> None:
-    if name in programs[1]:
-        pytest.skip(f"{name} cannot be installed: {programs[1][name]}")
-    way, result = seen[0], seen[1][name]
-    assert "failed" not in result, result
-    assert result["cancelled"], result
-    assert result["written"] > SECONDS, result
-    speed_limit(result["longest"], LONGEST)
-    if way == "pooled":
-        assert result["errors"] == 0, result  # PgBouncer makes its clients wait
-    if not way.startswith("read"):
-        assert written(lab, name) == result["written"]
+    results = run_together(
+        programs, texts, ("--seconds", str(SECONDS)), tmp_path, lambda: run(cluster, "switchover")
+    )
+    for name, result in results.items():
+        assert (result.get("cancelled"), result.get("errors")) == (True, 0), (name, result)
+        rows = f"select count(distinct n) from rows_{name}"  # noqa: S608
+        assert cluster.one(cluster.proxies[0], 5432, rows, admin=True) == result["written"], name

@@ -1,0 +1,116 @@
+"""Who can connect, where each port leads, and `kbpg reconnect`."""
+
+from contextlib import ExitStack
+
+import psycopg
+import pytest
+from tests.lab.commands import ask, no_client_errors, run
+from tests.lab.faults import psql
+from tests.lab.faults_patroni import REST_PASSWORD, startup_process
+from tests.lab.harness import DB, PROXIES, REST
+
+from kbpg.cluster.pooler_reconnect import reconnect_servers
+from kbpg.engine.options import Options
+from kbpg.session import CHANGE_REACHABLE_HOSTS, open_session
+
+pytestmark = pytest.mark.keeps_cluster
+
+PROXY = PROXIES[0]
+READ_ONLY_TRANSACTION = "25006"
+
+
+def test_clients_need_tls_and_the_password(cluster):
+    for port in (5432, 5433, 6432):
+        cluster.connect(PROXY, port, sslmode="verify-full", sslrootcert=str(cluster.ca)).close()
+        with pytest.raises(psycopg.OperationalError, match=r"no encryption|SSL required"):
+            cluster.connect(PROXY, port, sslmode="disable")
+        with pytest.raises(psycopg.OperationalError, match="authentication failed"):
+            psycopg.connect(f"postgresql://kb_app:wrong@{cluster.addresses[PROXY]}:{port}/keybuzz")
+
+
+def test_clients_cannot_bypass_the_proxies(cluster):
+    for host in DB:
+        with pytest.raises(psycopg.OperationalError, match=r"no pg_hba\.conf entry"):
+            cluster.connect(host, 5432, admin=True)
+
+
+def test_patroni_accepts_changes_only_with_a_certificate_from_the_cluster(cluster):
+    host, tls = cluster.leader(), "/opt/keybuzz/patroni/tls"
+    cluster.sh(
+        host,
+        "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+        f" -keyout /tmp/other.key -out /tmp/other.crt -days 5 -subj /CN={host}",
+    )
+
+    def status(options):
+        script = (
+            f"{REST_PASSWORD}; curl -s -m 10 -K - -o /dev/null -w '%{{http_code}}' -X PATCH {options}"
+            f""" -d '{{"unused": null}}' --cacert {tls}/ca.crt https://{cluster.addresses[host]}:{REST}/config"""
+            ' <<EOF\nuser = "kbpg:$p"\nEOF\n'
+        )
+        return cluster.sh(host, script, check=False)
+
+    assert status(f"--cert {tls}/server.crt --key {tls}/server.key") == "200"
+    assert status("") == "403"
+    assert status("--cert /tmp/other.crt --key /tmp/other.key") == "000"  # the handshake fails
+
+
+def test_reconnect_releases_a_leftover_lock_and_waits_for_no_transaction(cluster):
+    cluster.one(PROXY, 6432, "select pg_advisory_lock(4711)", admin=True)
+    assert "session-left-over" in cluster.findings()
+    with cluster.connect(PROXY, 6432) as client, client.transaction():
+        run(cluster, "reconnect")
+        held = "select count(*) from pg_locks where locktype = 'advisory' and objid = 4711"
+        cluster.until(lambda: ask(client, held) == 0, 10, "the lock is released")
+
+
+def test_reconnect_causes_no_errors_while_the_pool_refills_after_another(cluster):
+    """apply-all does this when it reloads both HAProxies. Two commands could not follow each other as closely."""
+    options = Options(chosen=cluster.inventory)
+    with (
+        no_client_errors(cluster, [PROXY], 8),
+        open_session(options, "test", CHANGE_REACHABLE_HOSTS) as session,
+    ):
+        for _ in range(10):
+            reconnect_servers(session.context, session.hosts[PROXY])
+
+
+def test_reads_avoid_lagging_replicas_and_stay_read_only_on_the_primary(cluster):
+    primary = cluster.leader()
+    first, second = (host for host in DB if host != primary)
+    await_reads_from(cluster, first, second)
+    make_lag(cluster, first)
+    await_reads_from(cluster, second)
+    make_lag(cluster, second)
+    await_reads_from(cluster, primary)
+
+    uri = run(cluster, "uri", "--read-only", "--show-password").out.strip()
+    with (
+        psycopg.connect(uri, autocommit=True) as direct,
+        cluster.connect(PROXY, 6432, dbname="keybuzz_ro") as pooled,
+    ):
+        for reader in (direct, pooled):
+            assert ask(reader, "select pg_is_in_recovery()") is False
+            assert ask(reader, "create table never ()") == READ_ONLY_TRANSACTION
+
+    cluster.everywhere(startup_process("CONT"), (first, second))
+    await_reads_from(cluster, first, second)
+
+
+def make_lag(lab, host):
+    """Stop replay, and write more WAL than the lag limit of 16 MB."""
+    lab.sh(host, startup_process("STOP"))
+    psql(lab, lab.leader(), "select pg_logical_emit_message(true, 'lag', repeat('x', 20000000))")
+
+
+def await_reads_from(lab, *hosts):
+    def servers(proxy):
+        try:
+            with ExitStack() as stack:
+                sessions = [stack.enter_context(lab.connect(proxy, 5433)) for _ in range(4)]
+                return {ask(each, "select host(inet_server_addr())") for each in sessions}
+        except psycopg.OperationalError:  # HAProxy closes the sessions of a server that it marks down
+            return set()
+
+    expected = {lab.addresses[host] for host in hosts}
+    lab.until(lambda: all(servers(proxy) == expected for proxy in PROXIES), 30, f"reads go to {hosts}")

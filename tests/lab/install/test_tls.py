@@ -1,0 +1,82 @@
+"""TLS is turned off and on under load, and certificates are replaced."""
+
+import shutil
+from datetime import UTC, datetime, timedelta
+
+import psycopg
+import pytest
+from tests.lab.commands import assert_row_on, no_client_errors, run, write_row
+from tests.lab.harness import DB, HOSTS, PROXIES, killed_on_exit
+
+from kbpg.credentials import certificates
+from kbpg.secret import Secret
+
+
+def test_ca_is_replaced_without_client_errors_even_if_kbpg_is_killed(cluster):
+    """Follows "Replace the CA" in docs/tls.md."""
+    old_ca = cluster.ca.read_bytes()
+    with no_client_errors(cluster):
+        cluster.edit(tls="off")
+        run(cluster, "apply-all", "--yes")
+        cluster.connect(PROXIES[0], 6432, sslmode="disable").close()
+
+        shutil.rmtree(cluster.ca.parent)
+        cluster.everywhere("rm -f /opt/keybuzz/patroni/tls/ca.crt /opt/keybuzz/pgbouncer/tls/ca.crt")
+        run(cluster, "apply-all", "--yes")
+
+        cluster.edit(tls="require")
+        written = "grep -q 'tls: from off to require' /opt/keybuzz/pgbouncer/pgbouncer.ini"
+        with killed_on_exit(cluster.start("apply-all", "--yes")):
+            cluster.sh(PROXIES[0], f'timeout 60 sh -c "until {written}; do sleep 0.05; done"')
+        run(cluster, "apply-all", "--yes")
+    assert cluster.ca.read_bytes() != old_ca
+    assert_verified_tls(cluster)
+
+
+def test_renewal_recovers_the_cluster_after_all_certificates_have_expired(cluster):
+    write_row(cluster)
+    for name in ("kbpg", *HOSTS):
+        expire(cluster, name)
+    cluster.everywhere("docker restart $(docker ps -q)")
+    findings = cluster.findings()
+    assert next(iter(findings)) == "certificate-expires"
+    assert not {"patroni-silent", "pgbouncer-silent", "no-leader"} & findings.keys()
+
+    run(cluster, "credentials", "renew-tls")
+    assert_verified_tls(cluster)
+    assert_row_on(cluster, *DB)
+
+
+def assert_verified_tls(lab):
+    for proxy in PROXIES:
+        for port in (5432, 6432):
+            assert lab.one(
+                proxy, port, "select pg_current_xact_id()", sslmode="verify-full", sslrootcert=str(lab.ca)
+            )
+            with pytest.raises(psycopg.OperationalError, match=r"no encryption|SSL required"):
+                lab.connect(proxy, port, sslmode="disable")
+    run(lab, "plan")
+
+
+def expire(lab, name):
+    """Replace a certificate, on the controller and on its host, with one that expired yesterday."""
+    pki = lab.ca.parent
+    key, ca_key = (
+        certificates.parse_private_key(Secret((pki / f"{n}.key").read_text())) for n in (name, "ca")
+    )
+    old, ca = (certificates.parse_certificates((pki / f"{n}.crt").read_bytes())[0] for n in (name, "ca"))
+    purpose = certificates.CertificateRequirements(
+        certificates.subject_alt_names(old), tuple(certificates.extended_key_usages(old))
+    )
+    issued = datetime.now(UTC) - certificates.LEAF_LIFETIME - timedelta(days=1)
+    pem = certificates.certificate_pem(
+        certificates.issue_leaf_certificate(key, name, purpose, ca, ca_key, issued)
+    ).decode()
+    (pki / f"{name}.crt").write_text(pem)
+    if name in HOSTS:
+        lab.sh(
+            name,
+            f"""set -e; cd /opt/keybuzz
+            for file in $(find . -path '*/tls/server.crt'); do printf %s '{pem}' > "$file"; done
+            [ ! -e haproxy ] || cat pgbouncer/tls/server.crt pgbouncer/tls/server.key > haproxy/tls/server.pem""",
+        )

@@ -1,0 +1,97 @@
+"""`kbpg psql` and `kbpg logs`."""
+
+import os
+import pty
+import select
+import signal
+import time
+
+import pytest
+from tests.lab.commands import assert_no_secrets, run, run_with_input
+from tests.lab.faults import psql, replica
+from tests.lab.harness import DB, KBPG, PROXIES, Lab, killed_on_exit
+
+pytestmark = pytest.mark.keeps_cluster
+
+
+class Person:
+    """A user at a terminal, who waits for each prompt before typing."""
+
+    def __init__(self, lab: Lab, *args: str) -> None:
+        self.shown = b""
+        self.pid, self.terminal = pty.fork()
+        if self.pid == 0:
+            os.environ["TERM"] = "xterm"
+            os.execv(KBPG[0], [*KBPG, "-i", str(lab.inventory), *args])  # noqa: S606
+
+    def sees(self, text: str, deadline: float = 20) -> None:
+        ends = time.monotonic() + deadline
+        while text.encode() not in self.shown:
+            assert time.monotonic() < ends, f"{text} is not shown: {self.shown.decode(errors='replace')}"
+            if select.select([self.terminal], [], [], 0.2)[0]:
+                self.shown += os.read(self.terminal, 65536)
+
+    def types(self, text: str) -> None:
+        self.shown = b""
+        os.write(self.terminal, text.encode())
+
+    def leaves(self, deadline: float = 20) -> int:
+        """Wait for the program to exit, and return its exit code."""
+        ends = time.monotonic() + deadline
+        while True:
+            pid, status = os.waitpid(self.pid, os.WNOHANG)
+            if pid:
+                return os.waitstatus_to_exitcode(status)
+            assert time.monotonic() < ends, f"it goes on: {self.shown.decode(errors='replace')}"
+            if select.select([self.terminal], [], [], 0.1)[0]:
+                try:
+                    self.shown += os.read(self.terminal, 65536)
+                except OSError:  # the other end is closed: the program is exiting
+                    time.sleep(0.05)
+
+
+def test_psql_on_the_primary_and_on_a_replica(cluster):
+    query = "select pg_is_in_recovery(), current_user"
+    assert run(cluster, "psql", "--host", replica(cluster), "-c", query, "--", "-At").out == "t|kb_admin\n"
+    done = run_with_input(
+        cluster, f"{query};\nselect nonsense;", "psql", "--", "-At", "-v", "ON_ERROR_STOP=1"
+    )
+    assert (done.returncode, done.stdout) == (1, "f|kb_admin\n")
+    assert 'column "nonsense" does not exist' in done.stderr
+
+
+def test_interactive_psql_forwards_ctrl_c_and_does_not_expose_the_password(cluster):
+    person = Person(cluster, "psql", "--pooled")
+    person.sees("keybuzz=>")
+    processes = "cat /proc/[0-9]*/cmdline /proc/[0-9]*/environ | tr '\\0' ' '; docker inspect patroni"
+    assert_no_secrets(cluster, cluster.everywhere(processes, DB))
+    files = "docker exec patroni ls /run/postgresql"
+    cluster.until(
+        lambda: "kbpg-pass" not in str(cluster.everywhere(files, DB)), 20, "the password file is gone"
+    )
+
+    person.types("select pg_sleep(60);\n")
+    sleeping = "select count(*) from pg_stat_activity where wait_event = 'PgSleep'"
+    cluster.until(lambda: cluster.one(PROXIES[0], 5432, sleeping), 10, "the query runs")
+    person.types("\x03")
+    person.sees("canceling statement due to user request")
+    person.types("\\q\n")
+    assert person.leaves() == 0
+
+
+def test_logs_are_followed_until_ctrl_c(cluster: Lab) -> None:
+    leader = cluster.leader()
+    with killed_on_exit(cluster.start("logs", leader, "patroni", "-f", "-n", "0")) as following:
+        follows = "ps ax | grep '[d]ocker logs --follow' | grep -vc 'sh -c' || true"
+        cluster.until(lambda: int(cluster.sh(leader, follows)) > 0, 20, "it follows")
+        psql(cluster, leader, "do $$ begin raise warning 'said just now'; end $$")
+        assert following.stdout
+        ready, _, _ = select.select([following.stdout], [], [], 20)
+        assert ready, "nothing is said"
+        while "said just now" not in (line := following.stdout.readline()):
+            assert line, "it ended"
+        following.send_signal(signal.SIGINT)
+        assert following.wait(10) == 0
+        assert following.stderr
+        assert following.stderr.read() == ""
+    cluster.until(lambda: int(cluster.sh(leader, follows)) == 0, 10, "nobody follows any more")

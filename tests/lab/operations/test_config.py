@@ -1,0 +1,81 @@
+"""Settings with which a service cannot work are refused or rolled back."""
+
+import json
+
+import pytest
+from tests.lab.commands import no_lost_writes, run, run_json
+from tests.lab.harness import DB, PROXIES
+
+NO_HUGE_PAGES = "FATAL:  could not map anonymous shared memory"
+INVALID_SETTINGS = {
+    "work_mem=64QB": 'invalid value for parameter "work_mem"',
+    "maintenance_work_mem=1": "1 kB is outside the valid range",
+    "timezone=Europe/Pariss": 'invalid value for parameter "TimeZone"',
+}
+
+
+@pytest.mark.keeps_cluster
+def test_invalid_settings_change_nothing(cluster):
+    before = cluster.inventory.read_bytes(), cluster.rest(DB[0], "/config")
+    errors = run(cluster, "config", "set", *INVALID_SETTINGS, code=2).err
+    assert [reason for reason in INVALID_SETTINGS.values() if reason not in errors] == [], errors
+    missing = run(cluster, "config", "set", "shared_preload_libraries=pg_stat_statements,nope", code=2)
+    assert "there is no library nope" in missing.err
+    assert (cluster.inventory.read_bytes(), cluster.rest(DB[0], "/config")) == before
+
+
+@pytest.mark.keeps_cluster
+def test_setting_with_which_the_primary_cannot_start_is_rolled_back(cluster):
+    """Lowering a limit restarts the primary first."""
+    before = cluster.inventory.read_bytes()
+    with no_lost_writes(cluster):
+        ran = run(cluster, "config", "set", "huge_pages=on", "max_locks_per_transaction=40", "--yes", code=1)
+    assert NO_HUGE_PAGES in ran.output
+    assert cluster.inventory.read_bytes() == before
+    cluster.await_streaming(90)
+    assert_no_huge_pages(cluster)
+
+
+@pytest.mark.layout("single")
+def test_apply_all_repairs_a_node_that_a_setting_keeps_from_starting(cluster):
+    (host,) = cluster.db
+    cluster.sh(host, "docker exec patroni patronictl edit-config -q --force -p huge_pages=\\'on\\'")
+    cluster.until(lambda: cluster.rest(host).get("pending_restart"), 30, "a pending restart")
+    cluster.sh(host, f"docker exec patroni patronictl restart keybuzz {host} --force", check=False)
+    assert NO_HUGE_PAGES in cluster.findings()["postgres-down"]["seen"]
+    run(cluster, "apply-all", "--yes")
+    assert_no_huge_pages(cluster)
+
+
+@pytest.mark.layout("single")
+def test_change_that_stops_writes_is_rolled_back(cluster):
+    """With a library that the image lacks, new sessions fail, while Patroni's existing one keeps working."""
+    (host,) = cluster.db
+    cluster.set("postgresql", parameters={"session_preload_libraries": "auto_explian"})
+    outcomes = run_json(cluster, "apply-all", code=1)["outcomes"]
+    assert [each["resource"] for each in outcomes if each["status"] == "failed"] == ["writes"]
+    assert cluster.one(host, 5432, "select pg_current_xact_id()")
+
+
+@pytest.mark.keeps_cluster
+def test_port_that_one_proxy_cannot_bind_is_rolled_back_on_both(cluster):
+    """The preflight check sees only listening sockets."""
+    before = cluster.inventory.read_bytes()
+    bind = "socket(S, AF_INET, SOCK_STREAM, 0); bind(S, sockaddr_in(7777, INADDR_ANY)); sleep 120"
+    pid = cluster.sh(PROXIES[1], f"perl -MSocket -e '{bind}' >/dev/null 2>&1 & echo $!")
+    cluster.set("ports", replicas=7777)
+    output = run(cluster, "apply-all", "--yes", code=1).output
+    cluster.sh(PROXIES[1], f"kill {pid}")
+    assert "Address already in use" in output
+    assert [cluster.one(proxy, 5433, "select 1") for proxy in PROXIES] == [1, 1]
+    cluster.inventory.write_bytes(before)
+    run(cluster, "plan")
+
+
+def assert_no_huge_pages(lab):
+    nodes = lab.db
+    assert "huge_pages" not in json.dumps(lab.rest(nodes[0], "/config"))
+    assert "huge_pages" not in str(
+        lab.everywhere("cat /opt/keybuzz/postgres/data/pgdata/postgresql.conf", nodes)
+    )
+    run(lab, "plan")

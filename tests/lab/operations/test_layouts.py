@@ -1,0 +1,41 @@
+"""Hosts are replaced and renamed by editing the inventory."""
+
+import pytest
+from tests.lab.commands import no_client_errors, no_lost_writes, run, run_json
+from tests.lab.harness import DB, PROXIES
+from tests.lab.layouts import power
+from tests.lab.watching import watching
+
+
+@pytest.mark.layout("combined")
+def test_combined_host_fails_at_the_default_timers_and_is_replaced(cluster):
+    """The primary, a member of etcd and a proxy are lost at once."""
+    lost, new = cluster.leader(), PROXIES[0]
+    others = [host for host in DB if host != lost]
+    assert cluster.rest(lost, "/config")["ttl"] == 20
+    with no_lost_writes(cluster, others) as load:
+        power("kill", lost)
+        cluster.connect(others[0], 6432).close()  # logging in needs no primary
+        load.keep_writing_for(1, deadline=90)
+
+        load.reset()
+        cluster.list_hosts([*others, new], others)
+        run(cluster, "apply-all", "--yes")
+    assert load.seen().errors == ()
+    cluster.await_streaming(30)
+    slots = cluster.one(others[0], 5432, "select array(select slot_name::text from pg_replication_slots)")
+    assert lost.replace("-", "_") not in slots
+    status = run_json(cluster, "consensus", "status")
+    assert (status["healthy"], status["ghosts"]) == (True, {})
+    run(cluster, "plan")
+
+
+def test_renamed_nodes_restart_one_at_a_time_without_client_errors(cluster):
+    renamed = {f"pg-{number}": cluster.addresses[host] for number, host in enumerate(DB)}
+    cluster.addresses |= renamed
+    cluster.edit(db=[{"name": name, "address": address} for name, address in renamed.items()])
+    with no_client_errors(cluster), watching({name: [address] for name, address in renamed.items()}) as watch:
+        run(cluster, "apply-all", "--yes")
+    watch.assert_one_at_a_time()
+    assert [cluster.rest(name)["patroni"]["name"] for name in renamed] == list(renamed)
+    run(cluster, "plan")
