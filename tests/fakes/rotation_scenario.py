@@ -35,7 +35,7 @@ from kbpg.hosts.host import Output
 from kbpg.hosts.settings import NullRecorder
 from kbpg.hosts.sql import Login
 from kbpg.inventory.load import load as load_inventory
-from kbpg.operations import password_rotation
+from kbpg.operations import password_verification, raft_password
 from kbpg.resources import rolling
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer, raft, templates
@@ -462,10 +462,10 @@ def _instead(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "_send_command", _member(scenario))
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.01)
     for deadline in ("POLL_INTERVAL", "RESPONSE_TIMEOUT", "READY_TIMEOUT", "REJOIN_TIMEOUT"):
-        monkeypatch.setattr(password_rotation, deadline, 0.01 if deadline == "POLL_INTERVAL" else 0.1)
+        monkeypatch.setattr(raft_password, deadline, 0.01 if deadline == "POLL_INTERVAL" else 0.1)
     monkeypatch.setattr(pooler_pause, "await_no_long_transactions", lambda *_: None)
     monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.0)
-    monkeypatch.setattr(password_rotation, "RELOAD_MARGIN", -100.0)  # nothing changes by waiting here
+    monkeypatch.setattr(password_verification, "RELOAD_MARGIN", -100.0)  # nothing changes by waiting here
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", opened)
 
 

@@ -20,10 +20,11 @@ from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.operations import store_rebuild
+from kbpg.operations.consensus import store_operations
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
-from kbpg.services.consensus import consensus_store
+from kbpg.operations.store_rebuild import RebuildPlan
 from kbpg.services.layout import host_paths
-from kbpg.services.quorum import Consensus, ConsensusMember
+from kbpg.services.quorum import Consensus
 from kbpg.session import READ_REACHABLE_HOSTS, REPAIR, Session
 
 app = command_group("Inspect and repair Patroni's consensus store: Raft or etcd.")
@@ -77,7 +78,6 @@ def rebuild(
 # --- Implementation ---
 
 
-HEADINGS = ("member", "address", "state", "leader", "quorum", "term", "commit", "log", "partners")
 CONFIRMATION_WORD = "rebuild"
 """The word to type. A plain y is not enough, because PostgreSQL is stopped on all nodes."""
 
@@ -132,9 +132,9 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
             options, console, "consensus rebuild", replace(REPAIR, during_upgrade=False)
         ) as session:
             site = site_for_session(session, console)
-            if not consensus_store(site.context).embedded or store_rebuild.has_lost_only_keys(site):
-                return _rebuild_empty(options, console, site, without)
-            work = Rebuild(site, without)
+            work = store_operations(site).plan_rebuild(without)
+            if isinstance(work, RebuildPlan):
+                return _rebuild_empty(options, console, site, work, without)
             before = work.read_state()
             console.stop_spinner()
             console.log(format_rebuild_plan(before))
@@ -158,8 +158,9 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
     return int(Exit.OK)
 
 
-def _rebuild_empty(options: Options, console: Console, site: Site, without: tuple[str, ...]) -> int:
-    plan = store_rebuild.plan_rebuild(site, without)
+def _rebuild_empty(
+    options: Options, console: Console, site: Site, plan: RebuildPlan, without: tuple[str, ...]
+) -> int:
     console.stop_spinner()
     lines = [*format_members(consensus_members.read_consensus(site)), Line()]
     lines += [Line("the members' data is moved aside, and they start empty")] * plan.reset
@@ -171,7 +172,10 @@ def _rebuild_empty(options: Options, console: Console, site: Site, without: tupl
     if not options.yes:
         if not _prompt_for_confirmation_word():
             raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
-        plan = store_rebuild.plan_rebuild(site, without)  # a host may have come back meanwhile
+        now = store_operations(site).plan_rebuild(without)  # a host may have come back meanwhile
+        if not isinstance(now, RebuildPlan):
+            raise Refused("nothing was changed: the store's state has changed", hint="run the command again")
+        plan = now
     promoted = store_rebuild.rebuild(site, plan)
     found = consensus_members.read_consensus(site)
     if options.json:
@@ -220,63 +224,17 @@ def _prompt_for_confirmation_word() -> bool:
 
 def format_members(found: Consensus) -> list[Line]:
     """Return a table of the members and their partners, followed by any problems."""
-    if found.external:
-        return _format_endpoints(found)
-    rows: list[tuple[str, ...]] = [HEADINGS]
-    rows += [_member_table_row(found, name, address) for name, address in found.members.items()]
-    lines = format_table(rows)
-    lines += [
-        Line(
-            f"stale member: {ghost} is not in the inventory, but is still listed by {', '.join(names)}",
-            Style.WARNING,
-        )
+    stale = [
+        f"stale member: {ghost} is not in the inventory, but is still listed by {', '.join(names)}"
         for ghost, names in found.members_not_in_inventory.items()
     ]
-    end = Line("all members agree", Style.GOOD)
-    if not found.hosts_with_quorum_and_leader:
-        mistaken = [
-            name for name, status in found.responding_members.items() if status.has_quorum and status.leader
-        ]
-        why = f" (the leader reported by {', '.join(mistaken)} has no quorum)" if mistaken else ""
-        end = Line(f"no quorum: writes are not possible{why}", Style.BAD)
-    elif not found.is_healthy:
-        end = Line(f"degraded: {_describe_member_problems(found)}", Style.WARNING)
-    return [*lines, Line(), end]
-
-
-def _format_endpoints(found: Consensus) -> list[Line]:
-    rows: list[tuple[str, ...]] = [("db host", "etcd endpoint", "state")]
-    for name, view in found.seen.items():
-        states = {"-": view} if isinstance(view, str) else view.endpoints
-        rows += [(name, endpoint, error or "ok") for endpoint, error in states.items()]
-    end = Line("all db hosts can use all endpoints", Style.GOOD)
-    if not found.hosts_with_quorum:
-        end = Line("no db host can use etcd: there is no failover", Style.BAD)
-    elif not found.is_healthy:
-        end = Line("degraded: not every db host can use every endpoint", Style.WARNING)
-    return [*format_table(rows), Line(), end]
-
-
-def _describe_member_problems(found: Consensus) -> str:
-    silent = [name for name in found.members if name not in found.responding_members]
-    away = {
-        partner for status in found.responding_members.values() for partner in status.disconnected_partners
-    }
-    parts = [f"no response from {', '.join(silent)}"] if silent else []
-    parts += [f"some members are not connected to {', '.join(sorted(away))}"] if away else []
-    return "; ".join(parts) or "the members disagree about the member list"
-
-
-def _member_table_row(found: Consensus, name: str, address: str) -> tuple[str, ...]:
-    status = found.seen.get(name, "not queried")
-    if not isinstance(status, ConsensusMember):
-        return (name, address, "no response", *["-"] * 5, status)
-    partners = " ".join(
-        f"{partner}{'' if up else ' (disconnected)'}" for partner, up in sorted(status.partners.items())
-    )
-    quorum = "yes" if status.has_quorum else "no"
-    numbers = (str(status.term), str(status.commit_index), str(status.log_length or "-"))
-    return (name, address, status.state, status.leader or "none", quorum, *numbers, partners or "none")
+    style = Style.GOOD if found.is_healthy else Style.WARNING
+    return [
+        *format_table(list(found.table())),
+        *(Line(text, Style.WARNING) for text in stale),
+        Line(),
+        Line(found.verdict, style if found.hosts_with_quorum_and_leader else Style.BAD),
+    ]
 
 
 def format_rebuild_plan(before: BeforeRebuild) -> list[Line]:

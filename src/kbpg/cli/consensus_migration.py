@@ -16,8 +16,8 @@ from kbpg.engine.model import CLUSTER, Impact, Status
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Refused
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.operations.consensus_migration import PREPARATION, Migration
+from kbpg.services.consensus import consensus_store
 from kbpg.services.consensus_record import (
     ConsensusRecord,
     describe_migration,
@@ -33,11 +33,11 @@ def session_record(session: Session) -> ConsensusRecord:
 
 def migration_outcome(session: Session, record: ConsensusRecord, status: Status) -> ResourceOutcome:
     new, single = record.leaving or session.context.next_consensus, not session.context.inventory.has_failover
+    members = consensus_store(with_store(session.context, record.store)).member_hosts
     lines = (
         *[describe_migration(session.context, record)] * bool(record.leaving),
         f"consensus: {record.store} → {new}",
-        f"restart each node on {new}"
-        + (f", then remove {record.store}" if record.store != EXTERNAL_ETCD else ""),
+        f"restart each node on {new}" + (f", then remove {record.store}" if members else ""),
     )
     impact = Impact.DOWNTIME if single else Impact.SWITCHOVER
     return ResourceOutcome(steps.PATRONI, CLUSTER, "consensus store", status, lines, impact)

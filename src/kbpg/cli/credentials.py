@@ -38,6 +38,7 @@ from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.operations import credential_recovery, password_rotation
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
+from kbpg.operations.raft_password import raft_rotation_blockers
 from kbpg.secret import MASK, Secret
 from kbpg.session import (
     RECOVER_CREDENTIALS,
@@ -390,9 +391,7 @@ class _RotationRunner:
                 proven += self._apply_new_passwords(new, cut=cut)
             parts = rotation.split_into_batches([name for name in names if name not in rotated])
             if any(ROTATED_SEPARATELY in part for part in parts):
-                self._require_no_obstacles(
-                    password_rotation.raft_rotation_blockers(self._create_site()), rotated
-                )
+                self._require_no_obstacles(raft_rotation_blockers(self._create_site()), rotated)
             for part in parts:
                 proven += self._apply_new_passwords(self._begin_rotation(part, rotated), cut=cut)
                 rotated += part

@@ -10,7 +10,7 @@ from kbpg.errors import NotConverged, Refused
 from kbpg.local import load_host_script
 from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
 from kbpg.services.layout import PATRONI
-from kbpg.services.quorum import Consensus, removal_refusal_reason
+from kbpg.services.quorum import Consensus
 
 REMOVAL_TIMEOUT = 20.0
 """Seconds for all members to drop the removed one; measured: under 1 s."""
@@ -37,7 +37,7 @@ def remove_member(site: Site, address: str) -> Consensus:
     Raises `Refused` if it must not be removed, and `NotConverged` if a member still lists it at the timeout.
     """
     seen = read_consensus(site)
-    if why := removal_refusal_reason(seen, address):
+    if why := seen.why_not_remove(address):
         raise Refused(
             f"cannot remove {address}: {why}", hint="kbpg consensus status shows all members side by side"
         )
@@ -47,11 +47,10 @@ def remove_member(site: Site, address: str) -> Consensus:
 def request_member_removal(site: Site, address: str, seen: Consensus | None = None) -> Consensus:
     """Like `remove_member`, without its checks. It succeeds at once if `address` is not a member."""
     ends, seen, said = time.monotonic() + REMOVAL_TIMEOUT, seen or read_consensus(site), "nothing"
-    while address in _hosts_listing_each_member(seen):
+    while listing := seen.hosts_listing(address):
         if time.monotonic() > ends:
             raise NotConverged(
-                f"{address} is still listed as a member of {seen.title} by "
-                f"{', '.join(seen.members_not_in_inventory.get(address, _hosts_listing_each_member(seen)[address]))}",
+                f"{address} is still listed as a member of {seen.title} by {', '.join(listing)}",
                 detail=[f"last response to the removal request: {said}"],
             )
         said = _request_removal(site, seen, address)
@@ -89,12 +88,3 @@ def _request_removal(site: Site, seen: Consensus, address: str) -> str:
         return consensus_store(site.context).request_removal(site.hosts[names[0]], address)
     except NotKnown as silence:
         return silence.reason
-
-
-def _hosts_listing_each_member(seen: Consensus) -> dict[str, list[str]]:
-    """Return, for each member's address, the other hosts that list it as a partner."""
-    found: dict[str, list[str]] = {}
-    for name, status in seen.responding_members.items():
-        for partner in status.partners:
-            found.setdefault(partner, []).append(name)
-    return found

@@ -124,7 +124,7 @@ def _reason_drill_cannot_run(drill: Drill, inventory: Inventory, *, lab: bool) -
         return "there is only one db host, so there is no failover to test"
     if drill.name == "virtual-ip" and not (inventory.cluster.virtual_ip and len(inventory.proxies) > 1):
         return "it needs cluster.virtual_ip and two proxies"
-    if drill.name == "raft-member-loss" and inventory.consensus != "raft":
+    if drill.name == "raft-member-loss" and drill.name not in inventory.store_profile.drills:
         return "the consensus store is not Raft"
     if drill.name == "proxy-poweroff" and len(inventory.proxies) < 2:
         return "there is only one proxy, so clients have no other to reconnect to"

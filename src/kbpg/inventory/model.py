@@ -24,6 +24,7 @@ from kbpg.errors import UsageError
 from kbpg.inventory import document
 from kbpg.inventory.backup import Backup
 from kbpg.inventory.cdc import Publication, Slot
+from kbpg.inventory.consensus import STORE_PROFILES, StoreProfile
 from kbpg.inventory.document import Yaml11Boolean, ZeroPaddedNumber, format_value
 from kbpg.inventory.external_etcd import ExternalEtcd
 from kbpg.inventory.monitoring import Monitoring
@@ -561,11 +562,13 @@ class Inventory(Section):
         return self.has_failover and self.cluster.synchronous != "off"
 
     @property
+    def store_profile(self) -> StoreProfile:
+        return STORE_PROFILES[self.consensus]
+
+    @property
     def consensus_ports(self) -> Mapping[int, str]:
         """The consensus store's ports on the db hosts, with their purpose."""
-        if self.consensus == "etcd":
-            return {self.ports.etcd: "etcd", self.ports.etcd_peer: "etcd's peers"}
-        return {self.ports.raft: "Raft"} if self.consensus == "raft" else {}
+        return {getattr(self.ports, key): purpose for key, purpose in self.store_profile.ports.items()}
 
     @property
     def client_address(self) -> str | None:

@@ -55,8 +55,6 @@ KEEPALIVE_INTERVAL = 1
 covers a client that is waiting for a result and has no unacknowledged data. libpq accepts only whole seconds."""
 ELECTION_SECONDS = (0.1, 0.5)
 """Seconds until a replica acquires the lock if all other members respond: two Raft and REST round trips."""
-ETCD_ELECTION_SECONDS = 3.5
-"""Up to two election timeouts to notice and elect, one that etcd adds to every lease, and its expiry interval."""
 MEMBER_CONNECT_TIMEOUT = 1.2
 """Seconds a replica waits to connect to an unreachable member: templates/patroni/Dockerfile.j2."""
 PROMOTION_SECONDS = (0.2, 1.0)
@@ -192,8 +190,7 @@ def predict_recovery_time(inventory: Inventory, fault: Fault) -> RecoveryPredict
 def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase, ...]]:
     timers = inventory.timers
     ttl, loop_wait = float(timers.ttl), float(timers.loop_wait)
-    # If etcd's leader was on the lost host, the next one starts the lock's time again
-    latest = ttl + ETCD_ELECTION_SECONDS * (inventory.consensus == "etcd")
+    latest = ttl + inventory.store_profile.lock_extension
     lock = RecoveryPhase("leader lock expiry", (ttl - loop_wait, latest), ttl - loop_wait / 2)
     # `Timers.limit` of templates/patroni/watchdog.py
     watchdog_limit = max(ttl - timers.retry_timeout - 1, loop_wait + timers.retry_timeout + 1)

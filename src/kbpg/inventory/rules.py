@@ -253,10 +253,14 @@ def check_etcd_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
             yield ("ports", key), f"{ports[key]} is already used by ports.{same[0]} on the db hosts"
 
 
+def lacks_external_etcd(inventory: Inventory) -> bool:
+    return inventory.consensus == EXTERNAL_ETCD and inventory.external_etcd is None
+
+
 def check_external_etcd(inventory: Inventory) -> Iterator[Violation]:
     settings = inventory.external_etcd
     if settings is None:
-        if inventory.consensus == EXTERNAL_ETCD:
+        if lacks_external_etcd(inventory):
             yield ("consensus",), f"{EXTERNAL_ETCD} requires the section external_etcd, with its endpoints"
     elif not settings.uses_tls:
         for key in ("ca", "certificate", "key"):

@@ -13,6 +13,7 @@ from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
 from kbpg.local import load_host_script
 from kbpg.secret import Secret
+from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import (
     ETCD,
@@ -83,8 +84,8 @@ def _containers_on_host(context: Context, host: str) -> tuple[str, ...]:
         main_containers(inventory, inventory.host(host).name).names,
         inventory.is_repository_host(host),
     )
-    if inventory.consensus == "etcd" and inventory.is_db(host):
-        there = (*there, ETCD)
+    if inventory.is_db(host):
+        there = (*there, *consensus_store(context).own_containers)
     if inventory.cluster.virtual_ip and inventory.is_proxy(host):
         there = (*there, KEEPALIVED)
     if inventory.backup and host in context.db_names:

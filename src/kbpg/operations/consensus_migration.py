@@ -7,7 +7,6 @@ Progress is read from the containers, so the same call resumes an interrupted mi
 
 from __future__ import annotations
 
-import json
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
@@ -19,43 +18,31 @@ from kbpg.cluster.restart import REJOIN_TIMEOUT, restart_primary_in_place
 from kbpg.engine.context import Context
 from kbpg.engine.model import ABSENT, CONTROLLER, Change, Impact, Placed, Site, Stage
 from kbpg.errors import NotConverged, Refused
-from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
-from kbpg.inventory.model import ConsensusName, Host
+from kbpg.inventory.model import ConsensusName
+from kbpg.operations.consensus import store_operations
+from kbpg.operations.consensus_bridge import Bridge
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
-    PROXY_PIDS_LIMIT,
     Container,
-    ContainerConfiguration,
-    ContainerSpec,
     read_log_tail,
 )
 from kbpg.resources.image import Images
 from kbpg.resources.image_rollout import ImageCheckedRollout
 from kbpg.resources.rolling import OneNodeAtATime
-from kbpg.services import etcd, external_etcd
-from kbpg.services.consensus import member_addresses
 from kbpg.services.consensus_record import ConsensusRecord, with_store
-from kbpg.services.docker import BRIDGE_CONTAINERS, DB_CONTAINERS, LABEL_SPEC
-from kbpg.services.files import directory_timestamp, make_directory
-from kbpg.services.layout import BRIDGE, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER, host_paths
+from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC
+from kbpg.services.layout import BRIDGE, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER
 from kbpg.services.membership import find_unlisted_hosts, is_listening, membership_facts
 from kbpg.services.patroni import NodeFact
-from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.services.state_file import CONSENSUS_STATE
-from kbpg.services.templates import templates_directory
 from kbpg.steps import consensus
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import patroni_container_resources, patroni_file_resources
 
-SCRIPT = "/etc/bridge/bridge.py"
-SEED_TIMEOUT = 60.0
-
 
 def _preparation_stages(context: Context) -> list[Stage]:
     image = Images(PATRONI, [patroni_image(context)], context.db_names)
-    return [Stage("image", (Placed(CONTROLLER, image),)), *consensus.etcd_stages(context)]
+    return [Stage("image", (Placed(CONTROLLER, image),)), *consensus.store_stages(context)]
 
 
 PREPARATION = (steps.PREPARE, replace(steps.PATRONI, stages=_preparation_stages))
@@ -68,6 +55,7 @@ class Migration:
     def __init__(self, site: Site, record: ConsensusRecord, store: ConsensusName) -> None:
         self._site, self._record = site, record
         self._old, self._new = site.context, with_store(site.context, store)
+        self._bridge = Bridge(self._old, self._new)
         self._hosts = [name for name in site.context.db_names if name in site.hosts]
         self._node = NodeFact(site.context.inventory.ports.patroni)
 
@@ -109,14 +97,11 @@ class Migration:
         self._site.say(f"copying Patroni's keys to {self._new.inventory.consensus}")
         for site in map(self._at, self._hosts):
             site.host.run(["docker", "rm", "--force", BRIDGE, RAFT_VOTER], check=False)
-            self._write_bridge_files(site)
-            if self._new.inventory.consensus == "raft":
-                move_raft_directory_aside(site.host, host_paths(self._old).raft_dir, directory_timestamp())
-                self._start(site, RAFT_VOTER, "vote")
+            self._bridge.write_files(site)
+            store_operations(replace(site, context=self._new)).start_empty_member(self._bridge)
         for site in map(self._at, self._hosts):
-            self._start(site, BRIDGE, "run")
-        first = self._at(self._hosts[0])
-        first.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, "seed"], timeout=SEED_TIMEOUT)
+            self._bridge.start(site)
+        self._bridge.execute(self._at(self._hosts[0]), "seed")
         if problems := read_consensus(replace(self._site, context=self._new)).connectivity_problems:
             raise NotConverged("the members of the new store are not all connected", detail=problems)
         self._write_record(
@@ -148,8 +133,8 @@ class Migration:
             self._move(self._at(min(unmoved, key=lambda name: name == primary)))
             self._await_moved_nodes()
         site = self._at(self._require_primary())
-        self._write_bridge_files(site)  # an earlier kbpg may have started the migration
-        site.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, "forget"], timeout=SEED_TIMEOUT)
+        self._bridge.write_files(site)  # an earlier kbpg may have started the migration
+        self._bridge.execute(site, "forget")
 
     def _recover(self) -> None:
         """Get a primary again, if the interrupted run has left none, and let the moved nodes follow it."""
@@ -210,82 +195,10 @@ class Migration:
         exists = PATRONI in site.refresh_facts({site.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS)
         with remove_container_keeping_log(site, PATRONI, PATRONI_STOP_TIMEOUT) if exists else nullcontext():
             site.host.run(["docker", "rm", "--force", RAFT_VOTER], check=False)
-            if self._old.inventory.consensus == "raft":
-                self._start(site, RAFT_VOTER, "vote")
+            store_operations(site).keep_member_running(self._bridge)
             for file in patroni_file_resources(self._new, self._new.inventory.host(site.place)):
                 if file.path.endswith((".yml", ".py")):
                     site.host.write(
                         file.path, file.desired_content(site.facts), owner=file.owner, mode=file.mode
                     )
             self._patroni_container(site.place).fix(site, Change(ABSENT, {}))
-
-    def _write_bridge_files(self, site: Site) -> None:
-        directory = host_paths(self._old).bridge_dir
-        make_directory(site.host, directory, OWNER, 0o700)
-        files = {
-            "bridge.py": (templates_directory() / "consensus/bridge.py").read_bytes(),
-            "bridge.json": json.dumps(self._bridge_settings(self._old.inventory.host(site.place))).encode(),
-        }
-        for name, content in files.items():
-            site.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
-
-    def _bridge_settings(self, host: Host) -> dict[str, object]:
-        contexts = (self._old, self._new)
-        return {
-            "name": host.name,
-            "prefix": external_etcd.key_prefix(self._old.inventory),
-            "stores": [each.inventory.consensus for each in contexts],
-            **{each.inventory.consensus: _client_settings(each, host) for each in contexts},
-        }
-
-    def _start(self, site: Site, name: str, command: str) -> None:
-        paths, image = host_paths(self._old), patroni_image(self._new)
-        own = [f"{paths.patroni_dir}/tls:/etc/patroni/tls:ro"]
-        if name == RAFT_VOTER:
-            own = [f"{paths.raft_dir}:/var/lib/raft:rw"]
-        elif EXTERNAL_ETCD in (self._old.inventory.consensus, self._new.inventory.consensus):
-            own.append(f"{paths.etcd_client_dir}:/etc/patroni/etcd:ro")
-        spec = ContainerSpec(
-            name=name,
-            image=image.name,
-            inputs=image.inputs,
-            command=("python3", SCRIPT, command),
-            mounts=(f"{paths.bridge_dir}:/etc/bridge:ro", *own),
-            stop_timeout=5,
-            user=OWNER,
-            read_only=True,
-            cap_drop=ALL_CAPABILITIES,
-            pids_limit=PROXY_PIDS_LIMIT,
-        )
-        config = ContainerConfiguration(name, paths.loaded_config_marker(name), "")
-        Container(spec, BRIDGE_CONTAINERS, config).fix(site, Change(ABSENT, {}))
-
-
-def _client_settings(context: Context, host: Host) -> dict[str, object]:
-    """Return how the bridge on this host connects to the context's store."""
-    inventory, password = context.inventory, context.credentials.raft_password
-    if inventory.consensus == "raft":
-        members = member_addresses(context)
-        own = members.pop(host.name)
-        return {
-            "self_addr": own,
-            "bind_addr": own,
-            "partner_addrs": [*members.values()],
-            "password": password.reveal(),
-        }
-    if inventory.consensus == "etcd":
-        nearest_first = sorted(inventory.db, key=lambda each: each.name != host.name)
-        urls = [f"https://{each.address}:{inventory.ports.etcd}" for each in nearest_first]
-        user, files = (
-            etcd.patroni_user(password),
-            {"ca_certs": CA_FILE, "cert_file": CERTIFICATE, "key_file": KEY},
-        )
-        directory = TLS_DIRECTORY
-    else:
-        fact = external_etcd.ExternalEtcdFact.from_context(context)
-        urls = [f"{each.scheme}://{each.address}" for each in fact.settings.members]
-        user, password, directory = fact.settings.user or "", fact.password, "etcd"
-        files = {"ca_certs": external_etcd.CA_FILE} if fact.settings.ca else {}
-        files |= {"cert_file": external_etcd.CLIENT_FILE} if fact.settings.certificate else {}
-    tls = {option: f"/etc/patroni/{directory}/{name}" for option, name in files.items()}
-    return {"urls": urls, "username": user, "password": password.reveal(), "tls": tls}

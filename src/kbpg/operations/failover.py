@@ -103,18 +103,8 @@ def _check_no_primary_exists(seen: FailoverState) -> Refused | None:
 def _check_quorum(seen: FailoverState) -> Refused | None:
     if seen.consensus.hosts_with_quorum_and_leader:
         return None
-    if seen.consensus.external:
-        return Refused(
-            "cannot fail over: no db host can use the external etcd, so no node can take the leader lock",
-            detail=seen.consensus.connectivity_problems,
-            hint="once etcd works again, a primary is elected automatically",
-        )
-    return Refused(
-        f"cannot fail over: {seen.consensus.title} has no quorum, so no node can take the leader lock",
-        detail=[f"{name}: {status}" for name, status in seen.nodes.items() if isinstance(status, str)],
-        hint="bring a second db host back, and a primary is elected automatically; "
-        "if those hosts are permanently lost, power them off and run kbpg consensus rebuild",
-    )
+    errors = [f"{name}: {status}" for name, status in seen.nodes.items() if isinstance(status, str)]
+    return seen.consensus.failover_refusal(errors)
 
 
 def _check_candidate(seen: FailoverState) -> Refused | None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
-from kbpg.cluster.consensus_members import read_consensus, request_member_removal, take_leadership_from
+from kbpg.cluster.consensus_members import read_consensus, request_member_removal
 from kbpg.cluster.patroni_change import patch_dynamic_config, wake_patroni
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import switchover
@@ -20,13 +20,14 @@ from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.model import DbHost, Host, Inventory, ProxyHost
 from kbpg.operations import uninstall
+from kbpg.operations.consensus import store_operations
 from kbpg.resources.etcd import discard_member
 from kbpg.services.consensus import consensus_store
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, PGBACKREST_SERVER, host_paths
 from kbpg.services.membership import UnlistedHost, is_listening
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
-from kbpg.services.quorum import Consensus, keeps_quorum_without
+from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.virtual_ip import AddressesFact
@@ -80,6 +81,7 @@ class Removal:
         self._site = replace(site, hosts=ours)
         self.hosts = [self._with_new_address(each) for each in hosts]
         self._consensus = read_consensus(self._site)
+        self._member_hosts = consensus_store(site.context).member_hosts
         self._listening: dict[str, bool] = {}
         self.primary = ""
         with suppress(Refused):
@@ -99,9 +101,14 @@ class Removal:
 
     def _is_connected_member(self, host: HostToRemove, seen: Consensus) -> bool:
         address = self._member_address(host)
-        if seen.external:
+        if host.name not in self._member_hosts:
             return self._is_patroni_listening(host.entry.address)
         return any(status.partners.get(address) for status in seen.responding_members.values())
+
+    def _is_running(self, host: Host) -> bool:
+        if host.name not in self._member_hosts:
+            return self._is_patroni_listening(host.address)
+        return host.name in self._consensus.responding_members
 
     def _is_patroni_listening(self, address: str) -> bool:
         """Ask from the primary or another db host, since kbpg may not be able to log in at `address`."""
@@ -120,9 +127,7 @@ class Removal:
     @property
     def must_wait(self) -> bool:
         """Whether the steps have to start the cluster first, because not all of its nodes are running."""
-        running = set(self._target.db_names) <= self._consensus.responding_members.keys()
-        if self._consensus.external:
-            running = all(self._is_patroni_listening(each.address) for each in self._target.db_hosts)
+        running = all(map(self._is_running, self._target.db_hosts))
         return (
             not running
             and not (self.primary and self._consensus.hosts_with_quorum_and_leader)
@@ -181,7 +186,7 @@ class Removal:
         if self.impact(host) is Impact.SWITCHOVER:
             lines.append("it is the primary: switch over first")
         if host.was_db:
-            member = "" if self._consensus.external else f"its {self._consensus.title} member and "
+            member = f"its {self._consensus.title} member and " if host.name in self._member_hosts else ""
             lines.append(f"remove {member}its replication slot; its data stays in {paths.data_mount}")
         if not self._reachable_as(host):
             return [
@@ -238,10 +243,9 @@ class Removal:
             raise NotConverged(f"{host.name} has become the primary", hint="run the same command again")
         site.say(f"{host.name}: removing it from the cluster")
         status = read_consensus(site).responding_members.get(self.primary)
-        needed = status and address in status.partners and not keeps_quorum_without(status, address)
-        if reachable and needed and consensus_store(site.context).embedded:
-            take_leadership_from(site, host.name)
-            request_member_removal(site, address)
+        needed = status and address in status.partners and not status.keeps_quorum_without(address)
+        if reachable and needed:
+            store_operations(site).keep_quorum_without(host.name, address)
         if reachable:
             stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
             site.hosts[reachable].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60, check=False)

@@ -21,7 +21,6 @@ from kbpg.operations.raft import (
     patroni_container_state,
 )
 from kbpg.resources.first_primary import StoreInspector, choose_first_primary, prepare_empty_store
-from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps import consensus
@@ -41,12 +40,10 @@ def has_lost_only_keys(site: Site) -> bool:
     return bool(loss and not loss.lost and not interrupted)
 
 
-def plan_rebuild(site: Site, without: tuple[str, ...]) -> RebuildPlan:
+def plan_rebuild(site: Site, without: tuple[str, ...], *, reset: bool) -> RebuildPlan:
     """Raises `Refused` if the store must not be rebuilt."""
-    store, reset = consensus_store(site.context), not has_lost_only_keys(site)
-    if reset and store.external:
-        raise Refused("kbpg does not manage an external etcd", hint="repair it with etcd's own tools")
-    seen, refusal = Rebuild(site, without).read_state(), f"cannot rebuild {store.title}"
+    seen = Rebuild(site, without).read_state()
+    refusal = f"cannot rebuild {seen.consensus.title}"
     if reset and seen.consensus.hosts_with_quorum:
         raise Refused(f"{refusal}: it has a quorum", hint="kbpg apply-all replaces single members")
     if why := check_lost_hosts_are_excluded(seen) or check_excluded_hosts_are_down(seen):
@@ -69,7 +66,7 @@ def rebuild(site: Site, plan: RebuildPlan) -> bool:
 def _create_etcd_on_connected_hosts(site: Site) -> None:
     inventory = site.context.inventory
     connected = inventory.model_copy(update={"db": tuple(h for h in inventory.db if h.name in site.hosts)})
-    step = replace(steps.PATRONI, stages=consensus.etcd_stages)
+    step = replace(steps.PATRONI, stages=consensus.store_stages)
     run = Run(replace(site.context, inventory=connected), site.hosts, site.controller, watched=False)
     if errors := [each.error for each in run.apply([step]).outcomes if each.error]:
         raise NotConverged(f"could not rebuild etcd: {errors[0].message}", detail=errors[0].detail)

@@ -22,12 +22,11 @@ from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import Role
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
 from kbpg.local import load_host_script, parallel_map
-from kbpg.operations.external_etcd import delete_cluster_keys
+from kbpg.operations.consensus import store_operations
 from kbpg.resources.firewall import (
     FIREWALL_UNIT,
     FIREWALL_UNIT_PATH,
@@ -482,10 +481,10 @@ def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Remove
         _run_on_each_host(names, partial(_remove_containers, site, before.stock, removed, later))
     names = list(dict.fromkeys([*proxies, *replicas, *leaders]))
     _run_on_each_host(names, partial(_remove_containers, site, before.stock, removed, ()))
-    if wanted.with_data and site.context.inventory.consensus == EXTERNAL_ETCD:
+    if wanted.with_data:
         identifiers = {each.owner.system_identifier for each in before.stock.values()}
         identifiers |= {each.data.system_identifier for each in before.stock.values() if each.data}
-        if delete_cluster_keys(site, identifiers):
+        if store_operations(site).delete_remote_keys(identifiers):
             removed.record_removed([*leaders, *replicas][0], "Patroni's keys in etcd")
     site.say(f"removing {'data and configuration' if wanted.with_data else 'configuration'}")
     _run_on_each_host(names, lambda name: _remove_files(site, name, removed, with_data=wanted.with_data))

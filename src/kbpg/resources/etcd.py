@@ -16,7 +16,7 @@ from kbpg.services.consensus import NEW_CLUSTER_FLAG, Etcd, member_addresses, me
 from kbpg.services.docker import ETCD_CONTAINER
 from kbpg.services.files import FileFact
 from kbpg.services.layout import ETCD, OWNER, host_paths
-from kbpg.services.quorum import ConsensusMember, keeps_quorum_without
+from kbpg.services.quorum import ConsensusMember
 
 DEADLINE = 30.0
 """Seconds for a member to start, for an election, or for a learner to catch up."""
@@ -148,7 +148,7 @@ class EtcdContainer(BackgroundContainer):
     def _require_quorum_without_this_member(self, site: Site) -> None:
         for _ in site.poll(DEADLINE):
             own = self._members.with_quorum(site.refresh_facts(self._members.everywhere)).get(site.place)
-            if own and (not own.partners or keeps_quorum_without(own, own.address)):
+            if own and (not own.partners or own.keeps_quorum_without(own.address)):
                 return
         raise NotConverged("cannot restart etcd: it would lose its quorum", hint="kbpg consensus status")
 

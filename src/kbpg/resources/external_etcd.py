@@ -8,7 +8,6 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import Refused
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.resources.preflight import cluster_record_fact, data_directory_fact, patroni_node_fact
 from kbpg.services.consensus_record import find_record, record_facts
 from kbpg.services.data_directory import Ownership
@@ -78,7 +77,7 @@ class ExternalEtcdKeys(_Requirement):
         records = (facts.get_or_none(self._record, name) for name in names)
         recorded = {Ownership.from_record(each.text).system_identifier for each in records if each} - {""}
         on_disk = {each.system_identifier for name in names if (each := facts.get_or_none(self._data, name))}
-        in_use = find_record(self._context, facts).store == EXTERNAL_ETCD
+        in_use = find_record(self._context, facts).store == self._context.inventory.consensus
         foreign = view.system_identifier and view.system_identifier not in recorded | on_disk
         elsewhere = set(view.nodes.values()) - {host.address for host in self._context.inventory.db}
         if foreign or (elsewhere and not in_use):  # a clone has the same system identifier

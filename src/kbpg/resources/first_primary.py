@@ -151,7 +151,7 @@ def prepare_empty_store(site: Site, chosen: str, *, reset: bool) -> None:
     """Ensure that only `chosen` can get the lock. With `reset`, the members' data is moved aside first."""
     context, store, when = site.context, consensus_store(site.context), directory_timestamp()
     names = [host.name for host in context.inventory.db if host.name in site.hosts]
-    stopped = _nodes_to_stop(site, names, every=reset and store.embedded)
+    stopped = _nodes_to_stop(site, names, store.nodes_to_stop_for_reset if reset else ())
     stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
     parallel_map(lambda name: site.hosts[name].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60), stopped)
     for name in names:
@@ -164,7 +164,7 @@ def prepare_empty_store(site: Site, chosen: str, *, reset: bool) -> None:
         site.hosts[name].run(["docker", "start", PATRONI])
 
 
-def _nodes_to_stop(site: Site, names: list[str], *, every: bool) -> list[str]:
+def _nodes_to_stop(site: Site, names: list[str], always: Collection[str]) -> list[str]:
     """A node that an earlier kbpg started has no guard. It is safe only if it is the primary, or follows it."""
     node = NodeFact(site.context.inventory.ports.patroni)
     facts = site.refresh_facts(dict.fromkeys(names, (DB_CONTAINERS, node)))
@@ -176,7 +176,7 @@ def _nodes_to_stop(site: Site, names: list[str], *, every: bool) -> list[str]:
     except NotKnown as error:
         raise Refused(f"could not list a db host's containers: {error}", hint="kbpg diagnose") from None
     safe |= {name for name, found in containers.items() if GUARD.name in " ".join(found["Config"]["Cmd"])}
-    return [name for name in containers if every or name not in safe]
+    return [name for name in containers if name in always or name not in safe]
 
 
 class FirstPrimary(Resource):

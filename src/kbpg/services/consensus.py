@@ -1,25 +1,27 @@
 """One interface to the consensus store: Raft inside Patroni, etcd in a container next to it, or an external etcd.
 
-The first two have one member on each db host. A store also has a section in `templates/patroni`, and ports in
-`Inventory.consensus_ports`.
+The first two have one member on each db host. Higher layers add their part of the interface in `steps/consensus.py`
+and `operations/consensus.py`. No other module may ask which store is in use.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, NotKnown
+from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.hosts.host import Reader, Writer
+from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.secret import Secret
-from kbpg.services import etcd, raft
-from kbpg.services.external_etcd import ExternalEtcdFact, key_prefix
+from kbpg.services import etcd, external_etcd, raft
+from kbpg.services.external_etcd import NOT_MANAGED, ExternalConsensus, ExternalEtcdFact, key_prefix
 from kbpg.services.files import AnyEntryFact
-from kbpg.services.layout import ETCD, OWNER, host_paths
-from kbpg.services.quorum import Consensus, ConsensusMember, MemberFact
+from kbpg.services.layout import ETCD, OWNER, PATRONI, host_paths
+from kbpg.services.quorum import Consensus, ConsensusMember, ConsensusSummary, MemberFact
 
 NEW_CLUSTER_FLAG = "new-cluster"
 """A file that lets a member without data start a new store, once."""
@@ -31,11 +33,32 @@ class ConsensusStore(ABC):
 
     context: Context
 
-    title: ClassVar[str]
-    embedded: ClassVar[bool]
-    """Whether a member is part of Patroni's process: it stops with it, and reads the password only at startup."""
+    title: ClassVar[str] = "etcd"
+    embedded: ClassVar[bool] = False
     external: ClassVar[bool] = False
-    """Whether the db hosts are only its clients."""
+    views: ClassVar[type[Consensus]] = Consensus
+    member_container: ClassVar[str] = PATRONI
+    """The container that listens on `Inventory.consensus_ports`."""
+    own_containers: ClassVar[tuple[str, ...]] = ()
+    """What runs on each db host only for this store."""
+    diagnosis_facts: ClassVar[tuple[Fact[object], ...]] = ()
+    """What the store's health checks need from each db host, besides `status_fact`."""
+    healthy_phrase: ClassVar[str] = "members are connected to all others"
+
+    @property
+    def member_hosts(self) -> list[str]:
+        """The nodes that have a member on their host."""
+        return self.context.db_names
+
+    @property
+    def nodes_to_stop_for_reset(self) -> list[str]:
+        """The hosts whose Patroni must not be running during `reset_member`."""
+        return []
+
+    @property
+    def startup_settings(self) -> list[object]:
+        """The settings, besides the ports, that Patroni reads only when it starts."""
+        return []
 
     @property
     @abstractmethod
@@ -45,7 +68,7 @@ class ConsensusStore(ABC):
     @property
     def partner_count(self) -> int:
         """The number of partners that each db host should report."""
-        return 0 if self.external else len(self.context.inventory.db) - 1
+        return len(self.context.inventory.db) - 1
 
     @abstractmethod
     def status_fact(self) -> MemberFact: ...
@@ -61,10 +84,7 @@ class ConsensusStore(ABC):
 
     @abstractmethod
     def reset_member(self, host: Writer, when: str) -> str:
-        """Prepare the host for a new, empty store. Return where its member's data is kept, or "" without any.
-
-        An `embedded` member must be stopped first.
-        """
+        """Prepare the host for a new, empty store. Return where its member's data is kept, or "" without any."""
 
     @abstractmethod
     def request_removal(self, host: Writer, address: str) -> str:
@@ -73,6 +93,23 @@ class ConsensusStore(ABC):
     @abstractmethod
     def accepts_password(self, host: Reader, password: Secret) -> bool:
         """Return whether Patroni could use the host's member with this password."""
+
+    @abstractmethod
+    def bridge_settings(self, host: str) -> dict[str, object]:
+        """Return how the migration's bridge on this host connects to the store."""
+
+    @property
+    def bridge_mounts(self) -> list[str]:
+        """What the bridge needs for that, besides the host's certificate."""
+        return []
+
+    def combine(self, seen: Mapping[str, ConsensusMember | str]) -> Consensus:
+        """`seen` has the result of `status_fact` on each host, or why it is unknown."""
+        return self.views(member_addresses(self.context), seen, self.context.inventory.consensus)
+
+    def summarize(self, statuses: Mapping[str, ConsensusMember]) -> ConsensusSummary | None:
+        """Return None if no member has responded, and that only means that the nodes are down."""
+        return self.combine(statuses).summarize() if statuses else None
 
     @property
     def passwords(self) -> tuple[Secret, Secret | None]:
@@ -84,6 +121,11 @@ class ConsensusStore(ABC):
 
 class Raft(ConsensusStore):
     title, embedded = "Raft", True
+    diagnosis_facts = (raft.RaftPatchFact(),)
+
+    @property
+    def nodes_to_stop_for_reset(self) -> list[str]:
+        return [host.name for host in self.context.inventory.db]
 
     @property
     def member_port(self) -> int:
@@ -122,9 +164,19 @@ class Raft(ConsensusStore):
             return False
         return True
 
+    def bridge_settings(self, host: str) -> dict[str, object]:
+        members, password = member_addresses(self.context), self.passwords[0].reveal()
+        own = members.pop(host)
+        return {
+            "self_addr": own,
+            "bind_addr": own,
+            "partner_addrs": [*members.values()],
+            "password": password,
+        }
+
 
 class Etcd(ConsensusStore):
-    title, embedded = "etcd", False
+    member_container, own_containers = ETCD, (ETCD,)
 
     @property
     def member_port(self) -> int:
@@ -154,29 +206,75 @@ class Etcd(ConsensusStore):
     def accepts_password(self, host: Reader, password: Secret) -> bool:
         return etcd.PatroniLoginFact(self.context.inventory.ports.etcd, password).fetch(host)
 
+    def bridge_settings(self, host: str) -> dict[str, object]:
+        inventory, password = self.context.inventory, self.passwords[0]
+        nearest_first = sorted(inventory.db, key=lambda each: each.name != host)
+        files = {"ca_certs": CA_FILE, "cert_file": CERTIFICATE, "key_file": KEY}
+        return {
+            "urls": [f"https://{each.address}:{inventory.ports.etcd}" for each in nearest_first],
+            "username": etcd.patroni_user(password),
+            "password": password.reveal(),
+            "tls": {option: f"/etc/patroni/{TLS_DIRECTORY}/{name}" for option, name in files.items()},
+        }
+
+    def summarize(self, statuses: Mapping[str, ConsensusMember]) -> ConsensusSummary:
+        names = tuple(self.member_hosts)
+        all_down = ConsensusSummary(None, False, 0, len(names), 0, names, store="etcd")
+        return super().summarize(statuses) or all_down
+
 
 class ExternalEtcd(ConsensusStore):
-    title, embedded, external = "etcd", False, True
+    external = True
+    views, healthy_phrase = ExternalConsensus, "db hosts can use all etcd endpoints"
+
+    @property
+    def member_hosts(self) -> list[str]:
+        return []
+
+    @property
+    def partner_count(self) -> int:
+        return 0
+
+    @property
+    def startup_settings(self) -> list[object]:
+        """Patroni learns of new members from etcd, but all those that it knows may have been replaced."""
+        settings = self.status_fact().settings
+        return [settings.members, bool(settings.certificate)]
 
     @property
     def member_port(self) -> int:
         """Patroni's: a db host has no member."""
         return self.context.inventory.ports.patroni
 
-    def status_fact(self) -> MemberFact:
+    def status_fact(self) -> ExternalEtcdFact:
         return ExternalEtcdFact.from_context(self.context)
 
     def data_fact(self) -> None:
         return None
 
     def reset_member(self, host: Writer, when: str) -> str:
-        raise NotKnown("kbpg does not manage the members of an external etcd")
+        raise NotKnown(NOT_MANAGED)
 
     def request_removal(self, host: Writer, address: str) -> str:
-        raise NotKnown("kbpg does not manage the members of an external etcd")
+        raise NotKnown(NOT_MANAGED)
 
     def accepts_password(self, host: Reader, password: Secret) -> bool:
         raise NotKnown("an external etcd does not use the cluster's password")
+
+    def bridge_settings(self, host: str) -> dict[str, object]:
+        fact = self.status_fact()
+        files = {"ca_certs": external_etcd.CA_FILE} if fact.settings.ca else {}
+        files |= {"cert_file": external_etcd.CLIENT_FILE} if fact.settings.certificate else {}
+        return {
+            "urls": [f"{each.scheme}://{each.address}" for each in fact.settings.members],
+            "username": fact.settings.user or "",
+            "password": fact.password.reveal(),
+            "tls": {option: f"/etc/patroni/etcd/{name}" for option, name in files.items()},
+        }
+
+    @property
+    def bridge_mounts(self) -> list[str]:
+        return [f"{host_paths(self.context).etcd_client_dir}:/etc/patroni/etcd:ro"]
 
 
 STORES: dict[str, type[ConsensusStore]] = {"raft": Raft, "etcd": Etcd, EXTERNAL_ETCD: ExternalEtcd}
@@ -205,4 +303,4 @@ def consensus_state(facts: Facts, context: Context) -> Consensus:
             seen[name] = facts.get(fact, name)
         except NotKnown as reason:
             seen[name] = reason.reason
-    return Consensus(member_addresses(context), seen, store.title, store.external)
+    return store.combine(seen)

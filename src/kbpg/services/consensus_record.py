@@ -9,8 +9,8 @@ from typing import cast, get_args
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.errors import UsageError
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import ConsensusName
+from kbpg.inventory.rules import lacks_external_etcd
 from kbpg.services.data_directory import ownership_record_path, parse_json_object
 from kbpg.services.files import FileFact
 from kbpg.services.state_file import CONSENSUS_STATE
@@ -30,9 +30,13 @@ class ConsensusRecord:
         return json.dumps(asdict(self) | {"leaving": self.leaving or False}) + "\n"
 
 
+IMPLIED_RECORD = ConsensusRecord("raft")
+"""That of an installed cluster without the file."""
+
+
 def other_store(store: ConsensusName) -> ConsensusName:
     """Return another store that kbpg manages."""
-    return "etcd" if store == "raft" else "raft"
+    return cast("ConsensusName", next(name for name in _NAMES if name != store))
 
 
 def record_facts(context: Context) -> tuple[Fact[object], ...]:
@@ -54,18 +58,19 @@ def find_record(context: Context, facts: Facts) -> ConsensusRecord:
             leaving = other_store(store) if fields.get("leaving") is True else fields.get("leaving")
             found.append(ConsensusRecord(store, leaving if leaving in _NAMES else None, fields["serial"]))
     installed = any(facts.get_or_none(_ownership_fact(context), name) for name in names)
-    default = ConsensusRecord("raft" if installed else context.inventory.consensus)
+    default = IMPLIED_RECORD if installed else ConsensusRecord(context.inventory.consensus)
     return max(found, key=lambda each: each.serial, default=default)
 
 
 def with_store(context: Context, store: ConsensusName) -> Context:
     """Raises `UsageError` if the inventory does not describe that store."""
-    if store == EXTERNAL_ETCD and context.inventory.external_etcd is None:
+    inventory = context.inventory.model_copy(update={"consensus": store})
+    if lacks_external_etcd(inventory):
         raise UsageError(
             "the cluster uses an external etcd, but the inventory has no section external_etcd",
             hint="keep that section until kbpg apply-all has migrated the cluster",
         )
-    return replace(context, inventory=context.inventory.model_copy(update={"consensus": store}))
+    return replace(context, inventory=inventory)
 
 
 def with_installed_store(context: Context, facts: Facts) -> Context:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from kbpg.credentials.model import ETCD_PASSWORD
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
+from kbpg.errors import Refused
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
 from kbpg.inventory.external_etcd import EtcdEndpoint, ExternalEtcd
@@ -22,12 +23,13 @@ from kbpg.inventory.model import Inventory
 from kbpg.secret import Secret
 from kbpg.services import etcd
 from kbpg.services.data_directory import parse_json_object
-from kbpg.services.quorum import ConsensusMember, MemberFact
+from kbpg.services.quorum import Consensus, ConsensusMember, ConsensusSummary, MemberFact
 
 if TYPE_CHECKING:
     from kbpg.credentials.external_etcd import EtcdCertificates
 
 T = TypeVar("T")
+NOT_MANAGED = "kbpg does not manage the members of an external etcd"
 CA_FILE, CLIENT_FILE = "ca.crt", "client.pem"
 """In `Layout.etcd_client_dir`. The certificate and its key share a file, so that they are replaced together."""
 TIMEOUT, DISPLAY_TIMEOUT = 10.0, 1.5
@@ -69,6 +71,86 @@ class ExternalEtcdView(ConsensusMember):
 
     system_identifier: str | None = None
     nodes: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def has_leader(self) -> bool:
+        """etcd's leader is not known, but a write shows that there is one."""
+        return self.has_quorum
+
+    def keeps_quorum_without(self, address: str) -> bool:
+        return self.has_quorum
+
+    def describe(self, peers: int) -> str:
+        usable = len(self.endpoints) - len(self.endpoint_errors)
+        return f"can read and write through {usable} of {len(self.endpoints)} etcd endpoints"
+
+    def problems(self, peers: int) -> Iterator[str]:
+        return (f"cannot use {error}" for error in self.endpoint_errors)
+
+
+class ExternalSummary(ConsensusSummary):
+    """The members are the endpoints. One is missing if any db host that can use etcd cannot use it."""
+
+    failover_needs = "the external etcd. Run kbpg consensus status."
+
+    def describe(self) -> str:
+        return f"external, {self.connected} of {self.members} endpoints usable"
+
+    def problems(self, down: Collection[str]) -> Iterator[tuple[str, str]]:
+        if self.isolated:
+            yield "etcd cannot be used", f"no endpoint works for {', '.join(self.isolated)}"
+        if self.quorum and self.missing:
+            yield "etcd is degraded", f"cannot use {', '.join(self.missing)}"
+
+
+class ExternalConsensus(Consensus):
+    """The views of the db hosts, which are only clients."""
+
+    @property
+    def is_healthy(self) -> bool:
+        views = self.responding_members.values()
+        return len(views) == len(self.members) and not any(view.endpoint_errors for view in views)
+
+    def _member_json(self, name: str, address: str) -> dict[str, Any]:
+        if view := self.responding_members.get(name):
+            errors = {endpoint: error or None for endpoint, error in view.endpoints.items()}
+            return {"host": name, "quorum": view.has_quorum, "endpoint_errors": errors}
+        return super()._member_json(name, address)
+
+    def summarize(self) -> ConsensusSummary:
+        views = self.responding_members
+        usable = [view for view in views.values() if view.has_quorum]
+        endpoints = next(iter(views.values())).endpoints
+        missing = tuple(e for e in endpoints if not usable or any(view.endpoints[e] for view in usable))
+        isolated = tuple(name for name, view in views.items() if not view.has_quorum)
+        term, count = max(view.term for view in views.values()), len(endpoints)
+        return ExternalSummary(
+            None, bool(usable), term, count, count - len(missing), missing, isolated, self.store
+        )
+
+    def table(self) -> Iterator[tuple[str, ...]]:
+        yield "db host", "etcd endpoint", "state"
+        for name, view in self.seen.items():
+            states = {"-": view} if isinstance(view, str) else view.endpoints
+            yield from ((name, endpoint, error or "ok") for endpoint, error in states.items())
+
+    @property
+    def verdict(self) -> str:
+        if not self.hosts_with_quorum:
+            return "no db host can use etcd: there is no failover"
+        if not self.is_healthy:
+            return "degraded: not every db host can use every endpoint"
+        return "all db hosts can use all endpoints"
+
+    def failover_refusal(self, node_errors: list[str]) -> Refused:
+        return Refused(
+            "cannot fail over: no db host can use the external etcd, so no node can take the leader lock",
+            detail=self.connectivity_problems,
+            hint="once etcd works again, a primary is elected automatically",
+        )
+
+    def why_not_remove(self, address: str) -> str:
+        return NOT_MANAGED
 
 
 @dataclass(frozen=True)

@@ -41,14 +41,10 @@ def _member_fact(context: Context) -> MemberFact:
     return replace(member_status_fact(context), settling=0.0)
 
 
-def _member_hosts(context: Context) -> list[str]:
-    return [] if consensus_store(context).external else context.db_names
-
-
 def membership_facts(context: Context) -> FactsByHost:
     return merge_facts(
         dict.fromkeys(context.host_names, (_config_fact(context),)),
-        dict.fromkeys(_member_hosts(context), (_member_fact(context),)),
+        dict.fromkeys(consensus_store(context).member_hosts, (_member_fact(context),)),
     )
 
 
@@ -63,7 +59,7 @@ def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
             db.update(_DB_ADDRESS.findall(text))
             proxies.update(_PROXY_ADDRESS.findall(text))
             moved |= {own: host.name for own in _OWN_ADDRESS.findall(text) if own != host.address}
-    for name in _member_hosts(context):
+    for name in consensus_store(context).member_hosts:
         if status := facts.get_or_none(_member_fact(context), name):
             db.update(partner.rpartition(":")[0] for partner in status.partners)
     left: dict[Role, set[str]] = {

@@ -1,13 +1,14 @@
-"""The members of a consensus store, and whether they have a quorum. This is the same for Raft and for etcd."""
+"""The members of a consensus store, and their quorum. `external_etcd.py` overrides what differs there."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 
 from kbpg.engine.facts import CallFact
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
+from kbpg.errors import Refused
+from kbpg.inventory.consensus import STORE_PROFILES
 
 
 @dataclass(frozen=True)
@@ -40,8 +41,7 @@ class ConsensusMember:
 
     @property
     def has_leader(self) -> bool:
-        """An external etcd's leader is not known, but a write proves that there is one."""
-        return self.has_quorum if self.endpoints else self.leader is not None
+        return self.leader is not None
 
     @property
     def member_count(self) -> int:
@@ -51,6 +51,31 @@ class ConsensusMember:
     @property
     def disconnected_partners(self) -> tuple[str, ...]:
         return tuple(partner for partner, connected in self.partners.items() if not connected)
+
+    def keeps_quorum_without(self, address: str) -> bool:
+        """Return whether, in this member's view, the store keeps its quorum while `address` is down.
+
+        A quorum is more than half of all members that it counts, including ghosts.
+        """
+        connected = [partner for partner, up in self.partners.items() if up and partner != address]
+        present = len(connected) + (self.address != address)
+        return present > self.member_count / 2
+
+    def describe(self, peers: int) -> str:
+        """`peers` is the number of partners that it should have."""
+        return (
+            f"quorum {'yes' if self.has_quorum else 'no'}, {sum(self.partners.values())} of {peers} peers, "
+            f"leader {self.leader}, term {self.term}, commit index {self.commit_index}"
+        )
+
+    def problems(self, peers: int) -> Iterator[str]:
+        """Yield phrases that follow the host's name."""
+        if not self.has_quorum:
+            yield "has no quorum"
+        if self.disconnected_partners:
+            yield f"is not connected to {', '.join(self.disconnected_partners)}"
+        if len(self.partners) != peers:
+            yield f"has {len(self.partners)} peers, expected {peers}"
 
 
 @dataclass(frozen=True)
@@ -66,18 +91,59 @@ class MemberFact(CallFact[ConsensusMember]):
 
 
 @dataclass(frozen=True)
+class ConsensusSummary:
+    """The consensus `store` as seen by its leader, or else by the member with the highest term.
+
+    `members` counts all members, `connected` that member and those it is connected to. `missing` names the rest, by
+    host name, or by "address:port" if not in the inventory. `isolated` are the hosts that report having no quorum.
+    """
+
+    leader: str | None
+    quorum: bool
+    term: int
+    members: int
+    connected: int
+    missing: tuple[str, ...] = ()
+    isolated: tuple[str, ...] = ()
+    store: str = "raft"
+
+    failover_needs: ClassVar[str] = "a majority of the db hosts. Start those that are down."
+
+    @property
+    def title(self) -> str:
+        return STORE_PROFILES[self.store].title
+
+    def describe(self) -> str:
+        leader = f"leader {self.leader}" if self.leader else "no leader"
+        quorum = "quorum" if self.quorum else "no quorum"
+        return f"{leader}, {quorum}, {self.connected} of {self.members} members connected, term {self.term}"
+
+    def problems(self, down: Collection[str]) -> Iterator[tuple[str, str]]:
+        """Yield the headline and the detail of each. The hosts that are reported as `down` are not repeated."""
+        count = f"{self.connected} of {self.members} members"
+        if not self.quorum:
+            yield f"{self.title} has no quorum", f"{count} are connected"
+        elif missing := ", ".join(name for name in self.missing if name not in down):
+            yield f"{self.title} has {count}", f"{missing} not connected to {self.leader or 'the others'}"
+        elif isolated := ", ".join(self.isolated):
+            yield f"{self.title} on {isolated} has no quorum", "it is cut off from the other members"
+
+
+@dataclass(frozen=True)
 class Consensus:
     """The views of all members.
 
     `members` has the inventory's addresses ("address:port") by host name. `seen` has the status of each host's
-    member, or the reason why it is unknown. `title` names the store in messages. If it is `external`, the db hosts
-    are only its clients.
+    member, or the reason why it is unknown.
     """
 
     members: Mapping[str, str]
     seen: Mapping[str, ConsensusMember | str]
-    title: str = "Raft"
-    external: bool = False
+    store: str = "raft"
+
+    @property
+    def title(self) -> str:
+        return STORE_PROFILES[self.store].title
 
     @property
     def responding_members(self) -> dict[str, ConsensusMember]:
@@ -132,8 +198,6 @@ class Consensus:
         """Return whether all members respond, reach each other, agree on the leader, and count no ghost member."""
         statuses = list(self.responding_members.values())
         whole = len(statuses) == len(self.members) and not any(s.disconnected_partners for s in statuses)
-        if self.external:
-            return whole and not any(s.endpoint_errors for s in statuses)
         sizes = {s.member_count for s in statuses} == {len(self.members)}
         return (
             whole
@@ -144,7 +208,7 @@ class Consensus:
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "store": EXTERNAL_ETCD if self.external else self.title.lower(),
+            "store": self.store,
             "healthy": self.is_healthy,
             "quorum": bool(self.hosts_with_quorum_and_leader),
             "ghosts": self.members_not_in_inventory,
@@ -155,9 +219,6 @@ class Consensus:
         status = self.seen.get(name, "was not asked")
         if isinstance(status, str):
             return {"host": name, "address": address, "error": status}
-        if self.external:
-            errors = {endpoint: error or None for endpoint, error in status.endpoints.items()}
-            return {"host": name, "quorum": status.has_quorum, "endpoint_errors": errors}
         return {
             "host": name,
             "address": address,
@@ -170,33 +231,83 @@ class Consensus:
             "partners": status.partners,
         }
 
+    def summarize(self) -> ConsensusSummary:
+        """At least one member must have responded."""
+        statuses, quorate = self.responding_members, self.hosts_with_quorum
+        hosts = {address: name for name, address in self.members.items()}
+        newest = max(statuses.items(), key=lambda each: (each[0] in quorate, each[1].term))[1]
+        leader = hosts.get(newest.leader or "", newest.leader)
+        view = statuses.get(leader or "", newest)
+        return ConsensusSummary(
+            leader,
+            bool(quorate),
+            newest.term,
+            view.member_count,
+            1 + sum(view.partners.values()),
+            tuple(hosts.get(each, each) for each in view.disconnected_partners),
+            tuple(name for name in statuses if name not in quorate),
+            self.store,
+        )
+
+    def table(self) -> Iterator[tuple[str, ...]]:
+        """Yield the headings and the rows of `kbpg consensus status`."""
+        yield "member", "address", "state", "leader", "quorum", "term", "commit", "log", "partners"
+        for name, address in self.members.items():
+            status = self.seen.get(name, "not queried")
+            if isinstance(status, str):
+                yield name, address, "no response", *["-"] * 5, status
+                continue
+            partners = " ".join(
+                f"{partner}{'' if up else ' (disconnected)'}"
+                for partner, up in sorted(status.partners.items())
+            )
+            quorum = "yes" if status.has_quorum else "no"
+            numbers = (str(status.term), str(status.commit_index), str(status.log_length or "-"))
+            yield name, address, status.state, status.leader or "none", quorum, *numbers, partners or "none"
+
+    @property
+    def verdict(self) -> str:
+        found = self.responding_members
+        if not self.hosts_with_quorum_and_leader:
+            mistaken = [name for name, status in found.items() if status.has_quorum and status.leader]
+            why = f" (the leader reported by {', '.join(mistaken)} has no quorum)" if mistaken else ""
+            return f"no quorum: writes are not possible{why}"
+        if self.is_healthy:
+            return "all members agree"
+        down = [name for name in self.members if name not in found]
+        cut_off = {partner for status in found.values() for partner in status.disconnected_partners}
+        parts = [f"no response from {', '.join(down)}"] if down else []
+        parts += [f"some members are not connected to {', '.join(sorted(cut_off))}"] if cut_off else []
+        return f"degraded: {'; '.join(parts) or 'the members disagree about the member list'}"
+
+    def failover_refusal(self, node_errors: list[str]) -> Refused:
+        """Return the error for a failover without a quorum."""
+        return Refused(
+            f"cannot fail over: {self.title} has no quorum, so no node can take the leader lock",
+            detail=node_errors,
+            hint="bring a second db host back, and a primary is elected automatically; "
+            "if those hosts are permanently lost, power them off and run kbpg consensus rebuild",
+        )
+
+    def why_not_remove(self, address: str) -> str | None:
+        """Return why `address` must not be removed, or None.
+
+        A responding member that is in the inventory would add itself again at once. An unresponsive one that is in
+        the inventory counts towards the quorum on purpose.
+        """
+        if not self.hosts_with_quorum_and_leader:
+            return f"{self.title} has no quorum, which is required to change its members"
+        host = next((name for name, wanted in self.members.items() if wanted == address), None)
+        if host and host in self.responding_members:
+            return f"{address} is {host}, which is in the inventory and is responding"
+        if not self.hosts_listing(address):
+            return f"{address} is not a member of {self.title}"
+        return None
+
+    def hosts_listing(self, address: str) -> list[str]:
+        """Return the hosts whose member has `address` as a partner."""
+        return [name for name, status in self.responding_members.items() if address in status.partners]
+
 
 def keeps_quorum_without(status: ConsensusMember, address: str) -> bool:
-    """Return whether, in this member's view, the store keeps its quorum while `address` is down.
-
-    A quorum is more than half of all members that it counts, including ghosts.
-    """
-    if status.endpoints:
-        return status.has_quorum
-    connected = [partner for partner, up in status.partners.items() if up and partner != address]
-    present = len(connected) + (status.address != address)
-    return present > status.member_count / 2
-
-
-def removal_refusal_reason(seen: Consensus, address: str) -> str | None:
-    """Return why `address` must not be removed, or None.
-
-    A responding member that is in the inventory would add itself again at once. An unresponsive one that is in the
-    inventory counts towards the quorum on purpose.
-    """
-    if seen.external:
-        return "kbpg does not manage the members of an external etcd"
-    if not seen.hosts_with_quorum_and_leader:
-        return f"{seen.title} has no quorum, which is required to change its members"
-    host = next((name for name, wanted in seen.members.items() if wanted == address), None)
-    if host and host in seen.responding_members:
-        return f"{address} is {host}, which is in the inventory and is responding"
-    counted = [name for name, status in seen.responding_members.items() if address in status.partners]
-    if not counted:
-        return f"{address} is not a member of {seen.title}"
-    return None
+    return status.keeps_quorum_without(address)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
@@ -25,7 +26,8 @@ from kbpg.resources.first_primary import FirstPrimary
 from kbpg.resources.identity import RemovedFile
 from kbpg.resources.image import Images
 from kbpg.services import external_etcd
-from kbpg.services.consensus_record import ConsensusRecord, find_record, record_facts
+from kbpg.services.consensus import STORES
+from kbpg.services.consensus_record import IMPLIED_RECORD, find_record, record_facts
 from kbpg.services.etcd import ROOT_PASSWORD_FILE
 from kbpg.services.etcd_revocation import CRL_FILE, Revocations
 from kbpg.services.files import combined_digest
@@ -42,44 +44,116 @@ QUOTA = 256 << 20
 """Bytes. An hour of Patroni's changes, which is what compaction leaves, takes a few megabytes."""
 
 
-def stages_before_nodes(context: Context) -> Sequence[Stage]:
-    if context.adopting and context.inventory.consensus != "raft":
+@dataclass(frozen=True)
+class StoreStages:
+    """What a consensus store adds to step 02."""
+
+    context: Context
+
+    def directories(self) -> Sequence[str]:
+        """Return the directories to remove once another store is in use."""
+        return ()
+
+    def for_adoption(self) -> Sequence[Stage]:
         raise UsageError(
             "only a cluster that uses Raft can be adopted", hint="set consensus: etcd afterwards"
         )
-    if context.adopting:
+
+    def access(self) -> Sequence[Stage]:
+        """These come first, so that a new cluster is not recorded as using a store that does not work."""
         return ()
-    record = Stage(
-        "consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)
-    )
-    # An external etcd is checked first, so that a new cluster is not recorded as using one that does not work
+
+    def members(self) -> Sequence[Stage]:
+        return ()
+
+    def after_nodes(self) -> Sequence[Stage]:
+        return ()
+
+
+class RaftStages(StoreStages):
+    def for_adoption(self) -> Sequence[Stage]:
+        return ()
+
+
+class EtcdStages(StoreStages):
+    def directories(self) -> Sequence[str]:
+        paths = host_paths(self.context)
+        return paths.etcd_dir, paths.etcd_data_dir
+
+    def members(self) -> Sequence[Stage]:
+        context, hosts = self.context, self.context.db_hosts
+        containers = tuple(Placed(h.name, _container(context, h)) for h in hosts)
+        return (
+            Stage("etcd image", (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.db_names)),)),
+            Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
+            Stage(MEMBERS, containers, OneMemberAtATime(context)),
+            Stage(USER, (Placed(CLUSTER, EtcdUser(context)),)),
+        )
+
+    def after_nodes(self) -> Sequence[Stage]:
+        return (Stage(FORMER_USERS, (Placed(CLUSTER, NoFormerEtcdUsers(self.context)),)),)
+
+
+class ExternalEtcdStages(StoreStages):
+    def directories(self) -> Sequence[str]:
+        return (host_paths(self.context).etcd_client_dir,)
+
+    def access(self) -> Sequence[Stage]:
+        context, names = self.context, self.context.db_names
+        access = tuple(Placed(name, ExternalEtcdAccess(context)) for name in names)
+        files = tuple(Placed(name, each) for name in names for each in _client_files(context))
+        keys = Stage("external etcd keys", (Placed(CLUSTER, ExternalEtcdKeys(context)),), requirement=True)
+        return (
+            Stage("external etcd", access, requirement=True),
+            # An upgrade creates a cluster from existing data, under new keys
+            *(() if context.split else (keys,)),
+            Stage("etcd certificates", files),
+        )
+
+
+STORE_STAGES = {"raft": RaftStages, "etcd": EtcdStages, EXTERNAL_ETCD: ExternalEtcdStages}
+
+
+def _store(context: Context) -> StoreStages:
+    return STORE_STAGES[context.inventory.consensus](context)
+
+
+def stages_before_nodes(context: Context) -> Sequence[Stage]:
+    if context.adopting:
+        return _store(context).for_adoption()
     return (
-        *_external_etcd_stages(context),
-        record,
+        *_store(context).access(),
+        Stage("consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)),
         _unused_store_stage(context),
         Stage("first primary", (Placed(CLUSTER, FirstPrimary(context)),)),
-        *_managed_etcd_stages(context),
+        *_store(context).members(),
     )
 
 
-def etcd_stages(context: Context) -> Sequence[Stage]:
-    """Return the stages after which Patroni can use etcd; none for Raft."""
-    return (*_external_etcd_stages(context), *_managed_etcd_stages(context))
+def store_stages(context: Context) -> Sequence[Stage]:
+    """Return the stages after which Patroni can use the store."""
+    return (*_store(context).access(), *_store(context).members())
 
 
-def _external_etcd_stages(context: Context) -> Sequence[Stage]:
-    if context.inventory.consensus != EXTERNAL_ETCD:
-        return ()
-    names = context.db_names
-    keys = Stage("external etcd keys", (Placed(CLUSTER, ExternalEtcdKeys(context)),), requirement=True)
+def stages_after_nodes(context: Context) -> Sequence[Stage]:
+    """Return the stages that remove what the loss of the store or a password rotation has left behind."""
+    chosen = RemovedFile(host_paths(context).first_primary_file)
     return (
-        Stage(
-            "external etcd", tuple(Placed(n, ExternalEtcdAccess(context)) for n in names), requirement=True
-        ),
-        # An upgrade creates a cluster from existing data, under new keys
-        *(() if context.split else (keys,)),
-        Stage("etcd certificates", tuple(Placed(n, each) for n in names for each in _client_files(context))),
+        Stage("finish first primary", tuple(Placed(name, chosen) for name in context.db_names)),
+        *_store(context).after_nodes(),
     )
+
+
+def _unused_store_stage(context: Context) -> Stage:
+    """This precedes the nodes: on a host that missed the end of a migration, a voter still has Raft's port."""
+    paths = host_paths(context)
+    names, directories = [BRIDGE, RAFT_VOTER], [paths.bridge_dir]
+    for other in (each for each in STORES if each != context.inventory.consensus):
+        names += STORES[other].own_containers
+        directories += STORE_STAGES[other](context).directories()
+    markers = {name: paths.loaded_config_marker(name) for name in names}
+    unused = RemovedContainers("consensus:unused", markers, tuple(directories))
+    return Stage("unused consensus store", tuple(Placed(name, unused) for name in context.db_names))
 
 
 def _client_files(context: Context) -> Iterator[Resource]:
@@ -95,47 +169,9 @@ def _client_files(context: Context) -> Iterator[Resource]:
         )
 
 
-def _managed_etcd_stages(context: Context) -> Sequence[Stage]:
-    if context.inventory.consensus != "etcd":
-        return ()
-    hosts = context.db_hosts
-    return (
-        Stage("etcd image", (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.db_names)),)),
-        Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
-        Stage(
-            MEMBERS, tuple(Placed(h.name, _container(context, h)) for h in hosts), OneMemberAtATime(context)
-        ),
-        Stage(USER, (Placed(CLUSTER, EtcdUser(context)),)),
-    )
-
-
-def _unused_store_stage(context: Context) -> Stage:
-    """This precedes the nodes: on a host that missed the end of a migration, a voter still has Raft's port."""
-    paths, uses_etcd = host_paths(context), context.inventory.consensus == "etcd"
-    names = (BRIDGE, RAFT_VOTER, *(() if uses_etcd else (ETCD,)))
-    directories = (paths.bridge_dir, *(() if uses_etcd else (paths.etcd_dir, paths.etcd_data_dir)))
-    directories += () if context.inventory.consensus == EXTERNAL_ETCD else (paths.etcd_client_dir,)
-    unused = RemovedContainers(
-        "consensus:unused", {n: paths.loaded_config_marker(n) for n in names}, directories
-    )
-    return Stage("unused consensus store", tuple(Placed(name, unused) for name in context.db_names))
-
-
-def stages_after_nodes(context: Context) -> Sequence[Stage]:
-    """Return the stages that remove what the loss of the store or a password rotation has left behind."""
-    chosen, uses_etcd = (
-        RemovedFile(host_paths(context).first_primary_file),
-        context.inventory.consensus == "etcd",
-    )
-    return (
-        Stage("finish first primary", tuple(Placed(name, chosen) for name in context.db_names)),
-        *([Stage(FORMER_USERS, (Placed(CLUSTER, NoFormerEtcdUsers(context)),))] if uses_etcd else ()),
-    )
-
-
 def _record_file(context: Context) -> File:
     def is_unnecessary(facts: Facts) -> bool:
-        return find_record(context, facts) == ConsensusRecord("raft")
+        return find_record(context, facts) == IMPLIED_RECORD
 
     return File(
         CONSENSUS_STATE.path(context),

@@ -140,7 +140,7 @@ def cluster(monkeypatch, tmp_path):
         "drills.soak.clients.connect_through_proxies": lambda *_: nullcontext(fake),
         "drills.soak.clients.PAUSE": 0.005,
         "drills.soak.checks.UPLOAD_TIMEOUT": 0,
-        "operations.password_rotation.verify_passwords": fake.prove,
+        "operations.password_verification.verify_passwords": fake.prove,
     }.items():
         monkeypatch.setattr(f"kbpg.{name}", value)
     return fake

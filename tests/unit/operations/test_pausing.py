@@ -16,7 +16,7 @@ from tests.fakes.small_cluster import DATABASES, context
 from kbpg.cluster import patroni_change
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.operations import password_rotation, patroni_pause
+from kbpg.operations import patroni_pause, raft_password
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact
@@ -144,15 +144,15 @@ def test_rotation_requires_a_node_to_confirm_that_patroni_is_not_paused() -> Non
     """A node that is down does not block the rotation. A paused node does, and so does no response at all."""
     scenario = Served({"db-2": replica()})
     with served(scenario) as hosts:
-        password_rotation._require_unpaused(site(hosts))
+        raft_password._require_unpaused(site(hosts))
         scenario.nodes["db-3"] = replica(pause=True)
         with pytest.raises(Refused, match="cannot restart nodes while Patroni is paused"):
-            password_rotation._require_unpaused(site(hosts))
+            raft_password._require_unpaused(site(hosts))
         scenario.nodes.clear()
         with pytest.raises(
             NotConverged, match="could not determine whether Patroni is paused: no node responded"
         ):
-            password_rotation._require_unpaused(site(hosts))
+            raft_password._require_unpaused(site(hosts))
 
 
 def test_pause_fails_if_no_patroni_responds() -> None:

@@ -17,7 +17,7 @@ from kbpg.operations.raft import (
 )
 from kbpg.resources.wal_position import NO_DATA, WalPosition
 from kbpg.services.consensus import member_addresses
-from kbpg.services.quorum import Consensus, ConsensusMember, keeps_quorum_without, removal_refusal_reason
+from kbpg.services.quorum import Consensus, ConsensusMember
 
 CONTEXT = context()
 MEMBERS = member_addresses(CONTEXT)
@@ -76,19 +76,19 @@ def test_stale_members_are_listed_with_the_hosts_that_know_them() -> None:
     ],
 )
 def test_which_members_may_be_removed(found: Consensus, address: str, reason: str | None) -> None:
-    why = removal_refusal_reason(found, address)
+    why = found.why_not_remove(address)
     assert why is None if reason is None else reason in str(why)
 
 
 def test_unresponsive_inventory_member_may_be_removed() -> None:
     found = Consensus(MEMBERS, {**consensus(away="db-3").seen, "db-3": "no answer"})
-    assert removal_refusal_reason(found, MEMBERS["db-3"]) is None
+    assert found.why_not_remove(MEMBERS["db-3"]) is None
 
 
 def test_stale_members_count_toward_the_quorum() -> None:
-    assert keeps_quorum_without(member("db-1"), MEMBERS["db-2"])
-    assert not keeps_quorum_without(member("db-1", away="db-3"), MEMBERS["db-2"])
-    assert not keeps_quorum_without(member("db-1", ghosts=(GHOST, "192.0.2.98:7000")), MEMBERS["db-2"])
+    assert member("db-1").keeps_quorum_without(MEMBERS["db-2"])
+    assert not member("db-1", away="db-3").keeps_quorum_without(MEMBERS["db-2"])
+    assert not member("db-1", ghosts=(GHOST, "192.0.2.98:7000")).keeps_quorum_without(MEMBERS["db-2"])
 
 
 def test_no_quorum_if_the_raft_leader_has_none() -> None:

@@ -20,8 +20,9 @@ from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.errors import ConnectionLost, NotConverged, Refused
 from kbpg.hosts.controller import LocalHost
-from kbpg.operations import password_rotation
-from kbpg.operations.password_rotation import RaftPasswordState, next_host_to_restart, verify_passwords
+from kbpg.operations import raft_password
+from kbpg.operations.password_verification import verify_passwords
+from kbpg.operations.raft_password import RaftPasswordState, next_host_to_restart
 from kbpg.services import raft
 from kbpg.services.consensus import member_status_fact
 from kbpg.services.quorum import ConsensusMember
@@ -75,8 +76,8 @@ def test_remaining_node_is_next_if_there_is_no_primary() -> None:
 
 
 def test_primary_is_not_restarted_into_a_minority() -> None:
-    assert password_rotation.why_not_restart_primary(sides(["n1"], ["n2", "n3"])) is None
-    assert password_rotation.why_not_restart_primary(sides([], ["n2"], ["n1", "n3"])) == (
+    assert raft_password.why_not_restart_primary(sides(["n1"], ["n2", "n3"])) is None
+    assert raft_password.why_not_restart_primary(sides([], ["n2"], ["n1", "n3"])) == (
         "only 0 of 3 members have the new password, too few for a majority with the primary"
     )
 
@@ -92,7 +93,7 @@ def test_primary_is_not_restarted_into_a_minority() -> None:
     ],
 )
 def test_restart_must_leave_a_synchronous_standby(counted: list[str], any_of: bool, unsafe: bool) -> None:
-    assert password_rotation.would_lack_synchronous_standby(counted, "n2", any_of=any_of) is unsafe
+    assert raft_password.would_lack_synchronous_standby(counted, "n2", any_of=any_of) is unsafe
 
 
 def test_primary_always_has_a_majority(scenario: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
@@ -231,7 +232,7 @@ def lost(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Site:
 
 
 def test_member_on_a_lost_host_is_unresponsive(lost: Site) -> None:
-    seen = password_rotation.read_raft_password_state(lost)
+    seen = raft_password.read_raft_password_state(lost)
     assert (set(seen.new), seen.silent) == ({"db-1", "db-3"}, {"db-2": "the SSH connection was lost"})
 
 

@@ -101,7 +101,7 @@ def test_nodes_without_the_guard_are_stopped_unless_they_follow_a_primary(comman
         return {NODE: node, DB_CONTAINERS.key: {"patroni": {"Config": {"Cmd": [command]}}}}
 
     site = looking(hosts(), context(), answers)
-    assert first_primary._nodes_to_stop(site, [*DATABASES], every=False) == stopped
+    assert first_primary._nodes_to_stop(site, [*DATABASES], ()) == stopped
 
 
 @pytest.mark.parametrize(

@@ -16,10 +16,9 @@ from kbpg.resources.preflight import data_directory_fact, patroni_node_fact
 from kbpg.secret import Secret
 from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_store
 from kbpg.services.data_directory import DataState
-from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView, combine_results
+from kbpg.services.external_etcd import ExternalConsensus, ExternalEtcdFact, ExternalEtcdView, combine_results
 from kbpg.services.files import FileState
 from kbpg.services.patroni import NodeStatus
-from kbpg.services.quorum import Consensus, keeps_quorum_without
 from kbpg.services.running_config import _parse_secrets_file
 from kbpg.steps.node import patroni_container_spec, render_patroni_config, render_patroni_secrets
 
@@ -106,9 +105,9 @@ def test_certificates_are_read_in_any_encoding_and_must_match_a_private_key(tmp_
 )
 def test_one_usable_endpoint_is_enough_unless_another_is_in_a_different_etcd(second, usable, healthy):
     view = combine_results({"e1:2379": ("1", VIEW), "e2:2379": second})
-    seen = Consensus({"db-1": "192.0.2.1:8008"}, {"db-1": view}, "etcd", external=True)
+    seen = ExternalConsensus({"db-1": "192.0.2.1:8008"}, {"db-1": view}, "external-etcd")
     assert (bool(seen.hosts_with_quorum_and_leader), seen.is_healthy) == (usable, healthy)
-    assert keeps_quorum_without(view, "192.0.2.2:8008") is usable
+    assert view.keeps_quorum_without("192.0.2.2:8008") is usable
     assert not seen.members_not_in_inventory  # kbpg would remove such hosts
 
 

@@ -18,7 +18,7 @@ from kbpg.drills.workload import TABLE
 from kbpg.errors import KbpgError, NotConverged
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import poll
-from kbpg.operations import password_rotation
+from kbpg.operations import password_verification
 
 UPLOAD_TIMEOUT = 120.0
 """Seconds for the nodes to upload the WAL that they kept during an outage."""
@@ -64,7 +64,7 @@ def check_passwords(soak: Soak, restored_to: float) -> None:
         name for kind, name in ROTATABLE_PASSWORDS.items() if kind == "app" or current[name] != revoked[name]
     ]
     try:
-        password_rotation.verify_passwords(
+        password_verification.verify_passwords(
             replace(soak.ground, context=replace(context, former=former)).site, names
         )
     except NotConverged as error:

@@ -27,6 +27,6 @@ def lose_store(soak: Soak, random: Random) -> str:
 
 
 def skip_reason(inventory: Inventory, lab: bool) -> str:
-    if not inventory.consensus_ports:
+    if "store-loss" not in inventory.store_profile.drills:
         return "kbpg does not manage the consensus store"
     return "" if lab else "an interruption would leave the cluster without a primary"

@@ -1,0 +1,40 @@
+"""What follows from the key `consensus` alone. For the interface to a running store, see `services/consensus.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
+
+ETCD_ELECTION_SECONDS = 3.5
+"""Up to two election timeouts to notice and elect, one that etcd adds to every lease, and its expiry interval."""
+ETCD_CLIENT = ("python-etcd==0.4.5", "dnspython==2.9.2")
+
+
+@dataclass(frozen=True)
+class StoreProfile:
+    title: str
+    ports: Mapping[str, str]
+    """The keys under `ports` on which it listens on the db hosts, with their purpose."""
+    client_packages: tuple[str, ...] = ()
+    """What Patroni's image needs in addition."""
+    lock_extension: float = 0.0
+    """Seconds by which the leader lock may outlast `ttl`, if the store's own leader is lost with the primary."""
+    alerts: tuple[str, ...] = ()
+    drills: tuple[str, ...] = ()
+    """The alerts, and the drills and soak events, that apply to this store but not to every one."""
+
+
+STORE_PROFILES: Mapping[str, StoreProfile] = {
+    "raft": StoreProfile("Raft", {"raft": "Raft"}, drills=("raft-member-loss", "store-loss")),
+    "etcd": StoreProfile(
+        "etcd",
+        {"etcd": "etcd", "etcd_peer": "etcd's peers"},
+        ETCD_CLIENT,
+        ETCD_ELECTION_SECONDS,
+        alerts=("EtcdUnreachable",),
+        drills=("store-loss",),
+    ),
+    EXTERNAL_ETCD: StoreProfile("etcd", {}, ETCD_CLIENT, alerts=("EtcdUnreachable",)),
+}

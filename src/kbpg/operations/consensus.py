@@ -1,0 +1,95 @@
+"""What a rebuild, a migration, a password rotation, an upgrade and a removal do in each consensus store."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from kbpg.cluster.consensus_members import request_member_removal, take_leadership_from
+from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.engine.model import Site
+from kbpg.errors import Refused
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
+from kbpg.operations import external_etcd, store_rebuild
+from kbpg.operations.consensus_bridge import Bridge
+from kbpg.operations.raft import Rebuild
+from kbpg.operations.raft_password import WritePatroniFiles, rotate_raft_password
+from kbpg.operations.store_rebuild import RebuildPlan
+from kbpg.services.files import directory_timestamp
+from kbpg.services.layout import host_paths
+from kbpg.services.raft import move_raft_directory_aside
+
+
+@dataclass(frozen=True)
+class StoreOperations:
+    """The defaults suit a store whose members run next to Patroni. All methods raise `KbpgError`."""
+
+    site: Site
+
+    def plan_rebuild(self, without: tuple[str, ...]) -> RebuildPlan | Rebuild:
+        """Return how to rebuild the store: by starting it empty, or by restarting the nodes one after another."""
+        if store_rebuild.has_lost_only_keys(self.site):
+            return store_rebuild.plan_rebuild(self.site, without, reset=False)
+        return self._plan_new_quorum(without)
+
+    def _plan_new_quorum(self, without: tuple[str, ...]) -> RebuildPlan | Rebuild:
+        return store_rebuild.plan_rebuild(self.site, without, reset=True)
+
+    def change_password(self, write: WritePatroniFiles, pause_options: PauseOptions) -> list[str]:
+        """Do what a reload of Patroni does not, and return lines that describe the impact."""
+        return []
+
+    def keep_quorum_without(self, host: str, address: str) -> None:
+        """Prepare for stopping Patroni on a host that is being removed, but whose vote is needed for that."""
+
+    def start_empty_member(self, bridge: Bridge) -> None:
+        """Make the site's host serve the store that a migration moves to."""
+
+    def keep_member_running(self, bridge: Bridge) -> None:
+        """Make the site's host go on serving the store that its Patroni has just left."""
+
+    def require_namespace_access(self, namespace: str) -> None:
+        """Raise `Refused` unless the db hosts can write the cluster's keys in this namespace."""
+
+    def delete_remote_keys(self, system_identifiers: Collection[str]) -> bool:
+        """Delete the stopped cluster's keys if they are not on the db hosts. Return whether any were deleted."""
+        return False
+
+
+class RaftOperations(StoreOperations):
+    """A member is part of Patroni's process: it stops with it, and reads the password only at startup."""
+
+    def _plan_new_quorum(self, without: tuple[str, ...]) -> Rebuild:
+        return Rebuild(self.site, without)
+
+    def change_password(self, write: WritePatroniFiles, pause_options: PauseOptions) -> list[str]:
+        return rotate_raft_password(self.site, write, pause_options)
+
+    def keep_quorum_without(self, host: str, address: str) -> None:
+        take_leadership_from(self.site, host)
+        request_member_removal(self.site, address)
+
+    def start_empty_member(self, bridge: Bridge) -> None:
+        move_raft_directory_aside(self.site.host, host_paths(bridge.old).raft_dir, directory_timestamp())
+        bridge.start_raft_voter(self.site)
+
+    def keep_member_running(self, bridge: Bridge) -> None:
+        bridge.start_raft_voter(self.site)
+
+
+class ExternalEtcdOperations(StoreOperations):
+    def _plan_new_quorum(self, without: tuple[str, ...]) -> RebuildPlan:
+        raise Refused("kbpg does not manage an external etcd", hint="repair it with etcd's own tools")
+
+    def require_namespace_access(self, namespace: str) -> None:
+        external_etcd.require_namespace_access(self.site, namespace)
+
+    def delete_remote_keys(self, system_identifiers: Collection[str]) -> bool:
+        return external_etcd.delete_cluster_keys(self.site, system_identifiers)
+
+
+STORE_OPERATIONS = {"raft": RaftOperations, "etcd": StoreOperations, EXTERNAL_ETCD: ExternalEtcdOperations}
+
+
+def store_operations(site: Site) -> StoreOperations:
+    return STORE_OPERATIONS[site.context.inventory.consensus](site)

@@ -1,0 +1,79 @@
+"""The containers that run `templates/consensus/bridge.py` on a db host during a migration of the consensus store."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+
+from kbpg.engine.context import Context
+from kbpg.engine.model import ABSENT, Change, Site
+from kbpg.resources.container import (
+    ALL_CAPABILITIES,
+    PROXY_PIDS_LIMIT,
+    Container,
+    ContainerConfiguration,
+    ContainerSpec,
+)
+from kbpg.services import external_etcd
+from kbpg.services.consensus import consensus_store
+from kbpg.services.docker import BRIDGE_CONTAINERS
+from kbpg.services.files import make_directory
+from kbpg.services.layout import BRIDGE, OWNER, RAFT_VOTER, host_paths
+from kbpg.services.templates import templates_directory
+from kbpg.steps.images import patroni_image
+
+SCRIPT = "/etc/bridge/bridge.py"
+COMMAND_TIMEOUT = 60.0
+
+
+@dataclass(frozen=True)
+class Bridge:
+    """`old` and `new` are the contexts with the two stores."""
+
+    old: Context
+    new: Context
+
+    def write_files(self, site: Site) -> None:
+        stores = {each.inventory.consensus: consensus_store(each) for each in (self.old, self.new)}
+        settings: dict[str, object] = {
+            "name": site.place,
+            "prefix": external_etcd.key_prefix(self.old.inventory),
+            "stores": list(stores),
+            **{name: store.bridge_settings(site.place) for name, store in stores.items()},
+        }
+        directory = host_paths(self.old).bridge_dir
+        make_directory(site.host, directory, OWNER, 0o700)
+        files = {
+            "bridge.py": (templates_directory() / "consensus/bridge.py").read_bytes(),
+            "bridge.json": json.dumps(settings).encode(),
+        }
+        for name, content in files.items():
+            site.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
+
+    def start(self, site: Site) -> None:
+        tls = f"{host_paths(self.old).patroni_dir}/tls:/etc/patroni/tls:ro"
+        mounts = (*consensus_store(self.old).bridge_mounts, *consensus_store(self.new).bridge_mounts)
+        self._start_container(site, BRIDGE, "run", tls, *mounts)
+
+    def start_raft_voter(self, site: Site) -> None:
+        self._start_container(site, RAFT_VOTER, "vote", f"{host_paths(self.old).raft_dir}:/var/lib/raft:rw")
+
+    def execute(self, site: Site, command: str) -> None:
+        site.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, command], timeout=COMMAND_TIMEOUT)
+
+    def _start_container(self, site: Site, name: str, command: str, *mounts: str) -> None:
+        paths, image = host_paths(self.old), patroni_image(self.new)
+        spec = ContainerSpec(
+            name=name,
+            image=image.name,
+            inputs=image.inputs,
+            command=("python3", SCRIPT, command),
+            mounts=(f"{paths.bridge_dir}:/etc/bridge:ro", *mounts),
+            stop_timeout=5,
+            user=OWNER,
+            read_only=True,
+            cap_drop=ALL_CAPABILITIES,
+            pids_limit=PROXY_PIDS_LIMIT,
+        )
+        config = ContainerConfiguration(name, paths.loaded_config_marker(name), "")
+        Container(spec, BRIDGE_CONTAINERS, config).fix(site, Change(ABSENT, {}))

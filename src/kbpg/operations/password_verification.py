@@ -1,0 +1,252 @@
+"""Verify that each new password is accepted, and the old one rejected.
+
+Each endpoint is tried with the new password until it is accepted, and then with the old one until it is rejected.
+Retries are needed: a reload waits for Patroni's next HA cycle, and a replica replays ALTER ROLE with a delay.
+"""
+
+from __future__ import annotations
+
+import http.client
+import time
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from kbpg.cluster.patroni_change import UNAUTHORIZED
+from kbpg.credentials.model import PASSWORDS, Credentials, role_password_name
+from kbpg.credentials.rotation import arguments_for_variables
+from kbpg.engine.context import Context
+from kbpg.engine.facts import NotKnown, merge_facts
+from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.errors import HostError, NotConverged
+from kbpg.hosts import rest
+from kbpg.hosts.host import Reader
+from kbpg.hosts.sql import Login
+from kbpg.inventory.types import READ_SUFFIX
+from kbpg.resources.patroni import RELOAD_MARGIN
+from kbpg.secret import Secret
+from kbpg.services import pgbouncer
+from kbpg.services.consensus import consensus_store
+from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.patroni import (
+    REST_USER,
+)
+from kbpg.services.sql_facts import RowsFact
+from kbpg.services.tls_change import is_plaintext_allowed
+
+WORKERS = 16
+"""Number of endpoints that are tested concurrently."""
+_QUERY = "select 1"
+_CONSOLE = "show version"
+_DATABASES = "select datname from pg_catalog.pg_database where datallowconn"
+
+PasswordTest = Callable[[Secret], bool]
+"""Returns whether a password is accepted. Raises `LoginInconclusive` if it is neither accepted nor rejected."""
+
+
+class LoginInconclusive(Exception):
+    """A login attempt did not show whether the password is correct."""
+
+
+@dataclass(frozen=True)
+class LoginEndpoint:
+    """A place to log in: the credentials file key of its password, a description, and how to test it."""
+
+    name: str
+    where: str
+    lets_in: PasswordTest
+
+
+def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
+    """Test every endpoint of the passwords `names`, and return one line per password.
+
+    Raises `NotConverged` with each endpoint that, at the timeout, rejects the new password or accepts the old one.
+    """
+    context = site.context
+    new, old = context.credentials.values(), (context.former or context.credentials).values()
+    deadline = 2 * context.inventory.timers.loop_wait + RELOAD_MARGIN
+    doors = [door for name in names for door in _endpoints_for_password(site, name)]
+    with ThreadPoolExecutor(WORKERS) as pool:
+        tried = pool.map(lambda door: _check_endpoint(door, new[door.name], old[door.name], deadline), doors)
+        wrong = [f"{door.where}: {why}" for door, why in zip(doors, tried, strict=True) if why]
+    if wrong:
+        raise NotConverged("could not verify the new passwords", detail=wrong)
+    counts = {name: sum(door.name == name for door in doors) for name in names}
+    return [
+        f"{word}: the new password is accepted, the old one rejected ({counts[name]} endpoints)"
+        if counts[name]
+        else f"{word}: the password has changed, but no service uses it"
+        for name, word in zip(names, arguments_for_variables(names), strict=True)
+    ]
+
+
+def _check_endpoint(door: LoginEndpoint, new: Secret, old: Secret, deadline: float) -> str:
+    """Return what is still wrong with an endpoint after `deadline` seconds, or ""."""
+    ends = time.monotonic() + deadline
+    return _await_login_result(door, new, ends, wanted=True) or (
+        _await_login_result(door, old, ends, wanted=False) if old != new else ""
+    )
+
+
+def _await_login_result(door: LoginEndpoint, password: Secret, ends: float, *, wanted: bool) -> str:
+    which = "the new password" if wanted else "the old password"
+    while True:
+        try:
+            if door.lets_in(password) is wanted:
+                return ""
+            why = f"{which} is {'rejected' if wanted else 'still accepted'}"
+        except LoginInconclusive as reason:
+            why = f"could not test {which}: {reason}"
+        if time.monotonic() >= ends:
+            return why
+        time.sleep(POLL_INTERVAL)
+
+
+# --- Login endpoints ---
+
+
+def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
+    context = site.context
+    ports, own = context.inventory.ports, context.credentials
+    on_servers = {
+        "POSTGRES_SUPERPASS": (own.superuser, False),
+        "POSTGRES_REPLICATION_PASS": (REPLICATION_USER, True),
+        "POSTGRES_REWIND_PASS": (REWIND_USER, False),
+    }
+    if name in on_servers:
+        user, replication = on_servers[name]
+        for host in context.db_names:
+            login = _login_without_password(user, "postgres", ports.postgresql)
+            yield _sql_endpoint(
+                site, name, host, login, "" if replication else _QUERY, replication=replication
+            )
+    elif name == "PATRONI_REST_PASS":
+        for host in context.db_names:
+            yield LoginEndpoint(
+                name,
+                f"{host}: Patroni's REST API",
+                partial(_rest_api_accepts_password, context, site.hosts[host]),
+            )
+    elif name == "RAFT_PASS":
+        for host in consensus_store(context).member_hosts:
+            yield LoginEndpoint(
+                name,
+                f"{host}: {consensus_store(context).title}",
+                partial(_store_accepts_password, context, site.hosts[host]),
+            )
+    elif name == "PGBOUNCER_AUTH_PASS":
+        for proxy in context.proxy_names:
+            yield _sql_endpoint(
+                site,
+                name,
+                proxy,
+                _login_without_password(POOLER_USER, "pgbouncer", ports.pgbouncer),
+                _CONSOLE,
+            )
+            yield _sql_endpoint(
+                site, name, proxy, _login_without_password(POOLER_USER, "postgres", ports.pgbouncer), _QUERY
+            )
+    elif user := _role_for_password_key(own, name):
+        yield from _application_role_endpoints(site, name, user)
+
+
+def _role_for_password_key(own: Credentials, name: str) -> str:
+    """Return the application role or inventory role that has this password key, or ""."""
+    users = {role_password_name(role): role for role in own.roles}
+    return users.get(name, own.app_user if PASSWORDS.get(name) == "app_password" else "")
+
+
+def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[LoginEndpoint]:
+    """Yield the endpoints of a role: bypassing PgBouncer, and through each of the role's pools.
+
+    A pool outlives its database; such pools are skipped.
+    """
+    context = site.context
+    inventory = context.inventory
+    pools = RowsFact(pgbouncer.console_login(context), "pools", "show pools", pooled=True, live=True)
+    there = RowsFact(context.superuser_login(), "open databases", _DATABASES, live=True)
+    facts = site.refresh_facts(
+        merge_facts(dict.fromkeys(context.proxy_names, (pools,)), dict.fromkeys(context.db_names, (there,)))
+    )
+    existing = {row[0] for host in context.db_names for row in facts.get_or_none(there, host) or ()}
+    for proxy in context.proxy_names:
+        # PgBouncer's manual, SHOW POOLS: database and user are the first two columns
+        rows = facts.get_or_none(pools, proxy) or ()
+        used = [row[0] for row in rows if row[1] == user and row[0].removesuffix(READ_SUFFIX) in existing]
+        databases = dict.fromkeys([inventory.cluster.database, *used])
+        yield _sql_endpoint(
+            site,
+            name,
+            proxy,
+            _login_without_password(user, inventory.cluster.database, inventory.ports.primary),
+            _QUERY,
+        )
+        for database in databases:
+            yield _sql_endpoint(
+                site, name, proxy, _login_without_password(user, database, inventory.ports.pgbouncer), _QUERY
+            )
+
+
+def _login_without_password(user: str, database: str, port: int) -> Login:
+    """Return a login with an empty password to be filled in later, and no fallback password."""
+    return Login(user, Secret(""), database, port)
+
+
+def _sql_endpoint(
+    site: Site, name: str, host: str, login: Login, query: str, *, replication: bool = False
+) -> LoginEndpoint:
+    pooled = login.port == site.context.inventory.ports.pgbouncer
+    where = f"{host}: {login.user} in {login.database}, port {login.port}"
+
+    def accepts_password(password: Secret) -> bool:
+        import psycopg
+
+        from kbpg.hosts import sql
+
+        try:
+            return sql.accepts_password(
+                site.hosts[host],
+                replace(login, password=password),
+                query,
+                pooled=pooled,
+                replication=replication,
+                seconds=sql.CONNECT_TIMEOUT,
+            )
+        except HostError as error:
+            raise LoginInconclusive(error.reason) from error
+        except (OSError, psycopg.Error) as error:
+            raise LoginInconclusive(sql.short_error_message(error)) from error
+
+    return LoginEndpoint(name, where, accepts_password)
+
+
+def _store_accepts_password(context: Context, host: Reader, password: Secret) -> bool:
+    try:
+        return consensus_store(context).accepts_password(host, password)
+    except (NotKnown, HostError) as silence:
+        raise LoginInconclusive(silence.reason) from silence
+
+
+def _rest_api_accepts_password(context: Context, host: Reader, password: Secret) -> bool:
+    """Send Patroni a PATCH that changes nothing, with only this password."""
+    body: dict[str, Any] = {"kbpg_wakes_patroni": None}
+    port, login = context.inventory.ports.patroni, (REST_USER, password)
+    try:
+        answer = rest.request(
+            host,
+            "PATCH",
+            port,
+            "/config",
+            body,
+            login=login,
+            in_clear=partial(is_plaintext_allowed, context, host),
+        )
+    except HostError as error:
+        raise LoginInconclusive(error.reason) from error
+    except (OSError, http.client.HTTPException) as error:
+        raise LoginInconclusive(str(error) or type(error).__name__) from error
+    if answer.status != UNAUTHORIZED and answer.status >= 300:
+        raise LoginInconclusive(f"Patroni responded with HTTP {answer.status}")
+    return answer.status != UNAUTHORIZED

@@ -1,0 +1,423 @@
+"""Change the password of a running Raft cluster.
+
+The Raft password is changed one member at a time, in an order in which the old and the new side never both have a
+majority. Patroni reads it only at startup, and members with different passwords cannot communicate. With replicas A
+and C and primary B:
+
+1. A restarts with the new password. It is alone in Raft and streams from B; B and C are the majority.
+2. B restarts with it while clients are paused. Now A and B are the majority, and C is alone and keeps following the
+   primary that it last knew. Patroni decides whether A takes over or B reacquires the leader lock.
+3. C restarts with it.
+
+No node is promoted without a majority, and the majorities before and after step 2 share B, whose Raft journal
+survives the restart. So there are never two primaries, whichever node fails at any point. B must not release the lock
+as it stops: C would take it and then lose it along with the majority. Nor may B's Patroni notice that PostgreSQL has
+stopped. So a single script on B freezes Patroni, stops PostgreSQL cleanly and restarts the container. The script
+continues if kbpg is killed; if it is killed too, the watchdog kills the frozen Patroni. From step 1 to step 3 one
+member is missing, so a failed primary is not replaced until it comes back.
+
+If Patroni has a single named synchronous standby (before 4.0), that is C in step 2. It cannot take over, and B takes
+a few seconds longer.
+
+Progress is read from the members themselves, so the same call finishes an interrupted rotation.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from threading import Event
+
+from kbpg.cluster import consensus_members
+from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, pause_clients, pause_time_limit
+from kbpg.cluster.replicas import SYNCHRONOUS_STATES
+from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind
+from kbpg.cluster.switchover import (
+    ProxyWriteProbe,
+    await_first_promoted,
+    checkpoint,
+    wake_patroni_while_paused,
+)
+from kbpg.credentials.rotation import RESUME_COMMAND
+from kbpg.engine.facts import NotKnown
+from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.local import poll
+from kbpg.operations.patroni_pause import FREEZE, find_pause_mismatches
+from kbpg.resources.container import read_log_tail
+from kbpg.services.consensus import member_addresses
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
+from kbpg.services.patroni import (
+    NodeFact,
+    StreamingReplica,
+    primary_from_facts,
+    streaming_replicas,
+)
+from kbpg.services.quorum import ConsensusMember
+from kbpg.services.raft import RaftPasswordMismatch, fetch_raft_status
+
+# --- Order of the Raft password change ---
+# Members with different passwords cannot communicate, so each side sees the other as down. At most one side has a
+# majority, and no node is promoted without one.
+
+
+@dataclass(frozen=True)
+class RaftPasswordState:
+    """The status of the members with the `new` and the `old` password, and the errors of the others, by host."""
+
+    new: Mapping[str, ConsensusMember]
+    old: Mapping[str, ConsensusMember]
+    silent: Mapping[str, str]
+
+    @property
+    def member_count(self) -> int:
+        return len(self.new) + len(self.old) + len(self.silent)
+
+    @property
+    def quorum_size(self) -> int:
+        return self.member_count // 2 + 1
+
+    @property
+    def has_side_with_majority(self) -> bool:
+        """Return whether one side has enough members for a quorum, so that there is or soon will be a primary."""
+        return max(len(self.new), len(self.old)) >= self.quorum_size
+
+    def member_status(self, host: str) -> ConsensusMember | None:
+        return self.new.get(host) or self.old.get(host)
+
+
+def read_raft_password_state(site: Site) -> RaftPasswordState:
+    """Query every member with the new password, and then with the old one."""
+    context = site.context
+    port, own = context.inventory.ports.raft, context.credentials.raft_password
+    before = (context.former or context.credentials).raft_password
+    new, old, silent = dict[str, ConsensusMember](), dict[str, ConsensusMember](), dict[str, str]()
+
+    def query_with_either_password(name: str) -> None:
+        try:
+            new[name] = fetch_raft_status(site.hosts[name], port, own)
+        except RaftPasswordMismatch:
+            old[name] = fetch_raft_status(site.hosts[name], port, before)
+
+    def query_or_record_error(name: str) -> None:
+        try:
+            query_with_either_password(name)
+        except (NotKnown, HostError) as silence:
+            silent[name] = silence.reason
+
+    with ThreadPoolExecutor(len(context.db_names)) as pool:
+        list(pool.map(query_or_record_error, context.db_names))
+    names = context.db_names
+    return RaftPasswordState(
+        {name: new[name] for name in names if name in new},
+        {name: old[name] for name in names if name in old},
+        silent,
+    )
+
+
+def next_host_to_restart(seen: RaftPasswordState, leader: str, addresses: Mapping[str, str]) -> str:
+    """Return the next host to restart with the new password. `leader` is the current primary, or "".
+
+    Replicas go first, as long as the old side keeps its majority; then the primary, which moves the majority to the
+    new side; then the rest. `addresses` are the Raft addresses, by host. A starting member connects at once to those
+    whose address sorts before its own, while the others connect to it up to a second later (`_shouldConnect` and
+    connectionRetryTime of pysyncobj; ADR 0022). So the members that the primary will connect to go first.
+    """
+    if leader in seen.old and len(seen.old) - 1 < seen.quorum_size:
+        return leader
+    return min(
+        (n for n in seen.old if n != leader), key=lambda name: _restart_order_key(name, leader, addresses)
+    )
+
+
+def _restart_order_key(name: str, leader: str, addresses: Mapping[str, str]) -> tuple[bool, str]:
+    return addresses[name] > addresses.get(leader, ""), addresses[name]
+
+
+def why_not_restart_replica(
+    seen: RaftPasswordState, host: str, leader: str, addresses: Mapping[str, str]
+) -> str | None:
+    """Return why Raft cannot do without the replica `host`, or None."""
+    status = seen.member_status(leader)
+    if status is None or not status.has_quorum:
+        return f"{leader} has no Raft quorum"
+    if not status.keeps_quorum_without(addresses[host]):
+        return f"Raft would lose its quorum without {host}, according to {leader}"
+    return None
+
+
+def why_not_restart_primary(seen: RaftPasswordState) -> str | None:
+    """Return why the primary cannot move to the new side, or None. It needs a majority there."""
+    if len(seen.new) + 1 >= seen.quorum_size:
+        return None
+    return (
+        f"only {len(seen.new)} of {seen.member_count} members have the new password, "
+        "too few for a majority with the primary"
+    )
+
+
+def would_lack_synchronous_standby(counted: Sequence[str], host: str, *, any_of: bool) -> bool:
+    """Return whether commits would have no synchronous standby once `host` restarts, or already have none.
+
+    `counted` are the synchronous standbys. With `any_of` (quorum commit), any but the last may be restarted. With
+    named standbys (Patroni before 4.0), commits wait until Patroni names another.
+    """
+    return not (set(counted) - {host} if any_of else counted)
+
+
+# --- Raft password rotation ---
+
+
+RESPONSE_TIMEOUT = 30.0
+"""Seconds for members that may still be starting to respond."""
+READY_TIMEOUT = 60.0
+"""Seconds to wait, before the next restart, for a primary and for streaming, synchronous replicas."""
+PRIMARY_STOP_TIMEOUT = 10
+"""Seconds for the primary's PostgreSQL to stop. It is then killed, which loses no commit but needs crash recovery."""
+
+# No grace period: PostgreSQL is down by then, and a frozen Patroni does not handle signals. `restart` is a single
+# request that Docker completes even if the caller dies. If the script dies before that, the watchdog kills the frozen
+# Patroni (docs/adr/0016-watchdog.md).
+_RESTART_PRIMARY_SCRIPT = r"""
+trap '' HUP PIPE TERM
+exec >/dev/null
+docker exec "$1" sh -c "$2" || echo "PostgreSQL did not stop cleanly" >&2
+docker restart -t 0 "$1"
+"""
+_FREEZE_AND_STOP_SCRIPT = f'{FREEZE} && pg_ctl stop -D "$PGDATA" -m fast -s -t {PRIMARY_STOP_TIMEOUT}'
+
+WritePatroniFiles = Callable[[str], None]
+"""Writes Patroni's files on a host with the new password, without reloading them."""
+
+
+def raft_rotation_blockers(site: Site) -> list[str]:
+    """Return why the rotation cannot start: all members must be connected, and all replicas streaming."""
+    seen = consensus_members.read_consensus(site)
+    lines = seen.connectivity_problems
+    if not seen.is_healthy and not lines:
+        lines.append(
+            f"the {seen.title} members do not match the inventory, or have no quorum (kbpg consensus status)"
+        )
+    return lines or _describe_non_streaming_replicas(site)
+
+
+def _describe_non_streaming_replicas(site: Site) -> list[str]:
+    try:
+        leader, streaming = _read_primary_and_replicas(site)
+    except NotKnown as reason:
+        return [reason.reason]
+    return [f"{n} is not streaming" for n in site.context.db_names if n != leader and n not in streaming]
+
+
+def rotate_raft_password(site: Site, write: WritePatroniFiles, pause_options: PauseOptions) -> list[str]:
+    """Move all members to the new password, and return lines that describe the impact.
+
+    Raises `NotConverged` if the next member cannot be restarted, or `HostError`; --resume continues from there.
+    """
+    began, lines = time.monotonic(), list[str]()
+    while (seen := _await_member_responses(site)).old:
+        if not lines:
+            site.say(
+                "automatic failover is unavailable for a minute or two, until every Raft member has the new password"
+            )
+        _require_unpaused(site)
+        leader = _await_primary_if_quorum(site, seen)
+        host = next_host_to_restart(seen, leader, member_addresses(site.context))
+        if host == leader:
+            lines.append(_restart_primary_with_new_password(site, seen, leader, write, pause_options))
+        else:
+            _restart_replica_with_new_password(site, seen, host, leader, write)
+            lines.append(f"{host} was restarted")
+    if seen.silent:
+        raise NotConverged(
+            f"Raft on {' and '.join(seen.silent)} is not responding",
+            detail=list(seen.silent.values()),
+            hint="kbpg diagnose",
+        )
+    _await_condition(
+        site, "all Raft members to reconnect", REJOIN_TIMEOUT, lambda: not raft_rotation_blockers(site)
+    )
+    if lines:
+        lines.append(f"automatic failover was off for {time.monotonic() - began:.0f} s")
+    return lines
+
+
+def _require_unpaused(site: Site) -> None:
+    """Raise `Refused` if Patroni is paused: after a restart it would leave PostgreSQL stopped (patroni/ha.py).
+
+    The pause is cluster-wide, so one node's response is enough; a node that is down may be the next to be repaired.
+    Raises `NotConverged` if no node responds.
+    """
+    names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
+    odd, silent = find_pause_mismatches(site, node, paused=False)
+    if odd:
+        raise Refused(
+            "cannot restart nodes while Patroni is paused", hint=f"kbpg resume, then {RESUME_COMMAND}"
+        )
+    if len(silent) == len(names):
+        raise NotConverged(
+            "could not determine whether Patroni is paused: no node responded",
+            detail=tuple(silent.values()),
+            hint="kbpg diagnose",
+        )
+
+
+def _await_member_responses(site: Site) -> RaftPasswordState:
+    """Return the members' state once all of them respond, or at the timeout."""
+    for _ in poll(RESPONSE_TIMEOUT, POLL_INTERVAL):
+        seen = read_raft_password_state(site)
+        if not seen.silent:
+            break
+    return seen
+
+
+def _await_primary_if_quorum(site: Site, seen: RaftPasswordState) -> str:
+    """Return the primary, or "" if neither side has a majority, in which case the next restart restores one."""
+    found = [""]
+
+    def has_primary() -> bool:
+        with suppress(NotKnown):
+            found[0] = _read_primary_and_replicas(site)[0]
+        return bool(found[0])
+
+    if seen.has_side_with_majority:
+        _await_condition(site, "a primary", READY_TIMEOUT, has_primary)
+    return found[0]
+
+
+def _restart_replica_with_new_password(
+    site: Site, seen: RaftPasswordState, host: str, leader: str, write: WritePatroniFiles
+) -> None:
+    """Restart the Patroni of a replica with the new password, and wait until it streams again."""
+    if leader:
+        if why := why_not_restart_replica(seen, host, leader, member_addresses(site.context)):
+            raise NotConverged(f"cannot restart {host}: {why}", hint="kbpg consensus status")
+        _await_safe_to_restart(site, seen, host)
+        if host not in _read_primary_and_replicas(site)[1]:
+            await_rewind(site, host)
+    write(host)
+    site.say(f"restarting {host} with the new password")
+    site.hosts[host].run(
+        ["docker", "restart", "-t", str(PATRONI_STOP_TIMEOUT), PATRONI], timeout=PATRONI_STOP_TIMEOUT + 60.0
+    )
+    _await_condition(
+        site,
+        f"{host} to use the new password",
+        READY_TIMEOUT,
+        lambda: host in read_raft_password_state(site).new,
+        host,
+    )
+    if leader:
+        _await_condition(
+            site,
+            f"{host} to start streaming",
+            REJOIN_TIMEOUT,
+            lambda: host in _read_primary_and_replicas(site)[1],
+            host,
+        )
+
+
+def _await_safe_to_restart(site: Site, seen: RaftPasswordState, host: str) -> None:
+    """Wait until commits do not depend on `host` alone, and every replica that can stream does.
+
+    A replica on the old side follows the primary that it last knew, which may have been demoted.
+    """
+    crossed = len(seen.new) >= seen.quorum_size
+    needed = set(seen.new if crossed else site.context.db_names) - {host}
+
+    def is_safe_to_restart() -> bool:
+        leader, streaming = _read_primary_and_replicas(site)
+        if needed - {leader, *streaming}:
+            return False
+        kinds = {
+            name: each.sync_state for name, each in streaming.items() if each.sync_state in SYNCHRONOUS_STATES
+        }
+        off = site.context.inventory.cluster.synchronous == "off"
+        return off or not would_lack_synchronous_standby([*kinds], host, any_of="quorum" in kinds.values())
+
+    _await_condition(
+        site,
+        f"the replicas other than {host} to stream and confirm commits",
+        READY_TIMEOUT,
+        is_safe_to_restart,
+    )
+
+
+def _restart_primary_with_new_password(
+    site: Site, seen: RaftPasswordState, leader: str, write: WritePatroniFiles, pause_options: PauseOptions
+) -> str:
+    """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
+    if why := why_not_restart_primary(seen):
+        raise NotConverged(f"cannot restart the primary {leader}: {why}", hint="kbpg consensus status")
+    _await_condition(
+        site,
+        f"{' and '.join(seen.new)} to start streaming",
+        READY_TIMEOUT,
+        lambda: not set(seen.new) - set(_read_primary_and_replicas(site)[1]),
+    )
+    checkpoint(site, leader)
+    with pause_clients(site, leader, "Raft password rotation", pause_options, stays=True) as clients:
+        write(leader)
+        site.say(f"restarting the primary {leader} with the new password; clients are paused")
+        argv = [
+            "setsid",
+            "--wait",
+            "sh",
+            "-c",
+            _RESTART_PRIMARY_SCRIPT,
+            "kbpg-raft",
+            PATRONI,
+            _FREEZE_AND_STOP_SCRIPT,
+        ]
+        site.hosts[leader].run(argv, timeout=PRIMARY_STOP_TIMEOUT + 60.0)
+        leads, text = _await_primary_and_resume_clients(site, clients, [leader, *seen.new])
+    for name, problem in clients.problems.items():
+        site.say(f"{name}: {problem}")
+    if not leads:
+        _await_condition(
+            site, "a primary", REJOIN_TIMEOUT, lambda: bool(_read_primary_and_replicas(site)[0]), leader
+        )
+    return text
+
+
+def _await_primary_and_resume_clients(site: Site, clients: PoolerPause, names: list[str]) -> tuple[str, str]:
+    """Wait for one of `names` to become the primary and resume clients. Return it, or "", and a summary."""
+    ends = clients.since + pause_time_limit(site.context)
+    wake_patroni_while_paused(site, names, clients, ends)
+    leads = await_first_promoted(site, names, ends, Event()) or ""
+    late = (
+        ProxyWriteProbe(site, leads, clients.resume_clients).wait_for_writes(list(clients.each), ends)
+        if leads
+        else [*clients.each]
+    )
+    seconds = time.monotonic() - clients.since
+    clients.resume_clients()
+    if late:
+        return leads, f"could not write to a primary through {' and '.join(late)} within {seconds:.1f} s"
+    return leads, f"{leads} is the primary; clients waited {seconds:.1f} s"
+
+
+def _read_primary_and_replicas(site: Site) -> tuple[str, dict[str, StreamingReplica]]:
+    """Return the primary and its streaming replicas. Raises `NotKnown`."""
+    node = NodeFact(site.context.inventory.ports.patroni)
+    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (node,)))
+    leader = primary_from_facts(facts, node, site.context.db_names)
+    return leader, streaming_replicas(facts, node, leader, site.context.db_names)
+
+
+def _await_condition(site: Site, what: str, seconds: float, so: Callable[[], bool], host: str = "") -> None:
+    """Wait until `so` returns true. On timeout, raises `NotConverged` with `what` and the log of `host`.
+
+    The rotation needs every member, so a lost connection to any of them raises `HostError`.
+    """
+    for _ in site.poll(seconds, each=site.context.db_names):
+        with suppress(NotKnown, HostError):
+            if so():
+                return
+    detail = read_log_tail(site, PATRONI, host) if host else ()
+    raise NotConverged(
+        f"timed out after {seconds:g} s waiting for {what}", detail=detail, hint="kbpg diagnose"
+    )
