@@ -16,9 +16,8 @@ import statistics
 import time
 from pathlib import Path
 
-from tests.lab import conftest
-from tests.lab.conftest import PROXIES, Lab
 from tests.lab.faults import psql
+from tests.lab.harness import ENVIRONMENT, PROXIES, Lab
 from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, PlainServer, run, writing
 
 ROWS_PER_GIGABYTE = 920_000
@@ -79,7 +78,7 @@ def measure_upgrades(lab: Lab, runs: int, *, in_place: bool) -> None:
 
 def measure_import(lab: Lab, runs: int, scale: int) -> None:
     """Alternate with pg_dump and pg_restore, which run in the same container and are followed by the same ANALYZE."""
-    conftest.ENVIRONMENT["KBPG_SOURCE_PASSWORD"] = SOURCE_PASSWORD
+    ENVIRONMENT["KBPG_SOURCE_PASSWORD"] = SOURCE_PASSWORD
     primary, dump = lab.leader(), "/var/lib/postgresql/data/dump"
     ours, theirs = [], []
     with PlainServer(lab) as source:

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 import psycopg
-from tests.lab.conftest import DB, PROXIES
+from tests.lab.harness import DB, PROXIES
 
 from kbpg.lab.docker import NETWORK, docker, inspect
 from kbpg.lab.standin_postgresql import PG16_14, build_pgvector_image

@@ -1,0 +1,67 @@
+"""Damaged backups are reported and avoided, and expiry keeps what a restore needs."""
+
+import json
+
+import pytest
+from tests.lab.backups import DATA, REPOSITORY, REPOSITORY_HOST, sampling
+
+pytestmark = pytest.mark.layout("backup")
+
+RESTORE_TEST = "docker exec pgbackrest python3 /etc/pgbackrest/backup.py prove"
+
+
+def take_a_backup_that_fails_its_restore_test(cluster):
+    label = cluster.back_up("--full")
+    damage = f"""
+      for file in {REPOSITORY}/backup/*/{label}/bundle/*; do
+        size=$(stat -c %s "$file")
+        head -c 4096 /dev/zero | dd of="$file" bs=1 seek=$((size / 2)) conv=notrunc status=none
+      done"""
+    cluster.sh(REPOSITORY_HOST, damage)
+    output = cluster.sh(cluster.replicas()[0], f"{RESTORE_TEST} 2>&1", check=False, timeout=180)
+    assert f"the backup {label} cannot be used" in output
+
+
+def take_a_backup_with_a_corrupt_page(cluster):
+    table = cluster.create_table(1)
+    cluster.checkpoint()
+    file = cluster.sql(f"select pg_relation_filepath('{table}')")
+    cluster.sh(cluster.leader(), f"printf XXXX | dd of={DATA}/pgdata/{file} bs=1 seek=4000 conv=notrunc")
+    assert table in cluster.fails("backup", "--full")
+    assert table in json.dumps(cluster.await_finding("backup-page-errors"))
+    cluster.sql(f"drop table {table}")
+
+
+@pytest.mark.keeps_cluster
+def test_damaged_backups_are_not_restored_and_expire(cluster):
+    table, intact = cluster.create_table(1), set(cluster.backups())
+    take_a_backup_that_fails_its_restore_test(cluster)
+    take_a_backup_with_a_corrupt_page(cluster)
+
+    restored = cluster.restore_table(table, "latest")
+    assert restored["values"] == [1]
+    assert restored["recovered"]["backup"] in intact
+
+    with sampling(cluster.switch_wal):  # archiving must not make a backup fail at its start
+        newest = cluster.back_up("--full")
+    assert set(cluster.json("backup", "expire", "--keep-full", "1")["expired"]) > intact
+    assert json.loads(cluster.sh(cluster.replicas()[0], RESTORE_TEST, timeout=180))["backup"] == newest
+
+
+def backup_key(path):
+    (line,) = [line for line in path.read_text().splitlines() if line.startswith("BACKUP_KEY=")]
+    return line
+
+
+def test_backups_are_encrypted_with_a_key_that_can_be_recovered(cluster):
+    files = f"{REPOSITORY}/backup/*/2*/bundle/1 {REPOSITORY}/archive/*/*/*/*.zst"
+    headers = cluster.sh(REPOSITORY_HOST, f"for file in {files}; do head -c 4 $file | od -An -tx1; done")
+    assert headers
+    assert "28 b5 2f fd" not in headers, "a file begins with zstd's magic number"
+
+    path = cluster.directory / "credentials" / "postgres.env"
+    key = backup_key(path)
+    path.unlink()
+    ran = cluster.kbpg("credentials", "recover", "--new-app-password")
+    assert ran.code == 0, ran.output
+    assert backup_key(path) == key

@@ -1,0 +1,67 @@
+"""A restored table or database has exactly the commits up to its target, and its copy affects nothing else."""
+
+import pytest
+from psycopg.conninfo import make_conninfo
+from tests.lab.backups import unique, until
+
+pytestmark = pytest.mark.layout("backup")
+
+
+@pytest.mark.keeps_cluster
+def test_a_dropped_database_is_restored_from_a_read_only_repository(cluster):
+    """No commit lies between the target and the drop, which marks the database invalid before it commits."""
+    name = unique("dropped")
+    cluster.sql(f"create database {name}")
+    cluster.sql("create table items as select 1 as n", name)
+    target = cluster.now()
+    cluster.sql(f"drop database {name}")
+    cluster.archive()
+
+    with cluster.read_only_repository():
+        restored = cluster.json("restore", "--to", target, "--database", name)["database"]
+
+    assert cluster.rows("items", restored) == [1]
+
+
+@pytest.mark.keeps_cluster
+def test_an_interrupted_restore_to_just_before_a_transaction_reuses_its_copy(cluster):
+    table = cluster.create_table(1)
+    xid = cluster.sql(f"insert into {table} values (2) returning pg_current_xact_id()::text")  # noqa: S608
+    target = (f"xid:{xid}", "--exclusive")
+    cluster.interrupt("restore.load", "restore", "--to", *target, "--table", f"public.{table}")
+    assert "restore-copy" in cluster.findings()
+
+    restored = cluster.restore_table(table, *target)
+
+    assert (restored["values"], restored["reused"]) == ([1], True)
+    assert cluster.data_directories() == {"pgdata"}
+
+
+def test_the_copy_runs_no_subscription(cluster):
+    """It would consume changes from the publisher's slot, and the live subscriber would never get them."""
+    table, primary = cluster.create_table(), cluster.leader()
+    publisher = make_conninfo(
+        host=cluster.addresses[primary],
+        dbname="feed",
+        user="kb_admin",
+        password=cluster.credentials["POSTGRES_SUPERPASS"],
+    )
+    cluster.sh(primary, "docker exec patroni patronictl edit-config --force -s 'ignore_slots=[{name: feed}]'")
+    cluster.sql("create database feed")
+    cluster.sql(f"create table {table} (n int); create publication feed for table {table}", "feed")
+    cluster.sql("select pg_create_logical_replication_slot('feed', 'pgoutput')", "feed")
+    cluster.sql(
+        f"create subscription feed connection $c${publisher}$c$ publication feed"
+        " with (create_slot = false, copy_data = false)"
+    )
+    cluster.insert(table, 1, database="feed")
+    until(lambda: cluster.rows(table) == [1], 30, "the subscription to start")
+    cluster.sql("select pg_create_restore_point('subscribed')")
+    cluster.sql("alter subscription feed disable")
+    until(lambda: not cluster.sql("select count(pid) from pg_stat_subscription"), 30, "it to stop")
+    cluster.insert(table, 2, database="feed")
+
+    assert cluster.restored_rows(table, "name:subscribed") == [1]
+
+    cluster.sql("alter subscription feed enable")
+    until(lambda: cluster.rows(table) == [1, 2], 30, "the live subscriber to get the second row")

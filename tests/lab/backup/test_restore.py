@@ -1,0 +1,102 @@
+"""Point-in-time recovery of the whole cluster: it serves the original or the restored data, and keeps the other."""
+
+import pytest
+from tests.lab.backups import DATA, sampling, until
+from tests.lab.harness import DB, killed_on_exit
+from tests.lab.load import writing
+from tests.lab.snapshots import TABLESPACES
+
+pytestmark = pytest.mark.layout("backup")
+
+SPOOL_OWNED_BY_ROOT = f"mkdir -p -m 700 {DATA}/.archive; chown -R 0:0 {DATA}/.archive"
+SLOW_SHUTDOWN = f"""
+archiver=$(pgrep -f '^postgres: .*archiver'); kill -STOP $archiver
+(while [ -d /proc/$archiver ] && ! grep -q stopping {DATA}/pgdata/postmaster.pid; do sleep 0.3; done
+ sleep 8; kill -CONT $archiver) >/dev/null 2>&1 &
+"""
+"""The postmaster waits for its archiver, which is frozen until 8 s into the next shutdown."""
+
+
+def rotate_passwords(cluster):
+    """Return the revoked logins."""
+    before = cluster.logins()
+    cluster.json("credentials", "rotate", "app", "superuser", "replication")
+    return before
+
+
+def test_restore_and_undo_with_a_tablespace_new_passwords_and_troubled_replicas(cluster):
+    cluster.everywhere(f"install -d -o 999 -g 999 -m 700 {TABLESPACES}/extra", DB)
+    cluster.sql(f"create tablespace extra location '{TABLESPACES}/extra'")
+    table = cluster.create_table(1, tablespace="extra")
+    with writing(cluster, clients=2) as clients:
+        target = cluster.now()
+        cluster.insert(table, 2)
+        cluster.edit(databases=[{"name": "keybuzz", "slots": [{"name": "orders"}]}])
+        cluster.apply()
+        revoked = rotate_passwords(cluster)
+        cluster.everywhere(f"{SPOOL_OWNED_BY_ROOT}; {SLOW_SHUTDOWN}", cluster.replicas())
+
+        with sampling(lambda: cluster.accepted(revoked), interval=1) as accepted:
+            assert not cluster.json("restore", "--to", target)["problems"]
+
+        clients.keep_writing_for(0)
+        assert clients.stop().errors == ()
+    assert not any(accepted), "a revoked password worked during the restore"
+    assert cluster.accepted(cluster.logins()) == {"kb_app", "kb_admin"}
+    cluster.insert(table, 3)
+    cluster.assert_rows_on_every_node(table, [1, 3])
+    assert "no longer exists" in cluster.findings()["slot-lost"]["seen"]
+    cluster.json("slots", "reset", "orders")
+
+    cluster.json("restore", "--undo")
+    cluster.json("restore", "--discard")
+
+    cluster.insert(table, 4)
+    cluster.assert_rows_on_every_node(table, [1, 2, 4])
+    assert "abandoned" in cluster.findings()["slot-lost"]["seen"]
+    assert cluster.data_directories() == {"pgdata"}
+
+
+def assert_served_without_kbpg(cluster, table, expected):
+    guards = "grep -alsE '[k]bpg-guard' /proc/[0-9]*/cmdline || true"
+    until(lambda: not any(cluster.everywhere(guards, DB).values()), 60, "the cutover guard to exit")
+    cluster.await_primary()
+    assert cluster.rows(table) == expected
+
+
+def test_a_killed_cutover_is_finished_once_the_old_primary_has_stopped(cluster):
+    table, target = cluster.create_table(1), cluster.now()
+    cluster.insert(table, 2)
+
+    cluster.interrupt("restore.resume-clients", "restore", "--to", target)
+    assert_served_without_kbpg(cluster, table, [1])
+    assert "restore-unfinished" in cluster.findings()
+    cluster.insert(table, 3)
+    for phase in ("keep-old-data", "resume-patroni", "rejoin-replicas", "clean-up"):
+        cluster.interrupt(f"restore.{phase}", "apply-all")
+    assert "the restored data is live" in cluster.apply().err
+    cluster.assert_rows_on_every_node(table, [1, 3])
+
+    # Before that point it is rolled back, and the data that the undo returns to must survive
+    cluster.interrupt("restore.stop-primary", "restore", "--undo")
+    assert_served_without_kbpg(cluster, table, [1, 3])
+    cluster.interrupt("restore.update-logins", "restore", "--undo")
+    assert_served_without_kbpg(cluster, table, [1, 2])
+
+
+def test_the_original_data_is_served_if_the_copys_host_loses_power(cluster):
+    table, target, primary = cluster.create_table(1), cluster.now(), cluster.leader()
+    cluster.insert(table, 2)
+    with killed_on_exit(cluster.start("restore", "--yes", "--to", target)) as process:
+        line = next(line for line in process.stderr if "replacing its data directory" in line)
+        (host,) = (name for name in DB if name in line)
+        cluster.sh(host, f"until [ -e {DATA}/pgdata/archive.hold ]; do sleep 0.02; done")
+        with cluster.powered_off(host):
+            print(process.stderr.read())
+            assert process.wait() == 1
+            assert not cluster.rest(primary).get("pause")
+            cluster.insert(table, 3)
+
+    assert "the original data is live" in cluster.apply().err
+    cluster.assert_rows_on_every_node(table, [1, 2, 3])
+    assert cluster.data_directories() == {"pgdata"}

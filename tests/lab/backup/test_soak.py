@@ -1,0 +1,40 @@
+"""A short run of `kbpg drill soak`. Whole rounds are in tests/lab/soak."""
+
+from itertools import count, islice
+
+import pytest
+
+from kbpg.drills.soak.events import EVENTS
+from kbpg.drills.soak.schedule import schedule
+
+pytestmark = pytest.mark.layout("backup")
+
+EXPECTED = {"outdated-files", "store-loss", "repository-down", "wal-switch", "failover", "repository-up"}
+LENGTH = 9
+
+
+def first_seed_with_the_expected_events():
+    """A new kind of event changes the schedule of every seed."""
+    return next(
+        seed
+        for seed in count()
+        if {step.event.name for step in islice(schedule(seed, EVENTS), LENGTH)} == EXPECTED
+    )
+
+
+def test_no_commit_is_lost_in_a_short_soak(cluster):
+    """The second restore needs the WAL that the lost primary could not archive."""
+    seed = first_seed_with_the_expected_events()
+    words = ("drill", "soak", "--seed", str(seed), "--events", str(LENGTH), "--restores", "2")
+    table = cluster.create_table(1)
+    assert f"public.{table}" in cluster.fails(*words)
+    cluster.sql(f"drop table {table}")
+
+    result = cluster.json(*words)
+
+    print(*result["events"], *result["restores"], sep="\n")
+    assert {each["name"] for each in result["events"] if each["outcome"] == "ok"} == EXPECTED
+    assert [each["outcome"] for each in result["restores"]] == ["ok", "ok"]
+    assert result["acknowledged"] > 0
+    assert cluster.sql("select count(*) from pg_database where datname = 'kbpg_drill'") == 0
+    assert not (cluster.directory / ".kbpg" / "drill.json").exists()

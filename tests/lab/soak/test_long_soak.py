@@ -1,0 +1,41 @@
+"""Whole rounds of `kbpg drill soak`, with every event. They are not part of the release gate."""
+
+import json
+
+import pytest
+from tests.lab.snapshots import BACKUP
+
+from kbpg.drills.soak.events import EVENTS
+from kbpg.lab.images import ensure_base_images
+
+pytestmark = pytest.mark.timeout(3600)
+
+RUNS = [
+    pytest.param(seed, marks=pytest.mark.layout(layout), id=f"{layout}-{seed}")
+    for layout in ("default", "etcd", "combined")
+    for seed in (1, 2, 3)
+]
+
+
+@pytest.mark.parametrize("seed", RUNS)
+def test_restores_match_the_ledger(bare, seed):
+    for major in (17, 18):
+        ensure_base_images(print, major)
+    bare.edit(backup=BACKUP)
+    bare.set("postgresql", parameters={"wal_level": "logical"})
+    if bare.db == bare.proxies:
+        bare.set("ports", postgresql=5434)
+    bare.apply(timeout=900)
+    bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
+
+    events = str(sum(event.count for event in EVENTS))
+    ran = bare.kbpg("drill", "soak", "--seed", str(seed), "--events", events, "--json", timeout=3000)
+
+    print(ran.err)
+    assert ran.code == 0, ran.output
+    result = json.loads(ran.out)
+    assert {each["name"] for each in result["events"]} == {event.name for event in EVENTS}
+    assert [each["outcome"] for each in result["restores"]] == ["ok"] * 5
+    assert result["acknowledged"] > 0
+    assert "pgdata.before" not in str(bare.everywhere("ls /opt/keybuzz/postgres/data", bare.db))
+    bare.assert_healthy()

@@ -1,0 +1,12 @@
+import pytest
+from tests.lab.backups import BackupCluster
+
+
+@pytest.fixture
+def cluster(cluster):
+    return BackupCluster(cluster)
+
+
+@pytest.fixture
+def bare(bare):
+    return BackupCluster(bare)

@@ -1,0 +1,148 @@
+"""From PostgreSQL 16 to 18 while clients write: one cluster accepts writes, and it has every acknowledged row."""
+
+import psycopg
+import pytest
+from tests.lab.backups import PROXY
+from tests.lab.faults import psql
+from tests.lab.harness import DB
+from tests.lab.migration import SCHEMA, TRACES, version, writable_hosts, writing
+
+from kbpg.lab.images import ensure_base_images
+
+pytestmark = [pytest.mark.layout("backup"), pytest.mark.timeout(900)]
+
+UPGRADE = ("upgrade", "--to", "18")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def base_images():
+    ensure_base_images(print, 18)
+
+
+@pytest.fixture
+def clients(cluster):
+    with cluster.connect(PROXY, 6432) as connection:
+        connection.execute(SCHEMA)
+    with writing(cluster, clients=2) as writers:
+        yield writers
+
+
+def assert_serves(cluster, clients, major):
+    """Without any help from kbpg, clients write to one cluster, which has all their rows."""
+    clients.check()
+    assert list(writable_hosts(cluster).values()) == [major]
+    assert version(cluster) == major
+
+
+def assert_different_rows_stop_the_cutover(cluster, follower):
+    # As a replica, so that the change does not travel back
+    change = """
+set default_transaction_read_only = off;
+select pg_replication_origin_create('{0}'), pg_replication_origin_session_setup('{0}');
+update "Odd ""schema"."a {{table}} 100%" set "it's" = '{0}'
+"""
+    psql(cluster, follower, change.format("y"), "keybuzz")
+    refusal = cluster.fails(*UPGRADE)
+    assert 'a {table} 100%" in database keybuzz: 1 rows on the source, 1 on the target' in refusal
+    assert refusal.count("rows on the source,") == 1
+    psql(cluster, follower, change.format("x"), "keybuzz")
+
+
+def assert_changes_that_are_not_replicated_are_refused(cluster):
+    with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState, match="major version upgrade"):
+        cluster.sql("create table late ()")
+    assert "during a major version upgrade" in cluster.fails("credentials", "rotate", "app")
+    cluster.sql("select lo_create(4242)")
+    assert "large objects in database keybuzz" in cluster.fails("upgrade", "--undo")
+    cluster.sql("select lo_unlink(4242)")
+
+
+def test_undo_after_a_killed_cutover_keeps_the_writes_to_the_new_version(cluster, clients):
+    (follower,) = cluster.json(*UPGRADE, "--prepare")["hosts"]["18"]
+    assert_serves(cluster, clients, 16)
+    assert_different_rows_stop_the_cutover(cluster, follower)
+
+    cluster.interrupt("upgrade.drain", *UPGRADE)
+
+    assert_serves(cluster, clients, 18)
+    assert cluster.findings()["upgrade-in-progress"]["severity"] == "critical"
+    assert_changes_that_are_not_replicated_are_refused(cluster)
+    cluster.sql("create role late login password 'x'; grant kb_app to late")
+    verifier = (
+        "select rolpassword from pg_authid where rolname = 'late' and pg_has_role(oid, 'kb_app', 'member')"
+    )
+    on_18 = cluster.sql(verifier)
+    clients.reset()
+
+    assert cluster.json("upgrade", "--undo")["hosts"].keys() == {"16"}
+
+    assert_serves(cluster, clients, 16)
+    assert clients.errors == []
+    assert cluster.sql(verifier) == on_18
+    assert cluster.sql(TRACES) == 0
+    cluster.json("plan")
+
+
+def assert_an_inventory_from_before_the_upgrade_is_refused(cluster):
+    upgraded, started = cluster.inventory.read_text(), cluster.started()
+    cluster.set("cluster", namespace=None)
+    assert "set cluster.namespace: pg18-" in cluster.fails("apply-all")
+    cluster.set("versions", postgresql=16)
+    assert "set versions.postgresql: 18" in cluster.fails("apply-all")
+    assert cluster.started() == started
+    cluster.inventory.write_text(upgraded)
+
+
+def assert_pooled_clients_keep_their_own_search_path(cluster):
+    with cluster.connect(PROXY, 6432) as other, cluster.connect(PROXY, 6432) as custom:
+        custom.execute('set search_path = "Odd, name", sales')
+        for _ in range(5):
+            cluster.one(PROXY, 6432, "select pg_catalog.set_config('search_path', '', false)")  # as in a dump
+            assert other.execute("select sum(g) from fixed").fetchone() == (15,)
+            assert custom.execute("show search_path").fetchone() == ('"Odd, name", sales',)
+
+
+def test_a_live_upgrade_ends_with_a_working_postgresql_18(cluster, clients):
+    table = cluster.create_table(1)
+    cluster.interrupt("upgrade.clone", *UPGRADE)
+    assert_serves(cluster, clients, 18)
+    assert len(cluster.json(*UPGRADE)["hosts"]["18"]) == 2
+    cluster.interrupt("upgrade.finish", "upgrade", "--finish")
+    assert "is being removed" in cluster.fails("upgrade", "--undo")
+
+    assert len(cluster.json("upgrade", "--finish")["hosts"]["18"]) == len(DB)
+
+    assert_serves(cluster, clients, 18)
+    assert clients.errors == []
+    assert cluster.sql("select nextval('unused')") == 40
+    assert cluster.sql(TRACES) == 0
+    assert cluster.data_directories() == {"pgdata"}
+    assert_an_inventory_from_before_the_upgrade_is_refused(cluster)
+    cluster.apply()
+    cluster.json("validate")
+    assert_pooled_clients_keep_their_own_search_path(cluster)
+    cluster.insert(table, 2)
+    assert cluster.restored_rows(table, "latest") == [1, 2]
+    with cluster.powered_off(cluster.leader()):
+        clients.await_writes()
+        assert_serves(cluster, clients, 18)
+
+
+def test_a_killed_upgrade_in_place_keeps_unlogged_tables_and_its_undo_keeps_the_new_data(cluster, clients):
+    cluster.sql("create unlogged table cache as select 7 as n; select lo_create(1)")
+    table, primary = cluster.create_table(1), cluster.leader()
+
+    cluster.interrupt("upgrade.start-primary", *UPGRADE, "--in-place")
+
+    assert_serves(cluster, clients, 18)
+    clients.stop()
+    assert cluster.rows("cache") == [7]
+    assert cluster.sql("select count(*) from pg_largeobject_metadata") == 1
+    cluster.insert(table, 2)
+
+    cluster.interrupt("upgrade.abandon", "upgrade", "--undo")
+    cluster.json("upgrade", "--undo")
+
+    assert list(writable_hosts(cluster).values()) == [16]
+    cluster.assert_rows_on_every_node(table, [1])
+    assert cluster.sh(primary, "cat /opt/keybuzz/postgres/data/pgdata.undone-*/PG_VERSION") == "18\n"
