@@ -258,6 +258,11 @@ def load_host_script(name: str) -> str:
     return "".join(line for line in lines if not line.lstrip().startswith("#"))
 
 
+def detached_script(script: str, name: str, *arguments: object) -> list[str]:
+    """Return the command for a script that outlives the SSH session and any signal sent to its processes."""
+    return ["setsid", "--wait", "sh", "-c", script, name, *map(str, arguments)]
+
+
 # --- Polling ---
 
 

@@ -57,13 +57,15 @@ class Phase(Enum):
 
 
 class Progress(Generic[State]):
-    """The state of an operation in progress: a frozen dataclass with the field `phase`.
+    """The state of an operation in progress: a frozen dataclass whose `field` is the recorded phase.
 
     `save` makes a state durable, and returns it as saved. Every change is saved before it is acted on.
     """
 
-    def __init__(self, state: State, save: Callable[[State], State], say: Callable[[str], None]) -> None:
-        self.state, self._save, self.say = state, save, say
+    def __init__(
+        self, state: State, save: Callable[[State], State], say: Callable[[str], None], field: str = "phase"
+    ) -> None:
+        self.state, self._save, self.say, self._field = state, save, say, field
 
     def record(self, state: State | None = None, **changes: Any) -> None:
         self.state = self._save(replace(state or self.state, **changes))
@@ -71,7 +73,7 @@ class Progress(Generic[State]):
     def begin(self, phase: Phase, state: State | None = None, **values: object) -> None:
         """Record the phase and the new `state` in one write, if there is anything to record, and begin the phase."""
         if phase.value.recorded:
-            self.record(state, phase=phase.value.recorded)
+            self.record(state, **{self._field: phase.value.recorded})
         elif state:
             self.record(state)
         phase.begin(self.say, **values)
@@ -79,7 +81,7 @@ class Progress(Generic[State]):
     def has_reached(self, phase: Phase) -> bool:
         """Return whether this phase or a later one is recorded, so that the earlier ones must not be repeated."""
         later = itertools.dropwhile(lambda each: each is not phase, type(phase))
-        return any(each.value.recorded == vars(self.state)["phase"] for each in later)
+        return any(each.value.recorded == getattr(self.state, self._field) for each in later)
 
 
 # --- Failpoints ---

@@ -3,7 +3,7 @@
 A workflow writes a state file before its first change and removes it after its last. Every session checks for those
 on the controller; only one that takes the lock checks the hosts. If a file exists, the function `unfinished` of the
 workflow's module returns what is left, and the session warns about it, refuses to run, or finishes it. To add a
-workflow, write that function and add a row to `WORKFLOWS`.
+workflow, write that function and list it in `list_workflows` or in its capability. See also `phases.py`.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.rotation import pending_file_path
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore
@@ -23,7 +24,7 @@ from kbpg.errors import KbpgError
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
-from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE, UPGRADE_STATE, StateFile
+from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, StateFile
 
 DRILL_STATE_FILE = "drill.json"
 
@@ -71,18 +72,18 @@ class Workflow:
     only_before_pause: bool = False
 
 
-WORKFLOWS = (
-    Workflow(
-        "kbpg.operations.password_rotation",
-        lambda context, _: pending_file_path(context.inventory.credentials_path),
-    ),
-    Workflow("kbpg.drills.undo", lambda _, options: options.state_directory / DRILL_STATE_FILE),
-    Workflow("kbpg.migration.operations.cutover", UPGRADE_STATE),
-    Workflow("kbpg.backup.operations.restore", RESTORE_STATE),
-    Workflow("kbpg.operations.raft", RAFT_REBUILD_STATE, only_before_pause=True),
-    Workflow("kbpg.cluster.pooler_pause", PAUSE_STATE, only_before_pause=True),
-)
-"""In the order in which they are finished."""
+def list_workflows() -> list[Workflow]:
+    """Return them in the order in which they are finished. A capability may build on those listed before it."""
+    return [
+        Workflow(
+            "kbpg.operations.password_rotation",
+            lambda context, _: pending_file_path(context.inventory.credentials_path),
+        ),
+        Workflow("kbpg.drills.undo", lambda _, options: options.state_directory / DRILL_STATE_FILE),
+        *(workflow for each in reversed(CAPABILITIES) for workflow in each.workflows()),
+        Workflow("kbpg.operations.raft", RAFT_REBUILD_STATE, only_before_pause=True),
+        Workflow("kbpg.cluster.pooler_pause", PAUSE_STATE, only_before_pause=True),
+    ]
 
 
 def _load_unfinished_work(
@@ -95,7 +96,7 @@ def _load_unfinished_work(
 def find_unfinished_on_controller(context: Context, options: Options) -> list[UnfinishedWork]:
     found = [
         each
-        for each in WORKFLOWS
+        for each in list_workflows()
         if not isinstance(each.state, StateFile) and each.state(context, options).exists()
     ]
     return _load_unfinished_work(found, context, options)
@@ -107,7 +108,7 @@ def find_interrupted_on_hosts(
     """Return the workflows that have a state file on a host. `also` is read into `known` in the same round trip."""
     files = {
         each: each.state
-        for each in WORKFLOWS
+        for each in list_workflows()
         if isinstance(each.state, StateFile) and (pauses or not each.only_before_pause)
     }
     wanted = dict[str, list[Fact[object]]]()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.client
 import re
 import ssl
-import time
 from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -18,13 +17,13 @@ from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
 from kbpg.hosts.rest import Response
-from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import REST_USER, ConfigFact
 from kbpg.services.running_config import PatroniInUseFact
 from kbpg.services.tls_change import is_plaintext_allowed
+from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.services.quorum import Consensus
@@ -187,8 +186,9 @@ def patch_dynamic_config(
     """
     seen = require_quorum(site, patience)
     unknown: HostError | None = None
-    ends = time.monotonic() + UNKNOWN_OUTCOME_TIMEOUT
-    while True:
+    for _ in Poll(UNKNOWN_OUTCOME_TIMEOUT if insist else 0, POLL_INTERVAL):
+        if unknown:
+            seen = read_consensus(site)
         names = seen.hosts_with_quorum_and_leader if seen.responding_members else [host]
         if names:
             try:
@@ -201,15 +201,9 @@ def patch_dynamic_config(
                 unknown = unknown or error
             else:
                 return
-        if unknown and (not insist or time.monotonic() >= ends):
-            unknown.detail = (
-                *unknown.detail,
-                f"{seen.title} will apply the change once it has a quorum again",
-            )
-            unknown.hint = unknown.hint or "kbpg consensus status"
-            raise unknown
-        time.sleep(POLL_INTERVAL)
-        seen = read_consensus(site)
+    assert unknown  # noqa: S101 (the first attempt has a host to ask)
+    unknown.detail = (*unknown.detail, f"{seen.title} will apply the change once it has a quorum again")
+    raise unknown
 
 
 def await_config_refresh(site: Site, host: str, before: Mapping[str, Any] | None) -> None:
@@ -219,9 +213,7 @@ def await_config_refresh(site: Site, host: str, before: Mapping[str, Any] | None
     is not an error: the next comparison reports any remaining difference.
     """
     fact = ConfigFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(CONFIG_REFRESH_TIMEOUT, each=[host]):
-        if site.refresh_facts({host: (fact,)}).get_or_none(fact, host) not in (None, before):
-            return
+    site.wait_for(fact, host, CONFIG_REFRESH_TIMEOUT, lambda config: config != before)
 
 
 def _send_config_patch(site: Site, host: str, body: Mapping[str, Any]) -> None:
@@ -239,7 +231,7 @@ def require_quorum(site: Site, patience: float | None = None) -> Consensus:
     Raises `NotConverged` if those that respond have no quorum for `patience` seconds (`ELECTION_TIMEOUT`). If none
     responds, the decision is left to Patroni.
     """
-    for _ in poll(ELECTION_TIMEOUT if patience is None else patience, POLL_INTERVAL):
+    for _ in Poll(ELECTION_TIMEOUT if patience is None else patience, POLL_INTERVAL):
         seen = read_consensus(site)
         if seen.hosts_with_quorum_and_leader or not seen.responding_members:
             return seen

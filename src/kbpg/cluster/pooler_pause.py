@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as NotInTime
 from contextlib import ExitStack, contextmanager, suppress
@@ -20,8 +20,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged
+from kbpg.hosts import sql
 from kbpg.hosts.host import BackgroundProcess, Writer
-from kbpg.local import load_host_script, parallel_map, poll
+from kbpg.local import detached_script, load_host_script, parallel_map
+from kbpg.phases import Begins, Phase
 from kbpg.services import pgbouncer
 from kbpg.services.docker import (
     PROXY_CONTAINERS,
@@ -32,6 +34,7 @@ from kbpg.services.docker import (
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import PAUSE_STATE
+from kbpg.wait import Poll
 from kbpg.workflow import OpeningSession, UnfinishedWork
 
 if TYPE_CHECKING:
@@ -79,7 +82,7 @@ class OpenTransaction:
 def list_long_transactions(site: Site, leader: str, proxies: Sequence[str]) -> list[OpenTransaction]:
     """Return the long transactions on `leader` that came through these proxies, oldest first."""
     fact = RowsFact(site.context.superuser_login(), "open transactions", _LONG_TRANSACTIONS_QUERY, live=True)
-    rows = site.refresh_facts({leader: (fact,)}).get_or_none(fact, leader) or ()
+    rows = site.read(fact, leader) or ()
     names = {str(site.context.inventory.host(name).address): name for name in proxies}
     return [
         OpenTransaction(int(pid), str(user), str(database), str(state), int(seconds), names[str(address)])
@@ -90,19 +93,16 @@ def list_long_transactions(site: Site, leader: str, proxies: Sequence[str]) -> l
 
 def await_no_long_transactions(site: Site, leader: str, proxies: Sequence[str]) -> None:
     """Wait until no long transaction is open. Raises `NotConverged`, listing them, on timeout."""
-    ends, told = time.monotonic() + LONG_TRANSACTION_TIMEOUT, False
-    while found := list_long_transactions(site, leader, proxies):
-        if time.monotonic() > ends:
-            raise NotConverged(
-                f"timed out after {LONG_TRANSACTION_TIMEOUT:g} s waiting for transactions on {leader}; "
-                "nothing was changed",
-                detail=[each.describe() for each in found],
-                hint=f"wait for them to finish, or terminate one: select pg_terminate_backend({found[0].pid})",
-            )
-        if not told:
+    for attempt, _ in enumerate(Poll(LONG_TRANSACTION_TIMEOUT, INTERVAL)):
+        if not (found := list_long_transactions(site, leader, proxies)):
+            return
+        if attempt == 0:
             site.say(f"waiting for {len(found)} open transactions, such as {found[0].describe()}")
-            told = True
-        time.sleep(INTERVAL)
+    raise NotConverged(
+        f"timed out after {LONG_TRANSACTION_TIMEOUT:g} s waiting for transactions on {leader}; nothing was changed",
+        detail=[each.describe() for each in found],
+        hint=f"wait for them to finish, or terminate one: select pg_terminate_backend({found[0].pid})",
+    )
 
 
 # --- Pause guard ---
@@ -137,11 +137,6 @@ class PauseGuard:
     def __init__(self, holding: BackgroundProcess) -> None:
         self._holding = holding
 
-    @property
-    def is_running(self) -> bool:
-        """Return whether the guard is still running, as far as the controller knows."""
-        return self._holding.alive
-
     def send_heartbeat(self) -> None:
         self._holding.send(b".")
 
@@ -172,19 +167,9 @@ def start_pause_guard(context: Context, host: Writer, doing: str, leaving: str =
 
     `doing` is logged in the state file. `leaving` is the primary to be demoted, or "" if it stays the primary.
     """
-    seconds = (str(RESUME_RETRY_SECONDS), str(DOCKER_TIMEOUT))
-    words = (
-        PAUSE_STATE.path(context),
-        str(pause_time_limit(context)),
-        str(HEARTBEAT_TIMEOUT),
-        PGBOUNCER,
-        HAPROXY,
-        leaving,
-        doing,
-        *seconds,
-    )
-    # With setsid the guard outlives the SSH session and any signal sent to its processes
-    argv = ["setsid", "--wait", "sh", "-c", _GUARD_SCRIPT, "kbpg-guard", *words]
+    limits, retries = (pause_time_limit(context), HEARTBEAT_TIMEOUT), (RESUME_RETRY_SECONDS, DOCKER_TIMEOUT)
+    words = (PAUSE_STATE.path(context), *limits, PGBOUNCER, HAPROXY, leaving, doing, *retries)
+    argv = detached_script(_GUARD_SCRIPT, "kbpg-guard", *words)
     return PauseGuard(
         host.start_background(
             argv, shown="run the pause guard", marker=MARKER, timeout=GUARD_START_TIMEOUT, guarded=True
@@ -219,12 +204,6 @@ def parse_pause_state_file(text: str | None) -> LeftoverPause | None:
     return LeftoverPause(lines) if lines else None
 
 
-def parse_leftover_pauses(notes: Mapping[str, str | None]) -> dict[str, LeftoverPause]:
-    """Return the leftover pauses by host, given the contents of the state files."""
-    found = {name: parse_pause_state_file(text) for name, text in notes.items()}
-    return {name: left for name, left in found.items() if left}
-
-
 # --- PAUSE and RESUME on all proxies ---
 
 
@@ -238,6 +217,15 @@ RESUME_TIMEOUT = 3.0
 """Seconds for RESUME, before the guard is told to do it."""
 
 Result = TypeVar("Result")
+
+
+class PausePhase(Phase):
+    """The guards write the state file, and resume the clients if kbpg dies."""
+
+    START_GUARDS = Begins()
+    PAUSE_CLIENTS = Begins()
+    DRAIN = Begins()
+    HOLD = Begins()
 
 
 def proxies_with_running_pgbouncer(site: Site, without: Iterable[str] = ()) -> list[str]:
@@ -256,11 +244,9 @@ def await_no_server_login(console: psycopg.Connection[Any]) -> None:
     """
     import psycopg
 
-    from kbpg.hosts import sql
-
     # If the console is broken, the next command fails too and reports it
     with suppress(OSError, psycopg.Error), sql.disconnect_after(console, RESUME_TIMEOUT):
-        for _ in poll(LOGIN_TIMEOUT, CONSOLE_POLL_INTERVAL):
+        for _ in Poll(LOGIN_TIMEOUT, CONSOLE_POLL_INTERVAL):
             if not any(row["sv_login"] for row in pgbouncer.fetch_show_rows(console, "POOLS")):
                 return
 
@@ -280,8 +266,6 @@ class PgBouncerControl:
     def prepare_pause(self, doing: str, leaving: str) -> None:
         """Start the guard and open two console connections, for PAUSE and for RESUME. Raises `HostError`."""
         import psycopg
-
-        from kbpg.hosts import sql
 
         self._guard = start_pause_guard(self._context, self._host, doing, leaving)
         seconds = pause_time_limit(self._context) + 2 * RESUME_TIMEOUT
@@ -311,8 +295,6 @@ class PgBouncerControl:
         A pause that someone else started is left in place.
         """
         import psycopg
-
-        from kbpg.hosts import sql
 
         assert self._paused is not None  # noqa: S101 (`pause` is called first)
         try:
@@ -371,8 +353,6 @@ class PgBouncerControl:
         """Return whether RESUME succeeded, or PgBouncer was no longer paused."""
         import psycopg
 
-        from kbpg.hosts import sql
-
         try:
             with sql.disconnect_after(self._for_resume, RESUME_TIMEOUT):
                 pgbouncer.execute_on_console(self._host, self._for_resume, "RESUME")
@@ -384,8 +364,6 @@ class PgBouncerControl:
 
     def close(self) -> None:
         """Close the console connections. Never raises."""
-        from kbpg.hosts import sql
-
         # PgBouncer never answers a PAUSE that RESUME has overtaken, and closing would wait for that answer
         if self._paused is not None and not self._paused.done():
             with suppress(Exception):
@@ -412,6 +390,7 @@ class PoolerPause:
         self.since = 0.0
 
     def __enter__(self) -> PoolerPause:
+        PausePhase.START_GUARDS.begin()
         try:
             self._run_per_proxy_in_parallel(self._prepare_pause)
         except BaseException:
@@ -458,8 +437,10 @@ class PoolerPause:
         If a transaction outlasts `TRANSACTION_TIMEOUT`, all are resumed, unless `cut` is set. Raises `HostError` if a
         guard is gone, or if PAUSE is rejected and `lenient` is not set.
         """
+        PausePhase.PAUSE_CLIENTS.begin()
         self.since = time.monotonic()
         self._run_per_proxy_in_parallel(lambda clients: clients.pause())
+        PausePhase.DRAIN.begin()
         ends = time.monotonic() + TRANSACTION_TIMEOUT
         quiet = all(
             self._run_per_proxy_in_parallel(lambda clients: self._await_pause_or_skip(clients, ends)).values()
@@ -470,6 +451,7 @@ class PoolerPause:
         lost = [name for name, clients in self.each.items() if not clients.announce_switchover()]
         if lost:
             raise HostError(lost[0], "lost contact with the PgBouncer pause guard; nothing was changed")
+        PausePhase.HOLD.begin()
         return True
 
     def resume_clients(self, name: str | None = None) -> None:
@@ -580,11 +562,12 @@ def clear_leftover_pauses(site: Site) -> dict[str, tuple[str, ...]]:
     The caller holds kbpg's lock, so no guard is still active. Raises `HostError`.
     """
     fact, facts = PAUSE_STATE.fact(site.context), PAUSE_STATE.read_all(site)
-    names = PAUSE_STATE.hosts_having(site.context, facts)
-    texts = {name: (found.text if (found := facts.get_or_none(fact, name)) else None) for name in names}
-    left = parse_leftover_pauses(texts)
-    why = {name: clear_leftover_pause(site, name, resume=not note.was_resumed) for name, note in left.items()}
-    return {name: (*note.lines, *([why[name]] if why[name] else [])) for name, note in left.items()}
+    report = {}
+    for name in site.context.proxy_names:
+        if (file := facts.get_or_none(fact, name)) and (left := parse_pause_state_file(file.text)):
+            why = clear_leftover_pause(site, name, resume=not left.was_resumed)
+            report[name] = (*left.lines, why) if why else left.lines
+    return report
 
 
 def clear_leftover_pause(site: Site, name: str, *, resume: bool) -> str:

@@ -24,8 +24,8 @@ from kbpg.engine.context import Context
 from kbpg.errors import HostError
 from kbpg.hosts import sql
 from kbpg.hosts.host import Writer
-from kbpg.local import poll
 from kbpg.services import pgbouncer
+from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     import psycopg
@@ -79,7 +79,7 @@ def _paused(context: Context, host: Writer, console: psycopg.Connection[Any]) ->
             control.prepare_pause("a reconnect", "")
             control.send_heartbeat()
             control.pause()
-            for _ in poll(TRANSACTION_TIMEOUT, CONSOLE_POLL_INTERVAL):
+            for _ in Poll(TRANSACTION_TIMEOUT, CONSOLE_POLL_INTERVAL):
                 if control.wait_until_paused(0) or _is_paused(console):
                     break
         control.send_heartbeat()

@@ -13,13 +13,14 @@ from kbpg.cluster.patroni_change import OutcomeUnknown, request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import MIN_CLONE_RATE
 from kbpg.cluster.startup import raise_if_start_keeps_failing, read_startup_error, start_failure
-from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint
+from kbpg.cluster.switchover import checkpoint, resume_when_writable
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.services.patroni import CLONING_STATE, RESTORING_STATES, NodeFact, primary_from_facts
 from kbpg.services.sql_facts import RowsFact
+from kbpg.wait import Poll
 
 # --- Timeouts ---
 
@@ -125,14 +126,14 @@ def await_rewind(site: Site, host: str) -> None:
     An interrupted pg_rewind leaves data that PostgreSQL cannot start on, and the node needs a new clone. Raises
     `NotConverged` on timeout, and `HostError` if the connection to the host is lost.
     """
-    node, mending = NodeFact(site.context.inventory.ports.patroni), MendingFact()
+    node, rewinding = NodeFact(site.context.inventory.ports.patroni), MendingFact()
     at_work, told = time.monotonic(), False
     for _ in site.poll(REWIND_TIMEOUT, each=[host]):
-        facts = site.refresh_facts({host: (node, mending)})
+        facts = site.refresh_facts({host: (node, rewinding)})
         status = facts.get_or_none(node, host)
         if status and status.receiving:
             return
-        if facts.get_or_none(mending, host):
+        if facts.get_or_none(rewinding, host):
             at_work = time.monotonic()
             if not told:
                 site.say(f"{host}: waiting for Patroni to finish pg_rewind")
@@ -170,7 +171,7 @@ def restart_postgresql(site: Site, pause_options: PauseOptions = LENIENT_PAUSE) 
     longer. Raises `HostError`, or `NotConverged` if transactions do not finish.
     """
     node = NodeFact(site.context.inventory.ports.patroni)
-    status = site.refresh_facts({site.place: [node]}).get_or_none(node)
+    status = site.read(node, site.place)
     if status is None or not status.is_primary:
         request_restart(site, START_TIMEOUT + _estimate_replay_seconds(site))
         return {}
@@ -186,13 +187,13 @@ def restart_primary_in_place(
         site, site.place, f"restart of PostgreSQL on {site.place}", pause_options, stays=True
     ) as clients:
         restart()
-        _await_start(site, clients.since + pause_time_limit(site.context) - time.monotonic())
-        search = ProxyWriteProbe(site, site.place, clients.resume_clients)
-        late = search.wait_for_writes(list(clients.each), clients.since + pause_time_limit(site.context))
+        ends = clients.since + pause_time_limit(site.context)
+        _await_start(site, ends - time.monotonic())
+        late = resume_when_writable(site, site.place, clients, ends, {})
         site.say(
             f"{site.place} was restarted in place; clients waited {time.monotonic() - clients.since:.1f} s"
         )
-    problems = {name: search.describe_failure(name) for name in late} | clients.problems
+    problems = late | clients.problems
     for name, problem in problems.items():
         site.say(f"{name}: {problem}")
     return problems
@@ -202,7 +203,7 @@ def _await_start(site: Site, seconds: float) -> None:
     """Wait for PostgreSQL in a new container. Raises `StartFailed`, so that clients do not wait in vain."""
     node = NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(seconds, each=[site.place]):
-        if (status := site.refresh_facts({site.place: [node]}).get_or_none(node)) and status.is_running:
+        if (status := site.read(node, site.place)) and status.is_running:
             return
         raise_if_start_keeps_failing(site)
 
@@ -215,7 +216,7 @@ def _estimate_replay_seconds(site: Site) -> int:
     with suppress(HostError):
         checkpoint(site, site.place)
     fact = RowsFact(site.context.superuser_login(), "to replay", _TO_REPLAY, live=True)
-    rows = site.refresh_facts({site.place: [fact]}).get_or_none(fact, site.place)
+    rows = site.read(fact, site.place)
     return int(rows[0][0] or 0) // MIN_REPLAY_RATE if rows else 0
 
 
@@ -227,8 +228,7 @@ def request_restart(site: Site, seconds: int) -> None:
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     before = site.facts.get_or_none(node, site.place)
-    ends = time.monotonic() + REJOIN_TIMEOUT
-    while True:
+    for _ in Poll(REJOIN_TIMEOUT, POLL_INTERVAL):
         try:
             request_patroni_change(
                 site.context, site.host, "POST", "/restart", {"timeout": seconds}, seconds + REJOIN_TIMEOUT
@@ -242,9 +242,10 @@ def request_restart(site: Site, seconds: int) -> None:
                 raise
             return
         except HostError as error:
-            if "already in progress" not in error.reason or time.monotonic() > ends:
+            if "already in progress" not in error.reason:
                 raise
-        time.sleep(POLL_INTERVAL)
+            busy = error
+    raise busy
 
 
 def _await_new_postmaster(site: Site, former: str, seconds: float) -> bool:
@@ -255,7 +256,7 @@ def _await_new_postmaster(site: Site, former: str, seconds: float) -> bool:
     """
     node = NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(seconds, each=[site.place]):
-        found = site.refresh_facts({site.place: [node]}).get_or_none(node, site.place)
+        found = site.read(node, site.place)
         if found and found.is_running and found.started != former:
             return True
         if found and not found.is_running and found.state not in RESTARTING_STATES:

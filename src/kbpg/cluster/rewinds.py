@@ -23,7 +23,7 @@ def await_rewinds(site: Site, primary: str) -> None:
     fact, names = rewind_clients_fact(site.context), ""
     hosts = {str(host.address): host.name for host in site.context.inventory.db}
     for _ in site.poll(TIMEOUT, each=[primary]):
-        rows = site.refresh_facts({primary: (fact,)}).get_or_none(fact, primary)
+        rows = site.read(fact, primary)
         if not rows:
             return
         if not names:

@@ -36,7 +36,7 @@ class FailedStartsFact(ShellFact[Sequence[Sequence[str]]]):
 
 def _read_failed_starts(site: Site, host: str) -> Sequence[Sequence[str]]:
     fact = FailedStartsFact()
-    return site.refresh_facts({host: (fact,)}).get_or_none(fact, host) or ()
+    return site.read(fact, host) or ()
 
 
 def read_startup_error(site: Site, host: str) -> Sequence[str]:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
-from kbpg.cdc.cluster.slots import require_slots_on_replicas
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change, require_quorum, wake_patroni
 from kbpg.cluster.pooler_pause import (
     LENIENT_PAUSE,
@@ -21,15 +21,17 @@ from kbpg.cluster.replicas import (
     await_replicas_eligible,
     can_leave_choice_to_patroni,
     choose_switchover_candidate,
+    find_primary,
 )
 from kbpg.cluster.rewinds import await_rewinds
 from kbpg.engine.context import Context
-from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Site
-from kbpg.errors import HostError, KbpgError, LockLost, NotConverged
+from kbpg.errors import HostError, KbpgError, LockLost, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
-from kbpg.services.patroni import NodeFact, member_name, primary_from_facts
+from kbpg.phases import Begins, Phase
+from kbpg.services.patroni import NodeFact, member_name
+from kbpg.wait import Poll
 
 # --- Test writes through the proxies ---
 
@@ -95,6 +97,19 @@ class ProxyWriteProbe:
                 self.seen[name] = f"writes still go to {where}"
         except HostError as error:
             self.seen[name] = error.reason
+
+
+def resume_when_writable(
+    site: Site, primary: str, clients: PoolerPause, ends: float, waited: dict[str, float]
+) -> dict[str, str]:
+    """Resume each proxy once a write through it succeeds, and add it to `waited`. Return why the others failed."""
+
+    def resume(proxy: str) -> None:
+        clients.resume_clients(proxy)
+        waited.setdefault(proxy, time.monotonic() - clients.since)
+
+    probe = ProxyWriteProbe(site, primary, resume)
+    return {name: probe.describe_failure(name) for name in probe.wait_for_writes(list(clients.each), ends)}
 
 
 def _start_thread(work: Callable[..., None], *args: object) -> threading.Thread:
@@ -169,6 +184,15 @@ MIN_SHUTDOWN_SECONDS = 0.3
 """Seconds allowed for the old primary to shut down before the replicas' Patroni is woken."""
 
 
+class SwitchoverPhase(Phase):
+    """Nothing is recorded: Patroni and the pause guards finish without kbpg."""
+
+    CHECKPOINT = Begins("{doing}")
+    REQUEST = Begins()
+    RESUME_CLIENTS = Begins()
+    CONFIRM = Begins()
+
+
 @dataclass(frozen=True)
 class SwitchoverResult:
     """The result of a switchover from `leaving` to `leader`.
@@ -209,17 +233,20 @@ def switchover(
     candidate = choose_switchover_candidate(site, leaving, to)
     await_replicas_eligible(site, leaving)
     named = candidate.name if to or not can_leave_choice_to_patroni(site, leaving) else ""
-    require_slots_on_replicas(site, named)
+    for capability in CAPABILITIES:
+        capability.before_switchover(site, named)
     doing = f"switchover from {leaving}" + (f" to {named}" if named else "")
-    site.say(doing)
+    SwitchoverPhase.CHECKPOINT.begin(site.say, doing=doing)
     checkpoint(site, leaving)
     await_rewinds(site, leaving)
     with pause_clients(site, leaving, doing, pause_options) as clients:
+        SwitchoverPhase.REQUEST.begin()
         done = _switch_over_while_paused(site, leaving, named, clients)
     done = replace(done, problems={**done.problems, **clients.problems})
     site.say(done.format_phase_times())
     for name, seconds in done.waited.items():
         site.say(f"{done.leader} is the primary; clients of {name} waited {seconds:.1f} s")
+    SwitchoverPhase.CONFIRM.begin()
     _await_patroni_confirmation(site, leaving, done.leader)
     return done
 
@@ -236,11 +263,7 @@ def _switch_over_while_paused(
     """
     stop, refusals, silences = threading.Event(), list[HostError](), list[HostError]()
     asked = time.monotonic() - clients.since
-    asking = threading.Thread(
-        target=_request_switchover, args=(site, leaving, candidate, refusals, silences, stop)
-    )
-    asking.daemon = True
-    asking.start()
+    _start_thread(_request_switchover, site, leaving, candidate, refusals, silences, stop)
     ends = clients.since + pause_time_limit(site.context)
     others = [name for name in site.context.db_names if name != leaving and name in site.hosts]
     # The sooner a replica follows the new primary, the sooner it confirms the first commit
@@ -251,6 +274,7 @@ def _switch_over_while_paused(
         leaving, leader or "", tuple(clients.each), candidate=candidate, asked=asked, led=led
     )
     if leader:
+        SwitchoverPhase.RESUME_CLIENTS.begin()
         _resume_proxies_when_writable(site, done, clients, ends, stop)
     if refusals and (leader is None or done.problems):
         refused = refusals[0]
@@ -302,10 +326,11 @@ def wake_patroni_while_paused(
 
     def wake_repeatedly(name: str) -> None:
         time.sleep(after)
-        while clients.has_paused_clients and time.monotonic() < ends:
+        for _ in Poll(ends - time.monotonic(), pause):
+            if not clients.has_paused_clients:
+                return
             with suppress(KbpgError):
                 wake_patroni(site.context, site.hosts[name])
-            time.sleep(pause)
 
     for name in names:
         _start_thread(wake_repeatedly, name)
@@ -343,16 +368,10 @@ def _await_patroni_confirmation(site: Site, leaving: str, leader: str) -> None:
 
     `leaving` may be down by now. Raises `NotConverged`, or `HostError` if the connection to `leader` is lost.
     """
-    node = NodeFact(site.context.inventory.ports.patroni)
-    names = [name for name in site.context.db_names if name in site.hosts]
-    for _ in site.poll(CONFIRM_TIMEOUT, each=[leader]):
-        facts = site.refresh_facts({host: [node] for host in names})
-        with suppress(NotKnown):
-            if primary_from_facts(facts, node, names) != leaving:
-                return
-    raise NotConverged(
-        f"{leaving} is still the primary {CONFIRM_TIMEOUT:g} s after the switchover was requested"
-    )
+    if not site.poll(CONFIRM_TIMEOUT, each=[leader]).until(lambda: find_primary(site) != leaving, Refused):
+        raise NotConverged(
+            f"{leaving} is still the primary {CONFIRM_TIMEOUT:g} s after the switchover was requested"
+        )
 
 
 def checkpoint(site: Site, leader: str) -> None:

@@ -20,7 +20,6 @@ from kbpg.cluster.pooler_pause import (
     FAILED,
     RESUMED,
     LeftoverPause,
-    parse_leftover_pauses,
     parse_pause_state_file,
     pause_time_limit,
     start_pause_guard,
@@ -317,7 +316,6 @@ def test_commands_sent_to_the_guard() -> None:
     assert guard.announce_switchover()
     guard.stop_guard()
     assert host.watches[0].sent == b".hd"
-    assert not guard.is_running
 
 
 @pytest.mark.parametrize(
@@ -347,9 +345,7 @@ def test_pause_limit_is_below_query_wait_timeout(patience: int, wanted: int) -> 
 
 def test_state_file_path_and_parsing() -> None:
     assert PAUSE_STATE.path(context()) == "/opt/keybuzz/kbpg/pause"
-    assert parse_leftover_pauses({"px-1": None, "px-2": "\n", "px-3": "2026-11-23T16:00:00Z x\n"}) == {
-        "px-3": LeftoverPause(("2026-11-23T16:00:00Z x",))
-    }
+    assert parse_pause_state_file(None) is parse_pause_state_file("\n") is None
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,5 @@
 """After an interrupted cutover, kbpg opens a cluster only if the other one cannot have accepted writes."""
 
-from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -8,23 +7,23 @@ import pytest
 from kbpg.errors import HostError, Refused
 from kbpg.migration.operations import cutover
 from kbpg.migration.services.state import CUTTING_OVER, RUNNING, Side, Upgrade
+from kbpg.phases import Progress
 
 OPEN, CLOSED, DOWN = True, False, None
 
 
-class Clusters:
+class Clusters(Progress):
     """Stands for `Sides`. The site of a cluster is its major version."""
 
     def __init__(self, old, new):
         self.open, self.routed = {16: old, 17: new}, None
         sides = Side(16, None, None, ("db-1", "db-2")), Side(17, "pg17", None, ("db-3",))
-        self.state = Upgrade("1", False, *sides, serving=16, phase=CUTTING_OVER)
+        super().__init__(
+            Upgrade("1", False, *sides, serving=16, phase=CUTTING_OVER), lambda state: state, print
+        )
 
     def site(self, major):
         return major
-
-    def record(self, **changes):
-        self.state = replace(self.state, **changes)
 
     def call(self, major, command):
         if self.open[major] is DOWN:
@@ -64,13 +63,13 @@ def test_nothing_is_opened_while_the_cluster_that_may_have_the_last_commits_is_d
 
 
 def test_an_unresponsive_replica_does_not_keep_the_old_cluster_paused(monkeypatch):
-    def await_patroni(site, name):
+    def wait_for(fact, name, seconds):
         if name == "db-2":
             raise HostError(name, "Patroni is not responding")
 
     sides, resumed = Mock(), []
     sides.serving.hosts = sides.serving.context.db_names = {name: Mock() for name in ("db-1", "db-2", "db-3")}
-    monkeypatch.setattr(cutover, "await_patroni", await_patroni)
+    sides.serving.wait_for = wait_for
     monkeypatch.setattr(cutover, "route_to", Mock())
     monkeypatch.setattr(cutover, "require_writes_through_proxies", Mock())
     monkeypatch.setattr(cutover.patroni_pause, "resume", resumed.append)

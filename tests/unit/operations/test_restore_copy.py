@@ -8,16 +8,19 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.backup.cli.recovery_target import parse_target
-from kbpg.backup.operations import restore, restore_copy
+from kbpg.backup.operations import (
+    restore_copy,
+)
 from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
 from kbpg.backup.operations.restore_placement import DiskSpace
 from kbpg.backup.services import agent
-from kbpg.backup.services.restore_state import COPYING, Cutover
+from kbpg.backup.services.restore_state import COPY, COPYING, Cutover
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
+from kbpg.phases import Progress
 
 GB, DAY = 1 << 30, 86400
-PENDING = Cutover("db-1", "db-3", restore.COPY, "20261224T000000Z", 1, COPYING)
+PENDING = Cutover("db-1", "db-3", COPY, "20261224T000000Z", 1, COPYING)
 
 
 def request(text, database="", part="", **options):
@@ -88,17 +91,16 @@ def cluster(monkeypatch):
             raise replies[command]
         return replies[command]
 
-    def write(site, change):
+    def write(change):
         found.events.append("record")
         found.pending = change
 
     for module, name, replacement in (
         (agent, "call_agent", call),
-        (restore, "call_agent", call),
-        (restore, "write_state_files", write),
-        (restore, "pending_restore", lambda site: found.pending),
-        (restore, "remove_state_files", lambda *_: setattr(found, "pending", None)),
-        (restore, "has_placeholder", lambda *_: False),
+        (restore_copy, "restore_progress", lambda site, change: Progress(change, write, print, "stage")),
+        (restore_copy, "pending_restore", lambda site: found.pending),
+        (restore_copy, "remove_state_files", lambda *_: setattr(found, "pending", None)),
+        (restore_copy, "has_placeholder", lambda *_: False),
         (restore_copy, "_await_primary", lambda *_, **__: ("db-1", found.timeline)),
         (
             restore_copy,

@@ -11,10 +11,19 @@ from typing import Any
 
 import pytest
 from tests.fakes.fake_host import FakeHost
+from tests.fakes.restore_modules import patch_restore
 from tests.fakes.small_cluster import context, looking
 
-from kbpg.backup.operations import restore
-from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, SERVING, Cutover
+from kbpg.backup.operations import (
+    restore,
+    restore_copy,
+    restore_finish,
+    restore_resume,
+    restore_rollback,
+    restore_stop,
+    restore_undo,
+)
+from kbpg.backup.services.restore_state import COPY, COPYING, CUTTING_OVER, SERVING, Cutover, restore_progress
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
@@ -25,12 +34,12 @@ from kbpg.services.patroni import ClusterFact, Member, NodeFact, NodeStatus
 from kbpg.services.sql_facts import RolesFact
 from kbpg.services.state_file import RESTORE_STATE
 
-CHANGE = Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z", timeline=1)
+CHANGE = Cutover("db-1", "db-2", COPY, "20261224T000000Z", timeline=1)
 
 
 @pytest.fixture(autouse=True)
 def correct_owners(monkeypatch):
-    monkeypatch.setattr(restore, "repair_service_file_owners", lambda site: None, raising=False)
+    patch_restore(monkeypatch, "repair_service_file_owners", lambda site: None)
 
 
 def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,7 +52,7 @@ def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.Monke
             raise HostError(host.name, "backup: copy-restored stays: nobody leads the cluster")
         return False
 
-    monkeypatch.setattr(restore, "call_agent", ask)
+    patch_restore(monkeypatch, "call_agent", ask)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: None)
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
@@ -51,7 +60,7 @@ def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.Monke
     # The replica's data was not removed
     host.answers[DataFact] = lambda host, question: Output(0, "/data/pgdata\n16\n77\n0\n")
     site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
-    assert restore._roll_back_cutover(site, Cutover("db-1", "db-2", restore.COPY, "20261224T000000Z"))
+    assert restore_rollback.roll_back_cutover(site, Cutover("db-1", "db-2", COPY, "20261224T000000Z"))
     assert asked == ["holds-lock", "give-back", "remove", "remove", "remove"]
 
 
@@ -74,7 +83,10 @@ def test_data_of_a_running_server_is_not_moved_aside(
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     for _ in range(2):  # a killed run is repeated
         done = subprocess.run(
-            restore.move_data_aside_command(str(data), stamp), capture_output=True, text=True, check=False
+            restore_stop.move_data_aside_command(str(data), stamp),
+            capture_output=True,
+            text=True,
+            check=False,
         )
         assert (done.returncode == 0, done.stderr) == (moved, error)
         there = [each.name for each in data.parent.iterdir()]
@@ -91,7 +103,7 @@ def test_only_a_postgresql_process_is_stopped(tmp_path: Path, monkeypatch: pytes
     for program, code, said in (("sleep", 1, "PostgreSQL is not running\n"), ("postgres", 0, "stops\n")):
         with subprocess.Popen([program, "60"]) as process:
             (tmp_path / "postmaster.pid").write_text(f"{process.pid}\n")
-            words = restore.STOP_POSTGRES_COMMAND[restore.STOP_POSTGRES_COMMAND.index("sh") :]
+            words = restore_stop.stop_postgres_command("fast")[3:]
             done = subprocess.run(words, capture_output=True, text=True, check=False)
             process.kill()
         assert (done.returncode, done.stdout + done.stderr) == (code, said)
@@ -127,15 +139,15 @@ def stages(hosts: dict[str, FakeHost]) -> dict[str, str]:
         [("db-1", 1), ("db-3", 2)],  # just before Patroni was paused
     ],
 )
-@pytest.mark.parametrize("name", [restore.COPY, "before-20261223T000000Z"])
+@pytest.mark.parametrize("name", [COPY, "before-20261223T000000Z"])
 def test_cutover_is_refused_if_the_primary_changed_since_the_copy(
     monkeypatch: pytest.MonkeyPatch, seen: list[tuple[str, int]], name: str
 ) -> None:
     """The copy and the cluster may then both be on timeline 2."""
     done: list[str] = []
     answers = iter(seen)
-    monkeypatch.setattr(restore, "_prepare_copy_for_cutover", lambda site, change: change)
-    monkeypatch.setattr(restore, "current_primary", lambda site: next(answers))
+    patch_restore(monkeypatch, "_prepare_copy_for_cutover", lambda site, change: change)
+    patch_restore(monkeypatch, "current_primary", lambda site: next(answers))
 
     def pause(site: Any) -> PauseObservation:
         done.append("pause")
@@ -143,24 +155,24 @@ def test_cutover_is_refused_if_the_primary_changed_since_the_copy(
 
     monkeypatch.setattr(restore.patroni_pause, "pause", pause)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: done.append("resume"))
-    monkeypatch.setattr(restore, "discard_copy", lambda site, host: done.append(f"remove the copy on {host}"))
-    monkeypatch.setattr(restore, "remove_state_files", lambda site, host: done.append("forget"))
+    patch_restore(monkeypatch, "discard_copy", lambda site, host: done.append(f"remove the copy on {host}"))
+    patch_restore(monkeypatch, "remove_state_files", lambda site, host: done.append("forget"))
     hosts = noting("db-1", "db-2", "db-3")
     site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
     with pytest.raises(Refused, match="the primary has changed since the copy was made") as caught:
         restore.cut_over(site, replace(CHANGE, name=name))
     assert caught.value.hint == "run the same command again"
-    end = "remove the copy on db-2" if name == restore.COPY else "forget"
+    end = "remove the copy on db-2" if name == COPY else "forget"
     assert done == [*(["pause", "resume"] if len(seen) > 1 else []), end]
 
 
 def test_undo_records_the_primary_from_before_its_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
     leading = [("db-1", 4)]
-    monkeypatch.setattr(restore, "current_primary", lambda site: leading[-1])
-    monkeypatch.setattr(restore, "list_pre_restore_data", lambda site: {"db-2": ["20261223T000000Z"]})
-    monkeypatch.setattr(restore, "discard_pending_copy", lambda site: leading.append(("db-3", 5)))
+    patch_restore(monkeypatch, "current_primary", lambda site: leading[-1])
+    patch_restore(monkeypatch, "list_pre_restore_data", lambda site: {"db-2": ["20261223T000000Z"]})
+    patch_restore(monkeypatch, "discard_pending_copy", lambda site: leading.append(("db-3", 5)))
     site = make_cluster_site(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
-    change = restore.prepare_undo(site)
+    change = restore_undo.prepare_undo(site)
     assert (change.leaving, change.timeline) == ("db-1", 4)
     assert (change.to, change.name) == ("db-2", "before-20261223T000000Z")
 
@@ -182,7 +194,7 @@ def test_copy_location_shows_whether_it_has_been_primary(tmp_path: Path, there: 
     for each in there:
         (tmp_path / each).mkdir(parents=True)
     site = make_cluster_site(context(), {}, FakeHost("here"), lambda place, text: None)
-    command = restore.copy_location_command(site, replace(CHANGE, stamp="S"))
+    command = restore_rollback.copy_location_command(site, replace(CHANGE, stamp="S"))
     command = command.replace(host_paths(context()).data_mount, str(tmp_path))
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == said
@@ -196,8 +208,10 @@ def test_guard_does_not_roll_back_a_copy_that_has_been_primary(
     (tmp_path / "docker").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/asked\n')
     (tmp_path / "docker").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
-    words = ["1", restore.COPY, "S", "0", f"echo {place}"]
-    subprocess.run(["sh", "-c", restore._GUARD_SCRIPT, "guard", *words], stdin=subprocess.DEVNULL, check=True)
+    words = ["1", COPY, "S", "0", f"echo {place}"]
+    subprocess.run(
+        ["sh", "-c", restore_rollback._GUARD_SCRIPT, "guard", *words], stdin=subprocess.DEVNULL, check=True
+    )
     asked = (tmp_path / "asked").read_text() if (tmp_path / "asked").exists() else ""
     assert ("give-back" in asked) == ("pg_ctl stop" in asked) == acts
 
@@ -208,7 +222,7 @@ def test_data_that_has_been_primary_is_not_rolled_back(stage: str, place: str) -
     host = FakeHost("db-2")
     host.programs["sh"] = lambda host, words, stdin: Output(0, f"{place}\n")
     site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"), lambda place, text: None)
-    assert not restore._roll_back_cutover(site, replace(CHANGE, stage=stage))
+    assert not restore_rollback.roll_back_cutover(site, replace(CHANGE, stage=stage))
     assert [words[0] for words in host.journal] == ([] if stage == SERVING else ["sh"])
 
 
@@ -222,11 +236,11 @@ def test_cutover_is_not_rolled_back_after_clients_resume(
 
     seen: list[str] = []
     for name in ("_pause_patroni_for_cutover", "_start_copy", "checkpoint"):
-        monkeypatch.setattr(restore, name, lambda site, _: None)
-    monkeypatch.setattr(restore, "_prepare_copy_for_cutover", lambda site, change: change)
-    monkeypatch.setattr(restore, "_apply_step_collecting_failures", lambda *_: {})
-    monkeypatch.setattr(restore, "_switch_clients_to_copy", take_lead)
-    monkeypatch.setattr(restore, "_roll_back_cutover", lambda site, change: seen.append(change.stage))
+        patch_restore(monkeypatch, name, lambda site, _: None)
+    patch_restore(monkeypatch, "_prepare_copy_for_cutover", lambda site, change: change)
+    patch_restore(monkeypatch, "_apply_step_collecting_failures", lambda *_: {})
+    patch_restore(monkeypatch, "_switch_clients_to_copy", take_lead)
+    patch_restore(monkeypatch, "roll_back_cutover", lambda site, change: seen.append(change.stage))
     site = make_cluster_site(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
     with pytest.raises(HostError, match="was lost"):
         restore.cut_over(site, CHANGE)
@@ -250,12 +264,12 @@ def test_a_copy_whose_host_failed_as_it_took_the_lock_may_have_commits(
             return "db-3"
         raise Refused("nobody")
 
-    monkeypatch.setattr(restore, "find_primary", leader)
+    patch_restore(monkeypatch, "find_primary", leader)
     hosts = noting("db-1", "db-2")
     hosts["db-1"].programs["test"] = lambda host, words, stdin: Output(int(not aside), "")
     hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, place)
     site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
-    assert restore._copy_may_have_been_primary(site, CHANGE) == found
+    assert restore_resume._copy_may_have_been_primary(site, CHANGE) == found
 
 
 def test_restored_data_is_started_before_patroni_is_resumed(
@@ -266,9 +280,9 @@ def test_restored_data_is_started_before_patroni_is_resumed(
     status = NodeStatus("stopped", "replica", 2, "4", "7", False, True, False, ())
     key = NodeFact(context().inventory.ports.patroni).key
     site = looking(noting("db-1", "db-2"), context(), lambda name: {key: status})
-    monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout: "/restart" in asked)
-    monkeypatch.setattr(restore, "request_restart", lambda site, seconds: asked.append("/restart"))
-    assert restore._ensure_restored_primary(site, CHANGE) == "db-2"
+    patch_restore(monkeypatch, "call_agent", lambda host, *words, timeout: "/restart" in asked)
+    patch_restore(monkeypatch, "request_restart", lambda site, seconds: asked.append("/restart"))
+    assert restore_resume._ensure_restored_primary(site, CHANGE) == "db-2"
     assert asked == ["/restart"]
 
 
@@ -285,12 +299,12 @@ def test_every_host_records_the_serving_stage_before_patroni_is_resumed(
         int("PG_VERSION" in words[1] and not cloned), ""
     )
     hosts["db-1"].programs["docker"] = lambda host, words, stdin: Output(0, "")
-    monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout=0: None)
-    monkeypatch.setattr(restore, "add_placeholder_if_disk_full", lambda site, host, like: False)
+    patch_restore(monkeypatch, "call_agent", lambda host, *words, timeout=0: None)
+    patch_restore(monkeypatch, "add_placeholder_if_disk_full", lambda site, host, like: False)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: known.append(stages(hosts)))
-    monkeypatch.setattr(restore, "await_replicas", lambda site: None)
-    monkeypatch.setattr(restore, "restart_pending_replicas", lambda site: None)
-    restore.finish_cutover(
+    patch_restore(monkeypatch, "await_replicas", lambda site: None)
+    patch_restore(monkeypatch, "restart_pending_replicas", lambda site: None)
+    restore_finish.finish_cutover(
         make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None), CHANGE
     )
     assert known == [dict.fromkeys(hosts, SERVING)]
@@ -303,10 +317,10 @@ def test_a_copy_that_could_not_be_removed_stays_recorded(
 ) -> None:
     hosts = noting("db-2")
     hosts["db-2"].programs["docker"] = lambda *_: Output(1, "", "the cluster has no primary")
-    monkeypatch.setattr(restore, "has_placeholder", lambda site, host: False)
+    patch_restore(monkeypatch, "has_placeholder", lambda site, host: False)
     site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
-    restore.write_state_files(site, replace(CHANGE, stage=COPYING))
-    restore.discard_copy(site, "db-2")
+    restore_progress(site, CHANGE).record(stage=COPYING)
+    restore_copy.discard_copy(site, "db-2")
     assert stages(hosts) == {"db-2": COPYING}
 
 
@@ -342,10 +356,10 @@ def test_a_failing_agent_does_not_leave_patroni_paused(monkeypatch, broken, set_
     hosts["db-1"].programs["test"] = lambda *_: Output(int(not set_aside), "")
     monkeypatch.setattr(restore.patroni_pause, "resume", resumed.append)
     for name in ("add_placeholder_if_disk_full", "await_replicas", "restart_pending_replicas"):
-        monkeypatch.setattr(restore, name, lambda *_: None)
+        patch_restore(monkeypatch, name, lambda *_: None)
     site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: said.append(text))
     try:
-        restore.finish_cutover(site, replace(CHANGE, new_timeline=2))
+        restore_finish.finish_cutover(site, replace(CHANGE, new_timeline=2))
     except HostError as error:
         said.append(error.message)
     assert resumed
@@ -356,7 +370,7 @@ def test_a_failing_agent_does_not_leave_patroni_paused(monkeypatch, broken, set_
 
 @pytest.mark.parametrize(
     ("name", "leader", "resumes"),
-    [(restore.COPY, "db-1", True), (restore.COPY, "db-2", False), ("before-20261223T000000Z", "db-1", False)],
+    [(COPY, "db-1", True), (COPY, "db-2", False), ("before-20261223T000000Z", "db-1", False)],
 )
 def test_patroni_is_resumed_without_the_copys_host_unless_it_has_unique_data(
     monkeypatch, name, leader, resumes
@@ -372,7 +386,7 @@ def test_patroni_is_resumed_without_the_copys_host_unless_it_has_unique_data(
         host.programs["docker"] = lambda *_: Output(0, "")
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: resumed.append(stages(hosts)))
     with pytest.raises(HostError, match="is unreachable"):
-        restore._finish_or_roll_back(
-            looking(hosts, context(), lambda _: answers), replace(CHANGE, name=name), print
+        restore_resume._finish_or_roll_back(
+            looking(hosts, context(), lambda _: answers), replace(CHANGE, name=name)
         )
     assert resumed == [dict.fromkeys(hosts, "abandoned")] * resumes

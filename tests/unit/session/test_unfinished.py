@@ -14,11 +14,19 @@ from typing import Any
 import pytest
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.restore_modules import patch_restore
 from tests.fakes.small_cluster import HOSTS
 
 import kbpg.session as session_module
-from kbpg.backup.operations import restore
-from kbpg.backup.services.restore_state import COPYING, SERVING, Cutover, find_unfinished_restore
+from kbpg.backup.operations import (
+    restore,
+)
+from kbpg.backup.services.restore_state import (
+    COPYING,
+    SERVING,
+    Cutover,
+    find_unfinished_restore,
+)
 from kbpg.drills import host_faults, undo
 from kbpg.drills.undo import UndoKind, UndoPlan, UndoStep
 from kbpg.engine.options import Options
@@ -35,7 +43,7 @@ from kbpg.session import (
     open_session,
     read_context,
 )
-from kbpg.workflow import WORKFLOWS
+from kbpg.workflow import list_workflows
 
 NAMES = ("db-1", "db-2", "db-3", "px-1", "px-2")
 DRILL = UndoPlan("power", "db-1", (UndoStep(UndoKind.POWER_ON, "db-1"), UndoStep(UndoKind.START, "db-2")))
@@ -72,7 +80,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
         return dict(hosts), {}
 
     monkeypatch.setattr(session_module, "connect_all", connect_all)
-    monkeypatch.setattr(restore, "repair_service_file_owners", lambda site: None)
+    patch_restore(monkeypatch, "repair_service_file_owners", lambda site: None)
     monkeypatch.setattr(
         host_faults, "power_on_hosts", lambda context, controller, *names: found.order.append(f"on {names}")
     )
@@ -170,15 +178,15 @@ def test_interrupted_restore_is_finished_or_rolled_back_by_a_changing_command(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, leads: bool
 ) -> None:
     ended = []
-    monkeypatch.setattr(
-        restore,
+    patch_restore(
+        monkeypatch,
         "call_agent",
         lambda host, *words, timeout=0: (host.name, *words) == ("db-2", "holds-lock") and leads,
     )
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: ended.append(("taken back", RESTORE)))
-    monkeypatch.setattr(restore, "discard_copy", lambda site, host: None)
-    monkeypatch.setattr(restore, "finish_cutover", lambda site, change: ended.append(("finished", change)))
-    monkeypatch.setattr(restore, "await_replicas", lambda site: None)
+    patch_restore(monkeypatch, "discard_copy", lambda site, host: None)
+    patch_restore(monkeypatch, "finish_cutover", lambda site, change: ended.append(("finished", change)))
+    patch_restore(monkeypatch, "await_replicas", lambda site: None)
     for name, status in (("db-1", 1), ("db-2", 0)):  # nothing is set aside, and nothing is known of the copy
         cluster.hosts[name].programs["sh"] = lambda *_, status=status: Output(status, "")
     cluster.hosts["db-2"].programs["docker"] = lambda *_: Output(0, "")
@@ -218,9 +226,9 @@ def test_interrupted_restore_is_finished_after_a_failover(
 ) -> None:
     """It is enough that one host knows that the restored data has been primary."""
     ended = []
-    monkeypatch.setattr(restore, "call_agent", lambda host, *words, timeout: False)
-    monkeypatch.setattr(restore, "find_primary", lambda site: "db-3")
-    monkeypatch.setattr(restore, "finish_cutover", lambda site, change: ended.append(change.stage))
+    patch_restore(monkeypatch, "call_agent", lambda host, *words, timeout: False)
+    patch_restore(monkeypatch, "find_primary", lambda site: "db-3")
+    patch_restore(monkeypatch, "finish_cutover", lambda site, change: ended.append(change.stage))
     cluster.hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, "")
     note_restore(cluster, "db-1", "db-2")
     note_restore(cluster, "db-3", stage=SERVING)
@@ -250,7 +258,7 @@ def test_most_advanced_restore_stage_wins() -> None:
 
 
 def test_every_workflow_module_defines_unfinished() -> None:
-    for operation in WORKFLOWS:
+    for operation in list_workflows():
         assert callable(importlib.import_module(operation.module).unfinished)
 
 

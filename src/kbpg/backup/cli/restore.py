@@ -13,7 +13,7 @@ import typer
 
 from kbpg.backup.cli.backup import progress_callback
 from kbpg.backup.cli.recovery_target import parse_target
-from kbpg.backup.operations import backups, restore, restore_copy
+from kbpg.backup.operations import backups, restore, restore_copy, restore_undo
 from kbpg.backup.operations.restore import CutoverResult
 from kbpg.backup.operations.restore_copy import CopyRequest, RestoredCopy
 from kbpg.backup.operations.restore_placement import CopyPlacement
@@ -145,7 +145,7 @@ def restore_cluster(
             _discard_pre_restore_data(options, console, site)
         elif undo:
             require_confirmation(options, console, "return to the data that the last restore replaced?")
-            done = restore.cut_over(site, restore.prepare_undo(site))
+            done = restore.cut_over(site, restore_undo.prepare_undo(site))
             _report_cutover(options, console, done, "the last restore is undone", {})
         else:
             where = database or (site.context.inventory.cluster.database if part else "")
@@ -289,7 +289,7 @@ def _load_partial_restore(
     part, database = request.part, request.database
     console.show_spinner(f"loading {part or database} into the primary")
     loaded = restore_copy.load_partial_restore(site, copy, request)
-    restore.discard_copy(site, copy.change.to)
+    restore_copy.discard_copy(site, copy.change.to)
     console.stop_spinner()
     target, rows = loaded["target"], loaded["rows"]
     if options.json:
@@ -306,12 +306,12 @@ def _load_partial_restore(
 
 
 def _discard_pre_restore_data(options: Options, console: Console, site: Site) -> None:
-    if found := restore.list_pre_restore_data(site):
+    if found := restore_undo.list_pre_restore_data(site):
         what = "; ".join(f"{len(stamps)} on {name}" for name, stamps in found.items())
         require_confirmation(
             options, console, f"remove the data that restores replaced ({what})? --undo needs it"
         )
-    removed = restore.discard_pre_restore_data(site)
+    removed = restore_undo.discard_pre_restore_data(site)
     if options.json:
         console.print_json({"removed": removed})
     else:

@@ -83,7 +83,7 @@ def _read_repository_contents_from(site: Site, name: str) -> RepositoryContents:
         SafeFact(site.context.superuser_login()),
         any(not each["to"] for each in found["window"]),
     )
-    safe = site.refresh_facts({name: (fact,)}).get_or_none(fact, name) if reaches_now else None
+    safe = site.read(fact, name) if reaches_now else None
     if safe and found["spooled"]:  # PostgreSQL counts these segments as archived
         safe = replace(safe, archived=None)
     return RepositoryContents(

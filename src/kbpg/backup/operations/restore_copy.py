@@ -1,4 +1,4 @@
-"""Restore a copy next to the live cluster, query it, and load parts of it into the primary.
+"""Restore a copy next to the live cluster, query it, load parts of it into the primary, and remove it.
 
 The copy is made by a job on its host. It stays there if kbpg is interrupted, and the same command reuses it.
 """
@@ -12,16 +12,27 @@ from datetime import UTC
 from typing import Any
 
 from kbpg.backup.agent.planner import MISSING_WAL, Target
-from kbpg.backup.operations import restore
 from kbpg.backup.operations.restore_placement import (
     CopyPlacement,
+    has_placeholder,
     read_disk_space_by_host,
     read_primary_and_replica_disk_space,
+    remove_placeholder,
     replace_data_with_placeholder,
     require_copy_placement,
 )
+from kbpg.backup.operations.restore_replicas import await_replicas
 from kbpg.backup.services import agent
-from kbpg.backup.services.restore_state import COPYING, Cutover
+from kbpg.backup.services.restore_state import (
+    COPY,
+    COPYING,
+    Cutover,
+    RestorePhase,
+    connected_db_hosts,
+    pending_restore,
+    remove_state_files,
+    restore_progress,
+)
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
@@ -32,6 +43,10 @@ from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.wal import parse_lsn, timeline_of
+
+ELECTION_TIMEOUT = 60.0
+"""Seconds for another node to be promoted after the primary's host was lost."""
+COPY_START_TIMEOUT = 600
 
 
 @dataclass(frozen=True)
@@ -62,7 +77,7 @@ def restore_or_reuse_copy(
 ) -> RestoredCopy:
     """Reuse or restore a copy. `confirm` is called if that costs a replica. Raises `KbpgError`."""
     primary, timeline = _await_primary(site, required=bool(request.database))
-    change = restore.pending_restore(site)
+    change = pending_restore(site)
     earlier = (
         agent.call_agent(site.hosts[change.to], "copy-state") if change and change.to in site.hosts else {}
     )
@@ -78,7 +93,7 @@ def restore_or_reuse_copy(
         recovered = agent.run_job(site.hosts[change.to], "restore", job, progress)
     except agent.AgentFailed:
         if not agent.call_agent(site.hosts[change.to], "copy-state"):
-            restore.discard_copy(site, change.to)
+            discard_copy(site, change.to)
         raise
     return RestoredCopy(change, target, recovered, earlier)
 
@@ -95,10 +110,25 @@ def is_reusable(job: Mapping[str, Any], request: CopyRequest) -> bool:
     return agent.is_job_reusable_for_target(job, request.text, request.target)
 
 
+def current_primary(site: Site) -> tuple[str, int]:
+    """Return the primary and its timeline; ("", 0) if there is none. Raises `Refused` if there are several."""
+    node = NodeFact(site.context.inventory.ports.patroni)
+    try:
+        primary = find_primary(site)
+    except Refused:
+        if any(
+            (found := site.facts.get_or_none(node, name)) and found.is_primary
+            for name in site.context.db_names
+        ):
+            raise
+        return "", 0
+    return primary, site.facts.get(node, primary).timeline
+
+
 def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
     """Return the primary and its timeline once a failover in progress has finished; ("", 0) if there is none."""
     names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
-    found = restore.current_primary(site)
+    found = current_primary(site)
     for name in (
         each for each in names if not found[0] and not required and not site.facts.get_or_none(node, each)
     ):
@@ -107,7 +137,7 @@ def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
     for _ in site.poll(site.context.inventory.timers.ttl + 10):
         if found[0] or any((state := site.facts.get_or_none(node, name)) and state.paused for name in names):
             break
-        found = restore.current_primary(site)
+        found = current_primary(site)
     if required and not found[0]:
         raise Refused(
             "there is no primary to load the restored data into",
@@ -133,7 +163,7 @@ def _plan_and_reserve_host(
         host = _most_advanced_host(site)
     job |= _plan_recovery(site, host, job)
     # Only now: a mistyped target must not cost an existing copy
-    if restore.discard_pending_copy(site):
+    if discard_pending_copy(site):
         return _plan_and_reserve_host(site, request, primary, timeline, confirm)
     if has_replica:
         ground = require_copy_placement(rooms, primary, job["size"], clients=not request.database)
@@ -148,11 +178,11 @@ def _plan_and_reserve_host(
         confirm(ground)
     if ground.vacated:  # the replica's own WAL goes with its data
         await_archived(site, primary, job["now"]["segment"])
-    change = Cutover(primary, ground.host, restore.COPY, directory_timestamp(), timeline, COPYING)
-    restore.write_state_files(site, change)
+    change = Cutover(primary, ground.host, COPY, directory_timestamp(), timeline, COPYING)
+    restore_progress(site, change).begin(RestorePhase.RESERVE_HOST)
     if ground.vacated:
         replace_data_with_placeholder(site, ground.host)
-    site.say(f"{ground.host}: restoring a copy from backup {job['plan']['backup']}")
+    RestorePhase.RECOVER.begin(site.say, host=ground.host, backup=job["plan"]["backup"])
     return change, job
 
 
@@ -162,7 +192,7 @@ def _plan_recovery(site: Site, host: str, job: Mapping[str, Any], *, flushed: bo
     except agent.AgentFailed as error:
         if flushed or MISSING_WAL not in error.reason:
             raise Refused(error.reason, hint="kbpg backup list shows the recovery window") from error
-        for name in (each for each in site.context.db_names if each in site.hosts):
+        for name in connected_db_hosts(site):
             with suppress(HostError):
                 agent.call_agent(site.hosts[name], "flush", timeout=agent.LONG_COMMAND_TIMEOUT)
         return _plan_recovery(site, host, job, flushed=True)
@@ -207,32 +237,23 @@ def commit_and_switch_wal(site: Site, primary: str) -> dict[str, Any]:
 
 
 def _await_wal_received(site: Site, replica: str, lsn: int, seconds: float = 120.0) -> None:
-    for _ in site.poll(seconds, each=[replica]):
-        if (
-            parse_lsn(
-                _fetch_first_row(site, replica, "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text")[0]
-            )
-            >= lsn
-        ):
-            return
-    raise NotConverged(
-        f"timed out after {seconds:.0f} s waiting for {replica} to catch up", hint="kbpg status"
-    )
+    query = "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text"
+    attempts = site.poll(seconds, each=[replica])
+    if not attempts.until(lambda: parse_lsn(_fetch_first_row(site, replica, query)[0]) >= lsn):
+        raise NotConverged(
+            f"timed out after {seconds:.0f} s waiting for {replica} to catch up", hint="kbpg status"
+        )
 
 
 def await_archived(site: Site, primary: str, segment: str, seconds: float = 120.0) -> None:
     """Wait until the primary has archived a segment. Raises `NotConverged`."""
-    for _ in site.poll(seconds, each=[primary]):
-        if (
-            str(_fetch_first_row(site, primary, "select last_archived_wal from pg_stat_archiver")[0] or "")[
-                :24
-            ]
-            >= segment
-        ):
-            return
-    raise NotConverged(
-        f"timed out after {seconds:.0f} s waiting for {primary} to archive its WAL", hint="kbpg backup check"
-    )
+    query = "select last_archived_wal from pg_stat_archiver"
+    attempts = site.poll(seconds, each=[primary])
+    if not attempts.until(lambda: (_fetch_first_row(site, primary, query)[0] or "")[:24] >= segment):
+        raise NotConverged(
+            f"timed out after {seconds:.0f} s waiting for {primary} to archive its WAL",
+            hint="kbpg backup check",
+        )
 
 
 def query_copy(site: Site, copy: RestoredCopy, statement: str, database: str) -> str:
@@ -260,4 +281,42 @@ def load_partial_restore(site: Site, copy: RestoredCopy, request: CopyRequest) -
     address = str(site.context.inventory.host(find_primary(site)).address)
     job = {"selection": copy.earlier.get("selection") or selection, "primary": address}
     started = copy.earlier.get("selection") and copy.earlier["load"].get("status") in ("running", "done")
+    RestorePhase.LOAD.begin()
     return dict(agent.run_job(site.hosts[copy.change.to], "load", None if started else job, lambda *_: None))
+
+
+def discard_pending_copy(site: Site) -> str:
+    """Remove the copy that an earlier command left, at the user's request. Return its host, or ""."""
+    change = pending_restore(site)
+    if change is None or change.stage != COPYING or change.to not in site.hosts:
+        return ""
+    site.say(f"{change.to}: removing the copy of the restore that began at {change.stamp}")
+    vacated = has_placeholder(site, change.to)
+    agent.call_agent(site.hosts[change.to], "remove", COPY, "--force", timeout=agent.LONG_COMMAND_TIMEOUT)
+    discard_copy(site, change.to)
+    if vacated:
+        await_replicas(site)
+    return change.to
+
+
+def discard_copy(site: Site, host: str) -> None:
+    """Remove the copy. A host whose data was removed for it becomes a replica again. Raises `HostError`."""
+    removed = _remove_copy(site, host)
+    if has_placeholder(site, host):
+        remove_placeholder(site, host)
+    if removed:
+        remove_state_files(site, host)
+
+
+def _remove_copy(site: Site, name: str) -> bool:
+    """Remove the copy on a host as soon as there is a primary; until then it might be the only data left.
+
+    Return whether it was removed, which is false if there is no primary for `ELECTION_TIMEOUT` seconds.
+    """
+    with suppress(HostError):
+        site.poll(ELECTION_TIMEOUT, each=[name]).retry(
+            lambda: agent.call_agent(site.hosts[name], "remove", COPY, timeout=agent.LONG_COMMAND_TIMEOUT),
+            HostError,
+        )
+        return True
+    return False

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, agent_command_line, call_agent
+from kbpg.backup.services.restore_state import connected_db_hosts
 from kbpg.cluster.replicas import ReplicaInspector, RoomFact, disk_space_for_clone, list_switchover_candidates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
@@ -87,14 +88,10 @@ def require_copy_placement(
     if found is None:
         raise Refused(
             f"not enough disk space: {disk_space_for_clone(size) >> 20} MB are needed on a replica's host",
-            detail=format_free_space(rooms),
+            detail=[f"{name}: {room.free >> 20} MB free" for name, room in rooms.items()],
             hint="kbpg restore --discard removes what is kept of an earlier restore",
         )
     return found
-
-
-def format_free_space(rooms: Mapping[str, DiskSpace]) -> list[str]:
-    return [f"{name}: {room.free >> 20} MB free" for name, room in rooms.items()]
 
 
 def read_disk_space_by_host(site: Site, names: Sequence[str]) -> dict[str, DiskSpace]:
@@ -156,9 +153,7 @@ def has_placeholder(site: Site, host: str) -> bool:
 
 def hosts_with_placeholder(site: Site) -> list[str]:
     """Return the connected db hosts that have a placeholder. Raises `HostError`."""
-    return _filter_hosts_with_placeholder(
-        site, [name for name in site.context.db_names if name in site.hosts]
-    )
+    return _filter_hosts_with_placeholder(site, connected_db_hosts(site))
 
 
 def _filter_hosts_with_placeholder(site: Site, names: Sequence[str]) -> list[str]:

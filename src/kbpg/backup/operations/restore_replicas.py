@@ -51,10 +51,10 @@ def _replica_needs_new_clone(site: Site, name: str, since: float) -> bool:
 
 def _keeps_failing_to_start(site: Site, name: str) -> bool:
     """Watch several cycles of the HA loop: between two failed starts, Patroni reports `starting` again."""
-    node, found = NodeFact(site.context.inventory.ports.patroni), None
-    for _ in site.poll(10 + 2 * site.context.inventory.timers.loop_wait):
-        found = site.refresh_facts({name: (node,)}).get_or_none(node, name)
-        if found and found.state in ("start failed", "crashed"):
+    inventory = site.context.inventory
+    node = NodeFact(inventory.ports.patroni)
+    for _ in site.poll(10 + 2 * inventory.timers.loop_wait):
+        if (found := site.read(node, name)) and found.state in ("start failed", "crashed"):
             return True
     return found is not None and _requests_unavailable_wal(site, name)
 

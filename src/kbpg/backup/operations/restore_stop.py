@@ -1,13 +1,16 @@
-"""Stop PostgreSQL behind the back of a paused Patroni, and keep a troubled node out of a cutover."""
+"""Stop PostgreSQL behind the back of a paused Patroni, set its data aside, and keep a troubled node out."""
 
 from __future__ import annotations
 
+import shlex
 from contextlib import suppress
 
+from kbpg.backup.services.restore_state import Cutover
 from kbpg.cluster.patroni_change import wake_patroni
 from kbpg.engine.model import Site
 from kbpg.errors import HostError
-from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
+from kbpg.hosts.host import Writer
+from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact
 
 # After a power loss postmaster.pid is stale, and its pid may now belong to a Patroni thread
@@ -24,6 +27,10 @@ def stop_postgres_command(mode: str) -> list[str]:
     ]
 
 
+def stop_postgres(host: Writer, mode: str, *, check: bool = False) -> bool:
+    return host.run(stop_postgres_command(mode), timeout=PATRONI_STOP_TIMEOUT + 30, check=check).ok
+
+
 def stop_replica(site: Site, name: str) -> None:
     """Stop a replica so that its data directory can be moved. Raises `HostError`.
 
@@ -32,12 +39,10 @@ def stop_replica(site: Site, name: str) -> None:
     """
     host, node = site.hosts[name], NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(PATRONI_STOP_TIMEOUT, each=[name]):
-        host.run(stop_postgres_command("immediate"), timeout=PATRONI_STOP_TIMEOUT + 30, check=False)
+        stop_postgres(host, "immediate")
         with suppress(HostError):
             wake_patroni(site.context, host)
-        if (
-            status := site.refresh_facts({name: (node,)}).get_or_none(node, name)
-        ) and status.state == "stopped":
+        if (status := site.read(node, name)) and status.state == "stopped":
             return
     raise HostError(name, "PostgreSQL did not stop", hint=f"kbpg logs {name} patroni")
 
@@ -53,3 +58,27 @@ def stop_patroni(site: Site, name: str) -> bool:
             )
             return True
     return False
+
+
+_POSTGRES_STATE_COMMAND = f"{POSTGRES_RUNNING_TEST} && echo runs || echo stopped"
+_SET_ASIDE = f"""\
+[ -e "$2" ] && exit 0
+if [ -e "$1/postmaster.pid" ] && [ "$(docker inspect -f '{{{{.State.Running}}}}' {PATRONI} 2>&1)" != false ]; then
+    said=$(docker exec {PATRONI} sh -c {shlex.quote(_POSTGRES_STATE_COMMAND)}) || exit
+    [ "$said" = stopped ] || {{ echo "PostgreSQL is still running" >&2; exit 1; }}
+fi
+exec mv -T "$1" "$2"
+"""
+
+
+def move_data_aside_command(pgdata: str, stamp: str) -> list[str]:
+    """Return the idempotent command that moves the data of a stopped primary aside, unchanged.
+
+    Clients are waiting, so the host's shell does it: the backup agent would take 0.3 s to start.
+    """
+    return ["sh", "-c", _SET_ASIDE, "set-aside", pgdata, f"{pgdata}.before-{stamp}"]
+
+
+def is_old_data_set_aside(site: Site, change: Cutover) -> bool:
+    aside = f"{host_paths(site.context).pgdata}.before-{change.stamp}"
+    return site.hosts[change.leaving].run(["test", "-e", aside], check=False).ok

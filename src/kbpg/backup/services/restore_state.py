@@ -1,24 +1,51 @@
-"""The state file on the db hosts that allows an interrupted restore to be resumed."""
+"""The phases of a restore, and the state file on the db hosts from which it is resumed."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
 from kbpg.engine.facts import Facts, NotKnown
+from kbpg.errors import Refused
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.state_file import RESTORE_STATE
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
+    from kbpg.engine.model import Site
 
 
+COPY = "restored"
+"""The name of the copy; there is only one at a time."""
 COPYING, CUTTING_OVER, SERVING = "copying", "changing", "serving"
 """The stages of a restore: copying next to the live data; the cutover; the restored data has become the primary."""
 ABANDONED = "abandoned"
 """Patroni was resumed with the original data, although the copy's host could not be given its own data back."""
+
+
+class RestorePhase(Phase):
+    """An interrupted cutover is rolled back before `RESUME_CLIENTS`, and finished from there on."""
+
+    RESERVE_HOST = Begins(recorded=COPYING)
+    RECOVER = Begins("{host}: restoring a copy from backup {backup}")
+    LOAD = Begins()  # a partial restore ends with this
+    PREPARE_COPY = Begins()
+    PAUSE_PATRONI = Begins(recorded=CUTTING_OVER)
+    START_COPY = Begins("{host}: replacing its data directory with the restored data")
+    PAUSE_CLIENTS = Begins()
+    STOP_PRIMARY = Begins()
+    RESUME_CLIENTS = Begins()
+    UPDATE_LOGINS = Begins()
+    KEEP_OLD_DATA = Begins(recorded=SERVING)
+    RESUME_PATRONI = Begins()
+    REJOIN_REPLICAS = Begins()
+    CLEAN_UP = Begins()
+    # After a failure
+    ROLL_BACK = Begins()
+    ABANDON = Begins(recorded=ABANDONED)
 
 
 @dataclass(frozen=True)
@@ -82,3 +109,42 @@ def find_unfinished_restore(noted: dict[str, Cutover | None]) -> Cutover | None:
 def _is_same_restore(one: Cutover, other: Cutover) -> bool:
     """Return whether both records belong to the same restore, at whatever stage."""
     return replace(one, stage=other.stage, new_timeline=other.new_timeline) == other
+
+
+def connected_db_hosts(site: Site, first: str = "") -> list[str]:
+    names = [name for name in site.context.db_names if name in site.hosts]
+    return sorted(names, key=lambda name: name != first)
+
+
+def restore_progress(site: Site, change: Cutover) -> Progress[Cutover]:
+    def save(state: Cutover) -> Cutover:
+        names = connected_db_hosts(site, first=state.to)
+        if live := {SERVING: state.to, ABANDONED: state.leaving}.get(state.stage):
+            # Patroni is paused, and must not stay so because of a host that does not have the live data
+            RESTORE_STATE.save(site, names, asdict(state), optional=set(names) - {live})
+        else:  # last on the copy's host, whose file decides
+            RESTORE_STATE.save(site, reversed(names), asdict(state))
+        return state
+
+    return Progress(change, save, site.say, field="stage")
+
+
+def remove_state_files(site: Site, copy_on: str) -> None:
+    """Raises `HostError` only for the copy's host: files left on other hosts are ignored."""
+    names = connected_db_hosts(site, first=copy_on)
+    RESTORE_STATE.clear(site, names, optional=set(names) - {copy_on})
+
+
+def read_state_files(site: Site) -> dict[str, Cutover | None]:
+    return cutovers_by_host(site.context, RESTORE_STATE.read_all(site), connected_db_hosts(site))
+
+
+def pending_restore(site: Site) -> Cutover | None:
+    """Return the restore that has begun and not finished, if any. Raises `Refused` if its record must be kept."""
+    change = find_unfinished_restore(read_state_files(site))
+    if change and change.stage == ABANDONED:
+        raise Refused(
+            f"{change.to} still has the copy of a failed restore",
+            hint="repair that host or remove it from the inventory, then run kbpg apply-all",
+        )
+    return change

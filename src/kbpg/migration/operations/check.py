@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from kbpg.backup.operations.restore import list_pre_restore_data, pending_restore
+from kbpg.backup.operations.restore_undo import list_pre_restore_data
+from kbpg.backup.services.restore_state import pending_restore
 from kbpg.cluster.replicas import RoomFact, disk_space_for_clone, find_primary, list_switchover_candidates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site, Status

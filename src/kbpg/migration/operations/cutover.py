@@ -6,21 +6,33 @@ import json
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
-from kbpg.cluster.switchover import ProxyWriteProbe, checkpoint, wake_patroni_while_paused
+from kbpg.cluster.switchover import (
+    ProxyWriteProbe,
+    checkpoint,
+    resume_when_writable,
+    wake_patroni_while_paused,
+)
 from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.host import BackgroundProcess
-from kbpg.local import load_host_script, parallel_map
+from kbpg.local import detached_script, load_host_script, parallel_map
 from kbpg.migration.agent import MARKER
 from kbpg.migration.operations import nodes
 from kbpg.migration.operations.sides import Sides, await_primary
 from kbpg.migration.services import agent
-from kbpg.migration.services.state import CUTTING_OVER, PREPARING, RUNNING, find_upgrade, read_state_files
+from kbpg.migration.services.state import (
+    CUTTING_OVER,
+    PREPARING,
+    UpgradePhase,
+    find_upgrade,
+    read_state_files,
+)
 from kbpg.operations import patroni_pause
 from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE
 from kbpg.services.haproxy import ROUTING_MAP, routing_map_entry
@@ -83,16 +95,9 @@ def route_to(site: Site, primary: str = "") -> None:
 
 @contextmanager
 def _armed_routes(site: Site, primary: str) -> Iterator[list[BackgroundProcess]]:
-    argv = [
-        "setsid",
-        "--wait",
-        "sh",
-        "-c",
-        _SWITCH_ROUTES,
-        "kbpg-routes",
-        *_map_arguments(site.context),
-        _route_commands(site, primary),
-    ]
+    argv = detached_script(
+        _SWITCH_ROUTES, "kbpg-routes", *_map_arguments(site.context), _route_commands(site, primary)
+    )
     with ExitStack() as stack:
         armed = []
         for name in site.context.proxy_names:
@@ -121,7 +126,7 @@ def require_writes_through_proxies(site: Site) -> None:
 
 def verify(sides: Sides) -> None:
     """Compare both clusters, unless an earlier comparison still holds. Raises `KbpgError` if they differ."""
-    sides.say("waiting for the other cluster to catch up, and comparing both")
+    sides.begin(UpgradePhase.VERIFY)
     host = sides.hosts[await_primary(sides.serving)]
     sides.update_subscriptions()
     found = agent.call_agent(host, "verify_upgrade", verified=sides.state.verified, **sides.link_arguments())
@@ -147,9 +152,11 @@ def cut_over(sides: Sides) -> Waits:
         agent.parse_result(host, MARKER + worker.answer)
         with pause_clients(source, leaving, f"cutover to PostgreSQL {major}", PauseOptions()) as clients:
             try:
+                sides.begin(UpgradePhase.CLOSE_SOURCE)
                 # From here on, the agent and the proxies finish without kbpg
                 for each in (worker, *routes):
                     each.send(b"\n")
+                sides.begin(UpgradePhase.DRAIN)
                 agent.parse_result(host, worker.release(AGENT_TIMEOUT))
                 if not all("switched" in each.release() for each in routes):
                     route_to(target, arriving)
@@ -159,7 +166,7 @@ def cut_over(sides: Sides) -> Waits:
                 raise
             clients.resume_clients()
             waited = time.monotonic() - clients.since
-        sides.record(serving=major, phase=RUNNING)
+        sides.begin(UpgradePhase.SERVE, replace(sides.state, serving=major))
     require_writes_through_proxies(sides.serving)
     return dict.fromkeys(clients.each, waited)
 
@@ -167,7 +174,7 @@ def cut_over(sides: Sides) -> Waits:
 @contextmanager
 def _settled_afterwards(sides: Sides) -> Iterator[None]:
     """Record that a cutover begins. If the block fails, find out which cluster serves clients."""
-    sides.record(phase=CUTTING_OVER)
+    sides.begin(UpgradePhase.CUT_OVER)
     try:
         yield
     except KbpgError as error:
@@ -197,16 +204,12 @@ def upgrade_in_place(sides: Sides) -> Waits:
         checkpoint(old, primary)
         with pause_clients(old, primary, f"upgrade to PostgreSQL {major}", PauseOptions()) as clients:
             route_to(new)
+            sides.begin(UpgradePhase.CONVERT_PRIMARY)
             convert()
-            sides.say(f"pg_upgrade finished {time.monotonic() - clients.since:.1f} s after the pause began")
-
-            def resume(proxy: str) -> None:
-                clients.resume_clients(proxy)
-                waits.setdefault(proxy, time.monotonic() - clients.since)
-
+            sides.begin(UpgradePhase.START_PRIMARY, seconds=time.monotonic() - clients.since)
             ends = max(clients.since + pause_time_limit(old.context), time.monotonic() + WRITE_TIMEOUT)
             wake_patroni_while_paused(new, [primary], clients, ends, pause=0.1)
-            ProxyWriteProbe(new, primary, resume).wait_for_writes(list(clients.each), ends)
+            resume_when_writable(new, primary, clients, ends, waits)
     settle(sides)
     require_writes_through_proxies(sides.serving)
     return waits
@@ -220,60 +223,42 @@ def _settle_in_place(sides: Sides) -> None:
     new = sides.site(state.new.major)
     if nodes.end_conversion(new, name) == state.new.major:
         nodes.claim_host(new, name)
-        if (
-            sides.hosts[name]
-            .run(
-                ["docker", "exec", PATRONI, "test", "-d", f"/usr/lib/postgresql/{state.new.major}"],
-                check=False,
-            )
-            .status
-        ):
+        programs = f"/usr/lib/postgresql/{state.new.major}"
+        if not sides.hosts[name].run(["docker", "exec", PATRONI, "test", "-d", programs], check=False).ok:
             with remove_container_keeping_log(new.for_place(name), PATRONI, 10):
                 pass  # the conversion was cut short before it replaced the container
         nodes.start_node(new, name)
         route_to(new, name)
         node = NodeFact(new.context.inventory.ports.patroni)
-        if (status := new.refresh_facts({name: (node,)}).get_or_none(node, name)) and status.timeline > 1:
+        if (status := new.read(node, name)) and status.timeline > 1:
             sides.say("warning: the new primary started with recovery, which empties unlogged tables")
-        sides.record(serving=state.new.major, phase=RUNNING)
+        sides.begin(UpgradePhase.SERVE, replace(sides.state, serving=state.new.major))
         return
     sides.record(state.with_host(name, state.old.major), phase=PREPARING)
     resume_old_cluster(sides)
 
 
-def await_patroni(site: Site, name: str) -> None:
-    node = NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(WRITE_TIMEOUT, each=[name]):
-        if site.refresh_facts({name: (node,)}).get_or_none(node, name):
-            return
-    raise NotConverged(f"Patroni on {name} is not responding", hint="kbpg diagnose")
-
-
 def resume_old_cluster(sides: Sides) -> None:
     """Let the old cluster serve clients again, after an upgrade in place has failed or is undone."""
     old = sides.serving
+    node = NodeFact(old.context.inventory.ports.patroni)
     for name in (each for each in old.context.db_names if each in old.hosts):
         try:
             old.hosts[name].run(["docker", "start", PATRONI], check=False)
-            await_patroni(old, name)
+            if not old.wait_for(node, name, WRITE_TIMEOUT):
+                sides.say(f"warning: Patroni on {name} is not responding")
         except KbpgError as error:  # the other nodes must not stay paused because of this one
             sides.say(f"warning: {error.message}")
     route_to(old)
     patroni_pause.resume(old)
-    if (
-        len(old.context.db_names) == 1
-    ):  # with quorum commit, one replica alone is never promoted automatically
-        (name,), node = old.context.db_names, NodeFact(old.context.inventory.ports.patroni)
+    # With quorum commit, one replica alone is never promoted automatically
+    if len(old.context.db_names) == 1:
+        (name,) = old.context.db_names
         if not old.refresh_facts({name: (node,)}).get(node, name).is_primary:
             nodes.allow_single_node(old, name)
             with suppress(HostError):  # it may have been promoted meanwhile
-                request_patroni_change(
-                    old.context,
-                    old.hosts[name],
-                    "POST",
-                    "/failover",
-                    {"candidate": member_name(old.facts, node, name)},
-                )
+                body = {"candidate": member_name(old.facts, node, name)}
+                request_patroni_change(old.context, old.hosts[name], "POST", "/failover", body)
     require_writes_through_proxies(old)
 
 
@@ -312,7 +297,7 @@ def settle(sides: Sides) -> None:
         serving = target.major if opened else serving
         sides.call(serving, "open_cluster")
     route_to(sides.site(serving), await_primary(sides.site(serving)))
-    sides.record(serving=serving, phase=RUNNING)
+    sides.begin(UpgradePhase.SERVE, replace(sides.state, serving=serving))
 
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork:

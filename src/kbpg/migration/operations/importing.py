@@ -27,12 +27,10 @@ from kbpg.migration.services.progress import ImportProgressFact, describe_import
 from kbpg.migration.services.state import (
     ABORTING,
     COPYING,
-    CUTTING_OVER,
     FINISHING,
-    FOLLOWING,
     Import,
-    remove_state,
-    write_state,
+    ImportPhase,
+    MigrationProgress,
 )
 from kbpg.resources.extensions import list_extension_files
 from kbpg.services.state_file import IMPORT_STATE
@@ -79,16 +77,13 @@ def check_import(
     return state, sorted(obstacles, key=lambda each: not each.blocking)
 
 
-class Importer:
+class Importer(MigrationProgress[Import]):
     """An import in progress. Each method can be repeated after an interruption, and raises `KbpgError`."""
 
     def __init__(self, site: Site, state: Import, *, source_gone: bool = False) -> None:
-        self._site, self.state, self._source_gone = site, state, source_gone
+        super().__init__(site, IMPORT_STATE, state)
+        self._source_gone = source_gone
         self._hosts = [site.hosts[name] for name in site.context.db_names if name in site.hosts]
-
-    def _record(self, **changes: Any) -> None:
-        self.state = replace(self.state, **changes, serial=self.state.serial + 1)
-        write_state(self._site, self.state)
 
     def _call(self, command: str, **arguments: object) -> Any:
         site, state = self._site, self.state
@@ -104,14 +99,15 @@ class Importer:
 
     def store_credentials(self, source: Source) -> None:
         """Give every db host the source's password, because any of them may become the primary."""
-        self._record()
+        self.begin(ImportPhase.STORE_CREDENTIALS, self.state)
         for key, content in source.files.items():
             agent.write_private_file(self._site.context, self._hosts, FILES[key], content)
 
     def copy(self, jobs: int, progress: Callable[[str], None]) -> float:
         """Return how many seconds it took."""
-        if self.state.phase != COPYING:
+        if self.has_reached(ImportPhase.FOLLOW):
             return 0.0
+        self.begin(ImportPhase.COPY)
         started = time.monotonic()
         site, fact = self._site, ImportProgressFact(self._site.context.superuser_login())
         primary = await_primary(site)
@@ -119,15 +115,13 @@ class Importer:
         job = pool.submit(self._call, "copy", jobs=jobs)
         pool.shutdown(wait=False)
         while wait([job], PROGRESS_INTERVAL).not_done:
-            progress(
-                describe_import(self.state, site.refresh_facts({primary: (fact,)}).get_or_none(fact, primary))
-            )
+            progress(describe_import(self.state, site.read(fact, primary)))
         try:
             job.result()
         except agent.AgentFailed as error:
             self._abort_after(error)
             raise
-        self._record(phase=FOLLOWING)
+        self.begin(ImportPhase.FOLLOW)
         return time.monotonic() - started
 
     def _abort_after(self, error: KbpgError) -> None:
@@ -142,10 +136,11 @@ class Importer:
 
     def verify(self) -> int | None:
         """Return the number of tables that were compared; None if an earlier comparison holds, or offline."""
+        self.begin(ImportPhase.VERIFY)
         found = self._call("verify_import", verified=self.state.verified)
         for warning in found["warnings"]:
-            self._site.say(f"warning: {warning}")
-        self._record(verified=found["epoch"])
+            self.say(f"warning: {warning}")
+        self.record(verified=found["epoch"])
         return None if found["tables"] is None else int(found["tables"])
 
     def cut_over(self) -> float:
@@ -155,15 +150,17 @@ class Importer:
                 "the copy is not complete",
                 hint="run kbpg import with the source's URI again, or with --abort",
             )
-        if self.state.phase != FINISHING:
+        if not self.has_reached(ImportPhase.REPLACE_TARGET):
             self.verify()
         started = time.monotonic()
-        if self.state.phase != FINISHING:
+        if not self.has_reached(ImportPhase.REPLACE_TARGET):
             if not self.state.offline:
-                self._record(phase=CUTTING_OVER, reopen=True)
+                self.begin(ImportPhase.CLOSE_SOURCE, replace(self.state, reopen=True))
                 self._call("close_source", verified=self.state.verified, read_only=self.state.read_only)
-            self._record(phase=FINISHING)
+            self.begin(ImportPhase.COMMIT)
+            self.begin(ImportPhase.REPLACE_TARGET)
         self._call("replace_target")
+        self.begin(ImportPhase.GRANT)
         apply_stages(self._site, 5)
         seconds = time.monotonic() - started
         self._clean_up(reopen=False)
@@ -174,12 +171,13 @@ class Importer:
             raise Refused(
                 "the cutover cannot be aborted any more", hint="finish it with kbpg import --cutover"
             )
-        self._record(phase=ABORTING)
+        self.begin(ImportPhase.ABORT)
         self._clean_up(reopen=self.state.reopen)
 
     def _clean_up(self, *, reopen: bool) -> None:
         self._call("discard_copy")
         if not self.state.offline:
+            self.begin(ImportPhase.CLEAN_SOURCE)
             try:
                 self._call("clean_source", reopen=reopen, read_only=self.state.read_only)
             except KbpgError as error:
@@ -189,7 +187,7 @@ class Importer:
                 )
                 if not self._source_gone:
                     raise
-                self._site.say(
+                self.say(
                     f"warning: the source may still have slot {IMPORT}_{self.state.stamp} and publication {IMPORT}"
                 )
         missing = [name for name in self._site.context.db_names if name not in self._site.hosts]
@@ -198,5 +196,6 @@ class Importer:
                 f"{', '.join(missing)} still has the source's password",
                 hint="run the same command again once it is back",
             )
+        self.begin(ImportPhase.REMOVE_CREDENTIALS)
         agent.remove_private_files(self._site.context, self._hosts, *FILES.values())
-        remove_state(self._site, IMPORT_STATE)
+        self.remove_state()

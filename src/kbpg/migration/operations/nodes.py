@@ -15,6 +15,7 @@ from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script
 from kbpg.migration.operations.sides import Sides, apply_stages, apply_step, await_primary
 from kbpg.migration.services import agent
+from kbpg.migration.services.state import UpgradePhase
 from kbpg.resources.container import ONE_OFF_OPTIONS, tmpfs_mount
 from kbpg.resources.first_primary import allow_first_primary
 from kbpg.resources.identity import claim_record
@@ -101,25 +102,11 @@ def prepare_conversion(
     That returns the LSN up to which a replica has the primary's changes. Both raise `HostError`.
     """
     host, context = old.hosts[name], new.context
-    paths, programs, major = (
-        host_paths(context),
-        _programs_dir(context),
-        old.context.inventory.versions.postgresql,
-    )
+    paths, programs = host_paths(context), _programs_dir(context)
+    major = old.context.inventory.versions.postgresql
     once = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS]
-    host.run(
-        [
-            "sh",
-            "-c",
-            _EXPORT_PROGRAMS,
-            "export",
-            programs,
-            str(major),
-            *once,
-            patroni_image(old.context).name,
-        ],
-        timeout=600,
-    )
+    in_old_image = [*once, patroni_image(old.context).name]
+    host.run(["sh", "-c", _EXPORT_PROGRAMS, "export", programs, str(major), *in_old_image], timeout=600)
     mounts = [
         f"{paths.data_mount}:{CONTAINER_DATA_PATH}:rw",
         *(
@@ -129,19 +116,8 @@ def prepare_conversion(
     ]
     scratch = ["--shm-size=1g", "--tmpfs", tmpfs_mount("/tmp", 256, "1777")]  # noqa: S108 (inside the container)
     volumes = [f"--volume={each}" for each in mounts]
-    host.run(
-        [
-            *once,
-            "--detach",
-            "--name",
-            CONVERTER,
-            *scratch,
-            *volumes,
-            patroni_image(context).name,
-            "sleep",
-            "infinity",
-        ]
-    )
+    idle = [patroni_image(context).name, "sleep", "infinity"]
+    host.run([*once, "--detach", "--name", CONVERTER, *scratch, *volumes, *idle])
     arguments = {
         "old": major,
         "new": context.inventory.versions.postgresql,
@@ -257,7 +233,7 @@ def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -
     if found != major and (found or name not in site.context.db_names):
         await_primary(site)
         require_quorum_without(sides.serving, name)
-        sides.say(f"{name}: cloning the PostgreSQL {major} cluster")
+        sides.begin(UpgradePhase.REMOVE_DATA, host=name, major=major)
         paths = host_paths(site.context)
         stop_backup_agent(host)
         with remove_container_keeping_log(site.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
@@ -271,6 +247,7 @@ def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -
                 ["sh", "-c", stale, "remove", paths.pgdata, paths.backup_config_dir], timeout=REMOVAL_TIMEOUT
             )
         claim_host(site, name)
+        sides.begin(UpgradePhase.CLONE)
     if name not in site.context.db_names:
         sides.record(sides.state.with_host(name, major))
     sides.update_subscriptions()

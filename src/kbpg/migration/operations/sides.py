@@ -13,7 +13,13 @@ from kbpg.engine.model import Site, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, Refused
 from kbpg.migration.services import agent
-from kbpg.migration.services.state import RUNNING, Upgrade, side_context, write_state
+from kbpg.migration.services.state import (
+    RUNNING,
+    MigrationProgress,
+    Upgrade,
+    side_context,
+)
+from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.steps import ALL
 
 PRIMARY_MARGIN = 20.0
@@ -23,9 +29,9 @@ PRIMARY_MARGIN = 20.0
 def await_primary(site: Site) -> str:
     """Return the primary, once a failover in progress has ended. Raises `Refused`."""
     if any(name in site.hosts and not site.hosts[name].connection_error() for name in site.context.db_names):
-        for _ in site.poll(site.context.inventory.timers.ttl + PRIMARY_MARGIN):
-            with suppress(Refused):
-                return find_primary(site)
+        with suppress(Refused):
+            attempts = site.poll(site.context.inventory.timers.ttl + PRIMARY_MARGIN)
+            return attempts.retry(lambda: find_primary(site), Refused)
     major, names = site.context.inventory.versions.postgresql, ", ".join(site.context.db_names)
     raise Refused(f"the PostgreSQL {major} cluster on {names} has no primary", hint="kbpg diagnose")
 
@@ -49,17 +55,12 @@ def apply_stages(site: Site, number: int, titles: Collection[str] = (), hosts: S
     apply_step(site, replace(step, stages=stages), hosts)
 
 
-class Sides:
-    """Every change to `state` is written to the db hosts before it is acted on."""
+class Sides(MigrationProgress[Upgrade]):
+    """The two clusters of an upgrade, and the agent commands on their primaries."""
 
     def __init__(self, site: Site, state: Upgrade) -> None:
-        self._site, self.state = site, state
-        self.say, self.hosts = site.say, site.hosts
-
-    def record(self, state: Upgrade | None = None, **changes: Any) -> None:
-        state = replace(state or self.state, **changes, serial=self.state.serial + 1)
-        write_state(self._site, state)
-        self.state = state
+        super().__init__(site, UPGRADE_STATE, state)
+        self.hosts = site.hosts
 
     def site(self, major: int) -> Site:
         return replace(self._site, context=side_context(self._site.context, self.state, major))

@@ -28,17 +28,15 @@ from kbpg.migration.services import agent
 from kbpg.migration.services.state import (
     FINISHING,
     PREPARING,
-    RUNNING,
     UNDOING,
     Side,
     Upgrade,
-    remove_state,
+    UpgradePhase,
     side_inventory,
 )
 from kbpg.operations.external_etcd import require_namespace_access
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.services.state_file import UPGRADE_STATE
 
 REPLAY_TIMEOUT = 600.0
 
@@ -101,12 +99,11 @@ def _await_replay(site: Site, replica: str) -> None:
     primary, login = find_primary(site), site.context.superuser_login()
     written = RowsFact(login, "flushed", "select (pg_current_wal_flush_lsn() - '0/0')::bigint", live=True)
     replayed = RowsFact(login, "replayed", "select (pg_last_wal_replay_lsn() - '0/0')::bigint", live=True)
-    position = site.refresh_facts({primary: (written,)}).get_or_none(written, primary)
-    for _ in site.poll(REPLAY_TIMEOUT, each=[replica]):
-        found = site.refresh_facts({replica: (replayed,)}).get_or_none(replayed, replica)
-        if position and found and (found[0][0] or 0) >= position[0][0]:
-            return
-    raise NotConverged(f"timed out waiting for {replica} to catch up", hint="kbpg status")
+    position = site.read(written, primary)
+    if not position or not site.wait_for(
+        replayed, replica, REPLAY_TIMEOUT, lambda rows: (rows[0][0] or 0) >= position[0][0]
+    ):
+        raise NotConverged(f"timed out waiting for {replica} to catch up", hint="kbpg status")
 
 
 def _update_monitoring(sides: Sides) -> None:
@@ -117,8 +114,9 @@ def _update_monitoring(sides: Sides) -> None:
 
 def _build_follower(sides: Sides, first: str) -> None:
     old, new = sides.state.old.major, sides.state.new.major
-    sides.say("blocking DDL, and publishing all tables")
+    sides.begin(UpgradePhase.PUBLISH)
     sides.record(databases=tuple(sides.call(old, "publish")))
+    sides.begin(UpgradePhase.CREATE_SLOTS)
     _create_slots(sides, old)
     site, config = sides.serving, ConfigFact(sides.serving.context.inventory.ports.patroni)
     settings = site.refresh_facts({first: (config,)}).get(config, first)
@@ -128,14 +126,15 @@ def _build_follower(sides: Sides, first: str) -> None:
         raise Refused(f"{first} has become the primary", hint="run the same command again")
     sides.record(sides.state.with_host(first, new))
     _update_monitoring(sides)
-    sides.say(f"{first}: converting its data with pg_upgrade")
+    sides.begin(UpgradePhase.CONVERT_REPLICA, host=first)
     position = nodes.prepare_conversion(site, sides.other, first, settings, replica=True)()
     nodes.end_conversion(sides.other, first)
     nodes.start_node(sides.other, first)
+    sides.begin(UpgradePhase.SUBSCRIBE)
     sides.subscribe(new, position)
     _create_slots(sides, new)
     sides.subscribe(old)
-    sides.say(f"{first}: collecting statistics")
+    sides.begin(UpgradePhase.ANALYZE, host=first)
     sides.call(new, "analyze")
     _add_hosts_to_new_cluster(sides, leave=(len(site.context.inventory.db) + 1) // 2)
 
@@ -174,7 +173,7 @@ def _rolled_back_on_error(sides: Sides) -> Iterator[None]:
 def start(sides: Sides, first: str) -> Waits:
     """Create the new cluster. In place, this includes the cutover. Raises `KbpgError`."""
     with _rolled_back_on_error(sides):
-        sides.record()
+        sides.begin(UpgradePhase.PREPARE)
         site = sides.serving
         apply_stages(site, 3)
         keepers = [host.name] if (host := site.context.inventory.repository_host) else []
@@ -189,7 +188,7 @@ def start(sides: Sides, first: str) -> Waits:
             content,
         )
         _build_follower(sides, first)
-        sides.record(phase=RUNNING)
+        sides.begin(UpgradePhase.FOLLOW)
     _update_monitoring(sides)
     return {}
 
@@ -201,6 +200,7 @@ def complete_cutover(sides: Sides) -> None:
     if sides.state.in_place:
         sides.say("collecting statistics")
         sides.call(sides.state.new.major, "analyze")
+    sides.begin(UpgradePhase.UPDATE_SERVICES)
     for step in (2, 3, 7, 8):
         apply_stages(sides.serving, step)
 
@@ -227,7 +227,7 @@ def finish(sides: Sides) -> None:
         with suppress(KbpgError):  # the new cluster has these commits too
             backups.check_wal_archiving(sides.other)
     inventory_edit(sides.serving, state.new).write()
-    sides.record(phase=FINISHING)
+    sides.begin(UpgradePhase.FINISH)
     if not state.old.hosts:
         nodes.remove_previous_data(sides.serving, state.new.hosts[0])
     _unite(sides)
@@ -251,7 +251,7 @@ def undo(sides: Sides, *, force: bool = False) -> tuple[Site, Waits]:
             waits = cutover.cut_over(sides)
     if sides.state.lossy:
         _open_old_cluster(sides)
-    sides.record(phase=UNDOING)
+    sides.begin(UpgradePhase.UNDO)
     return _unite(sides), waits
 
 
@@ -271,7 +271,7 @@ def _abandon_new_cluster(sides: Sides) -> None:
         sides.call(state.new.major, "close_cluster")
     if not state.old.hosts:
         state = state.with_host(state.new.hosts[0], state.old.major)
-    sides.record(state, serving=state.old.major, phase=UNDOING, lossy=True)
+    sides.begin(UpgradePhase.ABANDON, replace(state, serving=state.old.major, lossy=True))
 
 
 def _open_old_cluster(sides: Sides) -> None:
@@ -310,7 +310,8 @@ def _unite(sides: Sides) -> Site:
     assert site.context.split  # noqa: S101 (it is a side's)
     inventory = side_inventory(site.context.split.inventory, state.serving_side)
     united = replace(site, context=replace(site.context, inventory=inventory, split=None))
-    remove_state(united, UPGRADE_STATE)
+    sides.remove_state()
+    sides.begin(UpgradePhase.UNITE)
     for step in (2, 3, 5, 7, 8):
         apply_stages(united, step)
     return united

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.engine.context import Context, Split
-from kbpg.errors import HostError, Refused
+from kbpg.errors import Refused
 from kbpg.migration.agent import UPGRADE
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile
 
 if TYPE_CHECKING:
@@ -26,6 +27,48 @@ PREPARING, RUNNING, CUTTING_OVER, FINISHING, UNDOING = (
 """The phases of an upgrade. While it is `RUNNING`, either cluster may be the one that serves clients."""
 COPYING, FOLLOWING, ABORTING = "copying", "following", "aborting"
 """The phases of an import, with `CUTTING_OVER` and `FINISHING`."""
+
+
+class UpgradePhase(Phase):
+    """An upgrade that is interrupted while `PREPARING` is rolled back, and starts over."""
+
+    PREPARE = Begins(recorded=PREPARING)
+    PUBLISH = Begins("blocking DDL, and publishing all tables")
+    CREATE_SLOTS = Begins()
+    CONVERT_REPLICA = Begins("{host}: converting its data with pg_upgrade")
+    SUBSCRIBE = Begins()
+    ANALYZE = Begins("{host}: collecting statistics")
+    FOLLOW = Begins(recorded=RUNNING)
+    VERIFY = Begins("waiting for the other cluster to catch up, and comparing both")
+    CUT_OVER = Begins(recorded=CUTTING_OVER)
+    CLOSE_SOURCE = Begins()
+    DRAIN = Begins()
+    CONVERT_PRIMARY = Begins()  # only in place, like the next
+    START_PRIMARY = Begins("pg_upgrade finished {seconds:.1f} s after the pause began")
+    SERVE = Begins(recorded=RUNNING)
+    REMOVE_DATA = Begins("{host}: cloning the PostgreSQL {major} cluster")
+    CLONE = Begins()
+    UPDATE_SERVICES = Begins()
+    FINISH = Begins(recorded=FINISHING)
+    ABANDON = Begins(recorded=UNDOING)
+    UNDO = Begins(recorded=UNDOING)
+    UNITE = Begins()
+
+
+class ImportPhase(Phase):
+    """An import can be aborted before `REPLACE_TARGET`."""
+
+    STORE_CREDENTIALS = Begins()
+    COPY = Begins()
+    FOLLOW = Begins(recorded=FOLLOWING)
+    VERIFY = Begins()
+    CLOSE_SOURCE = Begins(recorded=CUTTING_OVER)
+    COMMIT = Begins()
+    REPLACE_TARGET = Begins(recorded=FINISHING)
+    GRANT = Begins()
+    ABORT = Begins(recorded=ABORTING)
+    CLEAN_SOURCE = Begins()
+    REMOVE_CREDENTIALS = Begins()
 
 
 @dataclass(frozen=True)
@@ -142,24 +185,26 @@ def read_state_files(site: Site) -> Facts:
     )
 
 
-def write_state(site: Site, state: Upgrade | Import) -> None:
-    """Write the state file on the connected db hosts. Raises `HostError` unless a majority of all db hosts has it."""
-    file = UPGRADE_STATE if isinstance(state, Upgrade) else IMPORT_STATE
-    hosts, errors = site.context.inventory.db, list[HostError]()
-    for name in (host.name for host in hosts):
-        try:
-            if name not in site.hosts:
-                raise HostError(name, "is unreachable")  # noqa: TRY301 (counted like any other failure)
-            file.write(site.context, site.hosts[name], json.dumps(asdict(state)) + "\n")
-        except HostError as error:
-            errors.append(error)
-    if 2 * len(errors) >= len(hosts):
-        raise errors[0]
+State = TypeVar("State", Upgrade, Import)
 
 
-def remove_state(site: Site, file: StateFile) -> None:
-    for host in site.context.inventory.db:
-        file.remove(site.context, site.hosts[host.name])
+class MigrationProgress(Progress[State]):
+    """Recording raises `HostError` unless a majority of all db hosts has the new state."""
+
+    def __init__(self, site: Site, file: StateFile, state: State) -> None:
+        super().__init__(state, self._save_on_majority, site.say)
+        self._site, self._file = site, file
+        self._names = [host.name for host in site.context.inventory.db]
+
+    def _save_on_majority(self, state: State) -> State:
+        state = replace(state, serial=self.state.serial + 1)
+        errors = self._file.save(self._site, self._names, asdict(state), optional=self._names)
+        if 2 * len(errors) >= len(self._names):
+            raise errors[0]
+        return state
+
+    def remove_state(self) -> None:
+        self._file.clear(self._site, self._names)
 
 
 def side_inventory(inventory: Inventory, side: Side) -> Inventory:

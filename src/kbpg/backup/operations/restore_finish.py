@@ -1,0 +1,136 @@
+"""Finish a restore whose copy has become the primary: keep the replaced data, and bring the replicas back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
+
+from kbpg.backup.operations.restore_placement import (
+    add_placeholder_if_disk_full,
+)
+from kbpg.backup.operations.restore_replicas import await_replicas, restart_pending_replicas
+from kbpg.backup.operations.restore_stop import (
+    is_old_data_set_aside,
+    move_data_aside_command,
+    stop_patroni,
+    stop_postgres,
+)
+from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent
+from kbpg.backup.services.restore_state import (
+    Cutover,
+    RestorePhase,
+    connected_db_hosts,
+    remove_state_files,
+    restore_progress,
+)
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, KbpgError
+from kbpg.local import parallel_map
+from kbpg.operations import patroni_pause
+from kbpg.services.layout import PATRONI, host_paths
+
+
+def finish_cutover(site: Site, change: Cutover, *, set_aside: bool = False) -> None:
+    """Finish after the copy became the primary: make the other nodes follow it, and clean up. Idempotent.
+
+    `set_aside` is whether this command has made the cutover, and so has moved the old primary's data aside. After a
+    failure Patroni stays paused only if it would otherwise overwrite that data.
+    """
+    restore_progress(site, change).begin(RestorePhase.KEEP_OLD_DATA)
+    has_old_primary = change.leaving and not change.is_in_place
+    try:
+        call_agent(site.hosts[change.to], "let-archive")
+        if has_old_primary:
+            _retire_old_primary(site, change)
+        else:
+            _keep_old_data_for_undo(site, change, change.to)
+    except KbpgError as error:
+        error.detail = (*error.detail, f"the restored data is live on {change.to}")
+        if not has_old_primary or _protect_old_data(site, change, set_aside=set_aside):
+            patroni_pause.resume(site)
+            error.detail = (*error.detail, "Patroni was resumed")
+        error.hint = error.hint or "repair that host, then run kbpg apply-all to finish the restore"
+        raise
+    RestorePhase.RESUME_PATRONI.begin()
+    patroni_pause.resume(site)
+    RestorePhase.REJOIN_REPLICAS.begin()
+    with nullcontext() if set_aside else reported_only(site):
+        await_replicas(site)
+    call_agent(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
+    RestorePhase.CLEAN_UP.begin()
+    remove_state_files(site, change.to)
+    restart_pending_replicas(site)
+
+
+@contextmanager
+def reported_only(site: Site) -> Iterator[None]:
+    """Do not let a replica's trouble stop the command, which may be the one that repairs it."""
+    try:
+        yield
+    except KbpgError as error:
+        site.say(f"warning: {error.message}")
+
+
+def _protect_old_data(site: Site, change: Cutover, *, set_aside: bool) -> bool:
+    """Return whether Patroni can be resumed without harm to the old primary's data; stop it there if necessary."""
+    if change.leaving in site.hosts:
+        with suppress(HostError):
+            if _has_new_clone(site, change):
+                return True
+            set_aside = is_old_data_set_aside(site, change)
+    # The agent moves the tablespaces, which a clone would overwrite
+    return (set_aside and not site.context.inventory.postgresql.mounts) or stop_patroni(site, change.leaving)
+
+
+def _has_new_clone(site: Site, change: Cutover) -> bool:
+    """Return whether an earlier run resumed Patroni: the old primary's host has the restored data now."""
+    pgdata = host_paths(site.context).pgdata
+    both = f"[ -e {pgdata}.before-{change.stamp} ] && [ -e {pgdata}/PG_VERSION ]"
+    return site.hosts[change.leaving].run(["sh", "-c", both], check=False).ok
+
+
+def _keep_old_data_for_undo(site: Site, change: Cutover, name: str) -> None:
+    """Finish setting the replaced data on `name` aside, and record where it ended. Raises `HostError`."""
+    if not change.new_timeline:  # begun by an older version, whose agent is still installed
+        return
+    flags = [] if change.leaving else ["--no-primary"]
+    marker = call_agent(
+        site.hosts[name],
+        "keep-for-undo",
+        change.stamp,
+        str(change.new_timeline),
+        *flags,
+        timeout=LONG_COMMAND_TIMEOUT,
+    )
+
+    def record(host: str) -> None:
+        with nullcontext() if host == change.to else reported_only(site):
+            call_agent(site.hosts[host], "record-cutover", marker)
+
+    if marker:  # on every host: the next restore needs it even if the repository is read-only
+        parallel_map(record, connected_db_hosts(site, first=change.to))
+
+
+def _retire_old_primary(site: Site, change: Cutover) -> None:
+    leaving = site.hosts.get(change.leaving)
+    if leaving is None:
+        raise HostError(
+            change.leaving,
+            "is unreachable, and holds the data from before the restore",
+            hint="bring it back, then run kbpg resume; resuming Patroni earlier could destroy that data",
+        )
+    pgdata = host_paths(site.context).pgdata
+    if _has_new_clone(site, change):
+        # This may have failed in that run. With tablespaces it must not be repeated: they are the clone's now
+        if not site.context.inventory.postgresql.mounts:
+            with reported_only(site):
+                _keep_old_data_for_undo(site, change, change.leaving)
+    else:
+        stop_postgres(leaving, "fast")
+        leaving.run(move_data_aside_command(pgdata, change.stamp))
+        _keep_old_data_for_undo(site, change, change.leaving)
+        if add_placeholder_if_disk_full(site, change.leaving, change.to):
+            site.say(
+                f"{change.leaving} has no disk space for a clone next to the old data, so it is not a replica"
+            )
+        leaving.run(["docker", "start", PATRONI], check=False)
