@@ -316,6 +316,7 @@ def test_commands_sent_to_the_guard() -> None:
     assert guard.announce_switchover()
     guard.stop_guard()
     assert host.watches[0].sent == b".hd"
+    assert not host.watches[0].alive
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from kbpg.cluster import replicas, switchover
 from kbpg.engine.model import Change, Site
 from kbpg.errors import ConnectionLost, KbpgError, NotConverged
 from kbpg.health import repair
-from kbpg.operations import config, failover, password_rotation, raft, reinit
+from kbpg.operations import config, failover, raft, raft_password, reinit
 from kbpg.resources.adoption import SwitchoverPrerequisites
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
@@ -104,7 +104,7 @@ WAITS: dict[str, tuple[Callable[[Site], object], str, tuple[str, ...]]] = {
         ("db-2",),
     ),
     "a rotation": (
-        lambda where: password_rotation._await_condition(where, "so", LONG, lambda: False),
+        lambda where: raft_password._await_condition(where, "so", LONG, lambda: False),
         "db-1",
         ("db-3",),
     ),

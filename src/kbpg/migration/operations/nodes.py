@@ -34,7 +34,6 @@ from kbpg.services.layout import (
 )
 from kbpg.services.machine import read_system_info
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
-from kbpg.services.quorum import keeps_quorum_without
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.services.scripts import GUARD
 from kbpg.steps import s02_patroni
@@ -218,7 +217,7 @@ def require_quorum_without(site: Site, name: str) -> None:
     primary = await_primary(site)
     for _ in site.poll(20.0):
         status = require_quorum(site).responding_members.get(primary)
-        if status and keeps_quorum_without(status, member_addresses(site.context)[name]):
+        if status and status.keeps_quorum_without(member_addresses(site.context)[name]):
             return
     raise Refused(f"the quorum would be lost without {name}", hint="bring the other db hosts back first")
 

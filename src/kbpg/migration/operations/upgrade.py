@@ -18,7 +18,6 @@ from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused, UsageError
 from kbpg.inventory.edit import Edit, prepare_edit, set_string_value, set_value
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.migration.agent import UPGRADE
 from kbpg.migration.operations import cutover, nodes
 from kbpg.migration.operations.check import base_image_for
@@ -34,7 +33,7 @@ from kbpg.migration.services.state import (
     UpgradePhase,
     side_inventory,
 )
-from kbpg.operations.external_etcd import require_namespace_access
+from kbpg.operations.consensus import store_operations
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
 
@@ -52,8 +51,7 @@ def plan_upgrade(site: Site, major: int, *, in_place: bool) -> Upgrade:
     stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"
     old = Side(current, inventory.cluster.namespace, image, tuple(site.context.db_names))
     new = Side(major, f"pg{major}-{stamp}", base_image_for(image, current, major), ())
-    if inventory.consensus == EXTERNAL_ETCD:
-        require_namespace_access(site, str(new.namespace))
+    store_operations(site).require_namespace_access(str(new.namespace))
     inventory_edit(site, new)  # the inventory must be valid for the new version
     return Upgrade(stamp, in_place, old, new, serving=current)
 

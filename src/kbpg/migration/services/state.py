@@ -185,7 +185,7 @@ def read_state_files(site: Site) -> Facts:
     )
 
 
-State = TypeVar("State", Upgrade, Import)
+State = TypeVar("State", bound=Upgrade | Import)
 
 
 class MigrationProgress(Progress[State]):
