@@ -16,6 +16,7 @@ nav:
   - Overview: index.md
   - Tutorial: tutorial.md
   - How-to guides:
+      - production.md
       - applications.md
       - connecting.md
       - operations.md
