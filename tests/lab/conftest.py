@@ -25,6 +25,17 @@ def pytest_itemcollected(item):
         item.add_marker("benchmark")
 
 
+def pytest_collection_modifyitems(items):
+    """Group each shard's tests by layout, those that keep the cluster first, so that fewer need a restore."""
+
+    def order(item):
+        if not item.path.is_relative_to(Path(__file__).parent):
+            return ()
+        return item.path.parent, layout_of(item), not item.get_closest_marker("keeps_cluster")
+
+    items.sort(key=order)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
     report = yield

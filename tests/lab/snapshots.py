@@ -6,6 +6,7 @@ valid only for the source that installed it.
 
 from __future__ import annotations
 
+import functools
 import json
 import shutil
 import subprocess
@@ -18,6 +19,8 @@ import psycopg
 from tests.conftest import LAB
 from tests.lab.harness import DB, HOSTS, PROXIES, Lab
 from tests.plugins.results import fingerprint
+
+from kbpg.lab.docker import inspect
 
 BACKUP = {"repositories": [{"type": "host"}], "restore_test_every": 0}
 TABLESPACES = "/srv/tablespaces"
@@ -103,9 +106,15 @@ def reboot(lab, host):
     lab.sh(host, "until test -s /run/sshd.pid; do sleep 0.1; done", timeout=180)
 
 
+@functools.cache
+def snapshot_directory(directory):
+    """Named after a host's container, so that a new lab in the same directory starts without snapshots."""
+    return directory / "snapshots" / inspect("container", f"kbpg-{HOSTS[0]}")[0]["Id"][:12]
+
+
 def reset_controller(directory):
-    original = directory / "snapshots"
-    original.mkdir(exist_ok=True)
+    original = snapshot_directory(directory)
+    original.mkdir(parents=True, exist_ok=True)
     for name in LAB_FILES:
         if not (original / name).exists():
             shutil.copy(directory / name, original)
@@ -155,7 +164,7 @@ def wait_until_ready(lab):
 class Snapshot:
     def __init__(self, lab, layout):
         self._lab = lab
-        self._directory = lab.directory / "snapshots" / layout
+        self._directory = snapshot_directory(lab.directory) / layout
         self._archive = f"/var/lib/docker/snapshot-{layout}.tar.zst"
         source = fingerprint(Path(__file__).parents[2], "src", "templates", "tests/lab/snapshots.py")
         self._containers = self._directory / f"containers-{source}.json"

@@ -98,3 +98,7 @@ class Results:
         if self._resumed:
             terminalreporter.write_line(f"skipped {self._resumed}: passed before the run was resumed")
         terminalreporter.write_line(f"durations and logs: {self._path.parent}")
+
+
+if __name__ == "__main__":
+    print(fingerprint(Path(), *TESTED_FILES))

@@ -34,11 +34,21 @@ def run(directory: Path, source: str, *args: str) -> tuple[int, str]:
 
 @pytest.mark.parametrize(("fault", "left"), [("assert False", 1), ("raise KeyboardInterrupt", 3)])
 def test_a_resumed_run_repeats_only_what_did_not_pass(tmp_path: Path, fault: str, left: int) -> None:
-    assert run(tmp_path, STEPS.format(fault))[0] != 0
-    assert f"{left} passed, {4 - left} deselected" in run(tmp_path, STEPS.format("pass"))[1]
-    code, output = run(tmp_path, STEPS.format("pass"))
+    source = STEPS.format(f"\n    if not __import__('os').path.exists('repaired'): {fault}")
+    assert run(tmp_path, source)[0] != 0
+    (tmp_path / "repaired").touch()
+    assert f"{left} passed, {4 - left} deselected" in run(tmp_path, source)[1]
+    code, output = run(tmp_path, source)
     assert code == 0
     assert "skipped 4: passed before" in output
+
+
+def test_a_pass_counts_only_for_the_code_that_it_ran_on(tmp_path: Path) -> None:
+    (tmp_path / "src").mkdir()
+    source = STEPS.format("__import__('pathlib').Path('src/module.py').touch()")
+    code, output = run(tmp_path, source)
+    assert (code, "edited during the run" in output) == (1, True)
+    assert "4 passed" in run(tmp_path, source)[1]
 
 
 def test_ordered_steps_stop_at_a_failure_and_resume_from_the_first(tmp_path: Path) -> None:

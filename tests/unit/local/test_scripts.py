@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
-from tests.lab import areas
 
 ROOT = Path(__file__).parents[3]
 COMMON = ROOT / "script" / "_common.sh"
@@ -247,10 +245,10 @@ def checkout(machine: Machine) -> Machine:
     (script / "_common.sh").write_text(f"{COMMON.read_text()}\n{stubs}\n")
     (script / "lint").symlink_to("../bin/lint")
     (machine.directory / ".venv").symlink_to(".")
-    for name in ("lint", "pytest", "kbpg"):
+    (machine.directory / "tests").symlink_to(ROOT / "tests")
+    for name in ("lint", "pytest", "kbpg", "python"):
         machine.has(name)
-    machine.has("python", f'[ "$2" = tests.lab.areas ] || exit 0; cd "{ROOT}"; exec "{sys.executable}" "$@"')
-    for name in ("dirname", "tr"):
+    for name in ("dirname", "ls", "cut", "uniq", "grep", "xargs", "echo", "date"):
         (machine.directory / "bin" / name).symlink_to(shutil.which(name))
     return machine
 
@@ -259,45 +257,51 @@ def script_test(checkout: Machine, arguments: str, lab: str = "") -> CommandResu
     return checkout.run(f"KBPG_LAB={lab} {checkout.directory}/script/test {arguments}")
 
 
-def test_every_lab_test_file_belongs_to_one_area() -> None:
-    assigned = sorted(path.name for area in areas.AREAS for path in areas.files(area))
-    existing = sorted(path.name for path in ROOT.glob("tests/lab/test_*.py"))
-    assert assigned == existing, "update tests/lab/areas.py"
+def test_every_lab_test_is_in_the_gate_or_in_a_named_suite(checkout: Machine) -> None:
+    ran = script_test(checkout, "release")
+    selected = {word for line in ran.called for word in line.split() if word.startswith("tests/lab/")}
+    existing = {str(path.parent.relative_to(ROOT)) for path in ROOT.glob("tests/lab/**/test_*.py")}
+    assert (ran.code, existing - selected) == (0, {"tests/lab/soak", "tests/lab/benchmarks"})
 
 
-def test_an_unknown_area_lists_the_areas_and_starts_no_lab(checkout: Machine) -> None:
-    ran = script_test(checkout, "lab bakup")
-    assert ran.code == 1
-    assert ran.said == ["error: unknown area: bakup", f"hint: the areas are {', '.join(areas.AREAS)}"]
-    assert [line.split()[0] for line in ran.called] == ["python"]
+def test_an_unknown_suite_starts_nothing(checkout: Machine) -> None:
+    ran = script_test(checkout, "journey bakup")
+    assert (ran.code, ran.said[0], ran.called) == (1, "error: unknown test suite: bakup", [])
 
 
-def test_areas_select_files_and_a_given_lab_keeps_running(checkout: Machine) -> None:
-    ran = script_test(checkout, "lab journey drills -k backup", lab="mine")
+def test_arguments_go_to_pytest_and_a_given_lab_keeps_running(checkout: Machine) -> None:
+    ran = script_test(checkout, "journey -k backup", lab="mine")
     assert ran.code == 0
-    assert ran.called[-1].endswith("tests/lab/test_journey.py tests/lab/test_drills.py -k backup")
+    assert ran.called[-2].endswith("tests/lab/journey -k backup")
     assert not [line for line in ran.called if line.startswith("kbpg lab")]
 
 
-def test_a_unit_test_failure_stops_the_default_suite(checkout: Machine) -> None:
-    checkout.has("pytest", "exit 1")
+@pytest.mark.parametrize("program", ["lint", "pytest"])
+def test_no_lab_starts_after_a_failure_in_the_unit_shard(checkout: Machine, program: str) -> None:
+    checkout.has(program, "exit 1")
     ran = script_test(checkout, "")
     assert ran.code == 1
-    assert [line.split()[0] for line in ran.called] == ["python", "lint", "pytest"]
+    assert not [line for line in ran.called if line.startswith("kbpg")]
 
 
-@pytest.mark.parametrize("suite", ["", "full", "docker", "lab", "faults", "drills", "figures"])
-def test_a_lab_failure_fails_the_suite_and_the_lab_is_removed(checkout: Machine, suite: str) -> None:
-    checkout.has("pytest", 'case "$*" in *--results*) exit 1 ;; esac')
-    ran = script_test(checkout, suite)
-    assert ran.code == 1
+def test_a_failed_shard_fails_the_gate_after_the_others_have_run(checkout: Machine) -> None:
+    checkout.has("pytest", 'case "$*" in *journey*) exit 1 ;; esac')
+    ran = script_test(checkout, "release")
+    outcomes = dict(line.split()[:2] for line in ran.said if line)
+    assert (ran.code, outcomes["journey"], outcomes["docker"]) == (1, "FAILED", "passed")
     assert ran.called[-1].startswith("kbpg lab down")
 
 
+def test_an_edit_during_the_gate_fails_it(checkout: Machine) -> None:
+    checkout.has("python", "echo $$")
+    ran = script_test(checkout, "unit journey")
+    assert (ran.code, ran.said[-2]) == (1, "error: the code was edited during the run")
+
+
 def test_only_resume_keeps_earlier_results(checkout: Machine) -> None:
-    results = checkout.directory / ".test-results" / "full"
+    results = checkout.directory / ".test-results" / "journey"
     results.mkdir(parents=True)
-    assert "python -m tests.lab.recovery" in script_test(checkout, "full --resume", lab="mine").called
+    script_test(checkout, "journey --resume")
     assert results.exists()
-    script_test(checkout, "full", lab="mine")
+    script_test(checkout, "journey")
     assert not results.exists()

@@ -1,0 +1,47 @@
+# The release gate, with one job per shard. This workflow has not run yet.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  shards:
+    runs-on: ubuntu-24.04
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "names=$(script/test --shards | jq -Rc 'split(" ")')" >> "$GITHUB_OUTPUT"
+
+  test:
+    needs: shards
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: ${{ fromJSON(needs.shards.outputs.names) }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # upgrade tests install older commits
+          persist-credentials: false
+      - run: sudo CI=1 script/test "$SHARD"
+        env:
+          SHARD: ${{ matrix.shard }}
+      - if: failure()
+        run: sudo chown -R "$USER" .test-results
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: test-results-${{ matrix.shard }}
+          path: .test-results
+          include-hidden-files: true
