@@ -64,6 +64,8 @@ def assert_a_table_without_a_key_is_not_published(cluster):
     declare(cluster, all_tables=True)
     assert "no replica identity" in cluster.fails("step", "05")
     assert cluster.sql("select array_agg(tablename::text) from pg_publication_tables") == ["orders"]
+    cluster.sql("alter table orders replica identity nothing")
+    assert cluster.findings()["replica-identity-missing"]["evidence"] == ["public.orders"]
 
 
 def test_the_consumer_misses_no_change_across_a_switchover_and_a_failover(cluster, tmp_path):

@@ -56,7 +56,9 @@ def test_restore_without_a_primary_and_then_without_any_db_host(cluster):
     cluster.json("restore", "--from-nothing")
 
     cluster.assert_rows_on_every_node(table, [1, 3])
-    assert "slot-lost" in cluster.findings()
+    await_streamed_wal(cluster)
+    with cluster.stopped(REPOSITORY_HOST, "kbpg-wal-stream"):
+        assert {"slot-lost", "backup-stream"} <= cluster.findings().keys()
     cluster.archive()
     assert "already has a cluster" in cluster.fails("restore", "--from-nothing")
 

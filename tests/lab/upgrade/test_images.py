@@ -51,6 +51,8 @@ def test_changed_collations_stop_the_rollout(cluster):
     assert "→ 2.99" in refusal
     assert "unused" not in refusal
     assert cluster.started() == started
+    cluster.sql("update pg_database set datcollversion = '2.0' where datname = 'sorted'")
+    assert "database sorted" in cluster.findings()["collation-version"]["seen"]
 
 
 def test_the_oldest_patroni_installs_offline_and_fails_over_without_patches(bare, tmp_path):
