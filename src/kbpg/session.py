@@ -28,7 +28,7 @@ from kbpg.credentials.file import (
 )
 from kbpg.credentials.file import load as load_credentials
 from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
-from kbpg.engine.context import Context
+from kbpg.engine.context import Context, Scope
 from kbpg.engine.facts import Facts, FactsByHost, FactStore, merge_facts
 from kbpg.engine.gather import gather
 from kbpg.engine.journal import Journal, Redactor, run_metadata
@@ -42,7 +42,13 @@ from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load, read_inventory_bytes
 from kbpg.local import YesNoPrompt, current_username
 from kbpg.records.keeper import Records, applied_facts
-from kbpg.services.consensus_record import describe_migration, find_record, record_facts, with_installed_store
+from kbpg.services.consensus_record import (
+    describe_migration,
+    find_record,
+    is_migration_due,
+    record_facts,
+    with_installed_store,
+)
 from kbpg.services.serving import serving_context
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.workflow import (
@@ -171,7 +177,7 @@ def with_unfinished_rotation(context: Context, found: ParsedCredentialsFile | No
     check_users_match_inventory(
         new, superuser=inventory.cluster.superuser, app_user=inventory.cluster.app_user
     )
-    return replace(context, credentials=complete_credentials(new), former=context.credentials)
+    return replace(context, credentials=replace(complete_credentials(new), previous=context.credentials))
 
 
 # --- Outdated files ---
@@ -349,9 +355,7 @@ def _load_inventory_and_credentials(
     context = Context(
         inventory,
         credentials,
-        adopting=options.adopt,
-        allow_collation_change=options.allow_collation_change,
-        limit=options.limit,
+        scope=Scope(options.limit),
         pki=pki,
         etcd_certificates=load_etcd_certificates(inventory, lenient=lenient),
     )
@@ -381,7 +385,7 @@ def _read_missing_passwords_from_hosts(
     taken = read_passwords_from_hosts(context.inventory, hosts)
     redactor.add(taken.seen)
     whole = with_adopted_passwords(found, taken, strict=strict)
-    credentials = complete_credentials(whole)
+    credentials = replace(complete_credentials(whole), previous=context.credentials.previous)
     redactor.add(all_secrets(credentials))
     return replace(context, credentials=credentials), whole
 
@@ -488,14 +492,14 @@ def open_session(
         if records and _applies_inventory(doing, needs) and doing != "destroy" and not needs.rebuilds:
             records.confirm_guarded(records.guarded_changes(context))
         whole, context = context, serving_context(context, Facts(known, CONTROLLER))
-        if context.split and not needs.during_upgrade:
+        if context.sibling and not needs.during_upgrade:
             raise Refused(
                 f"kbpg {doing} cannot run during a major version upgrade",
                 hint="end it with kbpg upgrade --finish or --undo",
             )
         if needs.lock:
             finish_unfinished_work(replace(opening, context=context), left, interrupted)
-        if needs.lock and context.split:  # an interrupted cutover may have ended either way
+        if needs.lock and context.sibling:  # an interrupted cutover may have ended either way
             context = serving_context(
                 whole, opening.make_site().refresh_facts(UPGRADE_STATE.facts_by_host(whole))
             )
@@ -534,7 +538,7 @@ def open_session(
 def _with_installed_store(context: Context, facts: Facts, needs: SessionRequirements) -> Context:
     """Raises `Refused` if this command could start a node on the wrong consensus store."""
     installed = with_installed_store(context, facts)
-    if installed.next_consensus and needs.lock and not needs.migrates:
+    if is_migration_due(installed, facts) and needs.lock and not needs.migrates:
         record = find_record(context, facts)
         revert = "" if record.leaving else f", or set consensus: {record.store} again"
         raise Refused(describe_migration(installed, record), hint=f"run kbpg apply-all first{revert}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeFile, FakeHost
@@ -166,7 +166,7 @@ def step(*stages: Stage, number: int = 1, name: str = "one") -> Step:
 
 
 def run(on: Mapping[str, Writer], limit: Iterable[str] = (), settings: str = "") -> Run:
-    limited = replace(context(settings), limit=frozenset(limit))
+    limited = context(settings).limited_to(limit)
     return Run(limited, on, FakeHost("controller"))
 
 

@@ -32,7 +32,10 @@ def session_record(session: Session) -> ConsensusRecord:
 
 
 def migration_outcome(session: Session, record: ConsensusRecord, status: Status) -> ResourceOutcome:
-    new, single = record.leaving or session.context.next_consensus, not session.context.inventory.has_failover
+    new, single = (
+        record.leaving or session.context.declared.consensus,
+        not session.context.inventory.has_failover,
+    )
     members = consensus_store(with_store(session.context, record.store)).member_hosts
     lines = (
         *[describe_migration(session.context, record)] * bool(record.leaving),
@@ -51,16 +54,15 @@ def apply_with_migration(
     An interrupted migration is finished first, even if the inventory names the old store again.
     """
     wanted, record, outcomes = (
-        session.context.next_consensus,
+        session.context.declared.consensus,
         session_record(session),
         list[ResourceOutcome](),
     )
-    assert wanted is not None  # noqa: S101
-    context = replace(session.context, next_consensus=None)
+    context = session.context
     while True:
         current = replace(session, context=with_store(context, record.store))
         if not record.leaving:
-            if record.store != wanted and (options.limit or context.split):
+            if record.store != wanted and (options.limit or context.sibling):
                 why = "with --limit" if options.limit else "during a major version upgrade"
                 raise Refused(
                     f"cannot migrate to {wanted} {why}", hint=f"set consensus: {record.store} for now"

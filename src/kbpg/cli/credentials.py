@@ -316,9 +316,9 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
     """Rotate the passwords that `words` name, or finish an interrupted rotation. Return the exit code."""
     context, found = read_context(options, credentials_exist=True)
     names = _parse_password_names(context, words, resume=resume)
-    if resume and context.former is None:
+    if resume and context.credentials.previous is None:
         return _report_nothing_to_resume(options)
-    if context.former is not None and found is not None:
+    if context.credentials.previous is not None and found is not None:
         _require_part_of_interrupted_rotation(found, names)
     with (
         Console.from_options(options) as console,
@@ -437,7 +437,7 @@ class _RotationRunner:
         """Reread the files and return the new one of an interrupted rotation. Raises `CredentialsError`."""
         path, wanted = self._old.path, self._old.wanted
         new, old = rotation.load_unfinished_rotation(path, wanted), file.load(path, wanted)
-        as_read = self._context.former is not None
+        as_read = self._context.credentials.previous is not None
         if old is None or old.text != self._old.text or (new is not None) != as_read:
             raise CredentialsError(
                 f"{path}: changed while this command was starting", hint="run the same command again"
@@ -474,7 +474,7 @@ class _RotationRunner:
         credentials = complete_credentials(new)
         self._session.learn(all_secrets(credentials))
         self._record_in_journal("written", str(new.path))
-        self._context = replace(context, credentials=credentials, former=context.credentials)
+        self._context = replace(context, credentials=replace(credentials, previous=context.credentials))
         if self._session.records:
             self._session.records.record_rotation(self._context)
         return new
@@ -505,7 +505,7 @@ class _RotationRunner:
     def _finish_rotation(self, new: ParsedCredentialsFile) -> None:
         rotation.finish_rotation(self._old, new)
         self._record_in_journal("replaced", str(self._old.path))
-        self._context = replace(self._context, former=None)
+        self._context = self._context.with_previous_credentials(None)
         if self._session.records:
             self._session.records.record_rotation(self._context)
         self._old = file.load(self._old.path, self._old.wanted) or new

@@ -30,6 +30,7 @@ from kbpg.errors import Exit, UsageError
 from kbpg.hosts.address_book import update_address_book
 from kbpg.hosts.host import Writer
 from kbpg.secret import Secret
+from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.layout import PATRONI
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
 from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN, OtherProblemsCallback, Session
@@ -80,26 +81,35 @@ def apply_all(
 
     The steps run in order and change only what differs, so it is safe to run again after a failure.
     """
-
-    _set_adopt_option(ctx, adopt)
-    ctx.obj.allow_collation_change = allow_collation_change
     ctx.obj.allow_revert, ctx.obj.allow_superseded = allow_revert, allow_superseded
     raise typer.Exit(
         apply_steps(
             ctx.obj,
-            catalogue.ALL,
+            _all_steps(ctx.obj, adopting=adopt, allow_collation_change=allow_collation_change),
             doing="apply-all",
             removes_hosts=not (adopt or ctx.obj.limit),
             migrates=not adopt,
+            adopting=adopt,
         )
     )
 
 
-def _set_adopt_option(ctx: typer.Context, adopt: bool) -> None:
-    """Store --adopt in the options. Raises `UsageError` if it is combined with --limit."""
-    if adopt and ctx.obj.limit:
+def _all_steps(options: Options, *, adopting: bool, allow_collation_change: bool = False) -> Sequence[Step]:
+    """Return the steps, with these flags passed to those that they affect. Raises `UsageError`."""
+    if adopting and options.limit:
         raise UsageError("--adopt and --limit cannot be combined", hint="only a whole cluster can be adopted")
-    ctx.obj.adopt = adopt
+    if not (adopting or allow_collation_change):
+        return catalogue.ALL
+    from kbpg.steps import s01_prepare, s02_patroni, s04_pgbouncer  # otherwise loaded while connecting
+
+    stages = {
+        catalogue.PREPARE: partial(s01_prepare.stages, adopting=adopting),
+        catalogue.PATRONI: partial(
+            s02_patroni.stages, adopting=adopting, allow_collation_change=allow_collation_change
+        ),
+        catalogue.PGBOUNCER: partial(s04_pgbouncer.stages, adopting=adopting),
+    }
+    return [replace(each, stages=stages[each]) if each in stages else each for each in catalogue.ALL]
 
 
 @app.command("step", cls=_CommandWithStepList)
@@ -126,9 +136,9 @@ def plan(ctx: typer.Context, adopt: Adopt = False) -> None:
 
     Exit code 0: no changes; 3: there are changes.
     """
-
-    _set_adopt_option(ctx, adopt)
-    raise typer.Exit(show_plan(ctx.obj, catalogue.ALL))
+    raise typer.Exit(
+        show_plan(ctx.obj, _all_steps(ctx.obj, adopting=adopt), removes_hosts=not (adopt or ctx.obj.limit))
+    )
 
 
 def find_step(which: str) -> Step:
@@ -179,6 +189,7 @@ def apply_steps(
     after: Sequence[Step] = (),
     removes_hosts: bool = False,
     migrates: bool = False,
+    adopting: bool = False,
     rebuilds: bool = False,
     other_secrets: Sequence[Secret] = (),
 ) -> int:
@@ -214,12 +225,12 @@ def apply_steps(
                     _remove_unlisted_hosts(options, console, session, steps, ahead) if removes_hosts else []
                 )
                 done = apply_with_tls_transition(
-                    session, progress, steps, after, part, ahead, before_switchover=confirm
+                    session, progress, steps, after, part, ahead, before_switchover=confirm, adopting=adopting
                 )
                 done.outcomes[:0] = removed
                 return done
 
-            if session.context.next_consensus:
+            if is_migration_due(session.context, Facts(session.known, CONTROLLER)):
                 from kbpg.cli.consensus_migration import apply_with_migration  # seldom needed
 
                 run = partial(apply_with_migration, options, console, session, apply)
@@ -261,7 +272,7 @@ def _remove_unlisted_hosts(
 
 
 def _find_unlisted_hosts(session: Session) -> list[UnlistedHost]:
-    if session.context.split:  # an upgrade has already refused other db hosts
+    if session.context.sibling:  # an upgrade has already refused other db hosts
         return []
     gather(session.hosts, session.known, membership_facts(session.context))
     return find_unlisted_hosts(session.context, Facts(session.known, CONTROLLER))
@@ -276,6 +287,7 @@ def apply_with_tls_transition(
     ahead: PrecomputedStages = NO_PRECOMPUTED_STAGES,
     *,
     before_switchover: Callable[[Site], None] = lambda site: None,
+    adopting: bool = False,
 ) -> Report:
     """Apply the steps. If `tls` has changed, go through a transitional state that accepts both modes.
 
@@ -284,10 +296,10 @@ def apply_with_tls_transition(
     from kbpg.resources import certificate_names
     from kbpg.services import tls_change
 
-    run = _create_run(session, progress, ahead, before_switchover)
+    run = _create_run(session, progress, ahead, before_switchover, adopting)
     if part:
         certificate_names.refuse_partial_run_during_rename(session.context, session.hosts, part)
-    if tls_change.is_tls_mode_changing(session.context, session.hosts, session.known):
+    if tls_change.is_tls_mode_changing(session.context, session.hosts, session.known, adopting=adopting):
         if part:
             tls_change.refuse_partial_tls_change(session.context, part)
         run.stages(steps)  # raises any error before the first change
@@ -295,8 +307,8 @@ def apply_with_tls_transition(
         progress.report_progress(
             CONTROLLER, f"tls: changing to {mode}; first configuring all services to accept both modes"
         )
-        between = replace(session, context=replace(session.context, between=True))
-        first = _create_run(between, progress, before_switchover=before_switchover).apply(
+        between = replace(session, context=replace(session.context, accepts_both_tls_modes=True))
+        first = _create_run(between, progress, before_switchover=before_switchover, adopting=adopting).apply(
             [step for step in steps if step.number <= LAST_SERVICE_STEP]
         )
         if first.has_failures:
@@ -305,7 +317,7 @@ def apply_with_tls_transition(
     return run.apply(steps, after)
 
 
-def show_plan(options: Options, steps: Sequence[Step]) -> int:
+def show_plan(options: Options, steps: Sequence[Step], *, removes_hosts: bool = True) -> int:
     """Show what `apply_steps` would change, and return the exit code."""
     ahead = PrecomputedStages(steps)
     with Console.from_options(options) as console:
@@ -319,7 +331,7 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
             ahead=ahead.compute,
         ) as session:
             report = _plan_steps_and_migration(session, steps, ahead)
-            if not (options.limit or options.adopt) and (unlisted_hosts := _find_unlisted_hosts(session)):
+            if removes_hosts and (unlisted_hosts := _find_unlisted_hosts(session)):
                 from kbpg.cli.host_removal import plan_removal, prepend_removal  # seldom needed
 
                 removal = plan_removal(options, console, session, unlisted_hosts)
@@ -340,7 +352,7 @@ def show_plan(options: Options, steps: Sequence[Step]) -> int:
 
 def _plan_steps_and_migration(session: Session, steps: Sequence[Step], ahead: PrecomputedStages) -> Report:
     run = _create_run(session, None, ahead)
-    if not session.context.next_consensus:
+    if not is_migration_due(session.context, Facts(session.known, CONTROLLER)):
         return run.plan(steps)
     from kbpg.cli.consensus_migration import migration_outcome, session_record  # seldom needed
 
@@ -383,9 +395,16 @@ def _create_run(
     listener: ProgressListener | None,
     ahead: PrecomputedStages = NO_PRECOMPUTED_STAGES,
     before_switchover: Callable[[Site], None] = lambda site: None,
+    adopting: bool = False,
 ) -> Run:
     context = session.context
     stages = ahead.for_context(context)
     return Run(
-        context, session.hosts, session.controller, listener, stages, before_switchover=before_switchover
+        context,
+        session.hosts,
+        session.controller,
+        listener,
+        stages,
+        before_switchover=before_switchover,
+        adopting=adopting,
     )

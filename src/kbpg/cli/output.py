@@ -302,7 +302,7 @@ def format_apply_summary(report: Report, context: Context, seconds: float, *, wh
     changed = report.outcomes_with_status(Status.CHANGED)
     if not changed:
         lines.append(Line("no changes were needed", Style.GOOD))
-    if changed or context.limit:
+    if changed or context.scope.is_limited:
         lines += [Line(f"note: {text}", Style.QUIET) for text in notes_of_unchanged_resources(report)]
     if not whole:
         return lines

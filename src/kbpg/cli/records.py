@@ -31,7 +31,7 @@ def run_and_record(session: Session, steps: Sequence[Step], run: Callable[[], Re
     numbers, context = {step.number for step in steps}, session.context
     if session.records is None or numbers == {0}:
         return run()
-    whole = len(steps) == len(catalogue.ALL) and not context.limit
+    whole = len(steps) == len(catalogue.ALL) and not context.scope.is_limited
     if whole:
         session.records.print_notices()
     return session.records.record_run(context, run, whole=whole, passwords=ROLES_STEP in numbers)

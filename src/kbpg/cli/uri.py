@@ -79,7 +79,7 @@ def uri(
     text = FORMATS[form].write(endpoint)
     if ctx.obj.json:
         text = json.dumps({"kind": kind.value, "uri": text, "format": form})
-    if show_password and context.former:
+    if show_password and context.credentials.previous:
         typer.echo("a password rotation is unfinished: this is the new password", err=True)
     if alone := FORMATS[form].single_address_warning(endpoint):
         typer.echo(f"note: {alone}", err=True)

@@ -85,7 +85,9 @@ def send_patroni_request(
         )
 
     login = (REST_USER, context.credentials.rest_password)
-    former = (REST_USER, context.former.rest_password) if context.former else login
+    former = (
+        (REST_USER, context.credentials.previous.rest_password) if context.credentials.previous else login
+    )
     answer = send_with_login(login)
     if answer.status == UNAUTHORIZED and former != login:
         answer = send_with_login(former)

@@ -551,7 +551,13 @@ def complete_credentials(found: ParsedCredentialsFile) -> Credentials:
     own = {role: found.values.get(role_password_name(role)) or generate_password() for role in wanted.roles}
     external = external_secrets(wanted, found.values)
     return Credentials(
-        users["superuser"], users["app_user"], **passwords, roles=own, external=external, generated=names
+        users["superuser"],
+        users["app_user"],
+        **passwords,
+        roles=own,
+        external=external,
+        generated=names,
+        previous=None,
     )
 
 

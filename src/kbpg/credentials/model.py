@@ -96,7 +96,8 @@ class Credentials:
     """Every user and password that kbpg sets.
 
     `roles` has the passwords of the additional roles, `external` those of `EXTERNAL_SECRET_NAMES`. `generated` lists
-    the variables whose values were just generated and have not been saved yet.
+    the variables whose values were just generated and have not been saved yet. `previous` are the credentials that
+    these replace, as long as a service may still know only those.
     """
 
     superuser: str
@@ -111,6 +112,7 @@ class Credentials:
     roles: Mapping[str, Secret] = field(default_factory=dict, hash=False)
     external: Mapping[str, Secret] = field(default_factory=dict, hash=False)
     generated: frozenset[str] = field(default=frozenset(), compare=False)
+    previous: Credentials | None = field(default=None, compare=False)
 
     def values(self) -> dict[str, Secret]:
         """Return the value of every variable, in the order they are written."""
@@ -145,7 +147,9 @@ def generate(
     own = {role: generate_password() for role in wanted.roles}
     external = external_secrets(wanted, given)
     names = frozenset((*PASSWORDS, *wanted.names)) - given.keys() - {*wanted.user_supplied_names}
-    return Credentials(superuser, app_user, **passwords, roles=own, external=external, generated=names)
+    return Credentials(
+        superuser, app_user, **passwords, roles=own, external=external, generated=names, previous=None
+    )
 
 
 def external_secrets(wanted: ExtraSecrets, given: Mapping[str, Secret]) -> dict[str, Secret]:

@@ -99,8 +99,8 @@ class WriteCanary:
     The error is never cleared. After a rollback, `wait_for_failing_routes` shows whether writes have resumed.
     """
 
-    def __init__(self, context: Context, hosts: Mapping[str, Reader]) -> None:
-        self._context = context
+    def __init__(self, context: Context, hosts: Mapping[str, Reader], *, adopting: bool = False) -> None:
+        self._context, self._adopting = context, adopting
         self._proxies = [hosts[name] for name in context.proxy_names if name in hosts]
         self._begun, self._over, self._lock = False, threading.Event(), threading.Lock()
         self._announced: dict[str, Impact] = {}
@@ -190,7 +190,7 @@ class WriteCanary:
         worst = max(self._announced.values(), default=Impact.NONE)
         for way in self.ways:
             allowed = self._allowed_downtime(way, worst)
-            if self._context.adopting:
+            if self._adopting:
                 allowed += ADOPTION_DOWNTIME
             if now - max(way.ended, self._excused) > MAX_WRITE_GAP + allowed:
                 downtime = f"at most {allowed:.0f} s of downtime" if allowed else "no downtime"

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import TYPE_CHECKING
 
 from kbpg.hosts.sql import Login
@@ -12,57 +13,96 @@ if TYPE_CHECKING:
     from kbpg.credentials.certificate_store import Pki
     from kbpg.credentials.external_etcd import EtcdCertificates
     from kbpg.credentials.model import Credentials
-    from kbpg.inventory.model import ConsensusName, DbHost, Host, Inventory
+    from kbpg.inventory.model import DbHost, Host, Inventory
 
 
 @dataclass(frozen=True)
-class Split:
-    """During a major version upgrade the db hosts form two clusters, and a context describes one of them.
+class Scope:
+    """The hosts that must reach the desired state: those `selected`, or else all. The others may be down."""
 
-    `inventory` is the one in the file, and `excluded` are the other cluster's hosts. `serving` is the major version
-    that the proxies route to, and `old` the one before the upgrade.
-    """
+    selected: frozenset[str] = frozenset()
 
-    inventory: Inventory
-    excluded: frozenset[str]
-    serving: int
-    old: int
+    def __contains__(self, host: str) -> bool:
+        return not self.selected or host in self.selected
+
+    @property
+    def is_limited(self) -> bool:
+        return bool(self.selected)
+
+
+@dataclass(frozen=True)
+class SiblingCluster:
+    """A second cluster on some of the db hosts, behind the same proxies and in the same consensus store."""
+
+    hosts: frozenset[str]
+    major: int
+    serves_clients: bool
 
 
 @dataclass(frozen=True)
 class Context:
     """Everything that determines the desired state: the inventory, the credentials and the certificates.
 
-    `between`: all services accept connections with and without TLS, during a change to the inventory's TLS mode.
-    `adopting`: take over a cluster that kbpg did not start, once it is verified to match the inventory.
-    `allow_collation_change`: roll out an image even if it changes the version of a collation in use.
-    `former`: the previous credentials during an unfinished
-    rotation. `limit`: the hosts named by `--limit`; empty means all. `future_primary`: roles and databases are
-    applied on this host, which runs a restored copy, instead of on the primary. `next_consensus`: the store in
-    the inventory file while a migration is due or unfinished; `inventory` then has the one in use.
+    `inventory` is the one in effect. Where the cluster cannot follow the file yet, `declared` has the file's.
+    A command's own choices do not belong here: pass them to the steps that need them.
     """
 
     inventory: Inventory
     credentials: Credentials
-    adopting: bool = False
-    allow_collation_change: bool = False
-    between: bool = False
-    former: Credentials | None = None
-    limit: frozenset[str] = frozenset()
-    future_primary: str = ""
-    split: Split | None = None
-    next_consensus: ConsensusName | None = None
-    pki: Pki = field(kw_only=True)
+    _: KW_ONLY
+    pki: Pki
     etcd_certificates: EtcdCertificates | None = None
+    scope: Scope = Scope()
+    sibling: SiblingCluster | None = None
+    accepts_both_tls_modes: bool = False
+    _declared: Inventory | None = None
+    limit: frozenset[str] | None = None
+
+    def __post_init__(self) -> None:
+        if self.limit is not None:
+            vars(self).update(scope=Scope(self.limit), limit=None)
+
+    @property
+    def split(self) -> SiblingCluster | None:
+        return self.sibling
+
+    @property
+    def next_consensus(self) -> bool:
+        return self.inventory.consensus != self.declared.consensus
+
+    @property
+    def declared(self) -> Inventory:
+        return self._declared or self.inventory
+
+    def with_effective_inventory(self, inventory: Inventory) -> Context:
+        return replace(self, inventory=inventory, _declared=self.declared)
+
+    def with_previous_credentials(self, previous: Credentials | None) -> Context:
+        return replace(self, credentials=replace(self.credentials, previous=previous))
+
+    def limited_to(self, hosts: Iterable[str]) -> Context:
+        return replace(self, scope=Scope(frozenset(hosts)))
 
     @property
     def tls(self) -> TlsState:
-        return TlsState(self.inventory.tls.mode, self.between)
+        return TlsState(self.inventory.tls.mode, self.accepts_both_tls_modes)
+
+    @property
+    def serving_major(self) -> int:
+        """Return the PostgreSQL version that the proxies route to."""
+        sibling = self.sibling
+        return sibling.major if sibling and sibling.serves_clients else self.inventory.versions.postgresql
+
+    @property
+    def oldest_major(self) -> int:
+        """Return the oldest PostgreSQL version that the proxies may come to route to."""
+        own = self.inventory.versions.postgresql
+        return min(own, self.sibling.major) if self.sibling else own
 
     def make_login(self, user: str, field: str, database: str, port: int) -> Login:
         """Return a login with the password in the credentials' `field`, and the previous one as a fallback."""
         password = getattr(self.credentials, field)
-        former = getattr(self.former, field) if self.former else password
+        former = getattr(self.credentials.previous or self.credentials, field)
         return Login(user, password, database, port, former if former != password else None)
 
     def superuser_login(self, database: str = "postgres") -> Login:
@@ -78,7 +118,7 @@ class Context:
 
     @property
     def hosts(self) -> list[Host]:
-        """Return all hosts, each once, except the db hosts of the other cluster during an upgrade."""
+        """Return all hosts, each once, except the db hosts of a sibling cluster."""
         return [*self.db_hosts, *(host for host in self.inventory.proxies if host.name not in self.db_names)]
 
     @property
@@ -87,8 +127,8 @@ class Context:
 
     @property
     def db_hosts(self) -> list[DbHost]:
-        """Return the nodes of this cluster. The other db hosts of an upgrade are still in its consensus store."""
-        return [host for host in self.inventory.db if not (self.split and host.name in self.split.excluded)]
+        """Return the nodes of this cluster. Those of a sibling are still in its consensus store."""
+        return [host for host in self.inventory.db if not (self.sibling and host.name in self.sibling.hosts)]
 
     @property
     def db_names(self) -> list[str]:
@@ -98,7 +138,7 @@ class Context:
     @property
     def db_names_outside_limit(self) -> list[str]:
         """Return the names of the db hosts that `--limit` excludes, in inventory order."""
-        return [name for name in self.db_names if self.limit and name not in self.limit]
+        return [name for name in self.db_names if name not in self.scope]
 
     @property
     def proxy_names(self) -> list[str]:

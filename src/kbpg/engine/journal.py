@@ -279,8 +279,8 @@ class Redactor:
         client = context.etcd_certificates.client if context.etcd_certificates else None
         keys = (*context.pki.private_keys(), *([client.key] if client else ()))
         redactor = cls(all_secrets(context.credentials), keys=keys)
-        if context.former:
-            redactor.add(all_secrets(context.former))
+        if context.credentials.previous:
+            redactor.add(all_secrets(context.credentials.previous))
         return redactor
 
     def add(self, secrets: Iterable[Secret]) -> None:

@@ -23,8 +23,7 @@ def _mask_nothing(text: str) -> str:
 class Options(ConnectOptions):
     """The global options and per-run state; `ctx.obj` of every command.
 
-    `limit` selects hosts; empty means all. `adopt` allows taking over a running cluster that kbpg did not start.
-    `renew_tls` reissues every host's certificate.
+    `limit` selects hosts; empty means all. `renew_tls` reissues every host's certificate.
     `forced_undo` leaves an upgrade's interrupted cutover to `kbpg upgrade --undo --force`.
     `mask` redacts the secrets known so far. `words` is the command line without secrets. `journals` record the exit
     code, and `ending` the reason for a failure.
@@ -36,8 +35,6 @@ class Options(ConnectOptions):
     verbose: int = 0
     yes: bool = False
     color: bool = True
-    adopt: bool = False
-    allow_collation_change: bool = False
     renew_tls: bool = False
     forced_undo: bool = False
     allow_revert: bool = False

@@ -214,7 +214,8 @@ StepAndStage = tuple[Step, Stage]
 class Run:
     """One run of kbpg against connected hosts. Stages in `known` are not computed again.
 
-    `watched` enables the write canary. Callers turn it off when clients are paused anyway.
+    `watched` enables the write canary. Callers turn it off when clients are paused anyway. With `adopting`, it
+    allows for a PgBouncer that kbpg cannot pause.
     `before_switchover` is called before the first change of a run that will switch over, and may raise to cancel it.
     """
 
@@ -227,6 +228,7 @@ class Run:
         known: Mapping[Step, Sequence[Stage]] | None = None,
         *,
         watched: bool = True,
+        adopting: bool = False,
         before_switchover: Callable[[Site], None] = lambda site: None,
     ) -> None:
         self._before_switchover = before_switchover
@@ -236,7 +238,8 @@ class Run:
         self.reading = FactGatherer(context, hosts, controller, self.listener.report_progress)
         self._known = dict(known or {})
         self._watch = WriteOutageGuard(
-            WriteCanary(context, hosts if watched else {}), RollbackLog(self.reading.make_site)
+            WriteCanary(context, hosts if watched else {}, adopting=adopting),
+            RollbackLog(self.reading.make_site),
         )
 
     def stages(self, steps: Sequence[Step]) -> list[StepAndStage]:
@@ -438,9 +441,8 @@ class Run:
     # --- Outcomes ---
 
     def _items_within_limit(self, stage: Stage) -> list[Placed]:
-        limit, everywhere = self.context.limit, (CLUSTER, CONTROLLER)
-        chosen = not limit or stage.unlimited
-        return [i for i in stage.items if chosen or i.place in limit or i.place in everywhere]
+        scope, everywhere = self.context.scope, (CLUSTER, CONTROLLER)
+        return [i for i in stage.items if stage.unlimited or i.place in scope or i.place in everywhere]
 
     def _compare_stage(self, stage: Stage) -> list[Comparison]:
         return [

@@ -65,7 +65,7 @@ def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
     Raises `NotConverged` with each endpoint that, at the timeout, rejects the new password or accepts the old one.
     """
     context = site.context
-    new, old = context.credentials.values(), (context.former or context.credentials).values()
+    new, old = context.credentials.values(), (context.credentials.previous or context.credentials).values()
     deadline = 2 * context.inventory.timers.loop_wait + RELOAD_MARGIN
     doors = [door for name in names for door in _endpoints_for_password(site, name)]
     with ThreadPoolExecutor(WORKERS) as pool:

@@ -480,7 +480,7 @@ class Rebuild:
 
     def _write_patroni_config(self, name: str, text: str) -> None:
         context, host = self._context, self.site.hosts[name]
-        former = context.former
+        former = context.credentials.previous
         if former and former.raft_password != context.credentials.raft_password:
             # After an interrupted rotation, members would start with different passwords and never connect
             secrets = render_patroni_secrets(context, context.inventory.host(name))

@@ -93,7 +93,7 @@ def read_raft_password_state(site: Site) -> RaftPasswordState:
     """Query every member with the new password, and then with the old one."""
     context = site.context
     port, own = context.inventory.ports.raft, context.credentials.raft_password
-    before = (context.former or context.credentials).raft_password
+    before = (context.credentials.previous or context.credentials).raft_password
     new, old, silent = dict[str, ConsensusMember](), dict[str, ConsensusMember](), dict[str, str]()
 
     def query_with_either_password(name: str) -> None:

@@ -111,7 +111,7 @@ class Records:
         lines = [str(each) for each in self.reverts if not each.deliberate]
         advice = f"catch up with git pull, or with {self._command('inventory', 'pull')}"
         rotation = self.record.rotation
-        if rotation and rotation.checkout != self.checkout.id and not self._context.former:
+        if rotation and rotation.checkout != self.checkout.id and not self._context.credentials.previous:
             lines.append(f"the password rotation by {rotation} has not finished, and would be aborted")
             advice = "have it finished there with kbpg credentials rotate --resume, and get the current files"
         if not lines:
@@ -162,7 +162,7 @@ class Records:
             try:
                 self._facts.get(APPLIED_STATE.fact(self._context), name)
             except NotKnown as error:
-                if not self._context.limit or name in self._context.limit:
+                if name in self._context.scope:
                     raise HostError(name, error.reason) from error
 
     def confirm_guarded(self, changes: Sequence[str]) -> bool:
@@ -188,7 +188,7 @@ class Records:
     def print_notices(self) -> None:
         if not self.protected and "protect" not in self._inventory.cluster.model_fields_set:
             self._say(UNPROTECTED_NOTICE)
-        if self.record.secrets and not (self.superseded or self._context.former):
+        if self.record.secrets and not (self.superseded or self._context.credentials.previous):
             credentials = self._context.credentials
             changed = self.record.changed_secrets(outdated.secret_values(self._context, credentials))
             if names := sorted(changed.keys() & self.record.secrets.keys() - credentials.generated):
@@ -275,9 +275,9 @@ class Records:
         )
 
     def _set_secrets(self, context: Context) -> None:
-        values = outdated.secret_values(context, context.former or context.credentials)
+        values = outdated.secret_values(context, context.credentials.previous or context.credentials)
         self.record.set_secrets(values, str(self._origin))
-        self.record.rotation = self._origin if context.former else None
+        self.record.rotation = self._origin if context.credentials.previous else None
 
     def _set_revision(self, inventory: Inventory, snapshot: Snapshot, result: Result) -> None:
         """Add a revision, or improve the result of the last one if it has the same settings."""
@@ -304,12 +304,11 @@ class Records:
         if self.record.model_dump() != self._stored:
             self.record.advance_serial()
             self._stored = self.record.model_dump()
-        limit, serial = self._context.limit, self.record.serial
+        scope, serial = self._context.scope, self.record.serial
         behind = {
             name: host
             for name, host in self._opening.hosts.items()
-            if (not limit or name in limit)
-            and self._serials.get(name, -1 if everywhere else serial) != serial
+            if name in scope and self._serials.get(name, -1 if everywhere else serial) != serial
         }
         if behind:
             self.copy_to(behind)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Self
 
 from kbpg.credentials import scram
 from kbpg.engine.context import Context
@@ -35,9 +36,14 @@ class PrimaryResource(Resource):
 
     def __init__(self, context: Context, database: str = "postgres") -> None:
         self._node = NodeFact(context.inventory.ports.patroni)
-        self._future_primary = context.future_primary
-        self._hosts = [self._future_primary] if self._future_primary else context.db_names
+        self._future_primary, self._hosts = "", context.db_names
         self._login = context.superuser_login(database)
+
+    def on_future_primary(self, host: str) -> Self:
+        """Return this resource for a writable node that has neither the leader lock nor replicas yet."""
+        pinned = copy.copy(self)
+        pinned._future_primary, pinned._hosts = host, [host]
+        return pinned
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(host, fact) for host in self._hosts for fact in (self._node, *self.facts)]

@@ -260,7 +260,7 @@ class NoFormerEtcdUsers(Resource):
     def have(self, facts: Facts) -> Want:
         """With `--limit` they stay, because the other hosts may still log in as one."""
         files = (facts.get_or_none(self._file, name) for name in self._context.db_names)
-        done = self._context.limit or any(file and file.text == self._user for file in files)
+        done = self._context.scope.is_limited or any(file and file.text == self._user for file in files)
         return ABSENT if done else {"users": "not checked"}
 
     def fix(self, site: Site, change: Change) -> None:

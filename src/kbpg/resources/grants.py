@@ -420,7 +420,7 @@ class OwnerAccess(PrimaryResource):
         self._owner, self._superuser = inventory.owner_of(database), inventory.cluster.superuser
         self.id = f"access:{self._owner} in {database.name}"
         # A new version's privileges are granted when the upgrade to it is finished, and DDL is possible again
-        self._major = context.split.old if context.split else inventory.versions.postgresql
+        self._major = context.oldest_major
         self._everywhere = transitive_members(inventory, self._owner)
         self._makers = [(name, "") for name in self._everywhere] + [
             (name, schema)

@@ -28,9 +28,16 @@ from kbpg.services.saved_logs import remove_container_keeping_log
 class ImageCheckedRollout(OneNodeAtATime):
     """Before the first node is changed, compares the collations and extensions of `image` with those in use."""
 
-    def __init__(self, context: Context, image: ImageSpec) -> None:
+    def __init__(
+        self,
+        context: Context,
+        image: ImageSpec,
+        *,
+        adopting: bool = False,
+        allow_collation_change: bool = False,
+    ) -> None:
         super().__init__(context)
-        self._image = image
+        self._image, self._adopting, self._allow_collation_change = image, adopting, allow_collation_change
         self._checked = False
         self._working: Mapping[str, Any] | None = None
 
@@ -46,7 +53,7 @@ class ImageCheckedRollout(OneNodeAtATime):
     def _roll_back(self, site: Site, previous: Mapping[str, Any] | None = None) -> list[str]:
         """Also give the node its previous container back. Nodes that run with the new one keep it."""
         context = self._context
-        if not self._working or context.adopting or context.split:  # it would not fit the host's files
+        if not self._working or self._adopting or context.sibling:  # it would not fit the host's files
             return super()._roll_back(site, previous)
         with remove_container_keeping_log(site, PATRONI, PATRONI_STOP_TIMEOUT):
             started = site.host.run(run_command_from_inspect(self._working)).stdout.strip()[:12]
@@ -68,12 +75,12 @@ class ImageCheckedRollout(OneNodeAtATime):
             running = facts.get(DB_CONTAINERS, primary).get(PATRONI)
             if running and (running["Config"].get("Labels") or {}).get(LABEL_INPUTS) == self._image.inputs:
                 return
-            if not self._context.allow_collation_change:
+            if not self._allow_collation_change:
                 require_same_collations(site, primary, self._image.name)
             libraries = preloaded_libraries(facts.get(config, primary))
             require_extensions_in_image(site, primary, site.host, self._image.name, libraries)
         except NotKnown as error:
-            if not self._context.allow_collation_change:
+            if not self._allow_collation_change:
                 raise Refused(
                     f"could not check whether the new image changes collations or extensions: {error.reason}",
                     hint=f"kbpg diagnose; or skip the check: {ALLOW_COMMAND}",

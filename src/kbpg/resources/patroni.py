@@ -156,7 +156,9 @@ class SameRaftPassword(Resource):
 
     def __init__(self, context: Context) -> None:
         self._path = context.inventory.credentials_path
-        self._known = [each.raft_password for each in (context.credentials, context.former) if each]
+        self._known = [
+            each.raft_password for each in (context.credentials, context.credentials.previous) if each
+        ]
         self._written = WrittenSecretsFact(f"{host_paths(context).patroni_dir}/secrets.yml")
         self._members = context.db_names
 

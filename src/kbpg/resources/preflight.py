@@ -266,6 +266,7 @@ class PreflightSubject:
     needs: HostRequirements
     facts: Facts
     context: Context | None = None
+    adopting: bool = False
 
     def get_fact(self, fact: Fact[T]) -> T:
         """Return the fact's value on this host. Raises `NotKnown`."""
@@ -273,7 +274,7 @@ class PreflightSubject:
 
     def is_excluded(self, name: str) -> bool:
         """Return whether a host belongs to the other cluster of an upgrade."""
-        return bool(self.context and self.context.split and name in self.context.split.excluded)
+        return bool(self.context and self.context.sibling and name in self.context.sibling.hosts)
 
     def get_fact_by_host(self, fact: Fact[T], *, db: bool = False) -> dict[str, T]:
         """Return the fact's value by host name, for all hosts (or db hosts) on which it is known."""
@@ -331,7 +332,7 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
             f"set cluster.namespace: {namespace or 'null'}",
         )
     if why is None:
-        half = is_partly_adopted(subject) and subject.context is not None and not subject.context.adopting
+        half = is_partly_adopted(subject) and subject.context is not None and not subject.adopting
         return (
             PreflightProblem(
                 "the cluster is only partly adopted", f"run {ADOPT_COMMAND} to finish the adoption"
@@ -358,14 +359,14 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
         if subject.context and has_unrecorded_data(subject)
         else None
     )
-    if proof is None or not (proof.has_primary or proof.context.adopting):
+    if proof is None or not (proof.has_primary or subject.adopting):
         return PreflightProblem(why, leave, detail)
     if doubts := proof.find_obstacles(subject.host.name):
         hint = f"{leave}; or fix what prevents its adoption (docs/adopting.md)"
         return PreflightProblem(
             why, hint, ("the cluster cannot be adopted:", *(f"  {line}" for line in doubts), *detail)
         )
-    if proof.context.adopting:
+    if subject.adopting:
         return None
     return PreflightProblem(
         why, f"this cluster is running: {ADOPT_COMMAND} takes it over, one node at a time (docs/adopting.md)"
@@ -858,14 +859,19 @@ class Preflight(Resource):
 
     id = "preflight"
 
-    def __init__(self, context: Context, host: Host, needs: HostRequirements) -> None:
+    def __init__(
+        self, context: Context, host: Host, needs: HostRequirements, *, adopting: bool = False
+    ) -> None:
+        self._adopting = adopting
         self._context, self._host, self._needs = context, host, needs
         self._checks = [
             check for check in CHECKS if context.inventory.host_roles(host.name) & set(check.roles)
         ]
 
     def _build_subject(self, facts: Facts) -> PreflightSubject:
-        return PreflightSubject(self._context.inventory, self._host, self._needs, facts, self._context)
+        return PreflightSubject(
+            self._context.inventory, self._host, self._needs, facts, self._context, self._adopting
+        )
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         """Gather this host's facts, and those of the other hosts that must agree with them."""
@@ -884,7 +890,7 @@ class Preflight(Resource):
             if self._host.role == "db":
                 yield host.name, data_directory_fact(inventory)
                 yield host.name, patroni_node_fact(inventory)
-                if context.adopting:
+                if self._adopting:
                     yield from (
                         (host.name, fact)
                         for fact in AdoptionCheck(context, Facts(FactStore(), "")).required_facts()

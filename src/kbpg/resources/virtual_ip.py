@@ -50,7 +50,7 @@ class VirtualIpUnused(Resource):
             )
             for host in context.hosts
         }
-        self._probing = [name for name in context.proxy_names if not context.limit or name in context.limit]
+        self._probing = [name for name in context.proxy_names if name in context.scope]
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return self._facts.items()

@@ -115,7 +115,7 @@ class ConsensusStore(ABC):
     def passwords(self) -> tuple[Secret, Secret | None]:
         """Patroni's password and, during an unfinished rotation, the previous one."""
         own = self.context.credentials.raft_password
-        before = self.context.former.raft_password if self.context.former else own
+        before = self.context.credentials.previous.raft_password if self.context.credentials.previous else own
         return own, before if before != own else None
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from typing import cast, get_args
 
 from kbpg.engine.context import Context
@@ -70,19 +70,25 @@ def with_store(context: Context, store: ConsensusName) -> Context:
             "the cluster uses an external etcd, but the inventory has no section external_etcd",
             hint="keep that section until kbpg apply-all has migrated the cluster",
         )
-    return replace(context, inventory=inventory)
+    return context.with_effective_inventory(inventory)
 
 
 def with_installed_store(context: Context, facts: Facts) -> Context:
-    """Return the context itself, or, if a migration is due or unfinished, one with the store in use."""
-    record = find_record(context, facts)
-    if context.next_consensus or (record.store == context.inventory.consensus and not record.leaving):
-        return context
-    return replace(with_store(context, record.store), next_consensus=context.inventory.consensus)
+    """Return the context with the store in use; the same object if that is already in effect."""
+    store = find_record(context, facts).store
+    is_resolved = context.inventory.consensus != context.declared.consensus
+    return context if is_resolved or store == context.inventory.consensus else with_store(context, store)
+
+
+def is_migration_due(context: Context, facts: Facts) -> bool:
+    """Return whether the store in effect is not the declared one, or a migration is unfinished."""
+    return context.inventory.consensus != context.declared.consensus or bool(
+        find_record(context, facts).leaving
+    )
 
 
 def describe_migration(context: Context, record: ConsensusRecord) -> str:
-    """Describe the migration of a context that has `next_consensus`."""
+    """Describe the migration that is due."""
     if record.leaving:
         return f"the migration from {record.store} to {record.leaving} has not finished"
-    return f"the inventory has consensus: {context.next_consensus}, but the cluster uses {record.store}"
+    return f"the inventory has consensus: {context.declared.consensus}, but the cluster uses {record.store}"

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts
+from kbpg.engine.facts import Fact, Facts
+from kbpg.services.consensus_record import record_facts, with_installed_store
+from kbpg.services.state_file import UPGRADE_STATE
 
 
 def serving_context(context: Context, facts: Facts) -> Context:
@@ -12,3 +14,14 @@ def serving_context(context: Context, facts: Facts) -> Context:
     for each in CAPABILITIES:
         context = each.serving_context(context, facts)
     return context
+
+
+def effective_context_facts(context: Context) -> tuple[Fact[object], ...]:
+    """Return what `effective_context` needs from each db host."""
+    return (*record_facts(context), UPGRADE_STATE.fact(context))
+
+
+def effective_context(context: Context, facts: Facts) -> Context:
+    """Return the serving cluster's context, with the consensus store in use; the same object if nothing differs."""
+    context = with_installed_store(context, facts)
+    return context if context.sibling else serving_context(context, facts)

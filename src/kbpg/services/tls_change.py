@@ -73,7 +73,9 @@ def _read_tls_modes(fact: TlsFact, host: Reader) -> frozenset[str]:
         raise HostError(host.name, error.reason) from error
 
 
-def is_tls_mode_changing(context: Context, hosts: Mapping[str, Reader], known: FactStore) -> bool:
+def is_tls_mode_changing(
+    context: Context, hosts: Mapping[str, Reader], known: FactStore, *, adopting: bool = False
+) -> bool:
     """Return whether any service may still accept only the other mode. Raises `HostError`.
 
     Facts that are already in `known` are not read again. While any host is not yet fully configured for the new
@@ -87,7 +89,7 @@ def is_tls_mode_changing(context: Context, hosts: Mapping[str, Reader], known: F
         except NotKnown as error:
             raise HostError(name, error.reason) from error
     # An adopted cluster may have its files elsewhere, and does not know kbpg's CA
-    foreign = context.adopting and not all(found) and mode != LEGACY_MODE
+    foreign = adopting and not all(found) and mode != LEGACY_MODE
     for trust in [host.trust for host in hosts.values() if host.trust]:
         trust.changing = foreign or any(each - {mode} for each in found)
     modes = set().union(*found)

@@ -29,12 +29,13 @@ PREPARE = _core_step(
     1, "prepare", "check the hosts; set up Docker, directories, kernel settings, clock, firewall"
 )
 PATRONI = _core_step(2, "patroni", "build the Patroni image, start the cluster, wait until it is healthy")
+PGBOUNCER = _core_step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the primary")
 ALL: tuple[Step, ...] = (
     _core_step(0, "credentials", "generate or complete credentials/postgres.env and the certificates"),
     PREPARE,
     PATRONI,
     _core_step(3, "haproxy", "HAProxy on the proxies: one port to the primary, one to the replicas"),
-    _core_step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the primary"),
+    PGBOUNCER,
     _core_step(
         5,
         "pgvector",

@@ -106,7 +106,7 @@ class ExternalEtcdStages(StoreStages):
         return (
             Stage("external etcd", access, requirement=True),
             # An upgrade creates a cluster from existing data, under new keys
-            *(() if context.split else (keys,)),
+            *(() if context.sibling else (keys,)),
             Stage("etcd certificates", files),
         )
 
@@ -118,8 +118,8 @@ def _store(context: Context) -> StoreStages:
     return STORE_STAGES[context.inventory.consensus](context)
 
 
-def stages_before_nodes(context: Context) -> Sequence[Stage]:
-    if context.adopting:
+def stages_before_nodes(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
+    if adopting:
         return _store(context).for_adoption()
     return (
         *_store(context).access(),

@@ -170,7 +170,7 @@ def _one_holder_probe(context: Context, address: str) -> Probe:
 def _reachable_probe(context: Context, address: str) -> Probe:
     """Return the probe that the network delivers packets for the address, which many cloud networks do not."""
     fact = ReachableFact(address, context.inventory.ports.pgbouncer)
-    names = [name for name in context.host_names if not context.limit or name in context.limit]
+    names = [name for name in context.host_names if name in context.scope]
 
     def read_state(facts: Facts) -> State:
         return {"cannot connect": ", ".join(name for name in names if not facts.get(fact, name)) or "none"}

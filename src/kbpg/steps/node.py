@@ -21,7 +21,6 @@ from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
 from kbpg.errors import CredentialsError, HostError
 from kbpg.hosts import rest
 from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
     ALL_CAPABILITIES,
@@ -40,6 +39,7 @@ from kbpg.resources.files import File
 from kbpg.resources.patroni import restart_impact
 from kbpg.resources.probe import Probe
 from kbpg.services import etcd, patroni
+from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS, signal_container_command
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
@@ -376,9 +376,8 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
         *context.inventory.consensus_ports,
         WATCHDOG.revision,
         GUARD.revision,
+        *consensus_store(context).startup_settings,
     ]
-    if (external := context.inventory.external_etcd) and context.inventory.consensus == EXTERNAL_ETCD:
-        parts += [external.members, bool(external.certificate)]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]
 
 

@@ -269,7 +269,7 @@ class CredentialsUnchanged(Resource):
     id = "credentials:as read"
 
     def __init__(self, context: Context) -> None:
-        self._values = (context.former or context.credentials).values()
+        self._values = (context.credentials.previous or context.credentials).values()
         self._fact = CredentialsFact.from_context(context)
         self.facts = (self._fact,)
 

@@ -21,7 +21,6 @@ from kbpg.resources.virtual_ip import virtual_ip_requirement
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import (
-    ETCD,
     HAPROXY,
     OWNER,
     PATRONI,
@@ -36,14 +35,17 @@ from kbpg.steps import s03_haproxy, s04_pgbouncer
 from kbpg.steps.hooks import install_hooks
 
 
-def stages(context: Context) -> Sequence[Stage]:
+def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     """Return the stages of step 01; with `report` in the inventory, sysctls and clock are left alone."""
     inventory = context.inventory
     hosts, prepare = inventory.hosts, inventory.prepare
     found = [
         Stage(
             "preflight",
-            tuple(Placed(h.name, Preflight(context, h, host_requirements(context, h))) for h in hosts),
+            tuple(
+                Placed(h.name, Preflight(context, h, host_requirements(context, h), adopting=adopting))
+                for h in hosts
+            ),
             requirement=True,
         )
     ]
@@ -97,7 +99,7 @@ def host_requirements(context: Context, host: Host) -> HostRequirements:
 
 def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     ports, at = context.inventory.ports, host.address
-    holder = PATRONI if consensus_store(context).embedded else ETCD
+    holder = consensus_store(context).member_container
     return (
         RequiredPort(ports.postgresql, "PostgreSQL", PATRONI, (at, LOOPBACK)),
         RequiredPort(ports.patroni, "Patroni's REST API", PATRONI, (at,)),

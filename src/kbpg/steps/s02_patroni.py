@@ -7,7 +7,7 @@ from functools import partial
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Stage
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage
 from kbpg.inventory.model import Host
 from kbpg.resources.adoption import (
     AdoptedClusterRecord,
@@ -68,11 +68,20 @@ RESTARTS, ROLES = "restarts", "roles"
 """Titles of the stages that other operations select."""
 
 
-def stages(context: Context, *, first_data: Sequence[Stage] = ()) -> Sequence[Stage]:
+def stages(
+    context: Context,
+    *,
+    adopting: bool = False,
+    allow_collation_change: bool = False,
+    first_data: Sequence[Stage] = (),
+) -> Sequence[Stage]:
     """The stages in `first_data` fill the first node's data directory, in place of initdb."""
     names, config = context.db_names, DynamicConfig(context)
     node = NodeFact(context.inventory.ports.patroni)
     image, needed = patroni_image(context), wanted_locales(context.inventory)
+    rollout = ImageCheckedRollout(
+        context, image, adopting=adopting, allow_collation_change=allow_collation_change
+    )
     # The repository host needs the image in step 07, and it is cheaper to transfer it now
     keepers = [host.name] if (host := context.inventory.repository_host) and host.name not in names else []
     return (
@@ -89,20 +98,16 @@ def stages(context: Context, *, first_data: Sequence[Stage] = ()) -> Sequence[St
         ),
         Stage(RAFT_PASSWORD, tuple(Placed(n, SameRaftPassword(context)) for n in names), requirement=True),
         *(stage for hooks in install_hooks() for stage in hooks.node_requirements(context)),
-        *(
-            []
-            if context.adopting
-            else [Stage("startup parameters", (Placed(CLUSTER, StartupParameters(context)),))]
-        ),
+        *([] if adopting else [Stage("startup parameters", (Placed(CLUSTER, StartupParameters(context)),))]),
         Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
         *(
             [Stage("locales", (Placed(names[0], ImageLocales(image.name, image.inputs, needed)),))]
             if needed
             else ()
         ),
-        *consensus.stages_before_nodes(context),
+        *consensus.stages_before_nodes(context, adopting=adopting),
         *first_data,
-        *(_adoption_stages(context) if context.adopting else _managed_node_stages(context)),
+        *(_adoption_stages(context, rollout) if adopting else _managed_node_stages(context, rollout)),
         Stage(CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
         Stage("identity", tuple(Placed(name, RecordedSystemIdentifier(context, node)) for name in names)),
         Stage(
@@ -124,7 +129,7 @@ def stages(context: Context, *, first_data: Sequence[Stage] = ()) -> Sequence[St
     )
 
 
-def _managed_node_stages(context: Context) -> Sequence[Stage]:
+def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     """Return the stages that create or update the nodes of a cluster that kbpg manages."""
     hosts = context.db_hosts
     files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
@@ -147,7 +152,7 @@ def _managed_node_stages(context: Context) -> Sequence[Stage]:
         Stage("previous versions", (Placed(CLUSTER, VersionsRecordedBeforeUpdate(context)),)),
         Stage("libraries", (Placed(CLUSTER, NoObsoleteLibraries(context, patroni_image(context))),)),
         Stage("reload before restart", tuple(early_reload_resource(context, host) for host in hosts)),
-        Stage(NODES, nodes, ImageCheckedRollout(context, patroni_image(context))),
+        Stage(NODES, nodes, rollout),
     )
 
 
@@ -156,7 +161,7 @@ def _certificate_names_resource(context: Context) -> HaproxyServerNames:
     return HaproxyServerNames(context, partial(reload_haproxy, context))
 
 
-def _adoption_stages(context: Context) -> Sequence[Stage]:
+def _adoption_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     """Return the stages that adopt the nodes of a verified existing cluster (docs/adopting.md).
 
     The roles come first, because a replaced node logs in with the passwords from the credentials file. Only then are
@@ -180,7 +185,7 @@ def _adoption_stages(context: Context) -> Sequence[Stage]:
         Stage(
             NODES,
             tuple(p for host in hosts for p in node_resources(host)),
-            ImageCheckedRollout(context, patroni_image(context)),
+            rollout,
         ),
         Stage("finish adoption", tuple(Placed(host.name, AdoptionDone(context)) for host in hosts)),
     )

@@ -106,7 +106,7 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
         inventory=context.inventory,
         host=host,
         tls=context.tls,
-        routing_map=ROUTING_MAP if context.split else "",
+        routing_map=ROUTING_MAP if context.sibling else "",
     ).encode()
     marker = paths.loaded_config_marker(HAPROXY)
     scripts = {name: render(f"haproxy/{name}").encode() for name in SCRIPTS}
@@ -148,7 +148,7 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
 
 def _routing_map(context: Context) -> dict[str, bytes]:
     """A cutover changes the map without a reload, so it is not part of the configuration's digest."""
-    return {ROUTING_MAP: f"{routing_map_entry(context.split.serving)}\n".encode()} if context.split else {}
+    return {ROUTING_MAP: f"{routing_map_entry(context.serving_major)}\n".encode()} if context.sibling else {}
 
 
 class HaproxyContainer(Container):

@@ -64,7 +64,7 @@ ROLE, NODES, TEST_QUERY, LOGINS = "role", "nodes", "test query", "logins"
 """Titles of the stages that a rotation selects."""
 
 
-def stages(context: Context) -> Sequence[Stage]:
+def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     names = context.proxy_names
     role = Role(context, POOLER_USER, context.credentials.pgbouncer_password)
     return (
@@ -73,7 +73,9 @@ def stages(context: Context) -> Sequence[Stage]:
         Stage("images", (Placed(CONTROLLER, Images("proxies", proxy_images(context), names)),)),
         Stage(
             NODES,
-            tuple(p for host in context.inventory.proxies for p in _pgbouncer_resources(context, host)),
+            tuple(
+                p for host in context.inventory.proxies for p in _pgbouncer_resources(context, host, adopting)
+            ),
             OneProxyAtATime(partial(pgbouncer_query_probe, context)),
         ),
         Stage(TEST_QUERY, tuple(Placed(name, pgbouncer_query_probe(context, name)) for name in names)),
@@ -86,7 +88,7 @@ def userlist_stage(context: Context) -> Stage:
     return Stage(LOGINS, tuple(Placed(name, UserlistVerifiers(context)) for name in context.proxy_names))
 
 
-def _pgbouncer_resources(context: Context, host: Host) -> list[Placed]:
+def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[Placed]:
     paths = host_paths(context)
     marker = paths.loaded_config_marker(PGBOUNCER)
     ini = render(
@@ -103,7 +105,7 @@ def _pgbouncer_resources(context: Context, host: Host) -> list[Placed]:
             ini.encode(),
             owner=OWNER,
             mode=0o600,
-            check=_validate_config,
+            check=None if adopting else _validate_config,  # it needs kbpg's own container
             marker=marker,
             impact=Impact.RELOAD,
         ),
@@ -125,7 +127,7 @@ def _validate_config(site: Site, content: bytes) -> None:
 
     PgBouncer has no check mode, but exits when it has no address to listen on. Raises `StartFailed`.
     """
-    if not is_container_running(site.facts.get_or_none(PROXY_CONTAINERS), PGBOUNCER) or site.context.adopting:
+    if not is_container_running(site.facts.get_or_none(PROXY_CONTAINERS), PGBOUNCER):
         return
     script = 'cat >"$0" && pgbouncer "$0" 2>&1; rm -f "$0"'
     argv = ["docker", "exec", "--interactive", PGBOUNCER, "sh", "-c", script, "/run/pgbouncer/new.ini"]
@@ -138,7 +140,7 @@ def _validate_config(site: Site, content: bytes) -> None:
 
 def _tracks_search_path(context: Context) -> bool:
     """PgBouncer can track only what the server reports, which includes search_path since PostgreSQL 18."""
-    return (context.split.old if context.split else context.inventory.versions.postgresql) >= 18
+    return (context.oldest_major) >= 18
 
 
 def _container_spec(context: Context, host: Host) -> ContainerSpec:

@@ -23,7 +23,7 @@ SECRET = "wonderful-secret-0123456789"
 def raising(monkeypatch: pytest.MonkeyPatch, error: BaseException) -> None:
     """Make `plan` raise `error`."""
 
-    def plan(options: Any, steps: Any) -> int:
+    def plan(options: Any, steps: Any, **flags: bool) -> int:
         options.mask = lambda text: text.replace(SECRET, "***")
         value_of_a_variable = SECRET + "-in-a-variable"
         assert value_of_a_variable

@@ -165,7 +165,7 @@ def test_unreadable_journal_directory_is_an_error(capsys: Capture) -> None:
 def test_exit_code_and_reason_are_recorded(
     error: BaseException | None, code: int, ending: str, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    def plan(options: Any, steps: Any) -> int:
+    def plan(options: Any, steps: Any, **flags: bool) -> int:
         about = run_metadata(options.words, options.inventory_path)
         with Journal(options.journal_directory, "plan", Redactor([Secret("hunter22")]), about) as journal:
             options.mask = journal.mask
@@ -190,7 +190,7 @@ def test_exit_code_and_reason_are_recorded(
 def test_failure_to_record_the_exit_does_not_change_the_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    def plan(options: Any, steps: Any) -> int:
+    def plan(options: Any, steps: Any, **flags: bool) -> int:
         with Journal(options.journal_directory, "plan", Redactor()) as journal:
             options.journals.append(journal)
             journal.record("db-1", ["read"], status=0, seconds=0)

@@ -24,7 +24,7 @@ def seen(monkeypatch: pytest.MonkeyPatch) -> list[Options]:
     """The options that `plan` was run with."""
     seen: list[Options] = []
 
-    def plan(options: Options, steps: Any) -> int:
+    def plan(options: Options, steps: Any, **flags: bool) -> int:
         seen.append(options)
         return int(Exit.OK)
 

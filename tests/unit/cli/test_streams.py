@@ -59,7 +59,7 @@ def test_full_disk_on_standard_output_is_a_one_line_error(kbpg: Kbpg, words: str
 def test_other_os_errors_are_still_internal_errors(
     scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    def plan(options: Any, steps: Any) -> int:
+    def plan(options: Any, steps: Any, **flags: bool) -> int:
         raise OSError("what is this")
 
     monkeypatch.setattr("kbpg.cli.install.show_plan", plan)

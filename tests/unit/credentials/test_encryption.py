@@ -167,10 +167,10 @@ def test_new_secrets_are_never_written_unencrypted(kbpg, keys, monkeypatch):
     step_00(renew_tls=True)
     old = file.load(PLAIN)
     new = rotation.start_rotation(old, ["POSTGRES_APP_PASS"])
-    assert context().former
+    assert context().credentials.previous
     rotation.finish_rotation(old, new)
     assert file.load(PLAIN).text == new.text
-    assert not context().former
+    assert not context().credentials.previous
     assert not seen + plaintext()
 
 

@@ -83,7 +83,7 @@ class Cluster:
 
     def prove(self, site, names):
         assert site.context.credentials == self.context.credentials
-        assert site.context.former.app_password != self.context.credentials.app_password
+        assert site.context.credentials.previous.app_password != self.context.credentials.app_password
         if self.defect == "password":
             raise NotConverged("", detail=["the old password is still accepted"])
 

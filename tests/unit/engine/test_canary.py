@@ -247,7 +247,7 @@ def test_expected_downtime_is_tolerated(clock: Clock, cluster: Cluster, impact: 
     ("adopting", "seconds", "fails"), [(True, 29, False), (True, 40, True), (False, 29, True)]
 )
 def test_an_adoption_tolerates_the_existing_pgbouncers_timeouts(clock, cluster, adopting, seconds, fails):
-    found = WriteCanary(replace(context(), adopting=adopting), cluster.hosts)
+    found = WriteCanary(context(), cluster.hosts, adopting=adopting)
     found.start()
     put(cluster.hosts["db-1"], bad="new")
     clock.sleep(seconds)

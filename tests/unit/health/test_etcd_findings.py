@@ -62,7 +62,9 @@ def test_findings(members, expected):
 
 
 def test_a_due_migration_is_reported():
-    assert findings({}, replace(CONTEXT, next_consensus="raft")) == {("consensus-migration", "cluster")}
+    assert findings(
+        {}, replace(CONTEXT, _declared=CONTEXT.inventory.model_copy(update={"consensus": "raft"}))
+    ) == {("consensus-migration", "cluster")}
 
 
 EXTERNAL = context("consensus: external-etcd\nexternal_etcd: {endpoints: 'http://e1, http://e2'}\n")

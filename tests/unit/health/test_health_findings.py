@@ -1711,13 +1711,13 @@ def test_suggested_curl_command_uses_the_protocol_that_patroni_serves(
         "cluster: {name: test}", f"cluster: {{name: test, base_dir: /srv/kb}}\ntls: {tls}"
     )
     scenario = Scenario(text)
-    scenario.context = dataclasses.replace(scenario.context, between=between)
+    scenario.context = dataclasses.replace(scenario.context, accepts_both_tls_modes=between)
     all_down(scenario)
     (no_leader,) = scenario.diagnose().findings_with_ids("haproxy-no-leader")
     assert no_leader.remedy.endswith(f" 'curl -sSI -m 3 {asked}://192.0.2.1:8008/primary'")
 
     scenario = Scenario(text)
-    scenario.context = dataclasses.replace(scenario.context, between=between)
+    scenario.context = dataclasses.replace(scenario.context, accepts_both_tls_modes=between)
     servers = scenario.get("proxy-1", scenario.ask.haproxy)
     down = [dataclasses.replace(s, status="DOWN", check="L4TOUT") if s.name == "db-2" else s for s in servers]
     scenario.say("proxy-1", scenario.ask.haproxy, tuple(down))
@@ -1792,7 +1792,7 @@ def test_no_secret_is_in_a_finding() -> None:
 def test_previous_password_is_masked_during_an_unfinished_rotation() -> None:
     """It may still be the one in use."""
     scenario, former = Scenario(), generate("kb_admin", "kb_app")
-    scenario.context = dataclasses.replace(scenario.context, former=former)
+    scenario.context = scenario.context.with_previous_credentials(former)
     scenario.stop("db-2", "patroni", "restarting")
     scenario.log("db-2", "patroni", f"ERROR: ALTER ROLE kb_app PASSWORD '{former.app_password.reveal()}'")
     text = str([f.to_json() for f in scenario.diagnose().findings])

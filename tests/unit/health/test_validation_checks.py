@@ -280,7 +280,7 @@ def test_secrets_in_check_results_are_masked() -> None:
 def test_previous_password_is_masked_during_an_unfinished_rotation() -> None:
     former = generate("kb_admin", "kb_app")
     whole = subject()
-    whole = dataclasses.replace(whole, context=dataclasses.replace(whole.context, former=former))
+    whole = dataclasses.replace(whole, context=whole.context.with_previous_credentials(former))
     password = former.superuser_password.reveal()
     (result,) = run_checks(whole, [_check(lambda _: verdict_from_problems([f"password={password}"], "", []))])
     assert result.summary == "password=***"

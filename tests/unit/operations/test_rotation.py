@@ -75,7 +75,7 @@ def assert_in_force(scenario: Scenario, before: str, *names: str) -> None:
     assert set(scenario.rafts.values()) == {credentials.raft_password.reveal()}
     assert scenario.paused == set()
     context, _ = read_context(scenario.options, credentials_exist=True)
-    assert context.former is None
+    assert context.credentials.previous is None
     report = scenario.run(context).plan(ALL_ROTATION_STEPS)
     assert [each.lines for each in report.outcomes if each.status is not Status.OK] == []
 

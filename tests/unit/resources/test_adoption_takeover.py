@@ -109,8 +109,8 @@ INVENTORY = load(Path(__file__).parents[3] / "inventory.yaml")
 
 
 def test_stage_order_is_roles_then_records_then_nodes() -> None:
-    adopting = dataclasses.replace(CONTEXT, inventory=INVENTORY, adopting=True, pki=placeholders(INVENTORY))
-    stages = [stage for stage in s02_patroni.stages(adopting) if not stage.requirement]
+    given = dataclasses.replace(CONTEXT, inventory=INVENTORY, pki=placeholders(INVENTORY))
+    stages = [stage for stage in s02_patroni.stages(given, adopting=True) if not stage.requirement]
     titles = [stage.title for stage in stages]
     assert titles[1:6] == ["existing roles", "pg_rewind privileges", "switchover", "adopt", "nodes"]
     assert titles[6] == "finish adoption"

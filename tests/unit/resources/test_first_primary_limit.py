@@ -1,7 +1,5 @@
 """`apply-all --limit` cannot make an outdated node the primary of an empty consensus store."""
 
-from dataclasses import replace
-
 import pytest
 from tests.fakes.small_cluster import context, hosts, looking
 
@@ -15,6 +13,6 @@ def test_a_limit_must_include_the_chosen_node_and_every_member_to_reset(monkeypa
         first_primary.StoreInspector, "read_loss", lambda *_: first_primary.StoreLoss("Raft", lost)
     )
     monkeypatch.setattr(first_primary, "choose_first_primary", lambda _: "db-2")
-    limited = replace(context(), limit=frozenset([limit]))
+    limited = context().limited_to([limit])
     with pytest.raises(Refused, match="db-2 must be the primary"):
         first_primary.FirstPrimary(limited).fix(looking(hosts(), limited, lambda _: {}), None)

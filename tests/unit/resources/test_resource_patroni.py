@@ -195,7 +195,7 @@ def test_sufficient_max_connections_is_unchanged() -> None:
 
 # --- a host that --limit leaves out ----------------------------------------------------------------------
 
-LIMITED = replace(CONTEXT, limit=frozenset({"db-2", "db-3"}))
+LIMITED = CONTEXT.limited_to({"db-2", "db-3"})
 
 
 def without_db_1(config: dict[str, Any], limited: Context = LIMITED) -> Comparison:
@@ -227,14 +227,14 @@ def test_other_settings_are_changed_while_a_host_is_down() -> None:
 
 
 def test_explicit_parameter_is_applied_while_a_host_is_down() -> None:
-    own = replace(context("postgresql: {parameters: {work_mem: 32MB}}\n"), limit=LIMITED.limit)
+    own = context("postgresql: {parameters: {work_mem: 32MB}}\n").limited_to(LIMITED.scope.selected)
     (line,) = without_db_1(right(), own).lines
     assert line.startswith("postgresql.parameters.work_mem: ")
     assert line.endswith("→ 32MB")
 
 
 def test_configuration_is_unknown_if_a_host_in_the_limit_is_down() -> None:
-    found = without_db_1(right(), replace(CONTEXT, limit=frozenset({"db-1", "db-2"})))
+    found = without_db_1(right(), CONTEXT.limited_to({"db-1", "db-2"}))
     assert found.is_unknown
 
 
@@ -265,7 +265,7 @@ def test_short_ttl_waits_for_a_run_without_limit(before: int, changes: bool) -> 
     """db-1 may still run an image that rejects it, because nothing shows that it was replaced."""
     instant = context("failover: instant\n")
     config = right() | {"ttl": before, "loop_wait": 1, "retry_timeout": 4}
-    limited = without_db_1(config, replace(instant, limit=LIMITED.limit))
+    limited = without_db_1(config, instant.limited_to(LIMITED.scope.selected))
     assert (limited.change is not None) is changes
     told = "Patroni's timers are left unchanged until a run without --limit"
     assert any(line.startswith(told) for line in limited.lines) is (before >= 20)

@@ -6,7 +6,13 @@ import pytest
 from tests.fakes.small_cluster import context
 
 from kbpg.engine.facts import Facts, FactStore
-from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_installed_store, with_store
+from kbpg.services.consensus_record import (
+    ConsensusRecord,
+    is_migration_due,
+    record_facts,
+    with_installed_store,
+    with_store,
+)
 from kbpg.services.etcd import EtcdMember, parse_status
 from kbpg.services.files import FileState
 
@@ -53,5 +59,8 @@ def test_the_newest_record_names_the_store_in_use(wanted, installed, records, ex
     for name, each in zip(CONTEXT.db_names, records, strict=False):
         store.put(name, {record.key: replace(file, text=each.to_text())})
     store.put(CONTEXT.db_names[0], {ownership.key: file if installed else None})
-    found = with_installed_store(with_store(CONTEXT, wanted), Facts(store, "cluster"))
-    assert (found.inventory.consensus, found.next_consensus) == expected
+    found = with_installed_store(
+        replace(CONTEXT, inventory=with_store(CONTEXT, wanted).inventory), Facts(store, "cluster")
+    )
+    due = found.declared.consensus if is_migration_due(found, Facts(store, "cluster")) else None
+    assert (found.inventory.consensus, due) == expected

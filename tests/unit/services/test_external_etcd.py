@@ -113,7 +113,7 @@ def test_one_usable_endpoint_is_enough_unless_another_is_in_a_different_etcd(sec
 
 def keys_problem(view, *, store="external-etcd", identifier="7", primary=None, limit=()):
     """`store` is the one in use, and `identifier` that of the data on the hosts."""
-    given = replace(external(), limit=frozenset(limit))
+    given = external().limited_to(limit)
     record, ownership = record_facts(given)
     file = FileState(owner="0:0", mode=0o600, digest="", text="")
     answers = {

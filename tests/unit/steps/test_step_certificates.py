@@ -38,7 +38,7 @@ class Scenario:
     def apply(self, pki: Pki | None = None, limit: str = "", *, plan: bool = False) -> dict[str, Status]:
         """Run step 00, and return the outcome of each certificate resource, by place and kind."""
         limited = frozenset({limit} if limit else ())
-        context = Context(self.inventory, CREDENTIALS, limit=limited, pki=pki or self.pki)
+        context = Context(self.inventory, CREDENTIALS, pki=pki or self.pki).limited_to(limited)
         run = Run(context, self.hosts, FakeHost(CONTROLLER))
         self.report = run.plan([ALL[0]]) if plan else run.apply([ALL[0]])
         own = [each for each in self.report.outcomes if each.resource.startswith(OWN)]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -38,7 +37,7 @@ class Scenario:
         self.hosts = {name: with_docker(FakeHost(name)) for name in (*DATABASES, *PROXIES)}
 
     def apply(self, limit: str | None = None) -> dict[str, Status]:
-        limited = replace(self.context, limit=frozenset({limit} if limit else ()))
+        limited = self.context.limited_to({limit} if limit else ())
         run = Run(limited, self.hosts, FakeHost(CONTROLLER))
         self.report = run.apply([ALL[0]])
         return {

@@ -267,7 +267,7 @@ def test_parallel_index_builds_are_off_only_where_they_are_dangerous() -> None:
 # --- a host that --limit leaves out ----------------------------------------------------------------------
 
 OTHERS = frozenset({"db-1", "db-2", "px-1", "px-2"})
-LIMITED = replace(CONTEXT, limit=OTHERS)
+LIMITED = CONTEXT.limited_to(OTHERS)
 
 
 def away() -> Answers:
@@ -315,7 +315,7 @@ def test_hosts_in_the_limit_must_be_healthy() -> None:
 
 def test_replication_is_checked_on_a_primary_excluded_by_limit() -> None:
     """The primary's own state is not checked, but the replicas stream from it."""
-    given = replace(CONTEXT, limit=frozenset({"db-2", "db-3", "px-1", "px-2"}))
+    given = CONTEXT.limited_to({"db-2", "db-3", "px-1", "px-2"})
     assert not any(seen.change for seen in limited(well(), given).values())
     answers = well()
     become("db-1", replicas=only_one)(answers)

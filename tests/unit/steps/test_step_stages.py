@@ -153,7 +153,7 @@ def files(cluster: Context) -> Iterator[tuple[str, File, str]]:
 
 @pytest.mark.parametrize("adopting", [False, True])
 def test_images_are_replaced_before_patroni_gets_timers_that_need_them(adopting: bool) -> None:
-    titles = [stage.title for stage in s02_patroni.stages(replace(CONTEXTS["default"], adopting=adopting))]
+    titles = [stage.title for stage in s02_patroni.stages(CONTEXTS["default"], adopting=adopting)]
     assert titles.index(s02_patroni.NODES) < titles.index(s02_patroni.CONFIGURATION)
 
 

@@ -45,7 +45,7 @@ from kbpg.backup.services.restore_state import (
     remove_state_files,
     restore_progress,
 )
-from kbpg.backup.steps.restored import LOGINS_STEP, ROLES_STEP
+from kbpg.backup.steps.restored import LOGINS_STEP, roles_step
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import request_restart
@@ -178,8 +178,7 @@ def _require_same_primary(site: Site, change: Cutover) -> None:
 
 def _start_copy_with_roles(site: Site, change: Cutover, done: CutoverResult) -> None:
     _start_copy(site, change)
-    context = replace(site.context, future_primary=change.to)
-    done.problems |= _apply_step_collecting_failures(site, context, ROLES_STEP)
+    done.problems |= _apply_step_collecting_failures(site, site.context, roles_step(change.to))
 
 
 def _start_copy(site: Site, change: Cutover) -> None:

@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import functools
-import io
 import json
 import math
 import re
 import shlex
-import zipfile
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from kbpg import wal
 from kbpg.backup import agent
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.host import SMALLEST_RESERVE, AgentSettings
@@ -25,6 +21,7 @@ from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Output
 from kbpg.inventory.backup import DAY
 from kbpg.secret import Secret
+from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, host_paths
 from kbpg.services.layout import repository_path as repository_path
@@ -124,14 +121,7 @@ def render_backup_files(
 @functools.cache
 def _agent_zip() -> bytes:
     """Return the agent as one file, so that it is replaced atomically. The same source gives the same bytes."""
-    content = io.BytesIO()
-    with zipfile.ZipFile(content, "w") as archive:
-        for package in ("kbpg", "kbpg/backup"):
-            archive.writestr(zipfile.ZipInfo(f"{package}/__init__.py"), b"")
-        archive.writestr(zipfile.ZipInfo("kbpg/wal.py"), Path(wal.__file__).read_bytes())
-        for path in sorted(Path(agent.__file__).parent.glob("*.py")):
-            archive.writestr(zipfile.ZipInfo(f"kbpg/backup/agent/{path.name}"), path.read_bytes())
-    return content.getvalue()
+    return build_agent_zip(agent)
 
 
 def repository_config_digest(context: Context, host: Host) -> str:

@@ -2,27 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator
+from dataclasses import replace
 
 from kbpg.backup.steps import wal_stream
 from kbpg.engine.context import Context
-from kbpg.engine.model import Stage, Step
+from kbpg.engine.model import CLUSTER, Placed, Stage, Step
 from kbpg.resources.databases import PrimaryResource
 from kbpg.steps import s04_pgbouncer, s05_pgvector
 from kbpg.steps.hooks import install_hooks
 
 
-def _sql_stages(context: Context) -> Sequence[Stage]:
-    every = (
+def _sql_stages(context: Context, copy_host: str) -> Iterator[Stage]:
+    cleanup = (stage for hooks in install_hooks() for stage in hooks.cleanup_stages(context))
+    usual = (
         stage for module in (s04_pgbouncer, wal_stream, s05_pgvector) for stage in module.stages(context)
     )
-    chosen = (
-        stage for stage in every if all(isinstance(item.resource, PrimaryResource) for item in stage.items)
+    for stage in (*cleanup, *usual):
+        resources = [item.resource for item in stage.items if isinstance(item.resource, PrimaryResource)]
+        if len(resources) == len(stage.items):
+            yield replace(
+                stage, items=tuple(Placed(CLUSTER, each.on_future_primary(copy_host)) for each in resources)
+            )
+
+
+def roles_step(copy_host: str) -> Step:
+    """Return the step for the restored copy on `copy_host`."""
+    return Step(
+        5, "pgvector", "roles, databases and privileges", lambda context: [*_sql_stages(context, copy_host)]
     )
-    return [*(stage for hooks in install_hooks() for stage in hooks.cleanup_stages(context)), *chosen]
 
 
-ROLES_STEP = Step(5, "pgvector", "roles, databases and privileges", _sql_stages)
 LOGINS_STEP = Step(
     4, "pgbouncer", "PgBouncer's password verifiers", lambda context: [s04_pgbouncer.userlist_stage(context)]
 )

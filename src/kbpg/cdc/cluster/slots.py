@@ -204,7 +204,7 @@ def require_slots_on_replicas(site: Site, candidate: str) -> None:
     A replica lacks them for a few seconds after it was cloned or rewound. Raises `Refused`.
     """
     listed, missing = site.context.inventory.slot_names, list[str]()
-    if not listed and not site.context.split:
+    if not listed and not site.context.sibling:
         return
     for _ in site.poll(_settle_timeout(site)):
         found = read_slots(site)

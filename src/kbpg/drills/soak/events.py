@@ -113,7 +113,7 @@ def _rotate_passwords(soak: Soak, random: Random) -> str:
         soak.kbpg("credentials", "rotate", *kinds)
     except Refused as error:
         soak.reload_credentials()
-        if soak.ground.context.former:
+        if soak.ground.context.credentials.previous:
             raise KbpgError(
                 f"{error.message} and left the rotation unfinished", detail=error.detail
             ) from error

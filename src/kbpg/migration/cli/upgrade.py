@@ -118,9 +118,7 @@ def _require_all_hosts(site: Site) -> None:
 def _find_obstacles(site: Site, state: Upgrade) -> tuple[str, list[Obstacle]]:
     """Return the host that would be converted, which gets the new image, and the obstacles."""
     first = upgrade.choose_first_host(site, in_place=state.in_place)
-    new = replace(
-        site, context=replace(site.context, inventory=side_inventory(site.context.inventory, state.new))
-    )
+    new = replace(site, context=replace(site.context, inventory=side_inventory(site.context, state.new)))
     nodes.install_image(new, [first])
     return first, check.upgrade_obstacles(site, new, site.hosts[first], in_place=state.in_place)
 

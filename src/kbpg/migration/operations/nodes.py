@@ -208,7 +208,7 @@ def claim_host(site: Site, name: str) -> None:
 
 def allow_single_node(site: Site, name: str) -> None:
     """Turn strict synchronous replication off before a cluster loses its last replica; step 02 turns it on again."""
-    if site.context.split and site.context.split.inventory.cluster.synchronous == "strict":
+    if site.context.sibling and site.context.declared.cluster.synchronous == "strict":
         patch_dynamic_config(site, name, {"synchronous_mode_strict": False})
 
 

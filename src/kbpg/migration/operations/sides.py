@@ -39,7 +39,7 @@ def await_primary(site: Site) -> str:
 def apply_step(site: Site, step: Step, hosts: Sequence[str] = ()) -> None:
     """Apply a step to `hosts`, or to all that are connected. Raises `KbpgError`."""
     connected = {name: host for name, host in site.hosts.items() if not host.connection_error()}
-    context = replace(site.context, limit=frozenset(hosts or connected))
+    context = site.context.limited_to(hosts or connected)
     report = Run(context, connected, site.controller, watched=False).apply([step])
     for failed in report.outcomes_with_status(Status.FAILED):
         raise failed.error or NotConverged(f"{failed.place}: {failed.resource}", detail=failed.lines)

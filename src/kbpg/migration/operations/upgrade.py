@@ -305,9 +305,8 @@ def _unite(sides: Sides) -> Site:
         [site.hosts[host.name] for host in site.context.inventory.db],
         agent.UPGRADE_PASSWORD_FILE,
     )
-    assert site.context.split  # noqa: S101 (it is a side's)
-    inventory = side_inventory(site.context.split.inventory, state.serving_side)
-    united = replace(site, context=replace(site.context, inventory=inventory, split=None))
+    inventory = side_inventory(site.context, state.serving_side)
+    united = replace(site, context=replace(site.context, inventory=inventory, sibling=None))
     sides.remove_state()
     sides.begin(UpgradePhase.UNITE)
     for step in (2, 3, 5, 7, 8):

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import functools
-import io
 import json
 import zipfile
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kbpg.errors import HostError
 from kbpg.migration import agent
+from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.layout import OWNER, PATRONI, host_paths
 
 if TYPE_CHECKING:
@@ -32,14 +31,9 @@ class AgentFailed(HostError):
 
 @functools.cache
 def _program() -> bytes:
-    content = io.BytesIO()
-    with zipfile.ZipFile(content, "w", zipfile.ZIP_DEFLATED) as archive:
-        archive.writestr("__main__.py", f"from {agent.__name__}.commands import main\nmain()\n")
-        for package in ("kbpg", "kbpg/migration"):
-            archive.writestr(f"{package}/__init__.py", b"")
-        for path in sorted(Path(agent.__file__).parent.glob("*.py")):
-            archive.writestr(f"kbpg/migration/agent/{path.name}", path.read_bytes())
-    return content.getvalue()
+    return build_agent_zip(
+        agent, main=f"from {agent.__name__}.commands import main\nmain()\n", compression=zipfile.ZIP_DEFLATED
+    )
 
 
 def install_agent(host: Writer, container: str = PATRONI) -> list[str]:

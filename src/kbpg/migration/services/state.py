@@ -6,7 +6,7 @@ import json
 from dataclasses import asdict, dataclass, field, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kbpg.engine.context import Context, Split
+from kbpg.engine.context import Context, SiblingCluster
 from kbpg.errors import Refused
 from kbpg.migration.agent import UPGRADE
 from kbpg.phases import Begins, Phase, Progress
@@ -207,11 +207,13 @@ class MigrationProgress(Progress[State]):
         self._file.clear(self._site, self._names)
 
 
-def side_inventory(inventory: Inventory, side: Side) -> Inventory:
+def side_inventory(context: Context, side: Side) -> Inventory:
     """Return the inventory as it would be for this cluster alone."""
+    inventory = context.declared
     images = inventory.build.images.model_copy(update={"pgvector": side.base_image})
     return inventory.model_copy(
         update={
+            "consensus": context.inventory.consensus,
             "versions": inventory.versions.model_copy(update={"postgresql": side.major}),
             "cluster": inventory.cluster.model_copy(update={"namespace": side.namespace}),
             "build": inventory.build.model_copy(update={"images": images}),
@@ -221,19 +223,19 @@ def side_inventory(inventory: Inventory, side: Side) -> Inventory:
 
 def side_context(context: Context, upgrade: Upgrade, major: int) -> Context:
     """Return the context in which only the cluster of this version is visible. Raises `Refused`."""
-    original, side = context.split.inventory if context.split else context.inventory, upgrade.side(major)
-    names = {host.name for host in original.db}
+    side, other = upgrade.side(major), upgrade.new if major == upgrade.old.major else upgrade.old
+    names = {host.name for host in context.inventory.db}
     if names != (begun := {*upgrade.old.hosts, *upgrade.new.hosts}):
         raise Refused(
             "the db hosts in the inventory have changed during an upgrade",
             hint=f"list {', '.join(sorted(begun))} again, until kbpg upgrade --finish or --undo",
         )
-    inventory = side_inventory(original, side)
+    inventory = side_inventory(context, side)
     if len(side.hosts) == 1 and inventory.cluster.synchronous == "strict":  # it could never commit
         cluster = inventory.cluster.model_copy(update={"synchronous": "quorum"})
         inventory = inventory.model_copy(update={"cluster": cluster})
-    split = Split(original, frozenset(names - set(side.hosts)), upgrade.serving, upgrade.old.major)
-    return replace(context, inventory=inventory, split=split)
+    sibling = SiblingCluster(frozenset(names - set(side.hosts)), other.major, upgrade.serving == other.major)
+    return replace(context.with_effective_inventory(inventory), sibling=sibling)
 
 
 def serving_context(context: Context, facts: Facts) -> Context:

@@ -12,7 +12,7 @@ from kbpg.steps.hooks import InstallHooks
 
 def _leftover_stages(context: Context) -> Iterator[Stage]:
     """Yield the stage that opens data which was restored from the time of an upgrade, unless one is in progress."""
-    if not context.split:
+    if not context.sibling:
         yield Stage("upgrade leftovers", (Placed(CLUSTER, NoUpgradeLeftovers(context)),))
 
 

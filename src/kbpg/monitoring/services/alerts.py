@@ -318,7 +318,7 @@ def _consensus_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "it has no quorum or is unreachable; there is no failover, and writes stop if any db host fails",
             "kbpg consensus status",
         )
-    if inventory.consensus != "raft":
+    if "EtcdUnreachable" in inventory.store_profile.alerts:
         yield AlertRule(
             "EtcdUnreachable",
             MINUTE,
