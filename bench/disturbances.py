@@ -26,11 +26,12 @@ from kbpg.cli.drill import run_drill_series
 from kbpg.cluster import consensus_members
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import catalogue, host_faults
-from kbpg.drills.catalogue import Drill
 from kbpg.drills.host_faults import is_lab_inventory
 from kbpg.drills.measurements import client_downtime, primary_timelines
+from kbpg.drills.model import Drill, undo_on_target
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.run import DrillRequest
+from kbpg.drills.undo import UndoKind
 from kbpg.drills.workload import AccessPath, ClientMix
 from kbpg.engine.options import Options
 from kbpg.inventory.load import load
@@ -222,7 +223,7 @@ def disturbance(name: str, title: str, strike: Callable[[DrillCluster, str], Non
         title,
         DrillCluster.current_primary,
         strike,
-        catalogue.undo_steps_for_partition,
+        undo_on_target(UndoKind.REJOIN),
         None,
         {},
         planned=True,

@@ -38,6 +38,7 @@ from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.operations import credential_recovery, password_rotation
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
+from kbpg.operations.password_rotation import PasswordRotationPhase
 from kbpg.operations.raft_password import raft_rotation_blockers
 from kbpg.secret import MASK, Secret
 from kbpg.session import (
@@ -474,6 +475,7 @@ class _RotationRunner:
         credentials = complete_credentials(new)
         self._session.learn(all_secrets(credentials))
         self._record_in_journal("written", str(new.path))
+        PasswordRotationPhase.RECORD_START.begin()
         self._context = replace(context, credentials=replace(credentials, previous=context.credentials))
         if self._session.records:
             self._session.records.record_rotation(self._context)
@@ -503,8 +505,10 @@ class _RotationRunner:
         return int(Exit.FAILED)
 
     def _finish_rotation(self, new: ParsedCredentialsFile) -> None:
+        PasswordRotationPhase.REPLACE_FILE.begin()
         rotation.finish_rotation(self._old, new)
         self._record_in_journal("replaced", str(self._old.path))
+        PasswordRotationPhase.RECORD_END.begin()
         self._context = self._context.with_previous_credentials(None)
         if self._session.records:
             self._session.records.record_rotation(self._context)

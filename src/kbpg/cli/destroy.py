@@ -14,8 +14,9 @@ from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, site_for_
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.operations import uninstall
+from kbpg.operations.hooks import operation_hooks
 from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
-from kbpg.services.layout import host_paths, repository_path
+from kbpg.services.layout import host_paths
 from kbpg.session import CHANGE_REACHABLE_HOSTS, Session, read_context
 
 app = command_group()
@@ -142,10 +143,7 @@ def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
             f"kept: {credentials}, now the only copy of the passwords: do not delete it",
             "kbpg apply-all brings the same cluster back",
         ]
-    if context.inventory.repository_host:
-        left.append(
-            f"kept: the backups on {context.inventory.repository_host}, in {repository_path(context)}"
-        )
+    left += [f"kept: {item}" for hooks in operation_hooks() for item in hooks.kept_by_destroy(context)]
     return [*left, "not changed: Docker, base images, and kernel settings (until the next boot)"]
 
 

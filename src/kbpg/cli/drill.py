@@ -20,8 +20,9 @@ from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cli.soak import DEFAULT_RESTORE_COUNT, run_soak
 from kbpg.drills import measurements, undo
 from kbpg.drills import run as running
-from kbpg.drills.catalogue import ALL_DRILLS, Drill
+from kbpg.drills.catalogue import ALL_DRILLS
 from kbpg.drills.measurements import Document, DrillSeries, build_json_report, client_downtime
+from kbpg.drills.model import Drill
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run_order, select_runnable_drills
 from kbpg.drills.undo import run_undo_step
@@ -243,7 +244,7 @@ def _temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[Non
         complete = True
         for act in left.undo if left else ():
             try:
-                run_undo_step(act, ground.context, ground.links, ground.controller)
+                run_undo_step(act, ground)
             except KbpgError as error:
                 complete = False
                 ground.say(

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import NotConverged, Refused
@@ -11,6 +9,7 @@ from kbpg.local import load_host_script
 from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
 from kbpg.services.layout import PATRONI
 from kbpg.services.quorum import Consensus
+from kbpg.wait import Poll
 
 REMOVAL_TIMEOUT = 20.0
 """Seconds for all members to drop the removed one; measured: under 1 s."""
@@ -41,22 +40,20 @@ def remove_member(site: Site, address: str) -> Consensus:
         raise Refused(
             f"cannot remove {address}: {why}", hint="kbpg consensus status shows all members side by side"
         )
-    return request_member_removal(site, address, seen)
+    return request_member_removal(site, address)
 
 
-def request_member_removal(site: Site, address: str, seen: Consensus | None = None) -> Consensus:
+def request_member_removal(site: Site, address: str) -> Consensus:
     """Like `remove_member`, without its checks. It succeeds at once if `address` is not a member."""
-    ends, seen, said = time.monotonic() + REMOVAL_TIMEOUT, seen or read_consensus(site), "nothing"
-    while listing := seen.hosts_listing(address):
-        if time.monotonic() > ends:
-            raise NotConverged(
-                f"{address} is still listed as a member of {seen.title} by {', '.join(listing)}",
-                detail=[f"last response to the removal request: {said}"],
-            )
-        said = _request_removal(site, seen, address)
-        time.sleep(POLL_INTERVAL)
+    for _ in Poll(REMOVAL_TIMEOUT, POLL_INTERVAL):
         seen = read_consensus(site)
-    return seen
+        if not (listing := seen.hosts_listing(address)):
+            return seen
+        response = _request_removal(site, seen, address)
+    raise NotConverged(
+        f"{address} is still listed as a member of {seen.title} by {', '.join(listing)}",
+        detail=[f"last response to the removal request: {response}"],
+    )
 
 
 def take_leadership_from(site: Site, replica: str) -> None:

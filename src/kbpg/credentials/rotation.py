@@ -11,6 +11,8 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
@@ -25,8 +27,9 @@ from kbpg.credentials.model import (
     role_password_name,
 )
 from kbpg.errors import CredentialsError, LockHeld, UsageError
-from kbpg.local import is_locked, poll
+from kbpg.local import is_locked
 from kbpg.secret import Secret
+from kbpg.wait import Poll
 
 ROTATABLE_PASSWORDS = MappingProxyType(
     {
@@ -99,7 +102,7 @@ def start_rotation(
     Every other byte is copied from the old file. Raises `CredentialsError`, and then leaves no new file behind.
     """
     values = {name: make() if name in names else value for name, value in found.values.items()}
-    text = render(complete_credentials(_with_values(found, values)), found)
+    text = render(complete_credentials(replace(found, values=values)), found)
     path = pending_file_path(found.path)
     write(path, text)
     try:
@@ -120,12 +123,6 @@ def _verify_pending_file(
     ):
         raise CredentialsError(f"{path}: content differs from what kbpg just wrote")
     return written
-
-
-def _with_values(found: ParsedCredentialsFile, values: dict[str, Secret]) -> ParsedCredentialsFile:
-    return ParsedCredentialsFile(
-        found.path, found.text, values, found.lines, found.spans, found.mode, found.wanted
-    )
 
 
 def load_unfinished_rotation(
@@ -167,23 +164,16 @@ def acquire_rotation_lock(new: ParsedCredentialsFile) -> int:
     Raises `LockHeld` if another kbpg process holds the lock.
     """
     descriptor = os.open(new.path, os.O_RDONLY | os.O_CLOEXEC)
-    for _ in poll(LOCK_TIMEOUT, LOCK_TIMEOUT / 20):
-        if _try_lock(descriptor):
-            return descriptor
-    os.close(descriptor)
-    raise LockHeld(
-        "another kbpg process is rotating passwords",
-        hint=f"wait for it to finish; if it is interrupted: {RESUME_COMMAND}",
-    )
-
-
-def _try_lock(descriptor: int) -> bool:
-    """Try to take an exclusive lock without waiting, and return whether that succeeded."""
+    lock = partial(fcntl.flock, descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        Poll(LOCK_TIMEOUT, LOCK_TIMEOUT / 20).retry(lock, BlockingIOError)
     except BlockingIOError:
-        return False
-    return True
+        os.close(descriptor)
+        raise LockHeld(
+            "another kbpg process is rotating passwords",
+            hint=f"wait for it to finish; if it is interrupted: {RESUME_COMMAND}",
+        ) from None
+    return descriptor
 
 
 def changed_variables(old: ParsedCredentialsFile, new: ParsedCredentialsFile) -> tuple[str, ...]:

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-
-from kbpg.backup.drills import backups
 from kbpg.cluster.replicas import list_switchover_candidates
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import host_faults, virtual_ip
-from kbpg.drills.observer import DrillCluster, RunningDrill, wait_until_healthy
+from kbpg.drills.hooks import with_additions
+from kbpg.drills.model import Drill, undo_on_target, uniform_goals
+from kbpg.drills.observer import DrillCluster, wait_until_healthy
 from kbpg.drills.undo import UndoKind, UndoStep
 from kbpg.engine.context import Context
 from kbpg.errors import NotConverged, UsageError
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import Fault
-from kbpg.local import poll
 from kbpg.operations.restart import restart_nodes
 from kbpg.services.layout import PATRONI, PGBOUNCER, host_paths
+from kbpg.wait import Poll
 
 # --- Faults ---
 
@@ -85,24 +84,7 @@ def inject_disk_full(ground: DrillCluster, target: str) -> None:
     ground.links.call_on_host(target, lambda host: host_faults.fill_data_disk(ground.context, host))
 
 
-def inject_no_fault(ground: DrillCluster, target: str) -> None:
-    """Do nothing: for drills that have no fault, or inject it in `meanwhile`."""
-
-
 # --- Undo steps ---
-
-
-def no_undo_steps(context: Context, target: str) -> tuple[UndoStep, ...]:
-    return ()
-
-
-def undo_steps_for_crash(context: Context, target: str) -> tuple[UndoStep, ...]:
-    """Start the target's containers, in case Docker has not."""
-    return (UndoStep(UndoKind.START, target),)
-
-
-def undo_steps_for_freeze(context: Context, target: str) -> tuple[UndoStep, ...]:
-    return (UndoStep(UndoKind.CONTINUE, target),)
 
 
 def undo_steps_for_power_cut(context: Context, target: str) -> tuple[UndoStep, ...]:
@@ -118,29 +100,6 @@ def undo_steps_for_bulk_load_power_cut(context: Context, target: str) -> tuple[U
         *undo_steps_for_power_cut(context, target),
         *(UndoStep(UndoKind.RECEIVE, name) for name in others),
     )
-
-
-def undo_steps_for_partition(context: Context, target: str) -> tuple[UndoStep, ...]:
-    return (UndoStep(UndoKind.REJOIN, target),)
-
-
-def undo_steps_for_raft_log_loss(context: Context, target: str) -> tuple[UndoStep, ...]:
-    """Start Patroni with an empty Raft log, which the other members fill."""
-    return (UndoStep(UndoKind.RAFT, target),)
-
-
-def undo_steps_for_repository_outage(context: Context, target: str) -> tuple[UndoStep, ...]:
-    return tuple(UndoStep(UndoKind.REPOSITORY, name) for name in context.db_names)
-
-
-def undo_steps_for_restore(context: Context, target: str) -> tuple[UndoStep, ...]:
-    """Return to the target's pre-restore data, and remove everything else that the drill created."""
-    return (UndoStep(UndoKind.BEFORE, target),)
-
-
-def undo_steps_for_disk_full(context: Context, target: str) -> tuple[UndoStep, ...]:
-    """Free the disk space, then return the node to its original data directory."""
-    return (UndoStep(UndoKind.DISK, target), UndoStep(UndoKind.LARGE, target))
 
 
 # --- Setup and teardown ---
@@ -163,7 +122,7 @@ def set_up_disk_full_drill(ground: DrillCluster, target: str) -> None:
 
 def _wait_until_promotable(ground: DrillCluster, target: str) -> None:
     """Wait until the target can be promoted. Raises `NotConverged` with the reason why it cannot."""
-    for _ in poll(PROMOTABLE_TIMEOUT, POLL_INTERVAL):
+    for _ in Poll(PROMOTABLE_TIMEOUT, POLL_INTERVAL):
         reason = next(
             c.why_not
             for c in list_switchover_candidates(ground.site, ground.current_primary())
@@ -172,11 +131,6 @@ def _wait_until_promotable(ground: DrillCluster, target: str) -> None:
         if not reason:
             return
     raise NotConverged(f"{target} cannot become the primary: {reason}", hint="kbpg diagnose")
-
-
-def clean_up_restore_drill(ground: DrillCluster, target: str) -> None:
-    """Make sure that the target's original data is live, and remove what the restores left. Raises `KbpgError`."""
-    backups.revert_restore_drill(ground.site, target)
 
 
 def switch_over_if_target_is_primary(ground: DrillCluster, target: str) -> None:
@@ -189,73 +143,35 @@ def switch_over_if_target_is_primary(ground: DrillCluster, target: str) -> None:
 # --- The drills ---
 
 
-def _noop_target_hook(ground: DrillCluster, target: str) -> None:
-    pass
-
-
-def _noop_drill_hook(scene: RunningDrill) -> None:
-    pass
-
-
-@dataclass(frozen=True)
-class Drill:
-    """A fault, its target, and how to undo it.
-
-    `aim` chooses the target ("" for the whole cluster), and `strike` injects the fault. `undo` returns the undo
-    steps. If `mends` is set, the drill runs them after the fault has lasted `hold` seconds and, with `recovers`,
-    clients have resumed. Otherwise the cluster must recover by itself, and the steps only serve a killed drill.
-
-    `approach` runs before the fault while clients are active, `meanwhile` after the fault, and `afterwards` after
-    the repair. `goals` is the longest time without an acknowledged write, in seconds, by failover preset.
-
-    Flags: `lab`, runs only on lab hosts; `power`, powers hosts off; `inside`, one client connects directly to the
-    target's PostgreSQL; `planned`, an operation that is complete when `strike` returns; `backups`, needs `backup:`
-    in the inventory; `timed`, `--minutes` overrides `hold`.
-    """
-
-    name: str
-    title: str
-    summary: str
-    aim: Callable[[DrillCluster], str]
-    strike: Callable[[DrillCluster, str], None]
-    undo: Callable[[Context, str], tuple[UndoStep, ...]]
-    predicted: Fault | None
-    goals: Mapping[str, float]
-    mends: bool = False
-    recovers: bool = True
-    hold: float = 2.0
-    lab: bool = False
-    power: bool = False
-    inside: bool = False
-    planned: bool = False
-    prepare: Callable[[DrillCluster, str], None] = _noop_target_hook
-    finish: Callable[[DrillCluster, str], None] = _noop_target_hook
-    approach: Callable[[DrillCluster, str], None] = _noop_target_hook
-    meanwhile: Callable[[RunningDrill], None] = _noop_drill_hook
-    afterwards: Callable[[RunningDrill], None] = _noop_drill_hook
-    backups: bool = False
-    timed: bool = False
-
-
-def _uniform_downtime_goals(seconds: float) -> Mapping[str, float]:
-    """Return the goals of a drill in which the leader lock does not have to expire."""
-    return {"instant": seconds, "fast": seconds}
-
-
 LOCK_EXPIRY_GOALS = {"instant": 12.5, "fast": 23.0}
 """Goals of drills in which the primary stops responding, so that its leader lock has to expire."""
 
 
-ALL_DRILLS = (
+def _needs_second_proxy(inventory: Inventory) -> str:
+    return (
+        "" if inventory.proxies[1:] else "there is only one proxy, so clients have no other to reconnect to"
+    )
+
+
+def _needs_virtual_ip(inventory: Inventory) -> str:
+    movable = inventory.cluster.virtual_ip and len(inventory.proxies) > 1
+    return "" if movable else "it needs cluster.virtual_ip and two proxies"
+
+
+def _needs_raft_log(inventory: Inventory) -> str:
+    return "" if "raft-member-loss" in inventory.store_profile.drills else "the consensus store is not Raft"
+
+
+CORE_DRILLS = (
     Drill(
         "postmaster-crash",
         "PostgreSQL crashes on the primary",
         "the postmaster is killed with SIGKILL on the primary",
         DrillCluster.current_primary,
         inject_postmaster_crash,
-        undo_steps_for_crash,
+        undo_on_target(UndoKind.START),
         Fault.CRASH,
-        _uniform_downtime_goals(3.0),
+        uniform_goals(3.0),
     ),
     Drill(
         "patroni-crash",
@@ -263,9 +179,9 @@ ALL_DRILLS = (
         "Patroni is killed with SIGKILL on the primary; PostgreSQL exits with the container, which Docker restarts",
         DrillCluster.current_primary,
         inject_patroni_crash,
-        undo_steps_for_crash,
+        undo_on_target(UndoKind.START),
         Fault.PATRONI,
-        _uniform_downtime_goals(3.0),
+        uniform_goals(3.0),
     ),
     Drill(
         "leader-poweroff",
@@ -298,7 +214,7 @@ ALL_DRILLS = (
         "packets between the primary and all other hosts are silently dropped until a replica has been promoted",
         DrillCluster.current_primary,
         inject_network_partition,
-        undo_steps_for_partition,
+        undo_on_target(UndoKind.REJOIN),
         Fault.NETWORK,
         LOCK_EXPIRY_GOALS,
         mends=True,
@@ -311,7 +227,7 @@ ALL_DRILLS = (
         "Patroni is frozen with SIGSTOP on the primary for 30 s, while PostgreSQL keeps running",
         DrillCluster.current_primary,
         inject_patroni_freeze,
-        undo_steps_for_freeze,
+        undo_on_target(UndoKind.CONTINUE),
         Fault.FROZEN,
         {},
         mends=True,
@@ -326,7 +242,7 @@ ALL_DRILLS = (
         inject_power_cut,
         undo_steps_for_power_cut,
         Fault.REPLICA,
-        _uniform_downtime_goals(2.0),
+        uniform_goals(2.0),
         mends=True,
         power=True,
         hold=8.0,
@@ -339,10 +255,11 @@ ALL_DRILLS = (
         inject_power_cut,
         undo_steps_for_power_cut,
         Fault.PROXY,
-        _uniform_downtime_goals(2.5),
+        uniform_goals(2.5),
         mends=True,
         power=True,
         hold=5.0,
+        unavailable=_needs_second_proxy,
     ),
     Drill(
         "pgbouncer-crash",
@@ -350,9 +267,9 @@ ALL_DRILLS = (
         "PgBouncer is killed with SIGKILL on the first proxy; Docker restarts it",
         DrillCluster.first_proxy,
         inject_pgbouncer_crash,
-        undo_steps_for_crash,
+        undo_on_target(UndoKind.START),
         Fault.POOLER,
-        _uniform_downtime_goals(2.0),
+        uniform_goals(2.0),
     ),
     Drill(
         "virtual-ip",
@@ -360,11 +277,12 @@ ALL_DRILLS = (
         "PgBouncer is stopped for a few seconds on the proxy that has the virtual IP address, which must move",
         virtual_ip.current_holder,
         virtual_ip.stop_pgbouncer,
-        undo_steps_for_crash,
+        undo_on_target(UndoKind.START),
         Fault.PROXY,
-        _uniform_downtime_goals(2.0),
+        uniform_goals(2.0),
         mends=True,
         meanwhile=virtual_ip.await_move,
+        unavailable=_needs_virtual_ip,
     ),
     Drill(
         "raft-member-loss",
@@ -372,11 +290,12 @@ ALL_DRILLS = (
         "Patroni is stopped on a replica, and restarted a few seconds later without its Raft log and snapshots",
         DrillCluster.best_replica,
         inject_raft_log_loss,
-        undo_steps_for_raft_log_loss,
+        undo_on_target(UndoKind.RAFT),
         Fault.REPLICA,
-        _uniform_downtime_goals(2.0),
+        uniform_goals(2.0),
         mends=True,
         hold=5.0,
+        unavailable=_needs_raft_log,
     ),
     Drill(
         "switchover",
@@ -384,9 +303,9 @@ ALL_DRILLS = (
         "kbpg switchover, to the best replica",
         DrillCluster.current_primary,
         run_planned_switchover,
-        no_undo_steps,
+        undo_on_target(),
         Fault.SWITCHOVER,
-        _uniform_downtime_goals(2.5),
+        uniform_goals(2.5),
         planned=True,
     ),
     Drill(
@@ -395,26 +314,10 @@ ALL_DRILLS = (
         "kbpg restart: one node at a time, the primary last, after a switchover",
         DrillCluster.whole_cluster_target,
         run_rolling_restart,
-        no_undo_steps,
+        undo_on_target(),
         Fault.SWITCHOVER,
-        _uniform_downtime_goals(2.5),
+        uniform_goals(2.5),
         planned=True,
-    ),
-    Drill(
-        "repository-away",
-        "the backup repository is unreachable",
-        "packets from the db hosts to the backup repository are silently dropped for one minute, or for --minutes",
-        DrillCluster.whole_cluster_target,
-        inject_no_fault,
-        undo_steps_for_repository_outage,
-        None,
-        _uniform_downtime_goals(2.0),
-        mends=True,
-        hold=60.0,
-        meanwhile=backups.inject_repository_outage,
-        afterwards=backups.wait_until_wal_archived,
-        backups=True,
-        timed=True,
     ),
     Drill(
         "disk-full",
@@ -422,7 +325,7 @@ ALL_DRILLS = (
         "the file system with the primary's data is filled completely, and the space is freed 15 s later",
         DrillCluster.best_replica,
         inject_disk_full,
-        undo_steps_for_disk_full,
+        undo_on_target(UndoKind.DISK, UndoKind.LARGE),
         None,
         {},
         mends=True,
@@ -446,23 +349,8 @@ ALL_DRILLS = (
         lab=True,
         power=True,
     ),
-    Drill(
-        "restore",
-        "point-in-time recovery of the cluster, then undo",
-        "kbpg restore --to a recent point in time while clients write, then --undo and --discard",
-        backups.primary_if_no_restore_leftovers,
-        inject_no_fault,
-        undo_steps_for_restore,
-        None,
-        {},
-        planned=True,
-        lab=True,
-        prepare=backups.ensure_backup_exists,
-        finish=clean_up_restore_drill,
-        meanwhile=backups.restore_verify_and_undo,
-        backups=True,
-    ),
 )
+ALL_DRILLS = with_additions(CORE_DRILLS, lambda hooks: hooks.drills)
 
 RANDOM = "random"
 """Not a drill: runs drills for some minutes, in a random order that a seed determines."""

@@ -11,10 +11,11 @@ from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.lab.docker import PREFIX
-from kbpg.local import load_host_script, parallel_map, poll
+from kbpg.local import load_host_script, parallel_map
 from kbpg.operations.patroni_pause import CRASH, FREEZE
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import ClusterFact
+from kbpg.wait import Poll
 
 # --- Crashed and frozen processes ---
 
@@ -104,8 +105,8 @@ def create_replication_lag(ground: DrillCluster, target: str) -> None:
         ground.links.call_on_host(name, pause_wal_receiver)
     ground.links.call_on_host(target, lambda host: _start_bulk_load(ground, host))
     cluster = ClusterFact(ground.context.inventory.ports.patroni)
-    for _ in poll(LAG_TIMEOUT, POLL_INTERVAL):
-        members = ground.site.refresh_facts({target: (cluster,)}).get_or_none(cluster, target) or ()
+    for _ in Poll(LAG_TIMEOUT, POLL_INTERVAL):
+        members = ground.site.read(cluster, target) or ()
         lags = {each.name: each.lag or 0 for each in members if each.name != target}
         if lags and min(lags.values()) >= TARGET_LAG_BYTES:
             ground.say(", ".join(f"{name} is {lag >> 20} MB behind" for name, lag in lags.items()))

@@ -25,8 +25,8 @@ from kbpg.hosts.host import Writer
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.model import Inventory
-from kbpg.local import poll
 from kbpg.services.patroni import ClusterFact, NodeFact, NodeStatus, primary_from_facts, streaming_replicas
+from kbpg.wait import Poll
 
 # --- Connections ---
 
@@ -64,6 +64,10 @@ class DrillCluster:
             self.controller,
             lambda place, text: self.say(f"{place}: {text}"),
         )
+
+    def reconnect(self, name: str, seconds: float) -> None:
+        """Wait until the host runs a command. Raises `HostError`."""
+        self.links.call_with_retries(name, seconds, lambda host: host.run(["true"]))
 
     def current_primary(self) -> str:
         """Return the primary's name. Raises `Refused` if there is none."""
@@ -217,7 +221,7 @@ def wait_until_healthy(
     if observer is None:
         with Observer(ground.context, ground.links, time.monotonic) as own:
             return wait_until_healthy(ground, own, seconds)
-    for _ in poll(seconds, WAIT_INTERVAL):
+    for _ in Poll(seconds, WAIT_INTERVAL):
         missing = observer.replication_problem() or routing_problem(ground) or consensus_problem(ground)
         if not missing:
             return observer.current_primary

@@ -14,12 +14,12 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import host_faults
 from kbpg.drills import undo as note
-from kbpg.drills.catalogue import ALL_DRILLS, RANDOM, Drill, find_drill_by_name
+from kbpg.drills.catalogue import ALL_DRILLS, RANDOM, find_drill_by_name
+from kbpg.drills.model import Drill
 from kbpg.drills.observer import DrillCluster, NodeSample, Observer, RunningDrill, wait_until_healthy
-from kbpg.drills.undo import UndoKind, UndoStep, run_undo_step
+from kbpg.drills.undo import DrillPhase, UndoKind, UndoStep, run_undo_step
 from kbpg.drills.workload import (
     TABLE,
     AccessPath,
@@ -79,14 +79,11 @@ def select_runnable_drills(order: DrillRequest, inventory: Inventory, i_mean_it:
     not exist, is lab-only, or needs something that the inventory lacks.
     """
     lab = require_lab_or_confirmation(inventory, i_mean_it)
-    everything = bool({ALL_KEYWORD, RANDOM} & set(order.names))
-    chosen = ALL_DRILLS if everything else tuple(find_drill_by_name(name) for name in order.names)
-    found = [
-        drill
-        for drill in chosen
-        if not (problem := _reason_drill_cannot_run(drill, inventory, lab=lab)) or not everything
-    ]
-    for drill in () if everything else found:
+    if {ALL_KEYWORD, RANDOM} & set(order.names):
+        found = [drill for drill in ALL_DRILLS if not _reason_drill_cannot_run(drill, inventory, lab=lab)]
+    else:
+        found = [find_drill_by_name(name) for name in order.names]
+    for drill in found:
         if problem := _reason_drill_cannot_run(drill, inventory, lab=lab):
             raise UsageError(f"{drill.name}: {problem}")
     return tuple(_with_requested_duration(drill, order) for drill in found)
@@ -116,19 +113,9 @@ def _reason_drill_cannot_run(drill: Drill, inventory: Inventory, *, lab: bool) -
         return "it runs only on lab hosts"
     if drill.power and not lab and not (inventory.drills.power_off and inventory.drills.power_on):
         return "it powers hosts off, but the inventory does not set drills.power_off and drills.power_on"
-    if drill.backups and inventory.backup is None:
-        return "the inventory has no `backup:`"
-    if drill.name == "repository-away" and not repository_ports(inventory):
-        return "the repository is a directory on the db hosts, so there is no connection to block"
     if not inventory.has_failover:
         return "there is only one db host, so there is no failover to test"
-    if drill.name == "virtual-ip" and not (inventory.cluster.virtual_ip and len(inventory.proxies) > 1):
-        return "it needs cluster.virtual_ip and two proxies"
-    if drill.name == "raft-member-loss" and drill.name not in inventory.store_profile.drills:
-        return "the consensus store is not Raft"
-    if drill.name == "proxy-poweroff" and len(inventory.proxies) < 2:
-        return "there is only one proxy, so clients have no other to reconnect to"
-    return ""
+    return drill.unavailable(inventory)
 
 
 def drills_in_run_order(order: DrillRequest, drills: Sequence[Drill]) -> Iterator[Drill]:
@@ -212,6 +199,7 @@ def run_drill(ground: DrillCluster, drill: Drill, crowd: ClientMix, state: Path)
     target = drill.aim(ground)
     undo = drill.undo(ground.context, target)
     note.write_state_file(state, note.UndoPlan(drill.name, target, (*undo, *UNDO_BETWEEN_DRILLS.undo)))
+    DrillPhase.PREPARE.begin()
     drill.prepare(ground, target)
     recreate_drill_table(ground)
     found = DrillResult(drill, target, datetime.now(UTC))
@@ -290,9 +278,11 @@ def _run_drill_phases(
 def _inject_fault_and_wait(found: DrillResult, scene: RunningDrill) -> None:
     """Inject the fault, then wait until clients resume or for its planned duration. Raises `KbpgError`."""
     drill, clock = found.drill, scene.clock
+    DrillPhase.INJECT.begin()
     drill.strike(scene.ground, found.target)
     after = clock()  # successes before the fault was in place do not count
     drill.meanwhile(scene)
+    DrillPhase.FAULT_ACTIVE.begin()
     if drill.planned:
         scene.happened("done", "the operation has finished")
     if drill.recovers:
@@ -306,10 +296,10 @@ def _inject_fault_and_wait(found: DrillResult, scene: RunningDrill) -> None:
 def _undo_fault(ground: DrillCluster, found: DrillResult, happened: Callable[[str, str], None]) -> None:
     """Undo the fault, with the same steps that clean up after a killed drill."""
     for act in found.drill.undo(ground.context, found.target):
-        if act.kind is UndoKind.LARGE:
+        if act.kind == UndoKind.LARGE:
             continue  # deferred until the clients have stopped
         try:
-            run_undo_step(act, ground.context, ground.links, ground.controller)
+            run_undo_step(act, ground)
         except KbpgError as error:
             found.problems.append(error.message)
         else:
@@ -318,10 +308,11 @@ def _undo_fault(ground: DrillCluster, found: DrillResult, happened: Callable[[st
 
 def tear_down_drill(ground: DrillCluster, found: DrillResult, state: Path) -> None:
     """Undo the drill's preparation. Raises `KbpgError`."""
+    DrillPhase.TEAR_DOWN.begin()
     found.drill.finish(ground, found.target)
     for act in found.drill.undo(ground.context, found.target):
-        if act.kind is UndoKind.LARGE:
-            run_undo_step(act, ground.context, ground.links, ground.controller)
+        if act.kind == UndoKind.LARGE:
+            run_undo_step(act, ground)
             wait_until_healthy(ground)
     note.write_state_file(state, UNDO_BETWEEN_DRILLS)
 

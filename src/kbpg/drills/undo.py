@@ -10,42 +10,49 @@ import fcntl
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
 
-from kbpg.backup.drills.backups import revert_restore_drill
-from kbpg.cluster.replicas import find_primary
+from psycopg.sql import SQL, Identifier
+
+from kbpg.capabilities import CAPABILITIES
 from kbpg.drills import host_faults
-from kbpg.drills.observer import reconnecting_host_links
+from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.engine.context import Context
-from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, LockHeld
 from kbpg.hosts import sql
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
-from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import replace_file
 from kbpg.operations.patroni_pause import CONTINUE
+from kbpg.phases import Begins, Phase
 from kbpg.services.docker import main_containers
-from kbpg.services.layout import OWNER, PATRONI, PGBOUNCER, host_paths, repository_server_name
+from kbpg.services.layout import OWNER, PATRONI, PGBOUNCER, host_paths
 from kbpg.workflow import DRILL_STATE_FILE, OpeningSession, UnfinishedWork
 
 
+class DrillPhase(Phase):
+    """The state file lists the undo steps during all of them. A drill is never resumed, only undone."""
+
+    PREPARE = Begins()
+    INJECT = Begins()
+    FAULT_ACTIVE = Begins()
+    UNDO_STEP = Begins()
+    TEAR_DOWN = Begins()
+
+
 class UndoKind(StrEnum):
-    """The type of an undo step. The values are stored in the state file."""
+    """The core's types of undo step; capabilities add theirs. The values are stored in the state file."""
 
     POWER_ON = "power-on"
     START = "start-containers"
     CONTINUE = "continue"
     RECEIVE = "receive-again"
     REJOIN = "rejoin-network"
-    REPOSITORY = "reach-repository"
-    REPOSITORY_SERVER = "start-repository"
-    BEFORE = "data-of-before"
     RAFT = "start-with-raft"
     DISK = "free-disk"
     LARGE = "leave-small-disk"
@@ -53,31 +60,30 @@ class UndoKind(StrEnum):
 
 
 @dataclass(frozen=True)
+class UndoAction:
+    """What a type of undo step does. `description` may contain {host}, and `run` is given that host's name."""
+
+    description: str
+    run: Callable[[DrillCluster, str], object]
+
+    @classmethod
+    def on_host(cls, description: str, action: Callable[[Context, Writer], object]) -> UndoAction:
+        def run(ground: DrillCluster, name: str) -> None:
+            ground.links.call_with_retries(name, RECONNECT_TIMEOUT, partial(action, ground.context))
+
+        return cls(description, run)
+
+
+@dataclass(frozen=True)
 class UndoStep:
     """One undo step on `host`, which is "" if the step concerns the whole cluster."""
 
-    kind: UndoKind
+    kind: str
     host: str = ""
 
     @property
     def description(self) -> str:
-        return UNDO_STEP_DESCRIPTIONS[self.kind].format(host=self.host)
-
-
-UNDO_STEP_DESCRIPTIONS: Mapping[UndoKind, str] = {
-    UndoKind.POWER_ON: "power on {host}",
-    UndoKind.START: "start the containers on {host}",
-    UndoKind.CONTINUE: "resume the frozen processes on {host}",
-    UndoKind.RECEIVE: "resume the WAL receiver on {host}",
-    UndoKind.REJOIN: "end the network partition of {host}",
-    UndoKind.REPOSITORY: "unblock connections from {host} to the backup repository",
-    UndoKind.REPOSITORY_SERVER: "start the repository server on {host}",
-    UndoKind.BEFORE: "return to the data that {host} had before the drill's restore",
-    UndoKind.RAFT: "start Patroni on {host} with an empty Raft log",
-    UndoKind.DISK: "free the disk space on {host}",
-    UndoKind.LARGE: "move {host} back to its original data directory",
-    UndoKind.DATABASE: "drop the drill database",
-}
+        return undo_actions()[self.kind].description.format(host=self.host)
 
 
 # --- Undo steps ---
@@ -93,37 +99,20 @@ _START_WITHOUT_RAFT_SCRIPT = (
 )
 
 
-def run_undo_step(undo: UndoStep, context: Context, links: ReconnectingHosts, controller: Writer) -> None:
-    """Run one undo step. Raises `KbpgError`."""
-    if undo.kind is UndoKind.POWER_ON:
-        host_faults.power_on_hosts(context, controller, undo.host)
-        links.discard_connection(undo.host)
-        links.call_with_retries(undo.host, BOOT_TIMEOUT, lambda host: host.run(["true"]))
-    elif undo.kind is UndoKind.DATABASE:
-        _drop_drill_database(context, links, controller)
-    elif undo.kind is UndoKind.BEFORE:
-        _reconnect_db_hosts(context, links)
-        revert_restore_drill(make_cluster_site(context, links.connected_hosts, controller), undo.host)
-    elif undo.kind is UndoKind.LARGE:
-        _return_to_original_disk(context, links, controller, undo.host)
-    else:
-        links.call_with_retries(
-            undo.host, RECONNECT_TIMEOUT, lambda host: _HOST_UNDO_ACTIONS[undo.kind](context, host)
-        )
+def run_undo_step(step: UndoStep, ground: DrillCluster) -> None:
+    """Raises `KbpgError`."""
+    DrillPhase.UNDO_STEP.begin()
+    undo_actions()[step.kind].run(ground, step.host)
 
 
-def _reconnect_db_hosts(context: Context, links: ReconnectingHosts) -> None:
-    """Make sure that every db host is connected. Raises `HostError`."""
-    for name in context.db_names:
-        links.call_with_retries(name, RECONNECT_TIMEOUT, lambda host: host.run(["true"]))
+def _power_on(ground: DrillCluster, name: str) -> None:
+    host_faults.power_on_hosts(ground.context, ground.controller, name)
+    ground.links.discard_connection(name)
+    ground.reconnect(name, BOOT_TIMEOUT)
 
 
 def _start_containers(context: Context, host: Writer) -> None:
     host.run(["docker", "start", *main_containers(context.inventory, host.name).names])
-
-
-def _start_repository_server(context: Context, host: Writer) -> None:
-    host.run(["docker", "start", repository_server_name(context)])
 
 
 def _unfreeze_processes(context: Context, host: Writer) -> None:
@@ -131,63 +120,55 @@ def _unfreeze_processes(context: Context, host: Writer) -> None:
     host.run(["docker", "exec", name, "sh", "-c", CONTINUE])
 
 
-def _resume_wal_receiver(context: Context, host: Writer) -> None:
-    host_faults.resume_wal_receiver(host)
-
-
-def _unblock_network(context: Context, host: Writer) -> None:
-    host_faults.unblock_network(host)
-
-
 def _start_with_empty_raft_log(context: Context, host: Writer) -> None:
-    host.run(
-        ["sh", "-c", _START_WITHOUT_RAFT_SCRIPT, "kbpg-drill", host_paths(context).raft_dir, OWNER, PATRONI]
-    )
+    directory = host_paths(context).raft_dir
+    host.run(["sh", "-c", _START_WITHOUT_RAFT_SCRIPT, "kbpg-drill", directory, OWNER, PATRONI])
 
 
-def _free_disk_space(context: Context, host: Writer) -> None:
-    host_faults.free_disk_space(context, host)
-
-
-_HOST_UNDO_ACTIONS: Mapping[UndoKind, Callable[[Context, Writer], None]] = {
-    UndoKind.START: _start_containers,
-    UndoKind.CONTINUE: _unfreeze_processes,
-    UndoKind.RECEIVE: _resume_wal_receiver,
-    UndoKind.REJOIN: _unblock_network,
-    UndoKind.REPOSITORY: _unblock_network,
-    UndoKind.REPOSITORY_SERVER: _start_repository_server,
-    UndoKind.RAFT: _start_with_empty_raft_log,
-    UndoKind.DISK: _free_disk_space,
-}
-
-
-def _return_to_original_disk(
-    context: Context, links: ReconnectingHosts, controller: Writer, host: str
-) -> None:
+def _return_to_original_disk(ground: DrillCluster, name: str) -> None:
     """Return a node to its original data directory. That data is stale, so the node must be a replica."""
-    if _current_primary(context, links, controller) == host:
+    if ground.current_primary() == name:
         raise KbpgError(
-            f"{host} is the primary and still runs on the drill's small file system",
+            f"{name} is the primary and still runs on the drill's small file system",
             hint="run kbpg switchover, then try again",
         )
-    links.call_on_host(host, lambda found: host_faults.return_to_original_disk(context, found))
+    ground.links.call_on_host(name, partial(host_faults.return_to_original_disk, ground.context))
 
 
-def _current_primary(context: Context, links: ReconnectingHosts, controller: Writer) -> str:
-    """Return the primary's name. Raises `Refused` if there is none."""
-    return find_primary(make_cluster_site(context, links.connected_hosts, controller))
-
-
-def _drop_drill_database(context: Context, links: ReconnectingHosts, controller: Writer) -> None:
-    """Drop the drill database on the primary, terminating its sessions. Raises `KbpgError`."""
-    from psycopg.sql import SQL, Identifier
-
-    leading = _current_primary(context, links, controller)
+def _drop_drill_database(ground: DrillCluster, _: str) -> None:
+    """Drop the drill database on the primary, terminating its sessions."""
+    primary, login = ground.current_primary(), ground.context.superuser_login()
     drop = SQL("drop database if exists {} with (force)").format(Identifier(DRILL_DATABASE))
     try:
-        links.call_on_host(leading, lambda host: sql.execute(host, context.superuser_login(), drop))
+        ground.links.call_on_host(primary, lambda host: sql.execute(host, login, drop))
     except HostError as error:
         raise KbpgError(f"could not drop database {DRILL_DATABASE}: {error}") from error
+
+
+def undo_actions() -> Mapping[str, UndoAction]:
+    """Return the action for each type of undo step."""
+    on_host = UndoAction.on_host
+    actions: dict[str, UndoAction] = {
+        UndoKind.POWER_ON: UndoAction("power on {host}", _power_on),
+        UndoKind.START: on_host("start the containers on {host}", _start_containers),
+        UndoKind.CONTINUE: on_host("resume the frozen processes on {host}", _unfreeze_processes),
+        UndoKind.RECEIVE: on_host(
+            "resume the WAL receiver on {host}", lambda _, host: host_faults.resume_wal_receiver(host)
+        ),
+        UndoKind.REJOIN: on_host(
+            "end the network partition of {host}", lambda _, host: host_faults.unblock_network(host)
+        ),
+        UndoKind.RAFT: on_host("start Patroni on {host} with an empty Raft log", _start_with_empty_raft_log),
+        UndoKind.DISK: on_host("free the disk space on {host}", host_faults.free_disk_space),
+        UndoKind.LARGE: UndoAction(
+            "move {host} back to its original data directory", _return_to_original_disk
+        ),
+        UndoKind.DATABASE: UndoAction("drop the drill database", _drop_drill_database),
+    }
+    for capability in CAPABILITIES:
+        if hooks := capability.drills():
+            actions.update(hooks.undo_actions)
+    return actions
 
 
 # --- The state file ---
@@ -222,9 +203,7 @@ class UndoPlan:
 def write_state_file(state: Path, note: UndoPlan) -> None:
     """Write the state file in the directory `state`; call it before injecting a fault. Raises `OSError`."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
-    acts = [{"kind": act.kind.value, "host": act.host} for act in note.undo]
-    document = {"drill": note.drill, "target": note.target, "undo": acts}
-    replace_file(state / DRILL_STATE_FILE, (json.dumps(document, indent=2) + "\n").encode(), mode=0o600)
+    replace_file(state / DRILL_STATE_FILE, (json.dumps(asdict(note), indent=2) + "\n").encode(), mode=0o600)
 
 
 def delete_state_file(state: Path) -> None:
@@ -235,7 +214,9 @@ def read_state_file(state: Path) -> UndoPlan | None:
     """Return the state file's content; None if it is missing or unreadable."""
     try:
         document = json.loads((state / DRILL_STATE_FILE).read_text())
-        acts = tuple(UndoStep(UndoKind(act["kind"]), str(act["host"])) for act in document["undo"])
+        acts = tuple(UndoStep(str(act["kind"]), str(act["host"])) for act in document["undo"])
+        if any(act.kind not in undo_actions() for act in acts):
+            return None
         return UndoPlan(str(document["drill"]), str(document["target"]), acts)
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -279,7 +260,7 @@ def read_interrupted_drill(state: Path) -> UndoPlan | None:
 
 def _power_on_hosts(plan: UndoPlan, opening: OpeningSession) -> None:
     """Power on the hosts that the drill powered off. Raises `KbpgError`."""
-    off = [act for act in plan.undo if act.kind is UndoKind.POWER_ON]
+    off = [act for act in plan.undo if act.kind == UndoKind.POWER_ON]
     for act in off:
         opening.say(f"{plan.interruption_message}; running undo step: {act.description}")
     if off:
@@ -290,9 +271,10 @@ def _run_undo_steps(plan: UndoPlan, opening: OpeningSession) -> None:
     """Run all undo steps, and delete the state file if they succeed. Failures are reported, not raised."""
     context, complete, drill = opening.context, True, plan.interruption_message
     with reconnecting_host_links(context.inventory, opening.options, opening.journal, opening.hosts) as links:
+        ground = DrillCluster(context, links, LocalHost(opening.journal), opening.say)
         for act in plan.undo:
             try:
-                run_undo_step(act, context, links, LocalHost(opening.journal))
+                run_undo_step(act, ground)
             except KbpgError as error:
                 complete = False
                 opening.say(f"{drill}; an undo step failed: {error}")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.errors import NotConverged, Refused
-from kbpg.local import poll
 from kbpg.services.layout import PGBOUNCER
 from kbpg.services.virtual_ip import AddressesFact, ReachableFact, holders
+from kbpg.wait import Poll
 
 MOVE_TIMEOUT = 15.0
 POLL_INTERVAL = 0.05
@@ -34,8 +34,6 @@ def await_move(scene: RunningDrill) -> None:
     """Wait until the former holder can connect to the address on another proxy. Raises `NotConverged`."""
     ground, inventory = scene.ground, scene.ground.context.inventory
     fact = ReachableFact(str(inventory.cluster.virtual_ip), inventory.ports.pgbouncer)
-    for _ in poll(MOVE_TIMEOUT, POLL_INTERVAL):
-        if ground.site.refresh_facts({scene.target: (fact,)}).get_or_none(fact, scene.target):
-            scene.happened("moved", f"{fact.address} accepts connections on {current_holder(ground)}")
-            return
-    raise NotConverged(f"{fact.address} did not move from {scene.target} within {MOVE_TIMEOUT:g} s")
+    if not Poll(MOVE_TIMEOUT, POLL_INTERVAL).until(lambda: ground.site.read(fact, scene.target)):
+        raise NotConverged(f"{fact.address} did not move from {scene.target} within {MOVE_TIMEOUT:g} s")
+    scene.happened("moved", f"{fact.address} accepts connections on {current_holder(ground)}")

@@ -22,6 +22,7 @@ from kbpg.errors import HostError, NotConverged
 from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.services.connection_strings import ca_file_path, tls_verify_options
+from kbpg.wait import Poll
 
 # --- Attempts ---
 
@@ -390,15 +391,14 @@ class Workload:
 
         Raises `NotConverged` if `deadline` passes first. Both times are on the drill's clock.
         """
-        while stuck := [
-            c.name for c in self.clients if c.access is not AccessPath.INSIDE and c.last_success <= since
-        ]:
-            if self._clock() > deadline:
-                shown = ", ".join(stuck[:3]) + (f" and {len(stuck) - 3} more" if len(stuck) > 3 else "")
-                raise NotConverged(
-                    f"timed out waiting for clients to complete a query: {shown}", hint="kbpg diagnose"
-                )
-            time.sleep(POLL_INTERVAL)
+        clients = [each for each in self.clients if each.access is not AccessPath.INSIDE]
+        for _ in Poll(deadline - self._clock(), POLL_INTERVAL):
+            if not (stuck := [each.name for each in clients if each.last_success <= since]):
+                return
+        shown = ", ".join(stuck[:3]) + (f" and {len(stuck) - 3} more" if len(stuck) > 3 else "")
+        raise NotConverged(
+            f"timed out waiting for clients to complete a query: {shown}", hint="kbpg diagnose"
+        )
 
     def stop(self) -> None:
         """Stop all clients; those still waiting for a reply are disconnected."""

@@ -6,41 +6,17 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from kbpg.backup.services import wal_stream
 from kbpg.engine.context import Context
 from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
 from kbpg.local import load_host_script
+from kbpg.operations.hooks import Component, operation_hooks
 from kbpg.secret import Secret
-from kbpg.services.consensus import consensus_store
-from kbpg.services.docker import main_containers
-from kbpg.services.layout import (
-    ETCD,
-    HAPROXY,
-    KEEPALIVED,
-    OWNER,
-    PATRONI,
-    PGBACKREST,
-    PGBACKREST_BACKUP,
-    PGBACKREST_SERVER,
-    PGBOUNCER,
-    WAL_STREAM,
-    repository_server_name,
-)
+from kbpg.services.consensus import STORES
+from kbpg.services.layout import HAPROXY, KEEPALIVED, OWNER, PATRONI, PGBOUNCER
 from kbpg.services.saved_logs import READ_SAVED_LOGS_SCRIPT
 
-COMPONENTS = (
-    PATRONI,
-    HAPROXY,
-    PGBOUNCER,
-    PGBACKREST,
-    PGBACKREST_BACKUP,
-    PGBACKREST_SERVER,
-    WAL_STREAM,
-    KEEPALIVED,
-    ETCD,
-)
 DEFAULT_LINES = 100
 """Number of lines shown without `--since`."""
 MAX_LINE_BYTES = 1 << 16
@@ -53,24 +29,12 @@ _LOGS_SCRIPT = READ_SAVED_LOGS_SCRIPT + load_host_script("logs.sh")
 
 def container_for_component(context: Context, host: str, component: str) -> str:
     """Return the container of a component. Raises `UsageError` if the host does not have it."""
-    there = _containers_on_host(context, host)
+    known, name = {each.name: each for each in _components(context)}, context.inventory.host(host).name
+    there = [each.name for each in known.values() if name in each.hosts]
     if component in there:
         return component
-    if component in COMPONENTS:
-        others = [
-            each.name
-            for each in context.inventory.hosts
-            if component in _containers_on_host(context, each.name)
-        ]
-        lacks = "postgresql.mounts" if component == PGBACKREST_BACKUP else "backup.stream_wal"
-        lacks = lacks if context.inventory.backup else "backup:"
-        lacks = {KEEPALIVED: "cluster.virtual_ip", ETCD: "consensus: etcd"}.get(component, lacks)
-        why = (
-            "no db host holds a repository"
-            if component == PGBACKREST_SERVER
-            else f"the inventory has no `{lacks}`"
-        )
-        runs = f"runs on {', '.join(others)}" if others else f"is not installed: {why}"
+    if found := known.get(component):
+        runs = f"runs on {', '.join(found.hosts)}" if found.hosts else f"is not installed: {found.why_absent}"
         raise UsageError(
             f"{host} has no {component}", hint=f"{component} {runs}; {host} has {' and '.join(there)}"
         )
@@ -78,23 +42,17 @@ def container_for_component(context: Context, host: str, component: str) -> str:
     raise UsageError(f"unknown component {component}", hint=hint)
 
 
-def _containers_on_host(context: Context, host: str) -> tuple[str, ...]:
-    inventory = context.inventory
-    there, keeps = (
-        main_containers(inventory, inventory.host(host).name).names,
-        inventory.is_repository_host(host),
-    )
-    if inventory.is_db(host):
-        there = (*there, *consensus_store(context).own_containers)
-    if inventory.cluster.virtual_ip and inventory.is_proxy(host):
-        there = (*there, KEEPALIVED)
-    if inventory.backup and host in context.db_names:
-        there = (*there, PGBACKREST)
-    if keeps:
-        there = (*there, repository_server_name(context))
-    if inventory.backup and inventory.postgresql.mounts and host in context.db_names:
-        there = (*there, PGBACKREST_BACKUP)
-    return (*there, WAL_STREAM) if keeps and wal_stream.is_streaming_enabled(context) else there
+def _components(context: Context) -> Iterator[Component]:
+    db, proxies = [host.name for host in context.inventory.db], context.proxy_names
+    yield from (Component(PATRONI, db), Component(HAPROXY, proxies), Component(PGBOUNCER, proxies))
+    for key, store in STORES.items():
+        hosts = db if key == context.inventory.consensus else []
+        for name in store.own_containers:
+            yield Component(name, hosts, f"the inventory has no `consensus: {key}`")
+    holders = proxies if context.inventory.cluster.virtual_ip else []
+    yield Component(KEEPALIVED, holders, "the inventory has no `cluster.virtual_ip`")
+    for hooks in operation_hooks():
+        yield from hooks.components(context)
 
 
 @dataclass(frozen=True)

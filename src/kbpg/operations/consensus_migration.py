@@ -7,7 +7,7 @@ Progress is read from the containers, so the same call resumes an interrupted mi
 
 from __future__ import annotations
 
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -21,6 +21,7 @@ from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import ConsensusName
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.consensus_bridge import Bridge
+from kbpg.phases import Begins, Phase
 from kbpg.resources.container import (
     Container,
     read_log_tail,
@@ -49,11 +50,23 @@ PREPARATION = (steps.PREPARE, replace(steps.PATRONI, stages=_preparation_stages)
 """What precedes a migration, in the context of the new store. It does not touch the running nodes."""
 
 
+class ConsensusMigrationPhase(Phase):
+    """Up to `RECORD`, the migration can be abandoned. The three phases after it are repeated for each node."""
+
+    START_BRIDGES = Begins("copying Patroni's keys to {store}")
+    SEED = Begins()
+    RECORD = Begins()
+    NEXT_NODE = Begins()
+    STOP_NODE = Begins("{host}: restarting Patroni on {store}")
+    START_NODE = Begins()
+    FINISH = Begins()
+
+
 class Migration:
     """`site` has the context of the store that `record` names, and the cluster otherwise matches it."""
 
     def __init__(self, site: Site, record: ConsensusRecord, store: ConsensusName) -> None:
-        self._site, self._record = site, record
+        self._site, self._record, self._target = site, record, store
         self._old, self._new = site.context, with_store(site.context, store)
         self._bridge = Bridge(self._old, self._new)
         self._hosts = [name for name in site.context.db_names if name in site.hosts]
@@ -72,6 +85,7 @@ class Migration:
         if self._hosts != self._old.db_names:
             self._finish_without_lost_hosts()
         while unmoved := self._unmoved_hosts():
+            ConsensusMigrationPhase.NEXT_NODE.begin()
             facts = self._site.refresh_facts(dict.fromkeys(self._hosts, rollout.facts))
             (name,) = rollout.plan_batches(dict.fromkeys(unmoved, Impact.RESTART), facts)[0]
             site = self._at(name)
@@ -81,7 +95,8 @@ class Migration:
             else:
                 restart_primary_in_place(site, partial(self._move, site))
             rollout.after_change(site, Impact.RESTART)
-        self._write_record(ConsensusRecord(self._new.inventory.consensus, serial=self._record.serial + 1))
+        ConsensusMigrationPhase.FINISH.begin()
+        self._write_record(ConsensusRecord(self._target, serial=self._record.serial + 1))
         return self._record
 
     def _at(self, host: str) -> Site:
@@ -94,19 +109,19 @@ class Migration:
 
     def _begin(self) -> None:
         """Start the bridges and make the reservation. Until the record is written, this can start over."""
-        self._site.say(f"copying Patroni's keys to {self._new.inventory.consensus}")
+        ConsensusMigrationPhase.START_BRIDGES.begin(self._site.say, store=self._target)
         for site in map(self._at, self._hosts):
             site.host.run(["docker", "rm", "--force", BRIDGE, RAFT_VOTER], check=False)
             self._bridge.write_files(site)
             store_operations(replace(site, context=self._new)).start_empty_member(self._bridge)
         for site in map(self._at, self._hosts):
             self._bridge.start(site)
+        ConsensusMigrationPhase.SEED.begin()
         self._bridge.execute(self._at(self._hosts[0]), "seed")
         if problems := read_consensus(replace(self._site, context=self._new)).connectivity_problems:
             raise NotConverged("the members of the new store are not all connected", detail=problems)
-        self._write_record(
-            replace(self._record, leaving=self._new.inventory.consensus, serial=self._record.serial + 1)
-        )
+        ConsensusMigrationPhase.RECORD.begin()
+        self._write_record(replace(self._record, leaving=self._target, serial=self._record.serial + 1))
 
     def _require_same_hosts(self) -> None:
         facts = self._site.refresh_facts(membership_facts(self._old))
@@ -165,11 +180,8 @@ class Migration:
         detail = read_log_tail(self._site, BRIDGE, self._hosts[0])
         raise NotConverged("there is no primary", detail=detail, hint="kbpg diagnose")
 
-    def _await_primary(self, seconds: float) -> str:
-        for _ in self._site.poll(seconds, some=self._hosts):
-            with suppress(Refused):
-                return find_primary(self._site)
-        return ""
+    def _await_primary(self, seconds: float) -> str | None:
+        return self._site.poll(seconds, some=self._hosts).until(partial(find_primary, self._site), Refused)
 
     def _patroni_container(self, name: str) -> Container:
         found = patroni_container_resources(self._new, self._new.inventory.host(name))[0].resource
@@ -191,9 +203,10 @@ class Migration:
 
     def _move(self, site: Site) -> None:
         """Restart a node on the new store. A voter has its place in Raft whenever its Patroni does not."""
-        site.say(f"{site.place}: restarting Patroni on {self._new.inventory.consensus}")
+        ConsensusMigrationPhase.STOP_NODE.begin(site.say, host=site.place, store=self._target)
         exists = PATRONI in site.refresh_facts({site.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS)
         with remove_container_keeping_log(site, PATRONI, PATRONI_STOP_TIMEOUT) if exists else nullcontext():
+            ConsensusMigrationPhase.START_NODE.begin()
             site.host.run(["docker", "rm", "--force", RAFT_VOTER], check=False)
             store_operations(site).keep_member_running(self._bridge)
             for file in patroni_file_resources(self._new, self._new.inventory.host(site.place)):

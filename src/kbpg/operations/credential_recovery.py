@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kbpg.backup.services.pgbackrest import SecretsFact
 from kbpg.credentials import scram
 from kbpg.credentials.model import (
     BACKUP_KEY,
@@ -21,17 +20,15 @@ from kbpg.credentials.model import (
     generate_password,
 )
 from kbpg.engine.context import Context
-from kbpg.engine.facts import NotKnown, merge_facts
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
 from kbpg.operations.password_adoption import (
     compare_across_hosts,
-    extract_patroni_passwords,
     find_invalid_passwords,
+    read_secrets_in_use,
 )
 from kbpg.secret import Secret
-from kbpg.services.layout import OWNER, PATRONI, POOLER_USER, REPLICATION_USER, REWIND_USER, host_paths
-from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
+from kbpg.services.layout import OWNER, PATRONI, POOLER_USER, REPLICATION_USER, REWIND_USER
 
 APP_PASSWORD = "POSTGRES_APP_PASS"  # noqa: S105 (a name)
 _POOLER_PASSWORD_KEY = "PGBOUNCER_AUTH_PASS"  # noqa: S105
@@ -67,32 +64,14 @@ class RecoveredSecrets:
 
 def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
     """Read the secrets from the connected hosts. Changes and stores nothing."""
-    context, paths = site.context, host_paths(site.context)
-    patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
-    pooler, backups = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt"), SecretsFact(paths.base)
-    facts = site.refresh_facts(
-        merge_facts(
-            dict.fromkeys(context.db_names, (patroni, backups)), dict.fromkeys(context.proxy_names, (pooler,))
-        )
-    )
-    told: dict[str, dict[str, Secret]] = {}
-    silent: dict[str, str] = {}
-    superusers: set[str] = set()
-    for name in context.db_names:
-        told[name] = dict(facts.get_or_none(backups, name) or {})
-        try:
-            running = facts.get(patroni, name)
-        except NotKnown as reason:
-            silent[name] = reason.reason
-            continue
-        if running and "superuser" in running.roles:
-            user, password = running.roles["superuser"]
+    found = read_secrets_in_use(site.context.inventory, site.hosts)
+    told, silent, superusers = found.secrets, found.unread, set[str]()
+    for name, running in found.patroni.items():
+        if "superuser" in running.roles:
+            user, told[name]["POSTGRES_SUPERPASS"] = running.roles["superuser"]
             superusers.add(user)
-            told[name] |= {"POSTGRES_SUPERPASS": password, **extract_patroni_passwords(running)}
-            told[name] |= {ETCD_PASSWORD: running.external_etcd} if running.external_etcd else {}
-    for name in context.proxy_names:
-        if found := facts.get_or_none(pooler, name):
-            told[name] = {_POOLER_PASSWORD_KEY: found}
+        if running.external_etcd:
+            told[name][ETCD_PASSWORD] = running.external_etcd
     agreed, differing = compare_across_hosts(told)
     sources = {key: tuple(host for host in told if key in told[host]) for key in agreed}
     user = " or ".join(sorted(superusers))

@@ -92,7 +92,7 @@ class Removal:
         if host.name in self._target.host_names or host.name not in self._site.hosts:
             return host
         fact = AddressesFact()
-        own = self._site.refresh_facts({host.name: (fact,)}).get_or_none(fact, host.name) or {}
+        own = self._site.read(fact, host.name) or {}
         moved = next((each.name for each in self._target.hosts if each.address in own), host.unlisted.moved)
         return replace(host, unlisted=replace(host.unlisted, moved=moved))
 
@@ -289,11 +289,10 @@ class Removal:
             )
             return
         patch_dynamic_config(site, self.primary, {"member_slots_ttl": 3 * timers.loop_wait})
+        seconds = timers.ttl + 3 * timers.loop_wait + SLOT_MARGIN
         try:
-            for _ in site.poll(timers.ttl + 3 * timers.loop_wait + SLOT_MARGIN, each=[self.primary]):
-                rows = site.refresh_facts({self.primary: (slots,)}).get_or_none(slots, self.primary)
-                if rows is not None and not unused & dict(rows).keys():
-                    return
+            if site.wait_for(slots, self.primary, seconds, lambda rows: not unused & dict(rows).keys()):
+                return
         finally:
             patch_dynamic_config(site, self.primary, {"member_slots_ttl": timers.member_slots_ttl})
         raise NotConverged(f"Patroni has not dropped slot {', '.join(sorted(unused))}", hint="kbpg diagnose")

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from kbpg.backup.services.pgbackrest import SecretsFact
 from kbpg.credentials.file import ParsedCredentialsFile, value_problems
 from kbpg.engine.facts import Facts, FactStore, NotKnown, merge_facts
 from kbpg.engine.gather import gather
@@ -19,6 +18,7 @@ from kbpg.engine.model import CLUSTER
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Inventory
+from kbpg.operations.hooks import operation_hooks
 from kbpg.secret import Secret
 from kbpg.services.layout import REPLICATION_USER, REWIND_USER, Layout
 from kbpg.services.patroni import REST_USER
@@ -83,37 +83,47 @@ def find_invalid_passwords(passwords: Mapping[str, Secret]) -> dict[str, str]:
     return {name: why for name, why in problems.items() if why}
 
 
+@dataclass(frozen=True)
+class SecretsInUse:
+    """By host: the `secrets` by credentials file key, and Patroni's configuration or why it is `unread`."""
+
+    secrets: dict[str, dict[str, Secret]] = field(default_factory=dict)
+    patroni: dict[str, RunningPatroniConfig] = field(default_factory=dict)
+    unread: dict[str, str] = field(default_factory=dict)
+
+
+def read_secrets_in_use(inventory: Inventory, hosts: Mapping[str, Reader]) -> SecretsInUse:
+    paths, known, found = Layout(inventory.cluster.base_dir), FactStore(), SecretsInUse()
+    patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
+    pooler = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt")
+    more = [fact for hooks in operation_hooks() for fact in hooks.secret_facts(inventory)]
+    db, proxies = [host.name for host in inventory.db], [host.name for host in inventory.proxies]
+    wanted = merge_facts(dict.fromkeys(db, (patroni, *more)), dict.fromkeys(proxies, (pooler,)))
+    gather(hosts, known, wanted)
+    facts = Facts(known, CLUSTER)
+    for name in db:
+        secrets = found.secrets[name] = {}
+        for fact in more:
+            secrets.update(facts.get_or_none(fact, name) or {})
+        try:
+            if running := facts.get(patroni, name):
+                found.patroni[name] = running
+                secrets.update(extract_patroni_passwords(running))
+        except NotKnown as reason:
+            found.unread[name] = reason.reason
+    for name in proxies:
+        if password := facts.get_or_none(pooler, name):
+            found.secrets.setdefault(name, {})["PGBOUNCER_AUTH_PASS"] = password
+    return found
+
+
 def read_passwords_from_hosts(inventory: Inventory, hosts: Mapping[str, Reader]) -> HostPasswords:
     """Read the passwords in use on the connected hosts. Changes nothing and never raises."""
-    paths = Layout(inventory.cluster.base_dir)
-    patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
-    pooler, backups = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt"), SecretsFact(paths.base)
-    wanted = merge_facts(
-        {h.name: [patroni, backups] for h in inventory.db if h.name in hosts},
-        {h.name: [pooler] for h in inventory.proxies if h.name in hosts},
-    )
-    knowledge = FactStore()
-    gather(hosts, knowledge, wanted)
-    facts = Facts(knowledge, CLUSTER)
-    told: dict[str, dict[str, Secret]] = {}
-    unread: dict[str, str] = {}
-    seen: list[Secret] = []
-    for host in (h.name for h in inventory.db if h.name in hosts):
-        told[host] = dict(facts.get_or_none(backups, host) or {})
-        seen += told[host].values()
-        try:
-            running = facts.get(patroni, host)
-        except NotKnown as reason:
-            unread[host] = reason.reason
-            continue
-        if running:
-            told[host] |= extract_patroni_passwords(running)
-            seen += running.all_passwords()
-    for host in (h.name for h in inventory.proxies):
-        if password := facts.get_or_none(pooler, host):
-            told[host] = {"PGBOUNCER_AUTH_PASS": password}
-            seen.append(password)
-    agreed, differing = compare_across_hosts(told)
+    found = read_secrets_in_use(inventory, hosts)
+    unread = {name: why for name, why in found.unread.items() if name in hosts}
+    seen = [secret for each in found.secrets.values() for secret in each.values()]
+    seen += [secret for running in found.patroni.values() for secret in running.all_passwords()]
+    agreed, differing = compare_across_hosts(found.secrets)
     unusable = find_invalid_passwords(agreed)
     fit = {name: value for name, value in agreed.items() if name not in unusable}
     return HostPasswords(fit, differing, unread, unusable, tuple(seen))

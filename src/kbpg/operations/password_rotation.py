@@ -44,10 +44,8 @@ from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, HostError, KbpgError, LockHeld, NotConverged
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.password_verification import verify_passwords
+from kbpg.phases import Begins, Phase
 from kbpg.services.layout import POOLER_USER
-from kbpg.services.patroni import (
-    NodeFact,
-)
 from kbpg.services.sql_facts import RolesFact
 from kbpg.steps import rotation as steps
 from kbpg.workflow import UnfinishedWork
@@ -57,6 +55,21 @@ DB_HOST_PASSWORD_KEYS = frozenset(
 )
 """Keys of the passwords that are stored on the db hosts."""
 POOLER_PASSWORD_KEY = "PGBOUNCER_AUTH_PASS"  # noqa: S105
+
+
+class PasswordRotationPhase(Phase):
+    """The first begins when the new credentials file exists, the last when it has replaced the old one."""
+
+    RECORD_START = Begins()
+    DB_HOSTS = Begins()
+    PGBOUNCER_FILES = Begins()
+    PGBOUNCER_ROLE = Begins()
+    APPLICATIONS = Begins()
+    USERLIST = Begins()
+    OTHER_SERVICES = Begins()
+    VERIFY = Begins("verifying the new passwords")
+    REPLACE_FILE = Begins()
+    RECORD_END = Begins()
 
 
 class ApplySteps(Protocol):
@@ -79,24 +92,29 @@ def rotate(site: Site, names: Collection[str], apply: ApplySteps, pause_options:
     `names` is one of `rotation.split_into_batches`. Work done by an interrupted rotation is kept. Raises
     `RotationStepFailed`, `NotConverged` if clients cannot be paused or the verification fails, and `HostError`.
     """
+
+    def run(phase: PasswordRotationPhase, step: Step) -> None:
+        phase.begin()
+        _raise_if_failed(apply([step]))
+
     cost: list[str] = []
     if rotation.ROTATED_SEPARATELY in names:
         write = partial(_write_patroni_files, apply)
         cost = store_operations(site).change_password(write, pause_options)
         # This is all that etcd needs. With Raft it records the files that an interrupted run did not record
-        _raise_if_failed(apply([steps.DB_HOST_PASSWORDS_STEP]))
+        run(PasswordRotationPhase.DB_HOSTS, steps.DB_HOST_PASSWORDS_STEP)
     if DB_HOST_PASSWORD_KEYS & set(names):
-        _raise_if_failed(apply([steps.DB_HOST_PASSWORDS_STEP]))
+        run(PasswordRotationPhase.DB_HOSTS, steps.DB_HOST_PASSWORDS_STEP)
         _wake_all_patronis(site)
     if POOLER_PASSWORD_KEY in names:
-        _raise_if_failed(apply([steps.POOLER_FILE_STEP]))
+        run(PasswordRotationPhase.PGBOUNCER_FILES, steps.POOLER_FILE_STEP)
         _switch_pgbouncer_password(site, apply, pause_options)
         _raise_if_failed(apply([steps.POOLER_PROBE_STEP]))
     if set(names) - DB_HOST_PASSWORD_KEYS - {POOLER_PASSWORD_KEY, rotation.ROTATED_SEPARATELY}:
-        _raise_if_failed(apply([steps.APPLICATIONS_STEP]))
-    _raise_if_failed(apply([steps.LOGINS_STEP]))
-    _raise_if_failed(apply([steps.OTHER_SERVICES_STEP]))
-    site.say("verifying the new passwords")
+        run(PasswordRotationPhase.APPLICATIONS, steps.APPLICATIONS_STEP)
+    run(PasswordRotationPhase.USERLIST, steps.LOGINS_STEP)
+    run(PasswordRotationPhase.OTHER_SERVICES, steps.OTHER_SERVICES_STEP)
+    PasswordRotationPhase.VERIFY.begin(site.say)
     return [*verify_passwords(site, names), *cost]
 
 
@@ -128,6 +146,7 @@ def _switch_pgbouncer_password(site: Site, apply: ApplySteps, pause_options: Pau
     with pause_clients(
         site, find_primary(site), "PgBouncer password rotation", pause_options, stays=True
     ) as clients:
+        PasswordRotationPhase.PGBOUNCER_ROLE.begin()
         report = apply([steps.POOLER_PASSWORD_STEP], watched=False)
         clients.resume_clients()
     _raise_if_failed(report)
@@ -138,10 +157,8 @@ def _switch_pgbouncer_password(site: Site, apply: ApplySteps, pause_options: Pau
 
 def _pgbouncer_role_has_new_password(site: Site) -> bool:
     """Return whether PgBouncer's role already has the new password on the primary."""
-    context, node = site.context, NodeFact(site.context.inventory.ports.patroni)
-    fact = RolesFact(context.superuser_login())
-    on = find_primary(site)
-    found = site.refresh_facts({on: (fact, node)}).get_or_none(fact, on) or {}
+    context = site.context
+    found = site.read(RolesFact(context.superuser_login()), find_primary(site)) or {}
     verifier = (found.get(POOLER_USER) or {}).get("verifier")
     return verifier_matches(verifier or "", context.credentials.pgbouncer_password)
 

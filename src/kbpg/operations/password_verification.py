@@ -10,7 +10,7 @@ import http.client
 import time
 from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -35,6 +35,7 @@ from kbpg.services.patroni import (
 )
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.tls_change import is_plaintext_allowed
+from kbpg.wait import Poll
 
 WORKERS = 16
 """Number of endpoints that are tested concurrently."""
@@ -56,7 +57,7 @@ class LoginEndpoint:
 
     name: str
     where: str
-    lets_in: PasswordTest
+    accepts: PasswordTest
 
 
 def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
@@ -67,13 +68,16 @@ def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
     context = site.context
     new, old = context.credentials.values(), (context.credentials.previous or context.credentials).values()
     deadline = 2 * context.inventory.timers.loop_wait + RELOAD_MARGIN
-    doors = [door for name in names for door in _endpoints_for_password(site, name)]
+    endpoints = [endpoint for name in names for endpoint in _endpoints_for_password(site, name)]
     with ThreadPoolExecutor(WORKERS) as pool:
-        tried = pool.map(lambda door: _check_endpoint(door, new[door.name], old[door.name], deadline), doors)
-        wrong = [f"{door.where}: {why}" for door, why in zip(doors, tried, strict=True) if why]
+        tried = pool.map(
+            lambda endpoint: _check_endpoint(endpoint, new[endpoint.name], old[endpoint.name], deadline),
+            endpoints,
+        )
+        wrong = [f"{endpoint.where}: {why}" for endpoint, why in zip(endpoints, tried, strict=True) if why]
     if wrong:
         raise NotConverged("could not verify the new passwords", detail=wrong)
-    counts = {name: sum(door.name == name for door in doors) for name in names}
+    counts = {name: sum(endpoint.name == name for endpoint in endpoints) for name in names}
     return [
         f"{word}: the new password is accepted, the old one rejected ({counts[name]} endpoints)"
         if counts[name]
@@ -82,26 +86,24 @@ def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
     ]
 
 
-def _check_endpoint(door: LoginEndpoint, new: Secret, old: Secret, deadline: float) -> str:
+def _check_endpoint(endpoint: LoginEndpoint, new: Secret, old: Secret, deadline: float) -> str:
     """Return what is still wrong with an endpoint after `deadline` seconds, or ""."""
     ends = time.monotonic() + deadline
-    return _await_login_result(door, new, ends, wanted=True) or (
-        _await_login_result(door, old, ends, wanted=False) if old != new else ""
+    return _await_login_result(endpoint, new, ends, wanted=True) or (
+        _await_login_result(endpoint, old, ends, wanted=False) if old != new else ""
     )
 
 
-def _await_login_result(door: LoginEndpoint, password: Secret, ends: float, *, wanted: bool) -> str:
+def _await_login_result(endpoint: LoginEndpoint, password: Secret, ends: float, *, wanted: bool) -> str:
     which = "the new password" if wanted else "the old password"
-    while True:
+    for _ in Poll(ends - time.monotonic(), POLL_INTERVAL):
         try:
-            if door.lets_in(password) is wanted:
+            if endpoint.accepts(password) is wanted:
                 return ""
             why = f"{which} is {'rejected' if wanted else 'still accepted'}"
         except LoginInconclusive as reason:
             why = f"could not test {which}: {reason}"
-        if time.monotonic() >= ends:
-            return why
-        time.sleep(POLL_INTERVAL)
+    return why
 
 
 # --- Login endpoints ---
@@ -111,17 +113,14 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
     context = site.context
     ports, own = context.inventory.ports, context.credentials
     on_servers = {
-        "POSTGRES_SUPERPASS": (own.superuser, False),
-        "POSTGRES_REPLICATION_PASS": (REPLICATION_USER, True),
-        "POSTGRES_REWIND_PASS": (REWIND_USER, False),
+        "POSTGRES_SUPERPASS": (own.superuser, _QUERY),
+        "POSTGRES_REPLICATION_PASS": (REPLICATION_USER, ""),
+        "POSTGRES_REWIND_PASS": (REWIND_USER, _QUERY),
     }
     if name in on_servers:
-        user, replication = on_servers[name]
+        user, query = on_servers[name]
         for host in context.db_names:
-            login = _login_without_password(user, "postgres", ports.postgresql)
-            yield _sql_endpoint(
-                site, name, host, login, "" if replication else _QUERY, replication=replication
-            )
+            yield _sql_endpoint(site, name, host, user, "postgres", ports.postgresql, query)
     elif name == "PATRONI_REST_PASS":
         for host in context.db_names:
             yield LoginEndpoint(
@@ -138,16 +137,8 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
             )
     elif name == "PGBOUNCER_AUTH_PASS":
         for proxy in context.proxy_names:
-            yield _sql_endpoint(
-                site,
-                name,
-                proxy,
-                _login_without_password(POOLER_USER, "pgbouncer", ports.pgbouncer),
-                _CONSOLE,
-            )
-            yield _sql_endpoint(
-                site, name, proxy, _login_without_password(POOLER_USER, "postgres", ports.pgbouncer), _QUERY
-            )
+            yield _sql_endpoint(site, name, proxy, POOLER_USER, "pgbouncer", ports.pgbouncer, _CONSOLE)
+            yield _sql_endpoint(site, name, proxy, POOLER_USER, "postgres", ports.pgbouncer)
     elif user := _role_for_password_key(own, name):
         yield from _application_role_endpoints(site, name, user)
 
@@ -175,30 +166,15 @@ def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[Lo
         # PgBouncer's manual, SHOW POOLS: database and user are the first two columns
         rows = facts.get_or_none(pools, proxy) or ()
         used = [row[0] for row in rows if row[1] == user and row[0].removesuffix(READ_SUFFIX) in existing]
-        databases = dict.fromkeys([inventory.cluster.database, *used])
-        yield _sql_endpoint(
-            site,
-            name,
-            proxy,
-            _login_without_password(user, inventory.cluster.database, inventory.ports.primary),
-            _QUERY,
-        )
-        for database in databases:
-            yield _sql_endpoint(
-                site, name, proxy, _login_without_password(user, database, inventory.ports.pgbouncer), _QUERY
-            )
-
-
-def _login_without_password(user: str, database: str, port: int) -> Login:
-    """Return a login with an empty password to be filled in later, and no fallback password."""
-    return Login(user, Secret(""), database, port)
+        yield _sql_endpoint(site, name, proxy, user, inventory.cluster.database, inventory.ports.primary)
+        for database in dict.fromkeys([inventory.cluster.database, *used]):
+            yield _sql_endpoint(site, name, proxy, user, database, inventory.ports.pgbouncer)
 
 
 def _sql_endpoint(
-    site: Site, name: str, host: str, login: Login, query: str, *, replication: bool = False
+    site: Site, name: str, host: str, user: str, database: str, port: int, query: str = _QUERY
 ) -> LoginEndpoint:
-    pooled = login.port == site.context.inventory.ports.pgbouncer
-    where = f"{host}: {login.user} in {login.database}, port {login.port}"
+    """Without a `query`, the connection is one for replication."""
 
     def accepts_password(password: Secret) -> bool:
         import psycopg
@@ -208,10 +184,10 @@ def _sql_endpoint(
         try:
             return sql.accepts_password(
                 site.hosts[host],
-                replace(login, password=password),
+                Login(user, password, database, port),
                 query,
-                pooled=pooled,
-                replication=replication,
+                pooled=port == site.context.inventory.ports.pgbouncer,
+                replication=not query,
                 seconds=sql.CONNECT_TIMEOUT,
             )
         except HostError as error:
@@ -219,7 +195,7 @@ def _sql_endpoint(
         except (OSError, psycopg.Error) as error:
             raise LoginInconclusive(sql.short_error_message(error)) from error
 
-    return LoginEndpoint(name, where, accepts_password)
+    return LoginEndpoint(name, f"{host}: {user} in {database}, port {port}", accepts_password)
 
 
 def _store_accepts_password(context: Context, host: Reader, password: Secret) -> bool:

@@ -15,9 +15,9 @@ from kbpg.cluster.patroni_change import UNKNOWN_OUTCOME_TIMEOUT, OutcomeUnknown,
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import ConnectionLost, HostError, KbpgError, NotConverged
-from kbpg.local import poll
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact
+from kbpg.wait import Poll
 
 # --- Scripts that signal Patroni itself, not the container's first process; run them inside the container ---
 
@@ -84,7 +84,7 @@ def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
         _request_pause(site, answering[0])
     elif changed:
         _request_resume(site, answering)
-    for _ in poll(2 * site.context.inventory.timers.loop_wait + RELOAD_MARGIN, POLL_INTERVAL):
+    for _ in Poll(2 * site.context.inventory.timers.loop_wait + RELOAD_MARGIN, POLL_INTERVAL):
         odd, silent = find_pause_mismatches(site, node, paused)
         # A node that responded earlier may be busy applying this very change
         if not (odd or silent.keys() & {*answering}):

@@ -7,7 +7,6 @@ next run can finish an interrupted one, based on the observed state and not on a
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -24,12 +23,13 @@ from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.trust import OLD_SUFFIX
-from kbpg.local import parallel_map, poll
+from kbpg.local import parallel_map
 from kbpg.operations.reinit import (
     CLONE_BASE_TIMEOUT,
     describe_manual_command,
     patroni_stopped,
 )
+from kbpg.phases import Begins, Phase
 from kbpg.resources.container import read_log_tail
 from kbpg.resources.first_primary import allow_first_primary
 from kbpg.resources.wal_position import (
@@ -51,6 +51,7 @@ from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time, ru
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
+from kbpg.wait import Poll
 from kbpg.workflow import OpeningSession, UnfinishedWork
 
 # --- Resetting an unreadable Raft log ---
@@ -76,7 +77,13 @@ def reset_raft_log(site: Site, host: str) -> str:
             site.hosts[host], host_paths(site.context).raft_dir, directory_timestamp()
         )
     site.say(f"{host}: the damaged Raft log is kept in {aside}")
-    _await_member_rejoined(site, host)
+    rejoin = site.poll(MEMBER_REJOIN_TIMEOUT, each=(host,))
+    if not rejoin.until(lambda: _is_connected_member(read_consensus(site), host)):
+        raise NotConverged(
+            f"timed out after {MEMBER_REJOIN_TIMEOUT:g} s waiting for {host} to rejoin Raft",
+            detail=read_log_tail(site, PATRONI, host),
+            hint="kbpg consensus status",
+        )
     gone = describe_manual_command(site, host, f"rm -rf {aside}")
     return f"{host} has rejoined Raft with a log from the other members; to remove the old log later: {gone}"
 
@@ -92,18 +99,6 @@ def _require_log_resettable(site: Site, watch: ReplicaInspector, host: str) -> N
         )
     if why := why_not_stop_patroni(host, member_addresses(site.context)[host], seen.leaders, statuses):
         raise Refused(f"refusing to reset the Raft log on {host}: {why}", hint="kbpg consensus status")
-
-
-def _await_member_rejoined(site: Site, host: str) -> None:
-    """Raises `NotConverged` with the container's log, or `HostError` if the connection to `host` is lost."""
-    for _ in site.poll(MEMBER_REJOIN_TIMEOUT, each=(host,)):
-        if _is_connected_member(read_consensus(site), host):
-            return
-    raise NotConverged(
-        f"timed out after {MEMBER_REJOIN_TIMEOUT:g} s waiting for {host} to rejoin Raft",
-        detail=read_log_tail(site, PATRONI, host),
-        hint="kbpg consensus status",
-    )
 
 
 def _is_connected_member(seen: Consensus, host: str) -> bool:
@@ -287,6 +282,18 @@ _SENDER = "select coalesce(sender_host, '') from pg_stat_wal_receiver where stat
 Result = TypeVar("Result")
 
 
+class RaftRebuildPhase(Phase):
+    """The state file exists during all of them."""
+
+    STOP_NODES = Begins("stopping Patroni and PostgreSQL on {hosts}")
+    MOVE_ASIDE = Begins()
+    START_FIRST = Begins("starting {host} as the only Raft member")
+    AWAIT_PRIMARY = Begins()
+    RESTORE_CONFIGURATION = Begins()
+    JOIN = Begins("{host} is joining {primary}")
+    FINISH = Begins()
+
+
 def config_without_partners(text: str) -> str:
     """Return the given Patroni configuration without Raft partners."""
     settings = yaml.safe_load(text)
@@ -330,7 +337,7 @@ class Rebuild:
     def read_state(self) -> BeforeRebuild:
         """Read the current state, waiting a few seconds for a quorum that is about to form. Changes nothing."""
         site = self.site
-        for _ in poll(ELECTION_TIMEOUT, POLL_INTERVAL):
+        for _ in Poll(ELECTION_TIMEOUT, POLL_INTERVAL):
             consensus = read_consensus(site)
             if consensus.hosts_with_quorum_and_leader:
                 break
@@ -419,18 +426,20 @@ class Rebuild:
         else:
             started = directory_timestamp()
             leader = self._restart_from_most_advanced_node(started, before)
+        RaftRebuildPhase.RESTORE_CONFIGURATION.begin()
         self._restore_full_config(leader)
         for name in self.names:
             if name != leader and name not in before.excluded_with_unknown_position:
                 self._start_and_join_member(name, leader, started)
+        RaftRebuildPhase.FINISH.begin()
         self._run_on_each_host(lambda name: RAFT_REBUILD_STATE.remove(self._context, self.site.hosts[name]))
         return leader
 
     def _restart_from_most_advanced_node(self, started: str, before: BeforeRebuild) -> str:
         """Stop everything, choose the most advanced node, start it alone and return it."""
         site = self.site
-        self._run_on_each_host(lambda name: self._write_state_file(name, started))
-        site.say(f"stopping Patroni and PostgreSQL on {', '.join(self.names)}")
+        RAFT_REBUILD_STATE.save(site, self.names, {"id": started, "doing": "kbpg consensus rebuild"})
+        RaftRebuildPhase.STOP_NODES.begin(site.say, hosts=", ".join(self.names))
         self._run_on_each_host(self._stop_patroni)
         positions = self._read_wal_positions({})
         chosen = most_advanced_host(positions)
@@ -438,13 +447,15 @@ class Rebuild:
             raise self._abort_rebuild(positions, before)
         for name, position in positions.items():
             site.say(f"{name}: {position}{', the most advanced' if name == chosen else ''}")
+        RaftRebuildPhase.MOVE_ASIDE.begin()
         self._run_on_each_host(lambda name: move_raft_directory_aside(site.hosts[name], self._raft, started))
+        RaftRebuildPhase.START_FIRST.begin(site.say, host=chosen)
         self._write_patroni_config(
             chosen, config_without_partners(render_full_patroni_config(self._context, chosen))
         )
         allow_first_primary(self._context, site.hosts[chosen])
         site.hosts[chosen].run(["docker", "start", PATRONI])
-        site.say(f"starting {chosen} as the only Raft member")
+        RaftRebuildPhase.AWAIT_PRIMARY.begin()
         self._await_condition(
             chosen,
             "become the primary",
@@ -469,10 +480,6 @@ class Rebuild:
         left.append(f"no Raft directory was moved; started again: {', '.join(again) or 'none'}")
         why = describe_unknown_positions(positions, self._without) or "could not read the data of any node"
         return Refused(f"cannot rebuild Raft: {why}", detail=left)
-
-    def _write_state_file(self, name: str, started: str) -> None:
-        text = json.dumps({"id": started, "doing": "kbpg consensus rebuild"}) + "\n"
-        RAFT_REBUILD_STATE.write(self._context, self.site.hosts[name], text)
 
     def _stop_patroni(self, name: str) -> None:
         command = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
@@ -503,9 +510,7 @@ class Rebuild:
     def _start_and_join_member(self, name: str, leader: str, started: str) -> None:
         """Start a partner and wait until it is a Raft member and is streaming."""
         site = self.site
-        state = patroni_container_state(
-            site.refresh_facts({name: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, name)
-        )
+        state = patroni_container_state(site.read(DB_CONTAINERS, name))
         if state == UNKNOWN:
             raise HostError(name, "Docker is not responding", hint="run the same command again to resume")
         if state == "missing":
@@ -513,7 +518,7 @@ class Rebuild:
         if state != "running":
             move_raft_directory_aside(site.hosts[name], self._raft, started)
             site.hosts[name].run(["docker", "start", PATRONI])
-        site.say(f"{name} is joining {leader}")
+        RaftRebuildPhase.JOIN.begin(site.say, host=name, primary=leader)
         asked = time.monotonic() + AUTO_JOIN_SECONDS
         self._await_condition(
             name,
@@ -550,11 +555,10 @@ class Rebuild:
             self.site.say(f"could not add {address} to Raft yet: {silence.reason}")
 
     def _await_condition(
-        self, name: str, what: str, seconds: float, needed: Sequence[str], so: Callable[[], bool]
+        self, name: str, what: str, seconds: float, needed: Sequence[str], check: Callable[[], bool]
     ) -> None:
-        for _ in self.site.poll(seconds, each=needed):
-            if so():
-                return
+        if self.site.poll(seconds, each=needed).until(check):
+            return
         raise NotConverged(
             f"timed out after {seconds:g} s waiting for {name} to {what}",
             detail=read_log_tail(self.site, PATRONI, name),

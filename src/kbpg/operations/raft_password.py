@@ -25,28 +25,28 @@ Progress is read from the members themselves, so the same call finishes an inter
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from threading import Event
+from typing import TypeVar
 
 from kbpg.cluster import consensus_members
 from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind
 from kbpg.cluster.switchover import (
-    ProxyWriteProbe,
     await_first_promoted,
     checkpoint,
+    resume_when_writable,
     wake_patroni_while_paused,
 )
 from kbpg.credentials.rotation import RESUME_COMMAND
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import HostError, NotConverged, Refused
-from kbpg.local import poll
+from kbpg.local import detached_script, parallel_map
 from kbpg.operations.patroni_pause import FREEZE, find_pause_mismatches
+from kbpg.phases import Begins, Phase
 from kbpg.resources.container import read_log_tail
 from kbpg.services.consensus import member_addresses
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
@@ -58,6 +58,7 @@ from kbpg.services.patroni import (
 )
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftPasswordMismatch, fetch_raft_status
+from kbpg.wait import Poll
 
 # --- Order of the Raft password change ---
 # Members with different passwords cannot communicate, so each side sees the other as down. At most one side has a
@@ -108,9 +109,8 @@ def read_raft_password_state(site: Site) -> RaftPasswordState:
         except (NotKnown, HostError) as silence:
             silent[name] = silence.reason
 
-    with ThreadPoolExecutor(len(context.db_names)) as pool:
-        list(pool.map(query_or_record_error, context.db_names))
     names = context.db_names
+    parallel_map(query_or_record_error, names)
     return RaftPasswordState(
         {name: new[name] for name in names if name in new},
         {name: old[name] for name in names if name in old},
@@ -191,6 +191,16 @@ _FREEZE_AND_STOP_SCRIPT = f'{FREEZE} && pg_ctl stop -D "$PGDATA" -m fast -s -t {
 
 WritePatroniFiles = Callable[[str], None]
 """Writes Patroni's files on a host with the new password, without reloading them."""
+T = TypeVar("T")
+
+
+class RaftPasswordPhase(Phase):
+    """Each restart begins with the new password already in the host's files."""
+
+    RESTART_REPLICA = Begins("restarting {host} with the new password")
+    AWAIT_REPLICA = Begins()
+    RESTART_PRIMARY = Begins("restarting the primary {host} with the new password; clients are paused")
+    AWAIT_PRIMARY = Begins()
 
 
 def raft_rotation_blockers(site: Site) -> list[str]:
@@ -224,7 +234,8 @@ def rotate_raft_password(site: Site, write: WritePatroniFiles, pause_options: Pa
                 "automatic failover is unavailable for a minute or two, until every Raft member has the new password"
             )
         _require_unpaused(site)
-        leader = _await_primary_if_quorum(site, seen)
+        # Without a majority on either side there is no primary, until the next restart restores one
+        leader = _await_primary(site, READY_TIMEOUT) if seen.has_side_with_majority else ""
         host = next_host_to_restart(seen, leader, member_addresses(site.context))
         if host == leader:
             lines.append(_restart_primary_with_new_password(site, seen, leader, write, pause_options))
@@ -267,25 +278,22 @@ def _require_unpaused(site: Site) -> None:
 
 def _await_member_responses(site: Site) -> RaftPasswordState:
     """Return the members' state once all of them respond, or at the timeout."""
-    for _ in poll(RESPONSE_TIMEOUT, POLL_INTERVAL):
+    for _ in Poll(RESPONSE_TIMEOUT, POLL_INTERVAL):
         seen = read_raft_password_state(site)
         if not seen.silent:
             break
     return seen
 
 
-def _await_primary_if_quorum(site: Site, seen: RaftPasswordState) -> str:
-    """Return the primary, or "" if neither side has a majority, in which case the next restart restores one."""
-    found = [""]
+def _await_primary(site: Site, seconds: float, log_of: str = "") -> str:
+    return _await_condition(site, "a primary", seconds, lambda: _read_primary_and_replicas(site)[0], log_of)
 
-    def has_primary() -> bool:
-        with suppress(NotKnown):
-            found[0] = _read_primary_and_replicas(site)[0]
-        return bool(found[0])
 
-    if seen.has_side_with_majority:
-        _await_condition(site, "a primary", READY_TIMEOUT, has_primary)
-    return found[0]
+def _await_streaming(site: Site, hosts: Collection[str], seconds: float, log_of: str = "") -> None:
+    def all_stream() -> bool:
+        return set(hosts) <= set(_read_primary_and_replicas(site)[1])
+
+    _await_condition(site, f"{' and '.join(hosts)} to start streaming", seconds, all_stream, log_of)
 
 
 def _restart_replica_with_new_password(
@@ -299,10 +307,11 @@ def _restart_replica_with_new_password(
         if host not in _read_primary_and_replicas(site)[1]:
             await_rewind(site, host)
     write(host)
-    site.say(f"restarting {host} with the new password")
+    RaftPasswordPhase.RESTART_REPLICA.begin(site.say, host=host)
     site.hosts[host].run(
         ["docker", "restart", "-t", str(PATRONI_STOP_TIMEOUT), PATRONI], timeout=PATRONI_STOP_TIMEOUT + 60.0
     )
+    RaftPasswordPhase.AWAIT_REPLICA.begin()
     _await_condition(
         site,
         f"{host} to use the new password",
@@ -311,13 +320,7 @@ def _restart_replica_with_new_password(
         host,
     )
     if leader:
-        _await_condition(
-            site,
-            f"{host} to start streaming",
-            REJOIN_TIMEOUT,
-            lambda: host in _read_primary_and_replicas(site)[1],
-            host,
-        )
+        _await_streaming(site, [host], REJOIN_TIMEOUT, host)
 
 
 def _await_safe_to_restart(site: Site, seen: RaftPasswordState, host: str) -> None:
@@ -352,34 +355,19 @@ def _restart_primary_with_new_password(
     """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
     if why := why_not_restart_primary(seen):
         raise NotConverged(f"cannot restart the primary {leader}: {why}", hint="kbpg consensus status")
-    _await_condition(
-        site,
-        f"{' and '.join(seen.new)} to start streaming",
-        READY_TIMEOUT,
-        lambda: not set(seen.new) - set(_read_primary_and_replicas(site)[1]),
-    )
+    _await_streaming(site, seen.new, READY_TIMEOUT)
     checkpoint(site, leader)
     with pause_clients(site, leader, "Raft password rotation", pause_options, stays=True) as clients:
         write(leader)
-        site.say(f"restarting the primary {leader} with the new password; clients are paused")
-        argv = [
-            "setsid",
-            "--wait",
-            "sh",
-            "-c",
-            _RESTART_PRIMARY_SCRIPT,
-            "kbpg-raft",
-            PATRONI,
-            _FREEZE_AND_STOP_SCRIPT,
-        ]
-        site.hosts[leader].run(argv, timeout=PRIMARY_STOP_TIMEOUT + 60.0)
+        RaftPasswordPhase.RESTART_PRIMARY.begin(site.say, host=leader)
+        script = detached_script(_RESTART_PRIMARY_SCRIPT, "kbpg-raft", PATRONI, _FREEZE_AND_STOP_SCRIPT)
+        site.hosts[leader].run(script, timeout=PRIMARY_STOP_TIMEOUT + 60.0)
+        RaftPasswordPhase.AWAIT_PRIMARY.begin()
         leads, text = _await_primary_and_resume_clients(site, clients, [leader, *seen.new])
     for name, problem in clients.problems.items():
         site.say(f"{name}: {problem}")
     if not leads:
-        _await_condition(
-            site, "a primary", REJOIN_TIMEOUT, lambda: bool(_read_primary_and_replicas(site)[0]), leader
-        )
+        _await_primary(site, REJOIN_TIMEOUT, leader)
     return text
 
 
@@ -388,11 +376,7 @@ def _await_primary_and_resume_clients(site: Site, clients: PoolerPause, names: l
     ends = clients.since + pause_time_limit(site.context)
     wake_patroni_while_paused(site, names, clients, ends)
     leads = await_first_promoted(site, names, ends, Event()) or ""
-    late = (
-        ProxyWriteProbe(site, leads, clients.resume_clients).wait_for_writes(list(clients.each), ends)
-        if leads
-        else [*clients.each]
-    )
+    late = resume_when_writable(site, leads, clients, ends, {}) if leads else clients.each
     seconds = time.monotonic() - clients.since
     clients.resume_clients()
     if late:
@@ -408,15 +392,13 @@ def _read_primary_and_replicas(site: Site) -> tuple[str, dict[str, StreamingRepl
     return leader, streaming_replicas(facts, node, leader, site.context.db_names)
 
 
-def _await_condition(site: Site, what: str, seconds: float, so: Callable[[], bool], host: str = "") -> None:
-    """Wait until `so` returns true. On timeout, raises `NotConverged` with `what` and the log of `host`.
+def _await_condition(site: Site, what: str, seconds: float, check: Callable[[], T], host: str = "") -> T:
+    """Return the first true result of `check`. On timeout, raises `NotConverged` with `what` and the log of `host`.
 
     The rotation needs every member, so a lost connection to any of them raises `HostError`.
     """
-    for _ in site.poll(seconds, each=site.context.db_names):
-        with suppress(NotKnown, HostError):
-            if so():
-                return
+    if found := site.poll(seconds, each=site.context.db_names).until(check, NotKnown, HostError):
+        return found
     detail = read_log_tail(site, PATRONI, host) if host else ()
     raise NotConverged(
         f"timed out after {seconds:g} s waiting for {what}", detail=detail, hint="kbpg diagnose"

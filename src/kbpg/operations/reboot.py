@@ -10,7 +10,6 @@ from kbpg.engine.model import Impact, Site
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.inventory.types import LOOPBACK
-from kbpg.local import poll
 from kbpg.resources import system
 from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services import pgbouncer
@@ -18,6 +17,7 @@ from kbpg.services.layout import PGBOUNCER
 from kbpg.services.machine import read_system_info
 from kbpg.services.patroni import NodeFact
 from kbpg.steps import s03_haproxy, s04_pgbouncer
+from kbpg.wait import Poll
 
 BOOT_TIMEOUT = 900.0
 """Seconds from the command until SSH and Docker respond again; a dedicated server's firmware takes minutes."""
@@ -74,7 +74,7 @@ def _reconnect_pgbouncer_to_local_haproxy(site: Site) -> None:
 
 def _await_boot(links: ReconnectingHosts, name: str) -> None:
     argv = ["sh", "-c", _BOOTED, "booted", MARKER]
-    for _ in poll(BOOT_TIMEOUT, 1.0):
+    for _ in Poll(BOOT_TIMEOUT, 1.0):
         with suppress(HostError):
             if links.call_on_host(name, lambda host: host.run(argv, timeout=10, check=False).ok):
                 return

@@ -130,12 +130,9 @@ def _restart_patroni(site: Site, name: str) -> None:
     node = NodeFact(site.context.inventory.ports.patroni)
     restart = ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
     site.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
-    for _ in site.poll(TIMEOUT, each=[name]):
-        if (found := site.refresh_facts({name: (node,)}).get_or_none(node, name)) and found.paused:
-            return
-    raise NotConverged(
-        f"Patroni on {name} has not rejoined the cluster", detail=read_log_tail(site, PATRONI, name)
-    )
+    if not site.wait_for(node, name, TIMEOUT, lambda found: found.paused):
+        detail = read_log_tail(site, PATRONI, name)
+        raise NotConverged(f"Patroni on {name} has not rejoined the cluster", detail=detail)
 
 
 def needs_new_timeline(site: Site, plan: Resolution) -> bool:

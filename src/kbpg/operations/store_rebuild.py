@@ -20,7 +20,12 @@ from kbpg.operations.raft import (
     check_lost_hosts_are_excluded,
     patroni_container_state,
 )
-from kbpg.resources.first_primary import StoreInspector, choose_first_primary, prepare_empty_store
+from kbpg.resources.first_primary import (
+    StoreInspector,
+    StoreRebuildPhase,
+    choose_first_primary,
+    prepare_empty_store,
+)
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps import consensus
@@ -55,10 +60,12 @@ def rebuild(site: Site, plan: RebuildPlan) -> bool:
     """Return whether the chosen node is the primary now; False if its Patroni is stopped. Raises `KbpgError`."""
     prepare_empty_store(site, plan.primary, reset=plan.reset)
     if plan.reset:
+        StoreRebuildPhase.CREATE_MEMBERS.begin()
         _create_etcd_on_connected_hosts(site)
-    containers = site.refresh_facts({plan.primary: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, plan.primary)
+    containers = site.read(DB_CONTAINERS, plan.primary)
     if patroni_container_state(containers) != "running":
         return False
+    StoreRebuildPhase.AWAIT_PRIMARY.begin()
     await_promotion(site, plan.primary)
     return True
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from functools import partial
 
 from kbpg.credentials.model import generate_password
 from kbpg.engine.context import Context
@@ -178,12 +179,11 @@ class EtcdContainer(BackgroundContainer):
             )
             write_data_file(site, JOIN_FLAG)
             self._start(site, (each.address for each in etcd.parse_members(added)))
-            for _ in site.poll(DEADLINE):
-                with suppress(etcd.EtcdError):  # until it has caught up
-                    client.change("cluster/member/promote", {"ID": added["member"]["ID"]})
-                    break
-            else:
-                raise NotConverged(f"etcd has not caught up with {through} after {DEADLINE:g} s")
+            promote = partial(client.change, "cluster/member/promote", {"ID": added["member"]["ID"]})
+            try:
+                site.poll(DEADLINE).retry(promote, etcd.EtcdError)
+            except etcd.EtcdError:
+                raise NotConverged(f"etcd has not caught up with {through} after {DEADLINE:g} s") from None
         self._members.await_quorum(site, [site.place])
 
 

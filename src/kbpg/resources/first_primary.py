@@ -15,6 +15,7 @@ from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
 from kbpg.local import parallel_map
+from kbpg.phases import Begins, Phase
 from kbpg.resources.wal_position import NO_DATA, most_advanced_host, read_wal_positions
 from kbpg.services.consensus import consensus_state, consensus_store
 from kbpg.services.data_directory import DataFact, ownership_record_path
@@ -25,6 +26,15 @@ from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_path
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact
 from kbpg.services.scripts import GUARD
+
+
+class StoreRebuildPhase(Phase):
+    """Nothing is recorded: the next run chooses again. `apply-all` has its own stages for the last two."""
+
+    RESET_HOST = Begins()
+    ALLOW_PRIMARY = Begins("only {host} may become the primary")
+    CREATE_MEMBERS = Begins()
+    AWAIT_PRIMARY = Begins()
 
 
 @dataclass(frozen=True)
@@ -155,10 +165,11 @@ def prepare_empty_store(site: Site, chosen: str, *, reset: bool) -> None:
     stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
     parallel_map(lambda name: site.hosts[name].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60), stopped)
     for name in names:
+        StoreRebuildPhase.RESET_HOST.begin()
         site.hosts[name].run(["rm", "-f", host_paths(context).first_primary_file])
         if reset and (aside := store.reset_member(site.hosts[name], when)):
             site.say(f"{name}: the old {store.title} data is kept in {aside}")
-    site.say(f"only {chosen} may become the primary")
+    StoreRebuildPhase.ALLOW_PRIMARY.begin(site.say, host=chosen)
     allow_first_primary(context, site.hosts[chosen])
     for name in set(stopped) - set(context.db_names):  # the other cluster of an upgrade, which no step starts
         site.hosts[name].run(["docker", "start", PATRONI])

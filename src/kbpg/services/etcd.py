@@ -19,11 +19,11 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, NotKnown
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader, Writer, journaled_change
-from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import ConsensusMember, MemberFact
+from kbpg.wait import Poll
 
 TIMEOUT = 3.0
 PEER_TIMEOUT, DISPLAY_PEER_TIMEOUT = 1.5, 1.0
@@ -189,7 +189,7 @@ class EtcdFact(MemberFact):
 
     def fetch(self, reader: Reader) -> ConsensusMember:
         with connect(reader, self.port, patroni_user(self.password), self.password, TIMEOUT) as client:
-            for _ in poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
+            for _ in Poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
                 status = parse_status(client.query("maintenance/status"), client.members())
                 status = replace(status, partners=self._probe_partners(reader, list(status.partners)))
                 if not status.disconnected_partners:

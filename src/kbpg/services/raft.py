@@ -28,13 +28,13 @@ from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output, Reader, Writer, journaled_change
-from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.files import FileState, make_directory
 from kbpg.services.layout import OWNER, PATRONI
 from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
+from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.engine.model import Site
@@ -108,7 +108,7 @@ class RaftFact(MemberFact):
 
         A partner is reported as disconnected only after `RECONNECT_GRACE` or `settling` seconds.
         """
-        for _ in poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
+        for _ in Poll(RECONNECT_GRACE if self.settling is None else self.settling, POLL_INTERVAL):
             status = fetch_raft_status(reader, self.port, self.password, former=self.former)
             if not status.disconnected_partners:
                 break

@@ -14,7 +14,7 @@ from tests.fakes.small_cluster import context
 
 from kbpg.backup.drills import backups
 from kbpg.backup.drills.backups import ClockReading, primary_if_no_restore_leftovers, revert_restore_drill
-from kbpg.backup.operations import restore
+from kbpg.backup.operations import restore_resume, restore_undo
 from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.drills.workload import Attempt, AttemptOutcome
 from kbpg.engine.gather import make_cluster_site
@@ -114,9 +114,9 @@ def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     found: list[str] = []
     monkeypatch.setattr(backups, "find_primary", lambda site: "db-2")
     monkeypatch.setattr(
-        restore, "resolve_interrupted_restore", lambda site: found.append("end what was begun")
+        restore_resume, "resolve_interrupted_restore", lambda site: found.append("end what was begun")
     )
-    monkeypatch.setattr(restore, "discard_pre_restore_data", lambda site: found.append("discard"))
+    monkeypatch.setattr(restore_undo, "discard_pre_restore_data", lambda site: found.append("discard"))
     monkeypatch.setattr(backups, "undo_last_restore", lambda site: found.append("go back"))
     monkeypatch.setattr(backups, "switchover", lambda site, leaving: found.append(f"{leaving} hands over"))
     return found
@@ -147,7 +147,7 @@ def test_revert_returns_to_the_pre_restore_data(
     kept: dict[str, list[str]],
     done: list[str],
 ) -> None:
-    monkeypatch.setattr(restore, "list_pre_restore_data", lambda site: kept)
+    monkeypatch.setattr(restore_undo, "list_pre_restore_data", lambda site: kept)
     revert_restore_drill(site("db-1", "db-2", "db-3"), target)
     assert order == ["end what was begun", *done, "discard"]
 
@@ -159,7 +159,7 @@ def test_nothing_is_discarded_while_a_db_host_is_unreachable(order: list[str]) -
 
 
 def test_drill_is_refused_while_earlier_pre_restore_data_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restore, "list_pre_restore_data", lambda site: {"db-3": ["20261224T000000Z"]})
+    monkeypatch.setattr(restore_undo, "list_pre_restore_data", lambda site: {"db-3": ["20261224T000000Z"]})
     ground = DrillCluster(
         context(), cast("Any", type("Links", (), {"connected_hosts": {}})), FakeHost("here"), print
     )

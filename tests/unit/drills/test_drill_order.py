@@ -15,7 +15,7 @@ from tests.fakes.small_cluster import context
 from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import catalogue, host_faults, run, undo
 from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run_order, select_runnable_drills
-from kbpg.drills.undo import UNDO_STEP_DESCRIPTIONS, UndoKind, UndoStep
+from kbpg.drills.undo import UndoKind, UndoStep
 from kbpg.errors import LockHeld, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.operations import patroni_pause
@@ -146,7 +146,7 @@ def test_all_drills_have_unique_names_and_undo_steps() -> None:
     names = [drill.name for drill in catalogue.ALL_DRILLS]
     assert len(set(names)) == len(names)
     assert not {run.ALL_KEYWORD, catalogue.RANDOM} & set(names)
-    assert set(UNDO_STEP_DESCRIPTIONS) == set(UndoKind)
+    assert set(undo.undo_actions()) >= set(UndoKind)
     for drill in catalogue.ALL_DRILLS:
         acts = drill.undo(context(), "db-1")
         assert bool(acts) is (not drill.planned or drill.name == "restore"), drill.name

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 from tests.fakes.small_cluster import HOSTS, context
 
+from kbpg.backup.drills import soak
 from kbpg.drills.soak import commands, faults
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, Refused
@@ -64,7 +65,7 @@ def test_a_command_that_hangs_is_stopped(monkeypatch):
     [
         (faults._POWER_GUARD, ["docker", "start", "a"], b"", ["sleep 5", "docker start a"]),
         (faults._POWER_GUARD, ["docker", "start", "a"], b"\n", []),
-        (faults._SERVER_GUARD, ["a"], b"", ["docker stop --time 1 a", "docker start a"]),
+        (soak._SERVER_GUARD, ["a"], b"", ["docker stop --time 1 a", "docker start a"]),
     ],
 )
 def test_guards_end_the_fault_when_their_input_closes(tmp_path, script, arguments, stdin, expected):

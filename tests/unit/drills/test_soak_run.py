@@ -130,7 +130,7 @@ def cluster(monkeypatch, tmp_path):
         "drills.host_faults.power_on_hosts": lambda _, __, *names: fake.off.difference_update(names),
         "drills.observer.find_primary": lambda _: "db-1",
         "drills.undo._drop_drill_database": lambda *_: setattr(fake, "dropped", True),
-        "drills.soak.runner.primary_if_no_restore_leftovers": Mock(),
+        "drills.soak.runner.drill_hooks": list,
         "drills.soak.runner.recreate_drill_database": Mock(),
         "drills.soak.runner.recreate_drill_table": Mock(),
         "drills.soak.cluster.refuse_user_data": Mock(),

@@ -11,13 +11,14 @@ from typing import Any
 import psycopg
 
 from kbpg.backup.agent.planner import Target
-from kbpg.backup.operations import backups, restore, restore_copy
+from kbpg.backup.operations import backups, restore, restore_copy, restore_resume, restore_undo
 from kbpg.backup.services.backup_state import BackupStateFact
-from kbpg.backup.services.restore_state import Cutover
+from kbpg.backup.services.restore_state import Cutover, pending_restore
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import host_faults
 from kbpg.drills.observer import DrillCluster, RunningDrill
+from kbpg.drills.undo import DrillPhase
 from kbpg.drills.workload import TABLE, AccessPath, Attempt, AttemptOutcome
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, Refused
@@ -26,6 +27,7 @@ from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.services.layout import PGBACKREST
+from kbpg.wait import Poll
 
 # --- Repository outage ---
 
@@ -63,12 +65,12 @@ def inject_repository_outage(scene: RunningDrill) -> None:
                 host, repository_ports(ground.context.inventory), scene.lasts
             ),
         )
-    named = False
-    while (left := began + scene.lasts - scene.clock()) > 0:
-        if not named and (seen := _diagnose_repository_problem(ground)):
-            named = True
-            scene.happened("named", f"kbpg diagnose: {seen}")
-        time.sleep(min(DIAGNOSE_INTERVAL, left))
+    DrillPhase.FAULT_ACTIVE.begin()
+    ends = began + scene.lasts
+    polls = Poll(ends - DIAGNOSE_INTERVAL - scene.clock(), DIAGNOSE_INTERVAL)
+    if named := polls.until(lambda: _diagnose_repository_problem(ground)):
+        scene.happened("named", f"kbpg diagnose: {named}")
+    time.sleep(max(0.0, ends - scene.clock()))
     if not named:
         scene.happened(
             "unnamed", "kbpg diagnose did not detect the outage: the primary's host checks only once a minute"
@@ -90,7 +92,7 @@ def _diagnose_repository_problem(ground: DrillCluster) -> str:
         primary = ground.current_primary()
     except Refused:
         return ""
-    state = ground.site.refresh_facts({primary: (fact,)}).get_or_none(fact, primary)
+    state = ground.site.read(fact, primary)
     if not state or not (state.error or (state.own_stanza and state.own_stanza.problems)):
         return ""
     found = diagnose_cluster(ground.context, ground.links.connected_hosts).findings_with_ids(
@@ -123,12 +125,12 @@ class ClockReading:
 
 def primary_if_no_restore_leftovers(ground: DrillCluster) -> str:
     """Return the primary's name. Raises `Refused` if an earlier restore left data that the drill would remove."""
-    if found := restore.list_pre_restore_data(ground.site):
+    if found := restore_undo.list_pre_restore_data(ground.site):
         raise Refused(
             f"data from before an earlier restore is still kept on {', '.join(found)}, and the drill would remove it",
             hint="kbpg restore --undo returns to that data, kbpg restore --discard removes it",
         )
-    if pending := restore.pending_restore(ground.site):
+    if pending := pending_restore(ground.site):
         raise Refused(
             f"{pending.to} holds the copy of an unfinished restore, which the drill would remove",
             hint="repeat that restore, or run kbpg restore --discard",
@@ -157,6 +159,7 @@ def restore_verify_and_undo(scene: RunningDrill) -> None:
     change = _restore_copy_to_time(site, moment.at)
     before = scene.clock()
     restore.cut_over(site, change)
+    DrillPhase.FAULT_ACTIVE.begin()
     attempts = scene.workload.attempts(AccessPath.POOLED, AccessPath.DIRECT)
     timeline, rows = _read_timeline_and_rows(scene.ground, change.to)
     scene.set_aside.add(timeline)
@@ -246,7 +249,7 @@ def _verify_restored_rows(
 
 def undo_last_restore(site: Site) -> None:
     """Cut over to the data from before the last restore. Raises `KbpgError`."""
-    restore.cut_over(site, restore.prepare_undo(site))
+    restore.cut_over(site, restore_undo.prepare_undo(site))
 
 
 def revert_restore_drill(site: Site, target: str) -> None:
@@ -256,11 +259,11 @@ def revert_restore_drill(site: Site, target: str) -> None:
     """
     if missing := [name for name in site.context.db_names if name not in site.hosts]:
         raise KbpgError(f"could not connect to {', '.join(missing)}", hint="kbpg diagnose")
-    restore.resolve_interrupted_restore(site)
-    if target in restore.list_pre_restore_data(site):
+    restore_resume.resolve_interrupted_restore(site)
+    if target in restore_undo.list_pre_restore_data(site):
         if find_primary(site) == target:
             switchover(site, leaving=target)
         # A job that the drill started there may still be running
         site.hosts[target].run(["docker", "restart", "--time", "2", PGBACKREST], timeout=60)
         undo_last_restore(site)
-    restore.discard_pre_restore_data(site)
+    restore_undo.discard_pre_restore_data(site)

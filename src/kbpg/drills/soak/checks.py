@@ -17,8 +17,8 @@ from kbpg.drills.soak.state import Soak
 from kbpg.drills.workload import TABLE
 from kbpg.errors import KbpgError, NotConverged
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.local import poll
 from kbpg.operations import password_verification
+from kbpg.wait import Poll
 
 UPLOAD_TIMEOUT = 120.0
 """Seconds for the nodes to upload the WAL that they kept during an outage."""
@@ -75,7 +75,7 @@ def check_passwords(soak: Soak, restored_to: float) -> None:
 
 def check_recovery_window(soak: Soak) -> None:
     """Check that the recovery window covers the whole test."""
-    for _ in poll(UPLOAD_TIMEOUT, LIST_INTERVAL):
+    for _ in Poll(UPLOAD_TIMEOUT, LIST_INTERVAL):
         if not (problems := recovery_window_problems(soak.kbpg("backup", "list"), soak.start, soak.old_gaps)):
             return
     raise KbpgError(f"the recovery window still has a gap after {UPLOAD_TIMEOUT:g} s", detail=problems)

@@ -21,7 +21,7 @@ from kbpg.drills.workload import (
 )
 from kbpg.engine.context import Context
 from kbpg.errors import NotConverged
-from kbpg.local import poll
+from kbpg.wait import Poll
 
 PAUSE = 0.2
 """Seconds between two commits of one client."""
@@ -53,7 +53,7 @@ class Clients(Workload):
         Its `at` and `timeline` are the server's current time and timeline. Raises `NotConverged`.
         """
         since, done = time.monotonic(), dict[Client, Attempt]()
-        for _ in poll(WRITE_TIMEOUT, PAUSE / 4):
+        for _ in Poll(WRITE_TIMEOUT, PAUSE / 4):
             last = {client: client.attempts[-1] for client in self.clients if client.attempts}
             for client, attempt in last.items():
                 if attempt.begun > since and attempt.outcome is AttemptOutcome.ACKNOWLEDGED:

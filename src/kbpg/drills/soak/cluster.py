@@ -15,8 +15,8 @@ from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.local import poll
 from kbpg.services.patroni import NodeFact, primary_from_facts, streaming_replicas, synchronous_mode
+from kbpg.wait import Poll
 
 RECOVERY_TIMEOUT = 300.0
 """Seconds for the cluster to become healthy. A former primary may first wait for a repository that is down."""
@@ -81,7 +81,7 @@ def health_problem(ground: DrillCluster) -> str:
 
 def await_healthy(ground: DrillCluster) -> None:
     """Wait until the cluster is healthy. Raises `NotConverged`."""
-    for _ in poll(RECOVERY_TIMEOUT, POLL_INTERVAL):
+    for _ in Poll(RECOVERY_TIMEOUT, POLL_INTERVAL):
         if not (problem := health_problem(ground)):
             return
     raise NotConverged(f"the cluster did not recover within {RECOVERY_TIMEOUT:g} s: {problem}")

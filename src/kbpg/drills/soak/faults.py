@@ -1,4 +1,4 @@
-"""Faults that last: hosts without power, and a repository outage.
+"""Faults that last: hosts without power, and the outage of a service.
 
 Each is recorded in drill.json before it begins, and has a guard process or a timer that ends it if kbpg is killed.
 """
@@ -6,28 +6,19 @@ Each is recorded in drill.json before it begins, and has a guard process or a ti
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 
-from kbpg.backup.drills.backups import repository_ports
 from kbpg.drills import host_faults, undo
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.undo import BOOT_TIMEOUT, UndoKind, UndoPlan, UndoStep
 from kbpg.hosts.host import BackgroundProcess, Writer
-from kbpg.services.layout import repository_server_name
 
-MAX_OUTAGE_SECONDS = 120.0
-"""Seconds that an outage is expected to last at most; `host_faults.block_outgoing_ports` adds its own margin."""
-_MARKER = "kbpg-drill:stopped"
-# Both guards act when their standard input closes. The delay lets a power-off command finish that is still running.
+# It acts when its standard input closes. The delay lets a power-off command finish that is still running.
 _POWER_GUARD = 'read -r _ || { sleep 5; exec "$@"; }'
-_SERVER_GUARD = f"""
-trap '' HUP PIPE
-docker stop --time 1 "$1" >/dev/null || exit
-echo {_MARKER}
-cat >/dev/null
-docker start "$1" >/dev/null 2>&1
-"""
+
+Outage = Mapping[UndoStep, Callable[[Writer], BackgroundProcess | None]]
+"""For each undo step, what injects the fault on its host. That returns its guard, if it has one."""
 
 
 class Faults:
@@ -35,14 +26,9 @@ class Faults:
 
     def __init__(self, ground: DrillCluster, state: Path, *, lab: bool) -> None:
         self._ground, self._state, self._lab = ground, state, lab
-        inventory = ground.context.inventory
-        self._server = inventory.repository_host
-        self._ports = [
-            port for port in repository_ports(inventory) if not self._server or port != inventory.ports.backup
-        ]
         self._power_guards: dict[str, subprocess.Popen[bytes]] = {}
-        self._server_guard: BackgroundProcess | None = None
-        self._outage: list[UndoStep] = []
+        self._outage_guards: dict[UndoStep, BackgroundProcess | None] = {}
+        self._outage: Outage = {}
 
     @property
     def any_active(self) -> bool:
@@ -72,65 +58,39 @@ class Faults:
         host_faults.power_off_hosts(ground.context, ground.controller, *names)
 
     def power_on(self) -> None:
-        """Start the hosts that are off and wait for SSH. A repository outage continues."""
+        """Start the hosts that are off and wait for SSH. An outage continues."""
         ground, names = self._ground, list(self._power_guards)
         if not names:
             return
         host_faults.power_on_hosts(ground.context, ground.controller, *names)
         for name in names:
             ground.links.discard_connection(name)
-            ground.links.call_with_retries(name, BOOT_TIMEOUT, lambda host: host.run(["true"]))
+            ground.reconnect(name, BOOT_TIMEOUT)
             self._power_guards.pop(name).communicate(b"\n")
         self.write_undo_state_file()
         self._apply_outage(names)  # guards and packet filter rules do not survive a reboot
 
-    def stop_repository(self) -> None:
-        """Stop the repository server on its proxy, and drop the db hosts' packets to external repositories."""
-        self._outage = [UndoStep(UndoKind.REPOSITORY_SERVER, self._server.name)] if self._server else []
-        self._outage += [
-            UndoStep(UndoKind.REPOSITORY, name) for name in self._ground.context.db_names if self._ports
-        ]
+    def begin_outage(self, outage: Outage) -> None:
+        self._outage = outage
         self.write_undo_state_file()
-        self._apply_outage([act.host for act in self._outage])
+        self._apply_outage([step.host for step in outage])
 
-    def start_repository(self) -> None:
-        """End the repository outage, if there is one."""
-        ground = self._ground
-        for act in self._outage:
-            undo.run_undo_step(act, ground.context, ground.links, ground.controller)
-        if self._server_guard:
-            self._server_guard.release()
-        self._outage, self._server_guard = [], None
+    def end_outage(self) -> None:
+        for step in self._outage:
+            undo.run_undo_step(step, self._ground)
+        for guard in filter(None, self._outage_guards.values()):
+            guard.release()
+        self._outage, self._outage_guards = {}, {}
         self.write_undo_state_file()
 
     def clear(self) -> None:
         """End all faults."""
         self.power_on()
-        self.start_repository()
+        self.end_outage()
 
     def _apply_outage(self, names: Collection[str]) -> None:
-        for act in self._outage:
-            if act.host in names:
-                fault = (
-                    self._stop_repository_server
-                    if act.kind is UndoKind.REPOSITORY_SERVER
-                    else self._drop_packets
+        for step, fault in self._outage.items():
+            if step.host in names:
+                self._outage_guards[step] = self._ground.links.call_with_retries(
+                    step.host, BOOT_TIMEOUT, fault
                 )
-                self._ground.links.call_with_retries(act.host, BOOT_TIMEOUT, fault)
-
-    def _stop_repository_server(self, host: Writer) -> None:
-        argv = [
-            "setsid",
-            "--wait",
-            "sh",
-            "-c",
-            _SERVER_GUARD,
-            "kbpg-drill",
-            repository_server_name(self._ground.context),
-        ]
-        self._server_guard = host.start_background(
-            argv, shown="stop the repository server", marker=_MARKER, timeout=BOOT_TIMEOUT
-        )
-
-    def _drop_packets(self, host: Writer) -> None:
-        host_faults.block_outgoing_ports(host, self._ports, MAX_OUTAGE_SECONDS)

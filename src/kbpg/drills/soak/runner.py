@@ -12,16 +12,15 @@ from pathlib import Path
 from random import Random
 from typing import Literal
 
-from kbpg.backup.drills.backups import primary_if_no_restore_leftovers
 from kbpg.drills import undo
+from kbpg.drills.hooks import drill_hooks
 from kbpg.drills.run import recreate_drill_database, recreate_drill_table
 from kbpg.drills.soak import checks, cluster
-from kbpg.drills.soak.events import Event
 from kbpg.drills.soak.schedule import Step, schedule
-from kbpg.drills.soak.state import Soak
+from kbpg.drills.soak.state import Event, Soak
 from kbpg.engine.lock import to_user_error
 from kbpg.errors import KbpgError, Refused
-from kbpg.local import poll
+from kbpg.wait import Poll
 
 WINDOW_DELAY = 10.0
 """Seconds after a backup by which the recovery window must have begun; pgBackRest records whole seconds."""
@@ -74,7 +73,8 @@ class Runner:
         """Run until the first failure, which keeps the data. Raises `KbpgError` if the cluster is not suitable."""
         soak, result = self._soak, self._result
         cluster.refuse_user_data(soak.ground)
-        primary_if_no_restore_leftovers(soak.ground)
+        for hooks in drill_hooks():
+            hooks.before_soak(soak.ground)
         try:
             self._set_up()
             self._run_events()
@@ -100,7 +100,7 @@ class Runner:
         soak.kbpg("backup")
         listing = soak.kbpg("backup", "list")
         soak.old_gaps = {gap["first"] for gap in listing.get("gaps", ())}
-        for _ in poll(WINDOW_DELAY, 0):
+        for _ in Poll(WINDOW_DELAY, 0):
             soak.start = soak.server_time_after_commits()
             if not (problems := checks.recovery_window_problems(listing, soak.start, soak.old_gaps)):
                 soak.ground.say(f"setup and first backup took {self._elapsed():.1f} s")
@@ -162,12 +162,9 @@ class Runner:
             yield ledger.random_target(random, soak.start, inf)
 
     def _clean_up(self) -> None:
-        ground = self._soak.ground
         if self._soak.cutovers:
             self._soak.kbpg("restore", "--discard")
-        undo.run_undo_step(
-            undo.UndoStep(undo.UndoKind.DATABASE), ground.context, ground.links, ground.controller
-        )
+        undo.run_undo_step(undo.UndoStep(undo.UndoKind.DATABASE), self._soak.ground)
 
     def _stop_faults_and_clients(self) -> None:
         try:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from kbpg.drills.soak.events import Event
+from kbpg.drills.soak.state import Event
 
 ORDERED_EVENTS = ("password-rotation", "restore", "password-rotation", "undo")
 """These keep their order within a round, so that both cutovers go to data with revoked passwords."""

@@ -1,9 +1,10 @@
-"""The state of a running soak test, which events and checks share."""
+"""The state of a running soak test, and the type of the events that change it."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from random import Random
 from typing import Any
 
 from kbpg.credentials.model import Credentials
@@ -12,6 +13,7 @@ from kbpg.drills.soak.clients import Clients
 from kbpg.drills.soak.faults import Faults
 from kbpg.drills.soak.ledger import Cutover, Ledger
 from kbpg.engine.context import Context
+from kbpg.inventory.model import Inventory
 
 
 class Soak:
@@ -50,3 +52,40 @@ class Soak:
     def reload_credentials(self) -> None:
         """Use the passwords and certificates that a command has written."""
         self.ground = replace(self.ground, context=self._read_context())
+
+
+SkipReason = Callable[[Inventory, bool], str]
+"""Is given the inventory and whether it is a lab's, and returns why an event cannot run there, or ""."""
+
+
+def _never_skip(inventory: Inventory, lab: bool) -> str:
+    return ""
+
+
+def skip_reason_without_logical_wal(inventory: Inventory) -> str:
+    logical = inventory.postgresql.parameters.get("wal_level") == "logical"
+    return "" if logical else "the inventory does not set wal_level: logical"
+
+
+@dataclass(frozen=True)
+class Event:
+    """A fault or an operation. `run` returns a short description of what it did.
+
+    `count`: how often it occurs in each round. `needs_healthy`: it always waits for a healthy cluster.
+    `needs_repository`: it is never scheduled during an outage. `before`: as for a `Drill`.
+    """
+
+    name: str
+    run: Callable[[Soak, Random], str]
+    count: int = 1
+    needs_healthy: bool = False
+    needs_repository: bool = False
+    unavailable: SkipReason = _never_skip
+    before: str = ""
+
+    @classmethod
+    def without_faults(
+        cls, name: str, run: Callable[[Soak, Random], str], skip: SkipReason = _never_skip, before: str = ""
+    ) -> Event:
+        """Return an event that needs both a healthy cluster and the repository."""
+        return cls(name, run, needs_healthy=True, needs_repository=True, unavailable=skip, before=before)

@@ -1,7 +1,39 @@
-"""Additions to drills and the soak test."""
+"""The soak event that upgrades the cluster to a newer major version, and undoes that."""
 
 from __future__ import annotations
 
-from kbpg.drills.hooks import DrillHooks
+from random import Random
 
-HOOKS = DrillHooks()
+from kbpg.drills.hooks import DrillHooks
+from kbpg.drills.soak import checks
+from kbpg.drills.soak.state import Event, Soak, skip_reason_without_logical_wal
+from kbpg.inventory.model import Inventory
+from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
+
+
+def _upgrade_and_undo(soak: Soak, random: Random) -> str:
+    if soak.cutovers:
+        soak.kbpg("restore", "--discard")
+    current = soak.ground.context.inventory.versions.postgresql
+    major, since = (
+        random.choice([each for each in SUPPORTED_POSTGRESQL if each > current]),
+        soak.server_time_after_commits(),
+    )
+    soak.kbpg("upgrade", "--to", str(major))
+    soak.clients.await_commits()
+    soak.kbpg("upgrade", "--undo")
+    soak.replayed.append((since, soak.server_time_after_commits()))
+    checks.check_live_rows(soak)
+    return f"to {major}, and undone"
+
+
+def _skip_reason_without_upgrade(inventory: Inventory, lab: bool) -> str:
+    if inventory.versions.postgresql == max(SUPPORTED_POSTGRESQL):
+        return "there is no newer major version"
+    return skip_reason_without_logical_wal(inventory)
+
+
+UPGRADE = Event.without_faults(
+    "upgrade", _upgrade_and_undo, _skip_reason_without_upgrade, before="consensus-migration"
+)
+HOOKS = DrillHooks(soak_events=[UPGRADE])
