@@ -13,18 +13,20 @@ from typing import Any
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import listed
 
+from kbpg.backup.health.queries import RepositorySpaceFact
 from kbpg.backup.resources.repository import StanzasFact
 from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
-from kbpg.cdc.services.slots import NodeSlots
+from kbpg.cdc.services.slots import NodeSlots, SlotsFact
+from kbpg.cluster.assessment.queries import PostgresStatus, ReplicationConnection
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.credentials.model import generate, generate_password
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactStore, NotKnown, RestFact, SqlFact
+from kbpg.engine.facts import Facts, FactStore, LoginRejected, NotKnown, RestFact, SqlFact
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.errors import HostError
 from kbpg.health.diagnose import Diagnosis, run_checks
@@ -34,7 +36,6 @@ from kbpg.health.queries import (
     LogsFact,
     NeighboursFact,
     OutdatedPgbouncerFact,
-    RepositorySpaceFact,
     StepResources,
     SwappedFact,
     UnknownStatementsFact,
@@ -244,7 +245,7 @@ class Scenario:
         """Make PostgreSQL on a db host fail all of kbpg's queries, while the other nodes still see it as healthy."""
         for fact in self.named[host].values():
             if isinstance(fact, SqlFact):
-                self.silence(host, fact, why)
+                self.say(host, fact, LoginRejected(why) if "authentication" in why else NotKnown(why))
 
     def lonely(self, host: str) -> None:
         """Make the other nodes report this node as down."""
@@ -300,6 +301,12 @@ class Scenario:
         leader = self.get("db-1", self.ask.node)
         rest = tuple(each for each in leader.replicas if each.name != host)
         self.change("db-1", self.ask.node, replicas=rest)
+
+    def lag(self, member: str, size: int, seconds: float | None = None) -> None:
+        """Set a replica's replay lag, as the primary reports it."""
+        rest = [each for each in self.get("db-1", self.ask.postgres).followers if each.name != member]
+        behind = ReplicationConnection(member, "streaming", "quorum", size, seconds)
+        self.change("db-1", self.ask.postgres, followers=(*rest, behind))
 
     def log(self, host: str, name: str, *lines: str) -> None:
         """Set the last lines of a container's log."""
@@ -449,7 +456,9 @@ class Scenario:
         )
         checked = [(proxy, name) for proxy in ("primary", "replicas") for name in names]
         servers = tuple(_server(p, n, up=(p == "primary") is (n == names[0])) for p, n in checked)
+        followers = tuple(ReplicationConnection(n, "streaming", "quorum", 0, None) for n in others if leads)
         known = {
+            self.ask.postgres.key: PostgresStatus(not leads, "16.11", leads, followers=followers),
             self.ask.node.key: node,
             self.ask.cluster.key: members,
             self.ask.member.key: raft,
@@ -461,7 +470,7 @@ class Scenario:
                 DiskUsage(self.context.inventory.cluster.base_dir, 100 * GB, 80 * GB),
             ),
             self.ask.config.key: {},
-            self.ask.views.logical_slots.key: NodeSlots({}),
+            SlotsFact(self.context.superuser_login()).key: NodeSlots({}),
             DiskSizeFact(self.context.inventory.cluster.base_dir).key: 100 * GB,
             WrittenSecretsFact("").key: None,
         }
@@ -476,10 +485,7 @@ class Scenario:
         )
         address = self.context.inventory.db[0].address
         known: dict[str, Any] = {
-            views.node.key: ((not leads, 1, SYSTEM_ID, "16.11", None if leads else False),),
-            views.streaming.key: tuple((n, "streaming", "quorum", 0) for n in self.context.db_names[1:])
-            if leads
-            else (),
+            views.identifier.key: ((SYSTEM_ID,),),
             views.slots.key: slots if leads else (),
             views.settings.key: SETTINGS,
             views.overridden.key: (),

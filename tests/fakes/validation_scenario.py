@@ -18,7 +18,7 @@ from kbpg.report.acceptance import build_report
 from kbpg.secret import Secret
 
 READ = {
-    *("nodes", "leader", "synchronous", "rest", "raft", "extension"),
+    *("nodes", "leader", "synchronous", "rest", "raft", "health", "extension"),
     *(check.id for check in cluster.PROXY_CHECKS),
     "credentials",
 }

@@ -12,6 +12,7 @@ from kbpg.cli.console import Console, Line, Style, truncate, with_leading_blank_
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cluster.assessment.state import format_bytes
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
 from kbpg.health.activity import (
@@ -23,7 +24,6 @@ from kbpg.health.activity import (
     list_top_statements,
     reset_statement_stats,
 )
-from kbpg.health.status import format_bytes
 from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
 
 app = command_group()

@@ -9,10 +9,8 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -20,41 +18,24 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import (
-    WIDTH,
     Console,
     Line,
-    Row,
-    Style,
-    align_columns,
-    join_and_wrap,
     live_screen,
-    truncate,
-    with_leading_blank_line,
 )
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import warning_printer
+from kbpg.cli.status_screen import format_status_screen, labelled_summary_lines, status_to_json
+from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.credentials.certificate_store import describe_insecure_mode
 from kbpg.credentials.model import PASSWORDS
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Unreachable, UsageError
-from kbpg.health.status import (
-    BackupSummary,
-    ClusterStatus,
-    ClusterVerdict,
-    ConsensusSummary,
-    DowntimePrediction,
-    Endpoints,
-    MemberStatus,
-    ProxyStatus,
-    StatusProblem,
-    collect_status,
-    format_replication_lag,
-)
+from kbpg.health.status import ClusterStatus, collect_status
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.local import parallel_map
 from kbpg.secret import mask_json_strings
 from kbpg.session import READ_FOR_DIAGNOSIS, Session, UserInteraction, open_session
+from kbpg.wait import periodically
 
 WATCH_SECONDS = 2
 """Seconds between refreshes of `status --watch`, about the same as Patroni's loop interval."""
@@ -118,282 +99,6 @@ def status(
     if page or ctx.obj.json:
         raise UsageError(f"--serve cannot be combined with {'--html' if page else '--json'}")
     raise typer.Exit(serve_status(ctx.obj, serve, watch or WATCH_SECONDS))
-
-
-# --- Formatting (pure functions) ---
-
-
-SCREEN_HEIGHT = 30
-"""Screen height in lines, for five hosts. Problems that do not fit are only counted."""
-_VERDICT_STYLES = {
-    ClusterVerdict.HEALTHY: Style.GOOD,
-    ClusterVerdict.DEGRADED: Style.WARNING,
-    ClusterVerdict.DOWN: Style.BAD,
-    ClusterVerdict.UNKNOWN: Style.WARNING,
-}
-
-
-def format_status_screen(status: ClusterStatus) -> list[Line]:
-    """Return the status screen: a one-line summary first, the problems and notes last."""
-    shown = [
-        Line(_format_headline(status), _VERDICT_STYLES[status.verdict]),
-        *(Line(text, Style.QUIET) for text in join_and_wrap(_format_time_and_versions(status))),
-        Line(),
-        *align_columns([_MEMBER_HEAD, *(_member_table_row(member) for member in status.members)]),
-        Line(),
-        *align_columns([_PROXY_HEAD, *(_proxy_table_row(proxy) for proxy in status.proxies)]),
-        *with_leading_blank_line(
-            [Line(truncate(f"{name:<9}  {text}")) for name, text in _labelled_summary_lines(status)]
-        ),
-    ]
-    notes = [Line(truncate(f"note: {note}"), Style.QUIET) for note in _collect_notes(status)]
-    problems = _format_problems(
-        status.problems, SCREEN_HEIGHT - len(shown) - (len(notes) + 1 if notes else 0) - 1
-    )
-    if status.verdict is not ClusterVerdict.HEALTHY:
-        problems.append(Line("hint: kbpg diagnose shows the cause and the fix", Style.HINT))
-    return [*shown, *with_leading_blank_line(problems), *with_leading_blank_line(notes)]
-
-
-def status_to_json(status: ClusterStatus) -> dict[str, Any]:
-    """Return what `--json` prints; its keys are in docs/json.md."""
-    found = asdict(status)
-    found |= {
-        "at": status.at.isoformat(timespec="milliseconds"),
-        "status": status.verdict.value,
-        "summary": status.summary,
-        "serves": status.accepts_writes,
-    }
-    return found
-
-
-def _format_headline(status: ClusterStatus) -> str:
-    text = f"{status.verdict}: {status.summary}"
-    titles = [problem.title for problem in status.problems]
-    for count in range(len(titles), 0, -1):
-        more = f" and {len(titles) - count} more" if count < len(titles) else ""
-        whole = f"{text}; {'; '.join(titles[:count])}{more}"
-        if len(whole) <= WIDTH:
-            return whole
-    counted = f"{text}; {len(titles)} problem{'s' * (len(titles) > 1)}"
-    return counted if titles and len(counted) <= WIDTH else truncate(text)
-
-
-def _format_time_and_versions(status: ClusterStatus) -> list[str]:
-    parts = [
-        _format_component_version("PostgreSQL", [(m.name, m.postgresql) for m in status.members]),
-        _format_component_version("Patroni", [(m.name, m.patroni) for m in status.members]),
-        _format_component_version("PgBouncer", [(p.name, p.pgbouncer_version) for p in status.proxies]),
-    ]
-    # In the local time zone
-    at = status.at.astimezone().strftime("%H:%M:%S")
-    return [f"{status.cluster} at {at}", *(part for part in parts if part)]
-
-
-def _format_component_version(what: str, found: Iterable[tuple[str, str | None]]) -> str:
-    """Return the most common version and any hosts that differ: `PostgreSQL 16.11 (16.14 on db-3)`."""
-    by_version: dict[str, list[str]] = {}
-    for name, version in found:
-        if version:
-            by_version.setdefault(version, []).append(name)
-    if not by_version:
-        return ""
-    first, *others = sorted(by_version, key=lambda version: -len(by_version[version]))
-    differing = ", ".join(f"{version} on {', '.join(by_version[version])}" for version in others)
-    return f"{what} {first}" + (f" ({differing})" if differing else "")
-
-
-_MEMBER_HEAD: Row = (Style.TITLE, ("node", "address", "role", "state", "timeline", "lag"))
-_PROXY_HEAD: Row = (
-    Style.TITLE,
-    ("proxy", "address", "haproxy", "pgbouncer", "clients", "waiting", "servers"),
-)
-
-
-def _member_table_row(member: MemberStatus) -> Row:
-    unresponsive = member.answers is False and member.state in ("running", "streaming")
-    state = "not responding" if unresponsive else member.state
-    timeline = "-" if member.timeline is None else str(member.timeline)
-    cells = (
-        member.name,
-        member.address,
-        _role_label(member),
-        state,
-        timeline,
-        format_replication_lag(member),
-    )
-    well = member.is_primary or member.state == "streaming"
-    return (Style.PLAIN if well and member.answers is not False else Style.WARNING), cells
-
-
-def _role_label(member: MemberStatus) -> str:
-    return {
-        "leader": "primary",
-        "replica": "sync standby" if member.sync else "replica",
-    }.get(member.role, "-")
-
-
-def _proxy_table_row(proxy: ProxyStatus) -> Row:
-    haproxy, pgbouncer = _describe_haproxy_state(proxy), _describe_pgbouncer_state(proxy)
-    well = bool(proxy.routes_to) and pgbouncer == "up"
-    return (Style.PLAIN if well else Style.WARNING), (
-        proxy.name,
-        proxy.address,
-        haproxy,
-        pgbouncer,
-        *_format_pool_totals(proxy),
-    )
-
-
-def _describe_haproxy_state(proxy: ProxyStatus) -> str:
-    if proxy.problem:
-        return "unreachable"
-    if proxy.haproxy is False:
-        return "down"
-    if proxy.routes_to is None:
-        return "no answer"
-    return f"up → {', '.join(proxy.routes_to) or 'no backend'}"
-
-
-def _describe_pgbouncer_state(proxy: ProxyStatus) -> str:
-    if proxy.problem:
-        return "unreachable"
-    if proxy.pgbouncer is False:
-        return "down"
-    if proxy.pools is None:
-        return "no answer" if proxy.pgbouncer_problem or proxy.pgbouncer is None else "open"
-    return "paused" if proxy.paused else "up"
-
-
-def _format_pool_totals(proxy: ProxyStatus) -> tuple[str, str, str]:
-    """Return clients, waiting clients and server connections of all pools."""
-    if proxy.pools is None:
-        return "-", "-", "-"
-    active = sum(pool.clients_active for pool in proxy.pools)
-    waiting = sum(pool.clients_waiting for pool in proxy.pools)
-    used, idle = (sum(getattr(pool, name) for pool in proxy.pools) for name in _SERVER_COUNT_FIELDS)
-    wait = f"{waiting}, {proxy.longest_client_wait:.1f} s" if waiting else "0"
-    return f"{active} active", wait, f"{used} active, {idle} idle"
-
-
-_SERVER_COUNT_FIELDS = ("servers_active", "servers_idle")
-
-
-def _labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:
-    if status.migration:
-        kind, _, progress = status.migration.partition(" ")
-        yield kind, progress
-    if status.raft:
-        yield status.raft.store.removeprefix("external-"), _describe_consensus(status.raft)
-    if status.endpoints:
-        yield "endpoints", _describe_endpoints(status.endpoints)
-        if found := status.virtual_ip:
-            nobody = "no responding proxy" if found.unchecked else "no proxy"
-            yield "address", f"{found.address} is on {', '.join(found.holders) or nobody}"
-        yield from (("reads", text) for text in _describe_read_routing(status.proxies, status.endpoints))
-    if status.predicted:
-        yield "predicted", _describe_predicted_rto(status.predicted)
-    if status.backups:
-        yield "backups", _describe_backups(status.backups, status.at)
-        if status.backups.newest:
-            yield "recovery", _describe_recovery_window(status.backups, stuck=bool(status.archive_problem))
-        if status.backups.surviving:
-            yield (
-                "archived",
-                f"writes until {status.backups.surviving[11:19]} would survive the loss of all db hosts",
-            )
-
-
-def _describe_consensus(summary: ConsensusSummary) -> str:
-    if summary.store == EXTERNAL_ETCD:
-        return f"external, {summary.connected} of {summary.members} endpoints usable"
-    leader = f"leader {summary.leader}" if summary.leader else "no leader"
-    quorum = "quorum" if summary.quorum else "no quorum"
-    return (
-        f"{leader}, {quorum}, {summary.connected} of {summary.members} members connected, term {summary.term}"
-    )
-
-
-def _describe_endpoints(endpoints: Endpoints) -> str:
-    ports = f"{endpoints.pooled} pooled, {endpoints.direct} direct, {endpoints.read_only} read-only"
-    return f"{ports}; at {', '.join(endpoints.addresses)}"
-
-
-def _describe_read_routing(proxies: Sequence[ProxyStatus], endpoints: Endpoints) -> Iterable[str]:
-    """Yield one line with the nodes that serve reads, naming any proxies that route differently."""
-    instead = (
-        "the primary (no replica available)" if endpoints.fallback == "primary" else "no replica available"
-    )
-    by_nodes: dict[str, list[str]] = {}
-    for proxy in proxies:
-        if proxy.reads_from is not None:
-            by_nodes.setdefault(", ".join(proxy.reads_from) or instead, []).append(proxy.name)
-    if by_nodes:
-        first, *others = sorted(by_nodes, key=lambda nodes: -len(by_nodes[nodes]))
-        yield "; ".join([first, *(f"{', '.join(by_nodes[nodes])}: {nodes}" for nodes in others)])
-
-
-def _collect_notes(status: ClusterStatus) -> list[str]:
-    restarts = [member.name for member in status.members if member.pending_restart]
-    waiting = [f"changed settings need a restart on {', '.join(restarts)}"] if restarts else []
-    return [*waiting, *status.notes]
-
-
-def _describe_backups(found: BackupSummary, now: datetime) -> str:
-    if found.newest is None:
-        return found.problem or "none yet"
-    test = "no restore test yet"
-    if found.proven:
-        test = f"restore tested {format_time_ago(found.proven, now)} in {found.recovery_seconds or 0:.0f} s"
-    return ", ".join(filter(None, (f"latest {format_time_ago(found.newest, now)}", test, found.problem)))
-
-
-def _describe_recovery_window(found: BackupSummary, *, stuck: bool) -> str:
-    if found.earliest is None:
-        return "ends at a gap in the WAL archive: kbpg backup list" if found.gaps else "not checked yet"
-    start = f"{found.earliest[:19].replace('T', ' ')} UTC"
-    window = f"from {start} until archiving stopped" if stuck else f"any point since {start}"
-    return f"{window}; gaps: kbpg backup list" if found.gaps else window
-
-
-def format_time_ago(moment: str, now: datetime) -> str:
-    """Return the age of an ISO 8601 timestamp, such as `4 min ago`."""
-    minutes = (now - datetime.fromisoformat(moment)).total_seconds() / 60
-    if minutes < 60:
-        return f"{max(minutes, 0):.0f} min ago"
-    return f"{minutes / 60:.0f} h ago" if minutes < 48 * 60 else f"{minutes / 1440:.0f} d ago"
-
-
-_FAULT_LABELS = {
-    "postgresql-crash": "crash",
-    "leader-power-cut": "power cut",
-    "leader-network-cut": "network cut",
-    "switchover": "switchover",
-}
-"""Short labels for the primary's fault types."""
-
-
-def _describe_predicted_rto(found: Sequence[DowntimePrediction]) -> str:
-    usual = [f"{_FAULT_LABELS.get(each.fault, each.fault)} {each.usual_seconds:.0f} s" for each in found]
-    worst = [str(math.ceil(each.high_seconds)) for each in found]
-    return f"RTO {', '.join(usual)} (up to {', '.join(worst)} s)"
-
-
-def _format_problems(problems: Sequence[StatusProblem], room: int) -> list[Line]:
-    """Return as many problems as fit in `room` lines, but at least one."""
-    count = len(problems) if len(problems) <= room - 1 else max(1, room - 2)
-    shown = [
-        Line(
-            truncate(f"{problem.title}: {problem.detail}" if problem.detail else problem.title), Style.WARNING
-        )
-        for problem in problems[:count]
-    ]
-    if count < len(problems):
-        shown.append(Line(f"and {len(problems) - count} more", Style.WARNING))
-    return shown
-
-
-# --- Showing, watching and serving the status ---
 
 
 STATUS_CONNECT_DEADLINE = 2.5
@@ -475,7 +180,7 @@ def serve_status(options: Options, port: int, every: float) -> int:
                         missing=_unknown_password_names(session),
                     )
                     text = options.mask_secrets(
-                        render_html(status, list(_labelled_summary_lines(status)), every=every)
+                        render_html(status, list(labelled_summary_lines(status)), every=every)
                     )
                     made[0] = time.monotonic(), text
                     return text
@@ -500,7 +205,7 @@ def _write_html_page(
         from kbpg.report.files import write_report_files
         from kbpg.report.status import render_html
 
-        text = render_html(status, list(_labelled_summary_lines(status)), every=every)
+        text = render_html(status, list(labelled_summary_lines(status)), every=every)
         write_report_files(page.parent, {}, {page.name: lambda _: options.mask_secrets(text)})
 
 
@@ -528,7 +233,7 @@ def _show_status_once(console: Console, session: Session, options: Options, page
         session.context, session.hosts, session.unreachable, missing=_unknown_password_names(session)
     )
     inventory = session.context.inventory
-    if status.verdict is ClusterVerdict.UNKNOWN and not all(
+    if status.health.verdict is ClusterVerdict.UNKNOWN and not all(
         map(inventory.has_explicit_connect_timeout, inventory.hosts)
     ):
         console.show_spinner("waiting for slow hosts")
@@ -538,22 +243,20 @@ def _show_status_once(console: Console, session: Session, options: Options, page
         console.print_json(status_to_json(status))
     else:
         console.print_result(format_status_screen(status))
-    return int(Exit.OK if status.accepts_writes else Exit.FAILED)
+    return int(Exit.OK if status.health.state.accepts_writes else Exit.FAILED)
 
 
 def _watch_status(
     console: Console, session: Session, options: Options, every: float, page: Path | None
 ) -> None:
     with _reconnecting_hosts(session, options) as links, _open_status_printer(console, options) as show:
-        while True:
-            started = time.monotonic()
+        for _ in periodically(lambda: every):
             connected, lost = links.connected_and_lost_hosts()
             status = collect_status(
                 session.context, connected, lost, missing=_unknown_password_names(session)
             )
             _write_html_page(page, status, options, every)
             show(status)
-            time.sleep(max(0.0, started + every - time.monotonic()))
 
 
 @contextmanager

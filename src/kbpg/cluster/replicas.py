@@ -25,7 +25,7 @@ from kbpg.services.patroni import (
     primary_from_facts,
     synchronous_mode,
 )
-from kbpg.services.quorum import ConsensusMember, keeps_quorum_without
+from kbpg.services.quorum import ConsensusMember
 from kbpg.services.sql_facts import RowsFact
 
 MIN_CLONE_RATE = 10 << 20
@@ -422,7 +422,7 @@ def why_not_stop_patroni(
     if not leaders:
         return f"there is no primary, and {store} may need every remaining member"
     for name, status in members.items():
-        if name in leaders and not keeps_quorum_without(status, address):
+        if name in leaders and not status.keeps_quorum_without(address):
             return f"{store} would lose its quorum without {host}, according to {name}"
     if not any(name in members for name in leaders):
         return f"{store} on {leaders[0]} is not responding"

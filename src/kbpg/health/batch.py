@@ -13,6 +13,7 @@ from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.services.patroni import NodeFact
 from kbpg.services.quorum import ConsensusMember, MemberFact
+from kbpg.wait import Poll
 
 QUERY_TIMEOUT = 5.0
 """Seconds for one round of queries, based on measurements of a healthy five-host cluster on 2 cores (bench/)."""
@@ -79,6 +80,7 @@ def query_hosts(
     *,
     deadline: float = QUERY_TIMEOUT,
     begun: QueryBatch | None = None,
+    retry_sql: bool = True,
 ) -> Facts:
     """Run the queries in parallel, reusing recent ones from `begun`, and wait up to `deadline` seconds for results.
 
@@ -102,7 +104,7 @@ def query_hosts(
     retries = {
         name: found
         for name, facts in wanted.items()
-        if (found := [*_queries_to_retry(seen, name, facts), *cut_off.get(name, ())])
+        if (found := [*_queries_to_retry(seen, name, facts, sql=retry_sql), *cut_off.get(name, ())])
     }
     if retries:
         time.sleep(RETRY_DELAY)
@@ -139,11 +141,12 @@ def _wait_for_election(
             return {}
         ends = max(ends, time.monotonic() + ELECTION_TIMEOUT)
     until = min(ends - ELECTION_POLL_INTERVAL, time.monotonic() + ELECTION_TIMEOUT)
-    while _is_electing(found) and time.monotonic() < until:
-        time.sleep(ELECTION_POLL_INTERVAL)
+    for _ in Poll(until - time.monotonic(), ELECTION_POLL_INTERVAL):
         again = QueryBatch()
         again.start_queries(readers, {name: [members[name]] for name in found})
         found |= collect_member_status(again, ends)
+        if not _is_electing(found):
+            break
     return found
 
 
@@ -164,7 +167,9 @@ def _members_missing_a_live_partner(seen: Facts, members: Mapping[str, MemberFac
     }
 
 
-def _queries_to_retry(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
+def _queries_to_retry(
+    seen: Facts, host: str, facts: Sequence[Fact[object]], *, sql: bool
+) -> list[Fact[object]]:
     """Return the queries to retry on a host where Patroni responded, but an SQL session or its member did not.
 
     These are all queries of that login, and Patroni's status. A lost connection, for example during a restart, fails
@@ -175,7 +180,7 @@ def _queries_to_retry(seen: Facts, host: str, facts: Sequence[Fact[object]]) -> 
         return []
     logins: dict[Login, list[SqlFact[object]]] = {}
     for fact in facts:
-        if isinstance(fact, SqlFact):
+        if sql and isinstance(fact, SqlFact):
             logins.setdefault(fact.login, []).append(fact)
     lost = [each for asked in logins.values() if not _has_result(seen, asked[-1], host) for each in asked]
     members = [fact for fact in facts if isinstance(fact, MemberFact) and not _has_result(seen, fact, host)]

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
+from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Impact
 from kbpg.health.finding import Action, Finding, Repair, Severity
-from kbpg.health.snapshot import Snapshot
+from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
 
 HOST_FAULT = ("host-unreachable", "ssh-refused", "host-empty", "docker-down")
 """Findings that explain any other finding on the same host."""
@@ -94,6 +95,13 @@ RESTART_RISK = (
 CheckFunction = Callable[[Snapshot], Iterable[Observation]]
 
 
+def observe_problems(kind: ProblemKind) -> CheckFunction:
+    """Return a check function that reports the assessment's problems of this kind, and adds nothing."""
+    return lambda snapshot: [
+        Observation(each.host, str(each), subject=each.peer) for each in snapshot.health.of_kind(kind)
+    ]
+
+
 @dataclass(frozen=True)
 class Check:
     """An entry in the catalog of health checks.
@@ -120,9 +128,12 @@ class Check:
         except NotKnown:
             # Other checks report what could not be read; `run_checks` does not count this one as passed
             pass
-        except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError) as error:
+        except UNEXPECTED_RESPONSE as error:
             found.append(self._check_failed_finding(error))
         return found
+
+    def finding_for(self, snapshot: Snapshot, problem: Problem) -> Finding:
+        return self._build_finding(snapshot, Observation(problem.host, str(problem)))
 
     def _build_finding(self, snapshot: Snapshot, seen: Observation) -> Finding:
         remedy = seen.remedy or self.remedy.replace("{host}", seen.host)

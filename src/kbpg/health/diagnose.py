@@ -5,16 +5,18 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from kbpg.backup.health import archive, backups
-from kbpg.cdc.health.checks import CDC_CHECKS
+from kbpg.capabilities import CAPABILITIES
+from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.problem import Advice, ProblemKind
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import Exit
 from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch
-from kbpg.health.check import CONTAINER_FAULT, Check
+from kbpg.health.check import CONTAINER_FAULT, Check, observe_problems
 from kbpg.health.checks import (
     clients,
     containers,
@@ -30,9 +32,8 @@ from kbpg.health.checks import (
     replication,
 )
 from kbpg.health.finding import Action, Finding, Severity
-from kbpg.health.snapshot import Snapshot, take_snapshot
-from kbpg.migration.health.checks import MIGRATION_CHECKS
-from kbpg.monitoring.health import alerts, exporters
+from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot, take_snapshot
+from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.services.layout import PATRONI
 
 if TYPE_CHECKING:
@@ -44,26 +45,31 @@ if TYPE_CHECKING:
 # --- All checks, causes before their effects; docs/findings.md is generated from this list ---
 
 
+def _check_from_advice(kind: ProblemKind, advice: Advice) -> Check:
+    severity = Severity.CRITICAL if advice.critical else Severity.WARNING
+    return Check(kind.findings[0], advice.title, severity, advice.why, advice.remedy, observe_problems(kind))
+
+
+_HOOKS = [hooks for each in CAPABILITIES if (hooks := each.diagnosis())]
+_CHECKS_BY_STORE = {"raft": raft.CHECKS, "etcd": etcd.CHECKS, EXTERNAL_ETCD: etcd.EXTERNAL_CHECKS}
+_STORE_CHECKS = [check for checks in _CHECKS_BY_STORE.values() for check in checks]
 ALL_CHECKS: tuple[Check, ...] = (
     *hosts.HOST_CHECKS,
     *hosts.CERTIFICATE_CHECKS,
     *containers.UNFINISHED_CHECKS,
+    *(check for hooks in _HOOKS for check in hooks.operation_checks),
     *etcd.MIGRATION_CHECKS,
     *containers.IMAGE_CHECKS,
     *containers.CONTAINER_CHECKS,
     *hosts.STORAGE_CHECKS,
-    *raft.CHECKS,
-    *etcd.CHECKS,
-    *etcd.EXTERNAL_CHECKS,
+    *_STORE_CHECKS,
     *network.CHECKS,
     *patroni.PATRONI_CHECKS,
     *patroni.SETTINGS_CHECKS,
     *replication.STREAMING_CHECKS,
     *replication.REPLICATION_CHECKS,
-    *CDC_CHECKS,
-    *MIGRATION_CHECKS,
-    *archive.ARCHIVE_CHECKS,
-    *backups.BACKUP_CHECKS,
+    *(_check_from_advice(kind, kind.advice) for kind in rules.all_kinds() if kind.advice),
+    *(check for hooks in _HOOKS for check in hooks.checks),
     *postgres.POSTGRES_CHECKS,
     *postgres.PGVECTOR_CHECKS,
     *postgres.UPGRADE_CHECKS,
@@ -74,11 +80,15 @@ ALL_CHECKS: tuple[Check, ...] = (
     *layout.CHECKS,
     *clients.CLIENT_CHECKS,
     *proxies.PAUSE_CHECKS,
-    *exporters.MONITORING_CHECKS,
-    *alerts.ALERTING_CHECKS,
     *hosts.SECURITY_CHECKS,
     *containers.DRIFT_CHECKS,
 )
+
+
+def checks_for(context: Context, checks: Sequence[Check] = ALL_CHECKS) -> list[Check]:
+    """Return the checks except those of the other consensus stores."""
+    own = _CHECKS_BY_STORE[context.inventory.consensus]
+    return [check for check in checks if check in own or check not in _STORE_CHECKS]
 
 
 # --- Diagnosis ---
@@ -168,22 +178,43 @@ def run_checks_with_logs(
     return found if fuller is snapshot else run_checks(fuller)
 
 
-def run_checks(snapshot: Snapshot, checks: Sequence[Check] | None = None) -> Diagnosis:
+def run_checks(snapshot: Snapshot, checks: Sequence[Check] = ALL_CHECKS) -> Diagnosis:
     """Run the checks (default: all). The only side effect is that the snapshot records which logs they need."""
-    chosen = ALL_CHECKS if checks is None else checks
-    mask = Redactor.from_context(snapshot.context).mask
+    chosen = checks_for(snapshot.context, checks)
     found: list[Finding] = []
-    passed = unknown = 0
+    conclusive: dict[str, bool] = {}
     for check in chosen:
         missed = snapshot.facts.missed
-        findings = check.collect_findings(snapshot)
-        if not findings:
-            judged = snapshot.facts.missed == missed
-            passed, unknown = passed + judged, unknown + (not judged)
-        found += (_mask_secrets(finding, mask) for finding in findings)
-    return Diagnosis(
-        tuple(_sort_by_severity(_reduce_to_root_causes(found, chosen))), passed, unknown, snapshot=snapshot
-    )
+        if findings := check.collect_findings(snapshot):
+            found += findings
+        else:
+            conclusive[check.id] = snapshot.facts.missed == missed
+    with suppress(*UNEXPECTED_RESPONSE):  # already reported as `check-failed`
+        for finding in _unreported_problems(snapshot, found, chosen):
+            found.append(finding)
+            conclusive.pop(finding.id, None)
+    mask, passed = Redactor.from_context(snapshot.context).mask, sum(conclusive.values())
+    roots = _reduce_to_root_causes([_mask_secrets(finding, mask) for finding in found], chosen)
+    return Diagnosis(tuple(_sort_by_severity(roots)), passed, len(conclusive) - passed, snapshot=snapshot)
+
+
+def _unreported_problems(
+    snapshot: Snapshot, found: Sequence[Finding], checks: Sequence[Check]
+) -> Iterable[Finding]:
+    """Yield a finding for each of the assessment's problems that no check has reported, nor its cause."""
+    by_id = {check.id: check for check in checks}
+    for problem in snapshot.health.listed_problems:
+        check = next((by_id[each] for each in problem.kind.findings if each in by_id), None)
+        if check is None:
+            continue
+        finding, faults = (
+            check.finding_for(snapshot, problem),
+            [f for f in found if f.severity > Severity.NOTICE],
+        )
+        places = [f.host for f in faults if f.id in problem.kind.findings]
+        reported = places and (CLUSTER in places or problem.involves(CLUSTER, *places))
+        if not reported and not _find_direct_causes(finding, faults, check.explained_by):
+            yield finding
 
 
 def _reduce_to_root_causes(found: Sequence[Finding], checks: Sequence[Check]) -> list[Finding]:

@@ -2,9 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import FactsByHost
+from kbpg.health.check import Check
+from kbpg.health.snapshot import Snapshot
 
 
 @dataclass(frozen=True)
 class DiagnosisHooks:
-    """The result of `Capability.diagnosis`."""
+    checks: Sequence[Check]
+    facts: Callable[[Context], FactsByHost] = lambda context: {}
+    """What the checks read besides the facts of the steps and of `StatusHooks`."""
+    operation_checks: Sequence[Check] = ()
+    """Checks for interrupted operations. Their findings are listed before those that they may have caused."""
+    is_catching_up: Callable[[Snapshot, str], bool] = lambda snapshot, host: False
+    """Whether the capability is fetching archived WAL for this replica."""

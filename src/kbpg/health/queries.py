@@ -7,17 +7,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from kbpg.backup.services import pgbackrest
-from kbpg.backup.services.archiver import ArchiverFact
-from kbpg.cdc.services.publications import no_identity_facts
-from kbpg.cdc.services.slots import SlotsFact
+from kbpg.capabilities import CAPABILITIES
+from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresFact
 from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Placed, Step
+from kbpg.health.status_hooks import status_hooks
 from kbpg.hosts.host import Output
-from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
-from kbpg.migration.services.progress import ImportProgressFact
+from kbpg.inventory.types import read_only_database_name
 from kbpg.resources import container
 from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.collations import COLLATIONS_QUERY
@@ -43,9 +41,8 @@ from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.quorum import MemberFact
-from kbpg.services.raft import RaftPatchFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
-from kbpg.services.state_file import IMPORT_STATE, RAFT_REBUILD_STATE, RESTORE_STATE, UPGRADE_STATE
+from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.services.virtual_ip import virtual_ip_queries
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
@@ -168,36 +165,6 @@ class UsageFact(ShellFact[tuple[DiskUsage, ...]]):
 
 
 @dataclass(frozen=True)
-class RepositorySpaceFact(ShellFact[int]):
-    """The free bytes on the file system of a backup repository."""
-
-    path: str
-
-    @property
-    def script(self) -> str:
-        """Return the script. The timeout keeps an unresponsive NFS server from blocking the other queries."""
-        return f"timeout -s KILL 2 stat -f -c '%a %S' -- {shlex.quote(self.path)}"
-
-    def parse(self, output: Output) -> int:
-        if not output.ok:
-            raise NotKnown(f"{self.path}: {output.stderr.strip() or 'timed out'}")
-        blocks, size = output.stdout.split()
-        return int(blocks) * int(size)
-
-
-def repository_space_queries(context: Context, host: str) -> dict[int, RepositorySpaceFact]:
-    """Return the free-space queries for the repositories that the host mounts, by repository number."""
-    backup, server = context.inventory.backup, context.inventory.repository_host
-    found = {}
-    for number, each in enumerate(backup.repositories if backup else (), 1):
-        if each.type == "host" and server and server.name == host:
-            found[number] = RepositorySpaceFact(pgbackrest.repository_path(context))
-        elif each.type == "directory" and each.path and host in context.db_names:
-            found[number] = RepositorySpaceFact(each.path)
-    return found
-
-
-@dataclass(frozen=True)
 class SwappedFact(ShellFact[int | None]):
     """Bytes of PostgreSQL's memory in swap; None if it is not running or the kernel does not account for swap.
 
@@ -259,15 +226,7 @@ class UnknownStatementsFact(ShellFact[tuple[str, ...]]):
 # --- SQL queries, run on every node and through every proxy ---
 
 
-_NODE_SQL = """
-select pg_is_in_recovery(), (pg_control_checkpoint()).timeline_id, (pg_control_system()).system_identifier::text,
-       current_setting('server_version'), case when pg_is_in_recovery() then pg_is_wal_replay_paused() end
-"""
-_REPLICAS_SQL = f"""
-select application_name, state, sync_state,
-       case when not pg_is_in_recovery() then pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint end
-  from pg_catalog.pg_stat_replication where usename is distinct from '{STREAM_ROLE}'
-"""  # noqa: S608 (a constant)
+_IDENTIFIER_SQL = "select (pg_control_system()).system_identifier::text"
 _SLOTS_SQL = """
 select slot_name, slot_type, active, wal_status,
        case when not pg_is_in_recovery() then pg_wal_lsn_diff(pg_current_wal_lsn(), restart_lsn)::bigint end
@@ -337,17 +296,14 @@ select a.pid, a.usename::text, a.application_name, h.what
 class SqlQueries:
     """The SQL queries that run on the db hosts and through the proxies."""
 
-    node: RowsFact
-    streaming: RowsFact
+    identifier: RowsFact
     slots: RowsFact
     plugins: RowsFact
-    logical_slots: SlotsFact
     settings: RowsFact
     overridden: RowsFact
     rules: RowsFact
     available: RowsFact
     connections: RowsFact
-    archiver: ArchiverFact
     versions: RowsFact
     indexes: tuple[RowsFact, ...]
     held: tuple[RowsFact, ...]
@@ -362,17 +318,14 @@ class SqlQueries:
 
     def db_host_queries(self) -> Sequence[Fact[object]]:
         return (
-            self.node,
-            self.streaming,
+            self.identifier,
             self.slots,
             self.plugins,
-            self.logical_slots,
             self.settings,
             self.overridden,
             self.rules,
             self.available,
             self.connections,
-            self.archiver,
             self.versions,
             *self.indexes,
             *self.held,
@@ -405,17 +358,14 @@ def build_sql_queries(context: Context) -> SqlQueries:
 
     lookup = context.make_login(POOLER_USER, "pgbouncer_password", "postgres", ports.pgbouncer)
     return SqlQueries(
-        node=superuser_query("node", _NODE_SQL),
-        streaming=superuser_query("streaming", _REPLICAS_SQL),
+        identifier=superuser_query("identifier", _IDENTIFIER_SQL),
         slots=superuser_query("slots", _SLOTS_SQL),
         plugins=superuser_query("plugins", _OUTPUT_PLUGINS_SQL),
-        logical_slots=SlotsFact(own),
         settings=superuser_query("settings", _SETTINGS_SQL),
         overridden=superuser_query("overridden", _ALTER_SYSTEM_SETTINGS_SQL),
         rules=superuser_query("rules", _HBA_RULES_SQL),
         available=superuser_query("available", _PGVECTOR_VERSIONS_SQL),
         connections=superuser_query("connections", _CONNECTION_COUNT_SQL),
-        archiver=ArchiverFact(own),
         versions=versions_fact(context),
         indexes=queries_for_each_database("indexes", _AFFECTED_INDEXES_SQL),
         held=queries_for_each_database("held", _IDLE_SESSION_STATE_SQL),
@@ -433,15 +383,13 @@ def build_sql_queries(context: Context) -> SqlQueries:
 # --- All queries of a diagnosis ---
 
 
-QueriesByHost = dict[str, list[Fact[object]]]
-
-
 @dataclass(frozen=True)
 class HealthQueries:
     """The facts that the checks use. The same objects serve to run the queries and to look up their results."""
 
     node: NodeFact
     cluster: ClusterFact
+    postgres: PostgresFact
     config: ConfigFact
     member: MemberFact
     haproxy: HaproxyFact
@@ -460,6 +408,7 @@ class HealthQueries:
         return cls(
             NodeFact(ports.patroni),
             ClusterFact(ports.patroni),
+            PostgresFact(context.superuser_login()),
             ConfigFact(ports.patroni),
             member_status_fact(context),
             HaproxyFact(ports.stats),
@@ -488,36 +437,27 @@ def list_step_resources(context: Context) -> StepResources:
     return [(step, i) for step in steps for stage in step.stages(context) for i in stage.items]
 
 
-def build_diagnosis_queries(context: Context, items: StepResources) -> QueriesByHost:
-    """Return all queries of a diagnosis by host: those of the resources in `items`, and its own."""
+def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHost:
+    """Return all queries of a diagnosis by host: those of the resources in `items`, the capabilities' and its own."""
     ask = HealthQueries.from_context(context)
-    found: QueriesByHost = {}
+    found: dict[str, list[Fact[object]]] = {}
     for _, item in items:
         for name, fact in item.resource.required_facts(item.place, context):
             found.setdefault(name, []).append(fact)
     for host in context.inventory.hosts:
         found.setdefault(host.name, []).append(FileFact(host_tls_path(context, host, HOST_CERTIFICATE_FILE)))
     for name in context.db_names:
-        found[name] += [RAFT_REBUILD_STATE.fact(context), RESTORE_STATE.fact(context)]
-        found[name] += [
-            UPGRADE_STATE.fact(context),
-            IMPORT_STATE.fact(context),
-            ImportProgressFact(context.superuser_login()),
-        ]
+        found[name] += [fact for hooks in status_hooks() for fact in hooks.facts(context)]
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
-        found[name] += [ask.node, ask.cluster, ask.config, ask.member, ask.roles, ask.extensions]
+        found[name] += [RAFT_REBUILD_STATE.fact(context), ask.config, ask.roles, ask.extensions]
         found[name].append(BranchFact(context.superuser_login()))
-        found[name] += [RaftPatchFact()] if consensus_store(context).embedded else []
+        found[name] += consensus_store(context).diagnosis_facts
         found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.db_host_queries()]
-        found[name] += [*no_identity_facts(context), *_queries_for_any_host(context, name, ask)]
+        found[name] += _queries_for_any_host(context, name, ask)
     for name in context.proxy_names:
-        found[name] += [
-            ask.haproxy,
-            ask.pooler,
-            *ask.views.proxy_queries(),
-            *_queries_for_any_host(context, name, ask),
-        ]
-    return found
+        found[name] += [*ask.views.proxy_queries(), *_queries_for_any_host(context, name, ask)]
+    added = [hooks.facts(context) for each in CAPABILITIES if (hooks := each.diagnosis())]
+    return merge_facts(AssessmentQueries.for_cluster(context).by_host(context), *added, found)
 
 
 def checked_containers(context: Context, host: str) -> ContainersFact:
@@ -544,5 +484,4 @@ def _queries_for_any_host(context: Context, host: str, ask: HealthQueries) -> It
         HardwareFact(),
         ask.clock,
         ask.disk_usage_query(context, host),
-        *repository_space_queries(context, host).values(),
     )

@@ -23,7 +23,6 @@ from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.hosts import sql
 from kbpg.hosts.host import Writer
-from kbpg.local import poll
 from kbpg.operations.patroni_pause import resume
 from kbpg.operations.raft import reset_raft_log
 from kbpg.operations.reinit import await_streaming, reinitialize, restart_patroni, start_container
@@ -35,6 +34,7 @@ from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.raft import require_no_unfinished_rebuild
 from kbpg.services.templates import sql_identifier
+from kbpg.wait import Poll
 
 # --- Starting Docker ---
 
@@ -62,9 +62,8 @@ def start_docker(host: Writer) -> str:
             hint=f"check journalctl -u docker first, then run on {name}: systemctl restart docker",
         )
     host.run(["systemctl", "start", "docker"])
-    for _ in poll(DOCKER_START_TIMEOUT, 1):
-        if host.run(["docker", "version"], check=False).ok:
-            return f"started Docker on {name}"
+    if Poll(DOCKER_START_TIMEOUT, 1).until(lambda: host.run(["docker", "version"], check=False).ok):
+        return f"started Docker on {name}"
     raise NotConverged(f"timed out after {DOCKER_START_TIMEOUT:g} s waiting for Docker on {name} to start")
 
 
@@ -102,7 +101,7 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
     site = bench.site
     if number:
         require_saved_to_disk(site.context.pki, site.context.inventory.pki_path)
-    context = replace(site.context, limit=_hosts_for_step(site, repair.host))
+    context = site.context.limited_to(_hosts_for_step(site, repair.host))
     run = Run(context, site.hosts, site.controller, bench.listener)
     report = run.apply((step,), after)
     failed = report.outcomes_with_status(Status.FAILED)
@@ -200,11 +199,8 @@ def _reset_parameter(bench: RepairContext, repair: Repair) -> str:
 def _has_pending_restart(site: Site, host: str) -> bool:
     """Return whether Patroni reports a pending restart within a few loops; it checks 1 s after a reload."""
     node = NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(site.context.inventory.timers.loop_wait + 5, each=[host]):
-        found = site.refresh_facts({host: (node,)}).get_or_none(node, host)
-        if found and found.pending_restart:
-            return True
-    return False
+    seconds = site.context.inventory.timers.loop_wait + 5
+    return site.wait_for(node, host, seconds, lambda found: found.pending_restart)
 
 
 def _resume_patroni(bench: RepairContext, repair: Repair) -> str:
@@ -364,8 +360,6 @@ class RepairLoop:
     examine: Callable[[], Diagnosis]
     act: Callable[[Repair], str]
     guide: RepairPrompter
-    sleep: Callable[[float], None] = time.sleep
-    clock: Callable[[], float] = time.monotonic
 
     def run(self) -> tuple[Diagnosis, list[RepairAttempt]]:
         """Try every available repair; return the last diagnosis and the attempts."""
@@ -384,27 +378,27 @@ class RepairLoop:
     ) -> tuple[RepairAttempt, Diagnosis]:
         if not self.guide.confirm_repair(finding, repair):
             return RepairAttempt(finding, RepairVerdict.DECLINED), before
-        started, error, said = self.clock(), None, ""
+        started, error, said = time.monotonic(), None, ""
         try:
             said = self.act(repair)
         except (KbpgError, NotKnown, OSError) as problem:
             error = to_user_error(problem)
         diagnosis = self._diagnose_until_stable(finding, hopeful=error is None)
         verdict = _classify_repair_outcome(finding, diagnosis, error)
-        return RepairAttempt(finding, verdict, said, error, self.clock() - started), diagnosis
+        return RepairAttempt(finding, verdict, said, error, time.monotonic() - started), diagnosis
 
     def _diagnose_until_stable(self, finding: Finding, *, hopeful: bool) -> Diagnosis:
         """Diagnose until the cluster is healthy or the findings stop changing; only once if not `hopeful`."""
-        ends, since, before = self.clock() + FINDING_CLEAR_TIMEOUT, self.clock(), None
-        while True:
+        since, before = time.monotonic(), None
+        for _ in Poll(FINDING_CLEAR_TIMEOUT, DIAGNOSIS_INTERVAL):
             diagnosis = self.examine()
-            keys, now = _unresolved_finding_keys(diagnosis), self.clock()
+            keys, now = _unresolved_finding_keys(diagnosis), time.monotonic()
             since = since if keys == before else now
             steady = finding.key not in keys and now - since >= STABLE_FINDINGS_SECONDS
-            if not hopeful or diagnosis.healthy or steady or now > ends:
-                return diagnosis
+            if not hopeful or diagnosis.healthy or steady:
+                break
             before = keys
-            self.sleep(DIAGNOSIS_INTERVAL)
+        return diagnosis
 
 
 def _unresolved_finding_keys(diagnosis: Diagnosis) -> set[tuple[str, str, str]]:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
-from kbpg.backup.services.backup_state import BackupState, BackupStateFact
+from kbpg.cluster.assessment.queries import AssessmentQueries
+from kbpg.cluster.assessment.verdict import Assessment, assess
 from kbpg.engine.compare import Comparison, compare
-from kbpg.engine.facts import CountedFacts, Fact, Facts, NotKnown
+from kbpg.engine.facts import CountedFacts, Fact, Facts, FactsByHost, NotKnown, merge_facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
 from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch, query_hosts
 from kbpg.health.queries import (
@@ -23,17 +23,17 @@ from kbpg.health.queries import (
     checked_containers,
     list_step_resources,
 )
+from kbpg.health.status_hooks import with_capability_problems
 from kbpg.hosts.host import Reader, format_ssh_command
 from kbpg.local import DEFAULT_INVENTORY
-from kbpg.migration.services.state import serving_context
-from kbpg.services.consensus_record import with_installed_store
 from kbpg.services.docker import ContainersFact
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import host_paths
 from kbpg.services.machine import ClockFact, HardwareFact
-from kbpg.services.patroni import Member, NodeStatus, streaming_replicas
+from kbpg.services.patroni import NodeStatus
 from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.quorum import ConsensusMember
+from kbpg.services.serving import effective_context
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -41,6 +41,8 @@ if TYPE_CHECKING:
     from kbpg.inventory.model import Host
 
 
+UNEXPECTED_RESPONSE = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
+"""What malformed output from a host can raise."""
 STARTUP_GRACE = 20.0
 """Seconds after a container starts during which PostgreSQL may be recovering and Raft members reconnecting."""
 
@@ -69,6 +71,21 @@ class Snapshot:
         self.unread: set[str] = set()
         """Hosts whose logs a check requested but which have not been read."""
         self._comparisons: dict[tuple[int, str, str], Comparison | None] = {}
+
+    # --- The assessment ---
+
+    @cached_property
+    def _assessment(self) -> tuple[Assessment, int]:
+        """The assessment, and how often it lacked a fact."""
+        facts = CountedFacts(self.facts)
+        found = assess(self.context, facts, AssessmentQueries.for_cluster(self.context), self.unreachable)
+        return with_capability_problems(found, self.context, facts), facts.missed
+
+    @property
+    def health(self) -> Assessment:
+        assessment, missed = self._assessment
+        self.facts.missed += missed
+        return assessment
 
     # --- Hosts ---
 
@@ -122,11 +139,6 @@ class Snapshot:
     def patroni_status(self, host: str) -> NodeStatus | None:
         return self.facts.get_or_none(self.ask.node, host)
 
-    def patroni_members(self, host: str) -> tuple[Member, ...] | None:
-        """Return the cluster members as this host's Patroni sees them, under their current inventory names."""
-        found, names = self.facts.get_or_none(self.ask.cluster, host), self.host_names_by_address
-        return found and tuple(replace(each, name=names.get(each.host, each.name)) for each in found)
-
     def member_status(self, host: str) -> ConsensusMember | None:
         return self.facts.get_or_none(self.ask.member, host)
 
@@ -136,12 +148,6 @@ class Snapshot:
     def pgbouncer_status(self, proxy: str) -> PgBouncerStatus | None:
         """Return the output of PgBouncer's admin console on this proxy."""
         return self.facts.get_or_none(self.ask.pooler, proxy)
-
-    def backup_state(self, host: str | None) -> BackupState | None:
-        """Return what the host's backup agent reports; None if unknown or backups are not configured."""
-        if self.inventory.backup is None or host is None:
-            return None
-        return self.facts.get_or_none(BackupStateFact(self.paths.base), host)
 
     def containers_fact(self, host: str) -> ContainersFact:
         """Return the query for kbpg's containers on the host."""
@@ -209,9 +215,8 @@ class Snapshot:
 
     @property
     def streaming_replicas(self) -> set[str]:
-        """Return the replicas that the primary reports as streaming; empty unless there is exactly one primary."""
-        leader, names = self.primary, self.context.db_names
-        return set(streaming_replicas(self.facts, self.ask.node, leader, names)) if leader else set()
+        """Return the replicas that stream from the primary; empty unless there is exactly one primary."""
+        return {each.name for each in self.health.state.members if self.primary and each.state == "streaming"}
 
     @property
     def system_identifier(self) -> str:
@@ -244,7 +249,7 @@ class Snapshot:
         if key not in self._comparisons:
             try:
                 self._comparisons[key] = compare(item, self.facts.for_place(item.place))
-            except (ArithmeticError, AttributeError, LookupError, TypeError, ValueError):
+            except UNEXPECTED_RESPONSE:
                 # Unexpected responses: other checks report them as `check-failed`
                 self._comparisons[key] = None
         found = self._comparisons[key]
@@ -262,15 +267,14 @@ def take_snapshot(
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError] | None = None,
     begun: QueryBatch | None = None,
+    more: FactsByHost | None = None,
 ) -> Snapshot:
     """Query all hosts in one round of at most `batch.QUERY_TIMEOUT` seconds.
 
-    `begun` holds queries that were started earlier.
+    `begun` holds queries that were started earlier. `more` are queried in addition to those of a diagnosis.
     """
     items = list_step_resources(context)
-    facts = query_hosts(hosts, build_diagnosis_queries(context, items), begun=begun)
-    if (installed := with_installed_store(context, facts)) is not context:
-        return take_snapshot(installed, hosts, unreachable)
-    if not context.split and (serving := serving_context(context, facts)).split:
-        return take_snapshot(serving, hosts, unreachable)
+    facts = query_hosts(hosts, merge_facts(build_diagnosis_queries(context, items), more or {}), begun=begun)
+    if (in_use := effective_context(context, facts)) is not context:
+        return take_snapshot(in_use, hosts, unreachable, more=more)
     return Snapshot(context, facts, items, unreachable, time.time())

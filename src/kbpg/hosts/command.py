@@ -32,6 +32,7 @@ from kbpg.hosts.host import RELEASE_TIMEOUT
 from kbpg.hosts.settings import HeldLock, Recorder
 from kbpg.hosts.tunnel import ChannelSocket
 from kbpg.secret import Secret
+from kbpg.wait import Poll
 
 # --- Command lines and output markers ---
 # The login shell may be bash, tcsh, fish or another, and its startup files, PAM and sudo may print anything. The line
@@ -246,17 +247,17 @@ class CommandSession:
         self.close()
 
     def _open_channel(self, timeout: float) -> Any:
-        patience = time.monotonic() + _SESSION_RETRY_TIMEOUT
-        while True:
+        for _ in Poll(_SESSION_RETRY_TIMEOUT, 0.02):
             try:
                 return self._transport.open_session(timeout=timeout)
             except paramiko.SSHException as exc:
                 # paramiko stores one exception per connection; this message appears if another thread consumed it
                 refused = isinstance(exc, paramiko.ChannelException) or str(exc) == "Unable to open channel."
                 # A session closed on this side counts against sshd's MaxSessions until its process is reaped.
-                if not refused or not self._transport.is_active() or time.monotonic() > patience:
+                if not refused or not self._transport.is_active():
                     raise
-                time.sleep(0.02)
+                refusal = exc
+        raise refusal
 
     def _send_exec_request(self, line: str) -> None:
         # Like Channel.exec_command, but without waiting for the reply, which saves a round trip.

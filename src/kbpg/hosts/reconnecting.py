@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, TypeVar
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 from kbpg.errors import HostError, Unreachable
 from kbpg.hosts.connect import connect_all
 from kbpg.hosts.host import Writer
+from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.hosts.options import ConnectOptions
@@ -76,14 +76,7 @@ class ReconnectingHosts:
 
     def call_with_retries(self, name: str, seconds: float, question: Callable[[Writer], Result]) -> Result:
         """Retry `question` for up to `seconds` until the host responds. Raises the last `HostError`."""
-        ends = time.monotonic() + seconds
-        while True:
-            try:
-                return self.call_on_host(name, question)
-            except HostError:
-                if time.monotonic() > ends:
-                    raise
-            time.sleep(RECONNECT_INTERVAL)
+        return Poll(seconds, RECONNECT_INTERVAL).retry(lambda: self.call_on_host(name, question), HostError)
 
     def discard_connection(self, name: str) -> None:
         """Make the next call for this host reconnect."""

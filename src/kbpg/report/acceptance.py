@@ -13,6 +13,7 @@ from xml.etree import ElementTree as Tree
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from kbpg import __version__
+from kbpg.cluster.assessment.state import MemberStatus
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.acceptance.subject import HaproxyVersionFact
 from kbpg.health.diagnose import run_checks
@@ -22,7 +23,6 @@ from kbpg.secret import mask_json_strings
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.machine import SystemFact
-from kbpg.services.patroni import hosts_by_member
 from kbpg.services.templates import templates_directory
 
 if TYPE_CHECKING:
@@ -41,13 +41,7 @@ def build_topology(subject: AcceptanceSubject) -> dict[str, Any]:
     """Return the snapshot's primary, its nodes (role, state, timeline, lag in bytes) and its proxies."""
     inventory, snapshot = subject.context.inventory, subject.snapshot
     balancer, ports = inventory.client_address, inventory.ports
-    rows = (
-        subject.get_fact_or_error(snapshot.ask.views.streaming, snapshot.primary)[0]
-        if snapshot.primary
-        else None
-    )
-    hosts = hosts_by_member(snapshot.facts, snapshot.ask.node, subject.context.db_names)
-    replicas = {hosts.get(row[0], row[0]): row for row in rows or ()}
+    state = snapshot.health.state
     return {
         "leader": snapshot.primary,
         "load_balancer": str(balancer) if balancer else None,
@@ -57,35 +51,23 @@ def build_topology(subject: AcceptanceSubject) -> dict[str, Any]:
             "read_only": ports.replicas,
             "postgresql": ports.postgresql,
         },
-        "nodes": [
-            _build_node_entry(subject, host, replicas.get(host.name)) for host in subject.context.db_hosts
-        ],
+        "nodes": [_build_node_entry(member, state.sync_states.get(member.name)) for member in state.members],
         "proxies": [_build_proxy_entry(subject, host) for host in inventory.proxies],
     }
 
 
-def _build_node_entry(subject: AcceptanceSubject, host: Host, replica: Any) -> dict[str, Any]:
-    node, reason = subject.get_fact_or_error(subject.snapshot.ask.node, host.name)
-    found: dict[str, Any] = {
-        "name": host.name,
-        "address": str(host.address),
-        "role": "unknown",
-        "state": "no answer",
-        "timeline": None,
-        "lag_bytes": None,
-        "synchronous": None,
-        "problem": reason or None,
+def _build_node_entry(member: MemberStatus, sync_state: str | None) -> dict[str, Any]:
+    working = member.is_primary or member.state == "streaming"
+    return {
+        "name": member.name,
+        "address": member.address,
+        "role": "unknown" if member.problem else member.role,
+        "state": "no answer" if member.problem else member.state,
+        "timeline": member.timeline,
+        "lag_bytes": member.lag_bytes,
+        "synchronous": sync_state,
+        "problem": member.problem or (None if working else "not streaming from the primary"),
     }
-    if node is None:
-        return found
-    found |= {"role": "replica", "state": node.state, "timeline": node.timeline or None}
-    if node.is_primary:
-        return {**found, "role": "leader"}
-    if replica:
-        found |= {"state": replica[1], "synchronous": replica[2], "lag_bytes": replica[3]}
-    if found["state"] != "streaming":
-        found["problem"] = "not streaming from the primary"
-    return found
 
 
 def _build_proxy_entry(subject: AcceptanceSubject, host: Host) -> dict[str, Any]:
@@ -140,13 +122,8 @@ def build_report(
 
 def _build_recovery_section(subject: AcceptanceSubject, drills: Mapping[str, DrillMeasurement]) -> Document:
     inventory = subject.context.inventory
-    snapshot = subject.snapshot
-    rows = (
-        subject.get_fact_or_error(snapshot.ask.views.streaming, snapshot.primary)[0]
-        if snapshot.primary
-        else None
-    )
-    replicas = None if rows is None else sum(row[2] in ("sync", "quorum") for row in rows)
+    state = subject.snapshot.health.state
+    replicas = None if state.rpo_zero is None else sum(bool(member.sync) for member in state.members)
     timers, haproxy = inventory.timers, inventory.haproxy
     return {
         "faults": [
@@ -202,7 +179,7 @@ def _list_component_versions(subject: AcceptanceSubject) -> list[Document]:
 
     return [
         build_version_entry(
-            "PostgreSQL", str(wanted.postgresql), ask.views.node, db, lambda rows: str(rows[0][3]).split()[0]
+            "PostgreSQL", str(wanted.postgresql), ask.postgres, db, lambda found: found.version
         ),
         build_version_entry("Patroni", wanted.patroni, ask.node, db, lambda node: node.version),
         build_version_entry(

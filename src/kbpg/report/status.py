@@ -6,8 +6,8 @@ import functools
 import math
 from typing import Any
 
-from kbpg.health.status import ClusterStatus, MemberStatus, ProxyStatus, format_replication_lag
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
+from kbpg.cluster.assessment.state import MemberStatus, ProxyStatus, format_replication_lag
+from kbpg.health.status import ClusterStatus
 from kbpg.report.acceptance import jinja_environment
 from kbpg.report.topology import build_narrow_diagram, build_wide_diagram
 from kbpg.services.templates import templates_directory
@@ -30,12 +30,13 @@ def render_html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: f
     With `every`, browsers reload the page after that many seconds, and it shows a warning when it is stale.
     """
     seconds = None if every is None else max(1, round(every))
-    leader = status.primary_member
+    state = status.health.state
+    leader = state.primary_member
     topology = {
-        "leader": status.leader,
+        "leader": state.leader,
         "load_balancer": None,
-        "nodes": [_node_to_topology_entry(member, leader) for member in status.members],
-        "proxies": [_proxy_to_topology_entry(proxy, leader) for proxy in status.proxies],
+        "nodes": [_node_to_topology_entry(member, leader) for member in state.members],
+        "proxies": [_proxy_to_topology_entry(proxy, leader) for proxy in state.proxies],
     }
     return (
         jinja_environment(True, format_replication_lag)
@@ -54,26 +55,25 @@ def render_html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: f
 
 def describe_outage_advice(status: ClusterStatus) -> str:
     """Return what to expect and what to do when the cluster does not accept writes; "" if it does."""
-    if status.accepts_writes:
+    state = status.health.state
+    if state.accepts_writes:
         return ""
-    if status.leader is None and any(member.is_primary for member in status.members):
+    if state.leader is None and any(member.is_primary for member in state.members):
         return "More than one node is a primary. Run kbpg diagnose to compare them."
-    if all([member.problem for member in status.members] + [proxy.problem for proxy in status.proxies]):
+    if all([member.problem for member in state.members] + [proxy.problem for proxy in state.proxies]):
         return "All hosts are unreachable. Check the network of the machine that runs kbpg first."
-    if all(proxy.routes_to is None for proxy in status.proxies):
+    if all(proxy.routes_to is None for proxy in state.proxies):
         return "No HAProxy responded in time either, so hosts may just be slow. If it persists, run kbpg diagnose."
-    if status.leader:
+    if state.leader:
         return "Writes are unavailable. If this persists, run kbpg diagnose."
-    if routed := {name for proxy in status.proxies for name in proxy.routes_to or ()}:
+    if routed := {name for proxy in state.proxies for name in proxy.routes_to or ()}:
         return f"HAProxy still sends writes to {', '.join(sorted(routed))}, which may be unreachable only from kbpg."
-    if status.paused:
+    if state.paused:
         return "Writes are unavailable, and there is no failover while Patroni is paused. Run kbpg resume."
-    if status.raft is None or not any(member.role == "replica" for member in status.members):
+    if state.consensus is None or not any(member.role == "replica" for member in state.members):
         return "Writes are unavailable."
-    if not status.raft.quorum and status.raft.store == EXTERNAL_ETCD:
-        return "Writes are unavailable, and failover needs the external etcd. Run kbpg consensus status."
-    if not status.raft.quorum:
-        return "Writes are unavailable, and failover needs a majority of the db hosts. Start those that are down."
+    if not state.consensus.quorum:
+        return f"Writes are unavailable, and failover needs {state.consensus.failover_needs}"
     longest = max((each.high_seconds for each in status.predicted), default=0.0)
     within = f" within {math.ceil(longest)} s of the fault" if longest else ""
     return f"Writes are unavailable. A replica should be promoted{within}; if not, run kbpg diagnose."

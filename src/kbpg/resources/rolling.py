@@ -2,50 +2,45 @@
 
 from __future__ import annotations
 
-import shlex
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any
 
+from kbpg.cluster.assessment.problem import Blocks, Problem
+from kbpg.cluster.assessment.queries import AssessmentQueries
+from kbpg.cluster.assessment.verdict import assess
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions
-from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.cluster.restart import REJOIN_TIMEOUT, CloneAwareTimeout, await_rewind, restart_postgresql
 from kbpg.cluster.startup import raise_if_start_keeps_failing, require_startable
 from kbpg.cluster.switchover import switchover
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.lock import to_user_error
-from kbpg.engine.model import POLL_INTERVAL, Impact, Site, StartFailed
+from kbpg.engine.model import Impact, Site, StartFailed
 from kbpg.errors import KbpgError, NotConverged
 from kbpg.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
 from kbpg.resources.patroni import DynamicConfig, PrimarySettings
 from kbpg.resources.probe import Probe
-from kbpg.services.consensus import consensus_store, member_addresses, member_status_fact
+from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.patroni import (
-    NodeFact,
-    StreamingReplica,
     is_receiving_wal,
-    primary_from_facts,
-    streaming_replicas,
 )
+from kbpg.wait import Poll
 
 JOIN_DEADLINE = 180.0
 """Seconds, excluding cloning time, for newly started nodes to stream before a serving node is restarted."""
 LISTEN_DEADLINE = 10.0
 """Seconds for a newly started container to listen on its member port; measured: under 1 s."""
-SYNCHRONOUS_DEADLINE = 20.0
-"""Seconds for a streaming replica to become synchronous again: a few Patroni loops."""
-NOT_SYNCHRONOUS_SUFFIX = "synchronous yet"
-"""Suffix of the problem messages that resolve by themselves."""
 
 
 class OneNodeAtATime:
     """Changes db hosts one at a time: first those that need no restart, then the replicas, the primary last.
 
-    Before a serving node is restarted, all others must be healthy: every replica is streaming, and every member of
-    the consensus store has a quorum. The primary is restarted only after a switchover. Replicas that are not
-    streaming come first, since no other node could be restarted before them.
+    Before a serving node is restarted, it must have no `Assessment.restart_blockers`. The primary is restarted
+    only after a switchover. Replicas that are not streaming come first, then those that lag, since they would block
+    the restart of the others.
 
     Nodes that are down are started in the order of their Raft addresses, each once the previous one is listening: a
     member connects to those whose address sorts before its own, as text, and retries only after a second
@@ -54,23 +49,25 @@ class OneNodeAtATime:
 
     def __init__(self, context: Context, pause_options: PauseOptions = LENIENT_PAUSE) -> None:
         """`pause_options` controls how PgBouncer clients are paused during a switchover."""
-        ports = context.inventory.ports
         self._context, self._manner = context, pause_options
-        self._node = NodeFact(ports.patroni)
+        self._ask = AssessmentQueries.for_nodes(context)
+        self._node = self._ask.node
         self._store = consensus_store(context)
-        self._status = member_status_fact(context)
         self._members = member_addresses(context)
         self._joining = False
         self._unapplied: Sequence[Sequence[Any]] = ()
         self.problems: dict[str, str] = {}
         """By proxy: problems during switchovers that may keep clients waiting longer."""
-        self.facts: tuple[Fact[object], ...] = (self._node, self._status)
+        self.facts: tuple[Fact[object], ...] = self._ask.db_host_facts
 
     def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
-        def sort_key(place: str) -> tuple[bool, bool, bool, str]:
+        health = assess(self._context, facts, self._ask)
+
+        def sort_key(place: str) -> tuple[bool, bool, bool, bool, str]:
             restarts = impacts[place] >= Impact.RESTART
             streams = restarts and is_receiving_wal(facts, self._node, place)
-            return restarts, self._is_primary(facts, place), streams, self._members[place]
+            current = restarts and health.is_current_replica(place)
+            return restarts, self._is_primary(facts, place), streams, current, self._members[place]
 
         started = [p for p, impact in impacts.items() if impact < Impact.RESTART]
         self._joining = any(facts.get_or_none(self._node, place) is None for place in started)
@@ -88,28 +85,31 @@ class OneNodeAtATime:
         self._unapplied = site.refresh_facts({site.place: (fact,)}).get_or_none(fact) or ()
         if not self._context.inventory.has_failover:
             return
-        began = time.monotonic()
-        joining = CloneAwareTimeout(site, JOIN_DEADLINE) if self._joining else None
-        while problems := self._cluster_problems(
-            site.refresh_facts(self._facts_by_db_host()), without=site.place
-        ):
-            site.require_connected(self._context.db_names)
-            passing = (
-                SYNCHRONOUS_DEADLINE
-                if all(text.endswith(NOT_SYNCHRONOUS_SUFFIX) for text in problems)
-                else 0.0
-            )
-            if joining.has_expired() if joining else time.monotonic() - began >= passing:
-                raise NotConverged(
-                    f"cannot restart this node safely: {'; '.join(problems)}",
-                    hint="repair the other nodes first: kbpg diagnose",
-                )
-            time.sleep(POLL_INTERVAL)
+        self._require_safe_restart(site)
         self._joining = False
         if self._is_primary(site.facts, site.place):
             self._prepare_primary_restart(site)
         elif not is_receiving_wal(site.facts, self._node, site.place):
             await_rewind(site, site.place)
+
+    def _require_safe_restart(self, site: Site) -> None:
+        """Wait for as long as all blockers may resolve by themselves. Raises `NotConverged`."""
+        began = time.monotonic()
+        joining = CloneAwareTimeout(site, JOIN_DEADLINE) if self._joining else None
+        blockers: list[Problem] = []
+
+        def has_expired() -> bool:
+            patience = min(problem.kind.settles_within for problem in blockers)
+            return joining.has_expired() if joining else time.monotonic() - began >= patience
+
+        for _ in site.poll(each=self._context.db_names, over=has_expired):
+            facts = site.refresh_facts(self._facts_by_db_host())
+            if not (blockers := assess(self._context, facts, self._ask).restart_blockers(site.place)):
+                return
+        raise NotConverged(
+            f"cannot restart this node safely: {'; '.join(map(str, blockers))}",
+            hint="repair the other nodes first: kbpg diagnose",
+        )
 
     def _prepare_primary_restart(self, site: Site) -> None:
         """Switch over to another node, so that this one can be restarted."""
@@ -161,9 +161,14 @@ class OneNodeAtATime:
 
     def _wait_until_healthy(self, site: Site, *, fail_early: bool = True) -> None:
         """Raises `NotConverged` on timeout and, with `fail_early`, `StartFailed` if this node does not start."""
-        problems: list[str] = []
+        # Replay lag is left to the next restart's check, which knows whether it matters
+        ask, problems = replace(self._ask, postgres=None), list[str]()
+        wanted = dict.fromkeys(
+            self._context.db_names, tuple(f for f in self.facts if f != self._ask.postgres)
+        )
         for _ in site.poll(REJOIN_TIMEOUT, each=self._context.db_names):
-            problems = self._cluster_problems(site.refresh_facts(self._facts_by_db_host()), without=None)
+            health = assess(self._context, site.refresh_facts(wanted), ask)
+            problems = [str(problem) for problem in health.blocking(Blocks.OTHER_NODES)]
             if not problems:
                 return
             if fail_early:
@@ -174,64 +179,13 @@ class OneNodeAtATime:
 
     def _wait_for_member_port(self, site: Site) -> None:
         """A timeout is not an error: the probe that follows reports it, with the node's log."""
-        ends = time.monotonic() + LISTEN_DEADLINE
-        while time.monotonic() < ends:
+        for _ in Poll(LISTEN_DEADLINE, 0.05):
             with suppress(ConnectionError, TimeoutError):
                 site.host.open_tcp(self._store.member_port).close()
                 return
-            time.sleep(0.05)
 
     def _facts_by_db_host(self) -> dict[str, Sequence[Fact[object]]]:
         return dict.fromkeys(self._context.db_names, self.facts)
-
-    def _cluster_problems(self, facts: Facts, without: str | None) -> list[str]:
-        """Return why the node `without` cannot be stopped now; if it is None, why the cluster is not healthy."""
-        names = [name for name in self._context.db_names if name != without]
-        try:
-            leader = primary_from_facts(facts, self._node, self._context.db_names)
-            streaming = streaming_replicas(facts, self._node, leader, self._context.db_names)
-        except NotKnown as reason:
-            return [reason.reason]
-        confirmed = [n for n in names if n in streaming and is_receiving_wal(facts, self._node, n)]
-        problems = [f"{n} is not streaming" for n in names if n != leader and n not in confirmed]
-        problems += self._synchronous_standby_problems(streaming, without)
-        return problems + [text for name in names for text in self._quorum_problems(facts, name, without)]
-
-    def _synchronous_standby_problems(
-        self, streaming: Mapping[str, StreamingReplica], without: str | None
-    ) -> list[str]:
-        """Return a problem for each replica that must become synchronous before another node is stopped.
-
-        A returning replica streams for some seconds before Patroni counts it (`Ha._process_quorum_replication`). If
-        the other one stopped meanwhile, commits would wait for no replica, or for the one that is down.
-        """
-        if not self._context.inventory.has_synchronous_standby:
-            return []
-        counted = {name for name, each in streaming.items() if each.sync_state in SYNCHRONOUS_STATES}
-        if any(each.sync_state == "quorum" for each in streaming.values()):
-            return [f"{n} is not {NOT_SYNCHRONOUS_SUFFIX}" for n in streaming if n not in {*counted, without}]
-        return [] if counted else [f"no replica is {NOT_SYNCHRONOUS_SUFFIX}"]
-
-    def _quorum_problems(self, facts: Facts, name: str, without: str | None) -> Iterable[str]:
-        """Return whether this member lacks a quorum, or cannot reach a member other than `without`."""
-        try:
-            status = facts.get(self._status, name)
-        except NotKnown as reason:
-            return [f"{name}: {reason.reason}"]
-        if not status.has_quorum:
-            return [f"{name} has no {self._store.title} quorum"]
-        spared = self._members.get(without or "")
-        away = [partner for partner in status.disconnected_partners if partner != spared]
-        return [
-            f"{name} cannot reach {self._store.title} member {partner}{self._stale_member_hint(partner)}"
-            for partner in away
-        ]
-
-    def _stale_member_hint(self, partner: str) -> str:
-        """Return a hint for a member that is no longer in the inventory, such as a host's old address."""
-        if partner in self._members.values():
-            return ""
-        return f", which is not in the inventory (kbpg consensus remove-member {shlex.quote(partner)})"
 
 
 class OneProxyAtATime:

@@ -5,15 +5,19 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.problem import ProblemKind
+from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresFact
+from kbpg.cluster.assessment.verdict import assess
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, NotKnown
+from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Stage, State
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.rules import FIXED_HNSW
 from kbpg.inventory.types import read_only_database_name
 from kbpg.resources.probe import Probe
 from kbpg.services import patroni
-from kbpg.services.consensus import consensus_store, member_addresses, member_status_fact
+from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.patroni import ClusterFact, NodeFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
@@ -45,60 +49,45 @@ def stages(context: Context) -> Sequence[Stage]:
     return (Stage("checks", (*(Placed(CLUSTER, check) for check in cluster), *nodes, *proxies)),)
 
 
-def _primary_agreement_probe(context: Context) -> Probe:
-    """Every node, except those excluded by `--limit`, agrees on which one is the primary."""
-    ports, names, left = context.inventory.ports, context.db_names, context.db_names_outside_limit
-    node, cluster = NodeFact(ports.patroni), ClusterFact(ports.patroni)
-
-    def read_state(facts: Facts) -> State:
-        leader = patroni.primary_from_facts(facts, node, names)
-        seen = {name: _primary_name(facts.get(cluster, name)) for name in names if name not in left}
-        called = patroni.member_name(facts, node, leader)
-        wrong = [f"{name} reports {who}" for name, who in seen.items() if who != called]
-        return {"primary": "; ".join(wrong) or "agreed"}
-
-    sources = [(name, fact) for name in names for fact in (node, cluster)]
-    return Probe(
-        "every node sees the same leader",
-        {"primary": "agreed"},
-        read_state,
-        sources,
-        deadline=SETTLE_DEADLINE,
+def _describe_problems(
+    context: Context, facts: Facts, ask: AssessmentQueries, kinds: Sequence[ProblemKind], host: str = ""
+) -> str:
+    """Return the problems of these kinds, with `host` only its own and the cluster's. `--limit` hides the rest."""
+    return "; ".join(
+        str(problem)
+        for problem in assess(context, facts, ask).of_kind(*kinds)
+        if not problem.involves(*context.db_names_outside_limit)
+        and (not host or problem.host in (host, CLUSTER))
     )
 
 
-def _primary_name(members: Sequence[patroni.Member]) -> str:
-    return next((m.name for m in members if m.role in patroni.LEADER_ROLES), "no primary")
+def _primary_agreement_probe(context: Context) -> Probe:
+    """Every node, except those excluded by `--limit`, agrees on which one is the primary."""
+    port, names = context.inventory.ports.patroni, context.db_names
+    ask = AssessmentQueries(NodeFact(port), cluster=ClusterFact(port))
+
+    def read_state(facts: Facts) -> State:
+        # Both raise `NotKnown`, since a missing response does not count as agreement
+        patroni.primary_from_facts(facts, ask.node, names)
+        for name in (each for each in names if each not in context.db_names_outside_limit):
+            facts.get(ClusterFact(port), name)
+        return {"primary": _describe_problems(context, facts, ask, [rules.PRIMARY_DISPUTED]) or "agreed"}
+
+    sources = [(name, fact) for name in names for fact in ask.db_host_facts]
+    title = "every node sees the same leader"
+    return Probe(title, {"primary": "agreed"}, read_state, sources, deadline=SETTLE_DEADLINE)
 
 
 def _replication_probe(context: Context) -> Probe:
-    """Every replica streams on the primary's timeline, within the lag up to which HAProxy sends it reads.
-
-    Replicas excluded by `--limit` are not checked.
-    """
-    names, node = context.db_names, NodeFact(context.inventory.ports.patroni)
-    asked = [name for name in names if name not in context.db_names_outside_limit]
-    limit = context.inventory.haproxy.replica_max_lag
-    query = (
-        "select application_name, pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint"
-        " from pg_stat_replication where not pg_is_in_recovery()"
-    )
-    lags = RowsFact(context.superuser_login(), "replication", query, live=True)
+    """Every replica, except those excluded by `--limit`, streams on the primary's timeline and does not lag."""
+    names, postgres = context.db_names, PostgresFact(context.superuser_login())
+    ask = AssessmentQueries(NodeFact(context.inventory.ports.patroni), postgres=postgres)
 
     def read_state(facts: Facts) -> State:
-        leader = patroni.primary_from_facts(facts, node, names)
-        streaming = patroni.streaming_replicas(facts, node, leader, names)
-        timeline, behind = facts.get(node, leader).timeline, dict(facts.get(lags, leader))
-        problems = [f"{name} is not streaming" for name in asked if name != leader and name not in streaming]
-        for name in (each for each in asked if each in streaming):
-            own, lag = facts.get(node, name).timeline, behind.get(streaming[name].name) or 0
-            if own != timeline:
-                problems.append(f"{name} is on timeline {own}, not {timeline}")
-            if lag > limit:
-                problems.append(f"{name} is {lag} bytes behind")
-        return {"replicas": "; ".join(problems) or "streaming"}
+        facts.get(postgres, patroni.primary_from_facts(facts, ask.node, names))  # the lag must be known
+        return {"replicas": _describe_problems(context, facts, ask, rules.REPLICA_KINDS) or "streaming"}
 
-    sources = [(name, fact) for name in names for fact in (node, lags)]
+    sources = [(name, fact) for name in names for fact in ask.db_host_facts]
     return Probe(
         "every replica streams", {"replicas": "streaming"}, read_state, sources, deadline=SETTLE_DEADLINE
     )
@@ -106,30 +95,16 @@ def _replication_probe(context: Context) -> Probe:
 
 def _quorum_probe(context: Context, host: str) -> Probe:
     """This member of the consensus store has a quorum, and reaches all partners within `--limit`."""
-    fact = member_status_fact(context)
-    spared = {member_addresses(context)[name] for name in context.db_names_outside_limit}
+    member, kinds = member_status_fact(context), (*rules.QUORUM_KINDS, *rules.MEMBERSHIP_KINDS)
+    ask = AssessmentQueries(NodeFact(context.inventory.ports.patroni), member)
 
     def read_state(facts: Facts) -> State:
-        status = facts.get(fact, host)
-        return {
-            "quorum": status.has_quorum,
-            "partners": len(status.partners),
-            "unreachable": ", ".join(each for each in status.disconnected_partners if each not in spared)
-            or "none",
-        }
+        own = FactStore()  # the other members are not polled, so their views may be stale
+        own.put(host, {member.key: facts.get(member, host)})
+        return {"problems": _describe_problems(context, Facts(own, host), ask, kinds, host) or "none"}
 
-    wanted: State = {
-        "quorum": True,
-        "partners": consensus_store(context).partner_count,
-        "unreachable": "none",
-    }
-    return Probe(
-        f"{consensus_store(context).title} quorum, all partners",
-        wanted,
-        read_state,
-        [(host, fact)],
-        deadline=SETTLE_DEADLINE,
-    )
+    title = f"{consensus_store(context).title} quorum, all partners"
+    return Probe(title, {"problems": "none"}, read_state, [(host, member)], deadline=SETTLE_DEADLINE)
 
 
 def _read_only_query_probe(context: Context, proxy: str) -> Probe:

@@ -12,18 +12,19 @@ from typing import Any
 
 import pytest
 from tests.unit.cli.conftest import Scenario
+from tests.unit.health.test_status_answers import QueryBatch
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.app import build_root_command
 from kbpg.cli.diagnose import diagnosis_to_json as diagnosed
-from kbpg.cli.status import status_to_json as status
+from kbpg.cli.status_screen import status_to_json as status
+from kbpg.cluster.assessment.state import MemberStatus, ProxyStatus
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.drills.measurements import DrillSeries, build_json_report
 from kbpg.drills.workload import ClientMix
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairVerdict
-from kbpg.health.status import ClusterStatus, MemberStatus, ProxyStatus
 from kbpg.inventory.load import load
 from kbpg.operations.config import ConfigComparison
 from kbpg.services.quorum import Consensus, ConsensusMember
@@ -37,7 +38,7 @@ STATUS = ConsensusMember("192.0.2.1:7000", True, 3, 100, 10, {"192.0.2.1:7000": 
 CONSENSUS = Consensus(
     {"db-1": "192.0.2.1:7000", "db-2": "192.0.2.2:7000"}, {"db-1": "no answer", "db-2": STATUS}
 ).to_json()
-STANDING = ClusterStatus("test", datetime(2026, 11, 29, tzinfo=UTC), None, None, (), ())
+STANDING = QueryBatch().status()
 
 
 def sections() -> dict[str, str]:

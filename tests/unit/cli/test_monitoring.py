@@ -7,8 +7,10 @@ import json
 import re
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -140,7 +142,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch, *each: Callable[[], object]) -> list
         seconds.append(length)
         waiting.pop(0)()
 
-    monkeypatch.setattr("kbpg.monitoring.cli.monitoring.sleep", pause)
+    monkeypatch.setattr("kbpg.wait.time", SimpleNamespace(sleep=pause, monotonic=time.monotonic))
     return seconds
 
 

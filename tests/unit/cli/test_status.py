@@ -118,7 +118,9 @@ MEMBERS = {
         {"name": "db-3", "role": "replica", "state": "streaming", "timeline": 3, "lag": 4096},
     ]
 }
-STALE = {"members": [{"name": "db-3", "role": "leader", "state": "running", "timeline": 2, "lag": 77}]}
+STALE = {
+    "members": [MEMBERS["members"][0], {"name": "db-3", "role": "replica", "state": "running", "lag": 77}]
+}
 WHOLE: Answers = {
     "db-1": {"/patroni": node("primary"), "/cluster": MEMBERS},
     "db-2": {"/patroni": node("replica", streaming=True), "/cluster": MEMBERS},
@@ -245,7 +247,7 @@ def interrupt_after(count: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
         if len(pauses) == count:
             signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("kbpg.cli.status.time.sleep", pause)
+    monkeypatch.setattr("time.sleep", pause)
     return pauses
 
 
@@ -299,7 +301,7 @@ def test_watch_reconnects_to_a_lost_host(
             lambda: None,
             lambda: signal.raise_signal(signal.SIGINT),
         ]
-        monkeypatch.setattr("kbpg.cli.status.time.sleep", lambda _: refreshes.pop(0)())
+        monkeypatch.setattr("time.sleep", lambda _: refreshes.pop(0)())
         monkeypatch.setattr("kbpg.cli.status.connect_one", connect)
         assert run_command_line(["status", "--watch", "--json"]) == 0
     states = [json.loads(line)["members"][2]["state"] for line in capsys.readouterr().out.splitlines()]

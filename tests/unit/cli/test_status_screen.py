@@ -11,18 +11,18 @@ import pytest
 from syrupy.assertion import SnapshotAssertion
 
 from kbpg.cli.console import WIDTH, to_plain_text
-from kbpg.cli.status import SCREEN_HEIGHT, format_status_screen, status_to_json
-from kbpg.health.status import (
-    ClusterStatus,
-    ClusterVerdict,
-    ConsensusSummary,
-    DowntimePrediction,
-    Endpoints,
+from kbpg.cli.status_screen import SCREEN_HEIGHT, format_status_screen, status_to_json
+from kbpg.cluster.assessment.rules import find_problems
+from kbpg.cluster.assessment.state import (
+    ClusterState,
     MemberStatus,
     PoolStatus,
     ProxyStatus,
     format_replication_lag,
 )
+from kbpg.cluster.assessment.verdict import Assessment, ClusterVerdict
+from kbpg.health.status import ClusterStatus, DowntimePrediction, Endpoints
+from kbpg.services.quorum import ConsensusSummary
 
 # Noon wherever the test runs
 NOON = datetime(2026, 11, 23, 12, 0, 0).astimezone()
@@ -69,16 +69,32 @@ def unreachable(member: MemberStatus) -> MemberStatus:
     return MemberStatus(member.name, member.address, "unknown", "unreachable", problem=LOST)
 
 
+def assessed(state: ClusterState) -> Assessment:
+    streaming = {
+        each.name: "sync" if each.sync else "async" for each in state.members if each.state == "streaming"
+    }
+    state = replace(state, sync_states=streaming)
+    return Assessment(state, tuple(find_problems(state)))
+
+
+def changed(status: ClusterStatus, **values: Any) -> ClusterStatus:
+    return replace(status, health=assessed(replace(status.health.state, **values)))
+
+
 HEALTHY = ClusterStatus(
     "keybuzz",
     NOON,
-    "db-master-01",
-    None,
-    (leader(), replica(1), replica(2)),
-    (proxy(1), proxy(2)),
-    ConsensusSummary("db-master-01", True, 4, 3, 3),
-    rpo_zero=True,
-    paused=False,
+    assessed(
+        ClusterState(
+            "db-master-01",
+            None,
+            (leader(), replica(1), replica(2)),
+            (proxy(1), proxy(2)),
+            ConsensusSummary("db-master-01", True, 4, 3, 3),
+            rpo_zero=True,
+            paused=False,
+        )
+    ),
     endpoints=Endpoints(("10.0.0.11", "10.0.0.12"), 6432, 5432, 5433),
     predicted=(
         DowntimePrediction("postgresql-crash", "PostgreSQL crashes on the primary", 0.55, 5.25, 1.75),
@@ -89,7 +105,7 @@ HEALTHY = ClusterStatus(
         DowntimePrediction("switchover", "planned switchover", 1.55, 10.25, 1.85),
     ),
 )
-GONE = replace(
+GONE = changed(
     HEALTHY,
     leader=None,
     problem="no node claims to be the primary",
@@ -99,15 +115,15 @@ GONE = replace(
         replace(replica(2, lag_bytes=None, lag_seconds=None, sync=None), state="running"),
     ),
     proxies=(proxy(1, routes_to=()), proxy(2, routes_to=())),
-    raft=ConsensusSummary("db-slave-01", True, 5, 3, 2, ("db-master-01",)),
+    consensus=ConsensusSummary("db-slave-01", True, 5, 3, 2, ("db-master-01",)),
     rpo_zero=None,
 )
-HOST_LOST = replace(
+HOST_LOST = changed(
     HEALTHY,
     members=(leader(), replica(1), unreachable(replica(2))),
-    raft=ConsensusSummary("db-master-01", True, 4, 3, 2, ("db-slave-02",)),
+    consensus=ConsensusSummary("db-master-01", True, 4, 3, 2, ("db-slave-02",)),
 )
-LAGGING = replace(
+LAGGING = changed(
     HEALTHY,
     members=(
         leader(),
@@ -115,8 +131,8 @@ LAGGING = replace(
         replica(2, sync=False, lag_bytes=50 * 1024**2, lag_seconds=73.4, replay_paused=False),
     ),
 )
-POOL_PAUSED = replace(HEALTHY, proxies=(proxy(1, paused=True), proxy(2)))
-TWO = replace(
+POOL_PAUSED = changed(HEALTHY, proxies=(proxy(1, paused=True), proxy(2)))
+TWO = changed(
     HEALTHY,
     leader=None,
     problem="db-master-01 and db-slave-01 each claim to be the primary",
@@ -124,27 +140,34 @@ TWO = replace(
     proxies=(proxy(1), proxy(2, routes_to=("db-master-01", "db-slave-01"))),
     rpo_zero=None,
 )
-PAUSED = replace(HEALTHY, paused=True)
-ALONE = replace(
+PAUSED = changed(HEALTHY, paused=True)
+ALONE = changed(
     HEALTHY,
     members=(leader(), unreachable(replica(1)), unreachable(replica(2))),
     proxies=(
         ProxyStatus("haproxy-01", "10.0.0.11", None, None, problem=LOST),
         proxy(2, paused=True, pools=(PoolStatus("keybuzz", "kb_app", 3, 40, 3, 0, 12.5),)),
     ),
-    raft=ConsensusSummary(None, False, 4, 3, 1, ("db-slave-01", "db-slave-02"), ("db-master-01",)),
+    consensus=ConsensusSummary(None, False, 4, 3, 1, ("db-slave-01", "db-slave-02"), ("db-master-01",)),
     rpo_zero=False,
 )
-PROMOTING = replace(HEALTHY, members=(leader(read_only=True), replica(1), replica(2)))
+PROMOTING = changed(HEALTHY, members=(leader(read_only=True), replica(1), replica(2)))
 BARE = ClusterStatus(
     "keybuzz",
     NOON,
-    None,
-    "Patroni is not responding on any host",
-    tuple(unreachable(member) for member in HEALTHY.members),
-    tuple(ProxyStatus(each.name, each.address, None, None, problem=LOST) for each in HEALTHY.proxies),
+    assessed(
+        ClusterState(
+            None,
+            "Patroni is not responding on any host",
+            tuple(unreachable(member) for member in HEALTHY.health.state.members),
+            tuple(
+                ProxyStatus(each.name, each.address, None, None, problem=LOST)
+                for each in HEALTHY.health.state.proxies
+            ),
+        )
+    ),
 )
-UPGRADING = replace(
+UPGRADING = changed(
     HEALTHY,
     members=(leader(), replica(1), replica(2, postgresql="16.14", patroni="4.1.6", pending_restart=True)),
 )
@@ -166,7 +189,7 @@ ALL = {
 @pytest.mark.parametrize("name", ALL)
 def test_a_screen(name: str, snapshot: SnapshotAssertion) -> None:
     status, verdict = ALL[name]
-    assert status.verdict is verdict
+    assert status.health.verdict is verdict
     assert to_plain_text(format_status_screen(status)) == snapshot
 
 
@@ -180,11 +203,11 @@ def test_a_screen_fits(name: str) -> None:
 def test_long_names_and_addresses_fit_too() -> None:
     members = tuple(
         replace(m, name=f"{m.name}-{'x' * 40}", address="fd00:1234:5678:9abc:def0:1234:5678:9abc")
-        for m in HOST_LOST.members
+        for m in HOST_LOST.health.state.members
     )
-    status = replace(HOST_LOST, members=members, leader=members[0].name)
+    status = changed(HOST_LOST, members=members, leader=members[0].name)
     shown = format_status_screen(status)
-    assert status.accepts_writes
+    assert status.health.state.accepts_writes
     assert max(len(line.text) for line in shown) <= WIDTH
     assert any("streaming" in line.text for line in shown)
 
@@ -200,13 +223,13 @@ def test_headline_summarizes_the_cluster_state() -> None:
 @pytest.mark.parametrize(("count", "ending"), [(1, "; 1 problem"), (2, "; 2 problems")])
 def test_headline_counts_problems_whose_titles_do_not_fit(count: int, ending: str) -> None:
     paused = tuple(replace(proxy(n, paused=True), name=f"haproxy-{n}-{'x' * 40}") for n in range(count))
-    status = replace(HEALTHY, proxies=paused)
-    assert format_status_screen(status)[0].text == f"degraded: {status.summary}{ending}"
+    status = changed(HEALTHY, proxies=paused)
+    assert format_status_screen(status)[0].text == f"degraded: {status.health.summary}{ending}"
 
 
 def test_problems_that_do_not_fit_on_the_screen_are_counted() -> None:
     members = tuple(unreachable(replace(replica(1), name=f"db-{n:02d}")) for n in range(40))
-    shown = [line.text for line in format_status_screen(replace(HEALTHY, members=(leader(), *members)))]
+    shown = [line.text for line in format_status_screen(changed(HEALTHY, members=(leader(), *members)))]
     assert sum("unreachable: connection to" in text for text in shown) == 1
     assert "and 40 more" in shown  # commits wait too, because no replica streams
     assert shown[-1].startswith("hint: kbpg diagnose")
@@ -224,8 +247,10 @@ def test_problems_that_do_not_fit_on_the_screen_are_counted() -> None:
     ],
 )
 def test_replica_lag_thresholds(member: MemberStatus, lags: bool) -> None:
-    status = replace(HEALTHY, members=(leader(), replica(1), member))
-    assert [problem.title for problem in status.problems] == (["db-slave-02 is lagging"] if lags else [])
+    status = changed(HEALTHY, members=(leader(), replica(1), member))
+    assert [problem.title for problem in status.health.listed_problems] == (
+        ["db-slave-02 is lagging"] if lags else []
+    )
 
 
 @pytest.mark.parametrize(
@@ -244,30 +269,30 @@ def test_replication_lag_format(lag_bytes: int | None, lag_seconds: float | None
 
 
 def test_asynchronous_cluster_is_healthy_and_reports_nonzero_rpo() -> None:
-    status = replace(HEALTHY, synchronous=False, rpo_zero=False)
-    assert status.verdict is ClusterVerdict.HEALTHY
-    assert status.summary == "primary db-master-01, 2/2 replicas streaming, RPO not 0"
+    status = changed(HEALTHY, synchronous=False, rpo_zero=False)
+    assert status.health.verdict is ClusterVerdict.HEALTHY
+    assert status.health.summary == "primary db-master-01, 2/2 replicas streaming, RPO not 0"
 
 
 def test_missing_synchronous_standby_blocks_commits_or_raises_rpo() -> None:
-    alone = replace(HEALTHY, members=(leader(), replica(1, sync=False), replica(2, sync=False)))
-    assert [problem.title for problem in alone.problems] == ["commits are blocked"]
-    unsafe = replace(alone, rpo_zero=False)
-    assert [problem.title for problem in unsafe.problems] == ["RPO is not 0"]
+    alone = changed(HEALTHY, members=(leader(), replica(1, sync=False), replica(2, sync=False)))
+    assert [problem.title for problem in alone.health.listed_problems] == ["commits are blocked"]
+    unsafe = changed(alone, rpo_zero=False)
+    assert [problem.title for problem in unsafe.health.listed_problems] == ["RPO is not 0"]
 
 
 def test_primary_that_rejects_kbpg_login_still_accepts_writes() -> None:
     refusing = leader(read_only=None, postgresql=None, refused="password authentication failed")
-    status = replace(HEALTHY, members=(refusing, *HEALTHY.members[1:]))
-    assert status.accepts_writes
-    assert [problem.title for problem in status.problems] == [
+    status = changed(HEALTHY, members=(refusing, *HEALTHY.health.state.members[1:]))
+    assert status.health.state.accepts_writes
+    assert [problem.title for problem in status.health.listed_problems] == [
         "PostgreSQL on db-master-01 rejects kbpg's login"
     ]
 
 
 def test_primary_with_unresponsive_postgresql_is_down() -> None:
-    status = replace(HEALTHY, members=(leader(answers=False), *HEALTHY.members[1:]))
-    assert status.verdict is ClusterVerdict.DOWN
+    status = changed(HEALTHY, members=(leader(answers=False), *HEALTHY.health.state.members[1:]))
+    assert status.health.verdict is ClusterVerdict.DOWN
     headline = format_status_screen(status)[0].text
     assert "is the primary but does not accept writes, PostgreSQL is not responding" in headline
     assert not headline.endswith("…")
@@ -276,15 +301,18 @@ def test_primary_with_unresponsive_postgresql_is_down() -> None:
 def test_slow_node_may_be_the_primary_unless_haproxy_rules_it_out() -> None:
     late = MemberStatus("db-master-01", "10.0.0.120", "unknown", "late", problem="no response within 2 s")
     silent = tuple(proxy(n, routes_to=None, haproxy_problem="no response within 2 s") for n in (1, 2))
-    status = replace(GONE, members=(late, *GONE.members[1:]), proxies=silent)
-    assert status.verdict is ClusterVerdict.UNKNOWN
-    assert not status.accepts_writes
+    status = changed(GONE, members=(late, *GONE.health.state.members[1:]), proxies=silent)
+    assert status.health.verdict is ClusterVerdict.UNKNOWN
+    assert not status.health.state.accepts_writes
     assert format_status_screen(status)[0].text.startswith(
         "unknown: none of the responding nodes is the primary; db-master-01 is not responding"
     )
-    assert replace(status, proxies=GONE.proxies).verdict is ClusterVerdict.DOWN
+    assert changed(status, proxies=GONE.health.state.proxies).health.verdict is ClusterVerdict.DOWN
     refuses = replace(late, state="no answer")
-    assert replace(status, members=(refuses, *GONE.members[1:])).verdict is ClusterVerdict.DOWN
+    assert (
+        changed(status, members=(refuses, *GONE.health.state.members[1:])).health.verdict
+        is ClusterVerdict.DOWN
+    )
 
 
 def test_the_document_is_plain_json_with_the_documented_keys() -> None:
@@ -321,6 +349,7 @@ def test_screen_shows_which_nodes_serve_reads(
     proxies = tuple(proxy(number, reads_from=nodes) for number, nodes in enumerate(reads, 1))
     endpoints = Endpoints(("10.0.0.11",), 6432, 5432, 5433, "keybuzz_ro", fallback)
     shown = [
-        each.text for each in format_status_screen(replace(HEALTHY, proxies=proxies, endpoints=endpoints))
+        each.text
+        for each in format_status_screen(replace(changed(HEALTHY, proxies=proxies), endpoints=endpoints))
     ]
     assert [text for text in shown if text.startswith("reads")] == [f"reads      {line}"]

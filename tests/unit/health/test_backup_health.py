@@ -11,13 +11,14 @@ from tests.fakes.health_scenario import INVENTORY, Scenario
 from tests.fakes.small_cluster import context
 from tests.unit.health.test_status_answers import POOLER, QueryBatch
 
-from kbpg.backup.services.archiver import Archiver
+from kbpg.backup.health.queries import RepositorySpaceFact, repository_space_queries
+from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import ArchiveState, BackupStateFact
-from kbpg.backup.services.wal_stream import DataLossWindow
-from kbpg.cli.status import format_status_screen, status_to_json
+from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
+from kbpg.cli.status_screen import format_status_screen, status_to_json
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import UsageError
-from kbpg.health.queries import NeighboursFact, RepositorySpaceFact, repository_space_queries
+from kbpg.health.queries import NeighboursFact
 from kbpg.hosts.host import Output
 from kbpg.operations.attach import container_for_component
 from kbpg.report.status import render_html
@@ -91,7 +92,9 @@ def status(state, archiver=WORKING):
     answers = QueryBatch(BACKUP)
     for proxy in ("px-1", "px-2"):
         answers.put(proxy, pooler=replace(POOLER, pools=()))
-    answers.put("db-1", backups=state, archiver=archiver, safe=DataLossWindow(10.0, None))
+    login = answers.context.superuser_login()
+    known = {BackupStateFact("/opt/keybuzz").key: state, ArchiverFact(login).key: archiver}
+    answers.knowledge.put("db-1", {**known, SafeFact(login).key: DataLossWindow(10.0, None)})
     return answers.status()
 
 
@@ -195,10 +198,10 @@ def test_a_replica_that_is_catching_up_is_left_alone(agent, log):
 )
 def test_status_and_diagnose_agree_on_a_stuck_archive(agent, archiver, archive, expected):
     state, scenario = agent(archive), Scenario()
-    scenario.say("db-1", scenario.ask.views.archiver, archiver)
+    scenario.say("db-1", ArchiverFact(scenario.context.superuser_login()), archiver)
     assert [each.id for each in findings(state, scenario=scenario)] == expected
     found = status(state, archiver)
-    assert (status_to_json(found)["status"], found.accepts_writes) == (
+    assert (status_to_json(found)["status"], found.health.state.accepts_writes) == (
         "degraded" if expected else "healthy",
         True,
     )
@@ -208,17 +211,21 @@ def test_status_and_diagnose_agree_on_a_stuck_archive(agent, archiver, archive, 
 
 def test_a_new_installation_has_time_for_its_first_segment(agent, tmp_path):
     never = replace(FAILING, last_archived=None, waiting_for=200, failing_for=200)
-    assert status(agent(), never).verdict == "degraded"
+    assert status(agent(), never).health.verdict == "degraded"
     settings = tmp_path / "backup/backup.json"
     settings.touch()
-    assert status(agent(), never).verdict == "healthy"
+    assert status(agent(), never).health.verdict == "healthy"
     os.utime(settings, (0, 0))
-    assert status(agent(), never).verdict == "degraded"
+    assert status(agent(), never).health.verdict == "degraded"
 
 
 def test_an_uncovered_gap_ends_the_recovery_window(agent):
     found = status(agent(gaps=gap(False)))
-    assert (found.verdict, found.backups.earliest, found.backups.surviving) == ("degraded", None, None)
+    assert (
+        found.health.verdict,
+        status_to_json(found)["backups"]["earliest"],
+        status_to_json(found)["backups"]["surviving"],
+    ) == ("degraded", None, None)
     assert list(status_to_json(found)["backups"]["gaps"]) == gap(False)
     assert "ends at a gap" in screen(found)
 
@@ -227,15 +234,16 @@ def test_an_uncovered_gap_ends_the_recovery_window(agent):
 def test_the_window_starts_after_the_last_gap_in_a_repository(agent, repository, start):
     state = agent(gaps=gap(True), backups=[backup(2, repository), backup(6), backup(9), backup(12)])
     found = status(state)
-    assert found.verdict == "healthy"
+    assert found.health.verdict == "healthy"
     assert (
-        found.backups.earliest == (state.own_stanza.backups[start].ended + timedelta(seconds=1)).isoformat()
+        status_to_json(found)["backups"]["earliest"]
+        == (state.own_stanza.backups[start].ended + timedelta(seconds=1)).isoformat()
     )
 
 
 def test_a_new_primary_promises_no_window_before_it_has_checked(agent):
     found = status(agent(leads=False))
-    assert (found.verdict, found.backups.earliest) == ("healthy", None)
+    assert (found.health.verdict, status_to_json(found)["backups"]["earliest"]) == ("healthy", None)
 
 
 def test_the_second_backup_container_is_known():

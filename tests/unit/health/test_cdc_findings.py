@@ -4,7 +4,7 @@ import pytest
 from tests.fakes.health_scenario import Scenario
 from tests.fakes.small_cluster import context
 
-from kbpg.cdc.health.checks import CDC_CHECKS
+from kbpg.cdc.health.diagnosis import CDC_CHECKS
 from kbpg.cdc.services.slots import TIMELINE_KEY, NodeSlots, SlotsFact, SlotState
 from kbpg.health.finding import Severity
 
@@ -20,10 +20,12 @@ def findings(on_primary, *, on_replica=None, timeline=2):
     scenario = Scenario()
     entry = ENTRY if timeline is None else {**ENTRY, TIMELINE_KEY: timeline}
     scenario.say("db-1", scenario.ask.config, {"slots": {"orders": entry, "physical": None}})
-    scenario.say("db-1", scenario.ask.views.logical_slots, NodeSlots(on_primary, (1, 2, 4)))
-    scenario.say("db-2", scenario.ask.views.logical_slots, NodeSlots(slot()))
+    scenario.say("db-1", SlotsFact(scenario.context.superuser_login()), NodeSlots(on_primary, (1, 2, 4)))
+    scenario.say("db-2", SlotsFact(scenario.context.superuser_login()), NodeSlots(slot()))
     scenario.say(
-        "db-3", scenario.ask.views.logical_slots, NodeSlots(slot() if on_replica is None else on_replica)
+        "db-3",
+        SlotsFact(scenario.context.superuser_login()),
+        NodeSlots(slot() if on_replica is None else on_replica),
     )
     found = [each for check in CDC_CHECKS for each in check.collect_findings(scenario.snapshot())]
     assert found.pop().id == "slot-unmanaged"  # this inventory has no slots

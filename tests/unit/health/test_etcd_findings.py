@@ -13,10 +13,9 @@ from kbpg.health.checks import etcd, raft
 from kbpg.health.diagnose import run_checks
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.consensus import member_addresses, member_status_fact
-from kbpg.services.consensus_record import with_store
 from kbpg.services.quorum import ConsensusMember
 
-CONTEXT = with_store(context(), "etcd")
+CONTEXT = context("consensus: etcd\n")
 ADDRESSES = member_addresses(CONTEXT)
 FIRST, SECOND, THIRD = ADDRESSES
 NOW = datetime(2030, 1, 1, tzinfo=UTC)

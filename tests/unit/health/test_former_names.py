@@ -39,8 +39,7 @@ def test_replica_with_a_former_name_counts_as_streaming() -> None:
 
 def test_lag_is_reported_for_a_replica_with_a_former_name() -> None:
     scenario = renamed()
-    rows = (("old-2", "streaming", "quorum", 1 << 30), ("db-3", "streaming", "quorum", 0))
-    scenario.say("db-1", scenario.ask.views.streaming, rows)
+    scenario.lag("old-2", 1 << 30)
     assert ("replica-lag", "db-2") in {(found.id, found.host) for found in scenario.diagnose().findings}
 
 
@@ -65,11 +64,10 @@ def test_primary_check_reports_a_disagreement_by_host_name() -> None:
 
 def test_report_topology_shows_the_lag_of_a_replica_with_a_former_name() -> None:
     scenario = renamed()
-    rows = (("old-2", "streaming", "quorum", 4096), ("db-3", "streaming", "async", 0))
-    scenario.say("db-1", scenario.ask.views.streaming, rows)
+    scenario.lag("old-2", 4096)
     topology = build_topology(subject(scenario))
     assert topology["leader"] == "db-1"
     assert [
         (node["name"], node["state"], node["synchronous"], node["lag_bytes"], node["problem"])
         for node in topology["nodes"][1:]
-    ] == [("db-2", "streaming", "quorum", 4096, None), ("db-3", "streaming", "async", 0, None)]
+    ] == [("db-2", "streaming", "quorum", 4096, None), ("db-3", "streaming", "quorum", 0, None)]

@@ -16,7 +16,7 @@ from psycopg.conninfo import conninfo_to_dict
 from tests.fakes.health_scenario import FOUND, GB, INVENTORY, SYSTEM_ID, Scenario
 from tests.fakes.pki_scenario import DAY, NOW
 
-from kbpg.backup.services.archiver import Archiver
+from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, Cutover
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
@@ -79,7 +79,7 @@ def test_a_healthy_cluster_has_two_notices() -> None:
     assert [f.id for f in diagnosis.findings] == ["raft-deprecated", "pgvector-vulnerable"]
     assert diagnosis.healthy
     assert diagnosis.exit_code == Exit.OK
-    assert diagnosis.passed == len(diagnose.ALL_CHECKS) - 2
+    assert diagnosis.passed == len(diagnose.checks_for(Scenario().context)) - 2
     assert diagnosis.unknown == 0
 
 
@@ -305,23 +305,19 @@ def no_record(scenario: Scenario) -> None:
 
 
 def read_only_leader(scenario: Scenario) -> None:
-    fact = scenario.ask.views.node
-    scenario.say("db-1", fact, ((True, *scenario.get("db-1", fact)[0][1:]),))
+    scenario.change("db-1", scenario.ask.postgres, read_only=True)
 
 
 def silent_leader(scenario: Scenario) -> None:
-    scenario.silence("db-1", scenario.ask.views.node)
+    scenario.silence("db-1", scenario.ask.postgres)
 
 
 def two_writers(scenario: Scenario) -> None:
-    fact = scenario.ask.views.node
-    scenario.say("db-3", fact, ((False, *scenario.get("db-3", fact)[0][1:]),))
+    scenario.change("db-3", scenario.ask.postgres, read_only=False)
 
 
 def leader_of_others(scenario: Scenario) -> None:
-    fact = scenario.ask.views.node
-    row = scenario.get("db-1", fact)[0]
-    scenario.say("db-1", fact, ((*row[:2], "7000000000000000001", *row[3:]),))
+    scenario.say("db-1", scenario.ask.views.identifier, (("1",),))
 
 
 def other_version(scenario: Scenario) -> None:
@@ -467,12 +463,11 @@ def replication_password(scenario: Scenario) -> None:
 
 
 def lagging(scenario: Scenario) -> None:
-    rows = (("db-2", "streaming", "quorum", 40 << 20), ("db-3", "streaming", "quorum", 0))
-    scenario.say("db-1", scenario.ask.views.streaming, rows)
+    scenario.lag("db-2", 40 << 20)
 
 
 def replay_paused(scenario: Scenario) -> None:
-    scenario.say("db-2", scenario.ask.views.node, ((True, 1, "1", "16.11", True),))
+    scenario.change("db-2", scenario.ask.postgres, replay_paused=True)
 
 
 def asynchronous(scenario: Scenario) -> None:
@@ -612,7 +607,9 @@ def consensus_lost(scenario: Scenario) -> None:
 
 def standby_archive_fails(scenario: Scenario) -> None:
     scenario.say(
-        "db-2", scenario.ask.views.archiver, Archiver(None, "0000000100000000000000A7", 1, 80, 80, 900)
+        "db-2",
+        ArchiverFact(scenario.context.superuser_login()),
+        Archiver(None, "0000000100000000000000A7", 1, 80, 80, 900),
     )
 
 
@@ -625,9 +622,13 @@ def spool_of_root(scenario: Scenario) -> None:
 
 def archive_fails(scenario: Scenario) -> None:
     segment = "0000000100000000000000A7"
-    scenario.say("db-1", scenario.ask.views.archiver, Archiver(None, segment, 3, 20, 20, 900))
+    scenario.say(
+        "db-1", ArchiverFact(scenario.context.superuser_login()), Archiver(None, segment, 3, 20, 20, 900)
+    )
     # A standby first waits for the primary
-    scenario.say("db-2", scenario.ask.views.archiver, Archiver(None, segment, 9, 20, 20, 900))
+    scenario.say(
+        "db-2", ArchiverFact(scenario.context.superuser_login()), Archiver(None, segment, 9, 20, 20, 900)
+    )
 
 
 def backups(**values: Any) -> Break:
@@ -1562,6 +1563,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "slot-lost", "slot-lagging", "slot-not-replicated", "slot-unmanaged",  # in test_cdc_findings.py
         "no-failover", "backup-same-host", "keepalived-down", "virtual-ip",  # in the lab
         "replica-identity-missing",  # in the lab
+        "replica-timeline",  # in test_agreement.py
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py
     }  # fmt: skip
     assert {check.id for check in diagnose.ALL_CHECKS} == tried | here | left
@@ -1578,12 +1580,12 @@ def test_unresponsive_postgresql_is_reported_and_its_checks_count_as_unknown() -
     assert REJECTED in diagnosis.findings_with_ids("postgres-silent")[0].seen
     assert diagnosis.unknown > 10
     # Two checks find a notice, and this one three
-    assert diagnosis.passed + diagnosis.unknown == len(diagnose.ALL_CHECKS) - 3
+    assert diagnosis.passed + diagnosis.unknown == len(diagnose.checks_for(Scenario().context)) - 3
     assert diagnosis.to_json()["unknown"] == diagnosis.unknown
 
 
 def one_query_fails(scenario: Scenario) -> None:
-    scenario.silence("db-2", scenario.ask.views.node, 'could not open file "global/pg_control"')
+    scenario.silence("db-2", scenario.ask.views.identifier, 'could not open file "global/pg_control"')
 
 
 def refused_superuser(scenario: Scenario) -> None:

@@ -13,6 +13,8 @@ from kbpg.health.diagnose import Diagnosis
 from kbpg.health.finding import Action, Finding, Repair, Severity
 from kbpg.health.repair import FINDING_CLEAR_TIMEOUT, RepairAttempt, RepairLoop, RepairVerdict
 
+pytestmark = pytest.mark.usefixtures("clock")
+
 
 def finding(id_: str, host: str = "db-2", *, can: bool = True, step: str = "02") -> Finding:
     repair = Repair(Action.APPLY_STEP, host, f"mend {id_}", parameters={"step": step}) if can else None
@@ -30,7 +32,6 @@ class Scenario:
     comes: dict[str, list[Finding]] = field(default_factory=dict)
     done: list[str] = field(default_factory=list)
     attempts: list[RepairAttempt] = field(default_factory=list)
-    now: float = 0.0
     looks: int = 0
 
     def examine(self) -> Diagnosis:
@@ -52,11 +53,8 @@ class Scenario:
     def report_attempt(self, attempt: RepairAttempt) -> None:
         self.attempts.append(attempt)
 
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
-
     def run(self) -> list[tuple[str, RepairVerdict]]:
-        course = RepairLoop(self.examine, self.act, self, self.sleep, lambda: self.now)
+        course = RepairLoop(self.examine, self.act, self)
         diagnosis, attempts = course.run()
         assert attempts == self.attempts
         assert diagnosis.findings == tuple(self.findings)
@@ -79,11 +77,11 @@ def test_finding_without_a_repair_is_left_alone() -> None:
     assert scenario.done == []
 
 
-def test_ineffective_repair_is_reported_and_not_retried() -> None:
+def test_ineffective_repair_is_reported_and_not_retried(clock) -> None:
     scenario = Scenario(names(finding("a"), finding("b", "db-3")), stubborn={"a"})
     assert scenario.run() == [("a", RepairVerdict.USELESS), ("b", RepairVerdict.MENDED)]
     assert scenario.done == ["a", "b"]
-    assert scenario.now > FINDING_CLEAR_TIMEOUT
+    assert clock.now > FINDING_CLEAR_TIMEOUT
 
 
 def test_same_repair_runs_only_once_per_host() -> None:

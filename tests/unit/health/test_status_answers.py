@@ -8,20 +8,13 @@ from typing import Any, cast
 import pytest
 from tests.fakes.small_cluster import context
 
+from kbpg.cluster.assessment.queries import PortFact, PostgresStatus, ReplicationConnection
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts, FactStore, FactTimeout, NotKnown
+from kbpg.engine.facts import Facts, FactStore, FactTimeout, LoginRejected, NotKnown
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import Unreachable
 from kbpg.health import status
-from kbpg.health.status import (
-    ClusterStatus,
-    PortFact,
-    PostgresStatus,
-    ReplicationConnection,
-    StatusProblem,
-    StatusQueries,
-    build_status,
-)
+from kbpg.health.status import ClusterStatus, build_status, status_queries
 from kbpg.hosts.host import Reader
 from kbpg.services.haproxy import Server
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
@@ -93,22 +86,27 @@ class QueryBatch:
 
     def __init__(self, settings: str = "", missing: tuple[str, ...] = ()) -> None:
         self.context: Context = context(settings)
-        self.ask = StatusQueries.from_context(self.context, missing)
+        self.ask = status_queries(self.context, missing)
         self.knowledge = FactStore()
         leading = PostgresStatus(False, "16.11", True, False, followers((0, None), (4096, 0.25)))
         replicas = tuple(StreamingReplica(name, "streaming", "quorum") for name in ("db-2", "db-3"))
         self.says("node", node("primary", replicas=replicas), node("replica"), node("replica"))
-        self.says("cluster", (), (), ())
+        self.says("cluster", VIEW, VIEW, VIEW)
         self.says("postgres", leading, *[PostgresStatus(True, "16.11", True)] * 2)
         self.says("member", raft(), raft(), raft())
         for name in ("px-1", "px-2"):
-            self.put(name, primary=True, pgbouncer=True, haproxy=SERVERS, pooler=POOLER)
+            self.put(name, haproxy_port=True, pgbouncer_port=True, haproxy=SERVERS, pooler=POOLER)
 
     def says(self, what: str, *answers: object) -> None:
         for number, answer in enumerate(answers, start=1):
             self.put(f"db-{number}", **{what: answer})
 
     def put(self, host: str, **answers: object) -> None:
+        if isinstance(view := answers.get("member"), ConsensusMember):
+            partners = {
+                each: view.partners.get(each, True) for each in RAFT if each != RAFT[int(host[-1]) - 1]
+            }
+            answers["member"] = dataclasses.replace(view, partners=partners)
         facts = {name: getattr(self.ask, name) for name in answers}
         self.knowledge.put(host, {fact.key: answers[name] for name, fact in facts.items() if fact})
 
@@ -119,18 +117,22 @@ class QueryBatch:
 
 def test_a_healthy_cluster() -> None:
     status = QueryBatch().status()
-    assert status.summary == "primary db-1, 2/2 replicas streaming, RPO 0"
-    lags = [(member.lag_bytes, member.lag_seconds, member.sync) for member in status.members]
+    assert status.health.summary == "primary db-1, 2/2 replicas streaming, RPO 0"
+    lags = [(member.lag_bytes, member.lag_seconds, member.sync) for member in status.health.state.members]
     assert lags == [(None, None, None), (0, 0.0, True), (4096, 0.25, True)]
-    assert [member.postgresql for member in status.members] == ["16.11"] * 3
-    (pool,) = status.proxies[0].pools or ()
+    assert [member.postgresql for member in status.health.state.members] == ["16.11"] * 3
+    (pool,) = status.health.state.proxies[0].pools or ()
     assert (pool.servers_active, pool.servers_idle, pool.max_wait_seconds) == (3, 2, 2.5)
-    assert status.proxies[0].routes_to == ("db-1",)
-    assert status.proxies[0].reads_from == ("db-2",)
-    assert status.raft is not None
-    assert (status.raft.leader, status.raft.connected, status.raft.missing) == ("db-1", 3, ())
+    assert status.health.state.proxies[0].routes_to == ("db-1",)
+    assert status.health.state.proxies[0].reads_from == ("db-2",)
+    assert status.health.state.consensus is not None
+    assert (
+        status.health.state.consensus.leader,
+        status.health.state.consensus.connected,
+        status.health.state.consensus.missing,
+    ) == ("db-1", 3, ())
     # Clients wait for longer than they should
-    assert [problem.title for problem in status.problems] == [
+    assert [problem.title for problem in status.health.listed_problems] == [
         "PgBouncer clients are waiting on px-1",
         "PgBouncer clients are waiting on px-2",
     ]
@@ -140,7 +142,7 @@ def test_lag_is_taken_only_from_the_primary() -> None:
     answers = QueryBatch()
     stale = PostgresStatus(False, "16.11", True, False, followers((10**9, 99.0), (10**9, 99.0)))
     answers.put("db-3", postgres=stale)
-    assert [member.lag_bytes for member in answers.status().members] == [None, 0, 4096]
+    assert [member.lag_bytes for member in answers.status().health.state.members] == [None, 0, 4096]
 
 
 def test_lag_and_sync_state_come_from_patroni_without_a_postgresql_login() -> None:
@@ -152,16 +154,23 @@ def test_lag_and_sync_state_come_from_patroni_without_a_postgresql_login() -> No
     answers.put("db-1", node=node("primary", replicas=replicas))
     answers.put("db-1", cluster=(Member("db-2", "replica", "streaming", "", 3, 77, False),))
     status = answers.status()
-    assert [(member.lag_bytes, member.sync) for member in status.members[1:]] == [(77, True), (None, False)]
-    assert status.rpo_zero is True
-    assert status.accepts_writes
+    assert [(member.lag_bytes, member.sync) for member in status.health.state.members[1:]] == [
+        (77, True),
+        (None, False),
+    ]
+    assert status.health.state.rpo_zero is True
+    assert status.health.state.accepts_writes
     assert status.notes
 
 
 def test_replica_is_streaming_only_if_the_primary_reports_it() -> None:
     answers = QueryBatch()
     answers.put("db-1", node=node("primary", replicas=(StreamingReplica("db-2", "streaming", "quorum"),)))
-    assert [member.state for member in answers.status().members] == ["running", "streaming", "running"]
+    assert [member.state for member in answers.status().health.state.members] == [
+        "running",
+        "streaming",
+        "running",
+    ]
 
 
 def test_a_renamed_host_has_the_lag_of_its_former_name() -> None:
@@ -173,7 +182,7 @@ def test_a_renamed_host_has_the_lag_of_its_former_name() -> None:
         *followers((0, None), (4096, 0.25))[1:],
     )
     answers.put("db-1", postgres=PostgresStatus(False, "16.11", True, False, lags))
-    renamed = answers.status().members[1]
+    renamed = answers.status().health.state.members[1]
     assert (renamed.name, renamed.state, renamed.lag_bytes, renamed.sync) == ("db-2", "streaming", 77, True)
 
 
@@ -182,7 +191,7 @@ def test_lag_in_seconds_is_unknown_if_behind_but_not_measured() -> None:
     answers.put(
         "db-1", postgres=PostgresStatus(False, "16.11", True, False, followers((8192, None), (0, None)))
     )
-    assert [member.lag_seconds for member in answers.status().members] == [None, None, 0.0]
+    assert [member.lag_seconds for member in answers.status().health.state.members] == [None, None, 0.0]
 
 
 @pytest.mark.parametrize(
@@ -195,27 +204,30 @@ def test_lag_in_seconds_is_unknown_if_behind_but_not_measured() -> None:
 def test_missing_synchronous_standby_is_reported(leading: PostgresStatus, title: str) -> None:
     answers = QueryBatch()
     answers.put("db-1", postgres=leading, node=node("primary"))
-    assert title in [problem.title for problem in answers.status().problems]
+    assert title in [problem.title for problem in answers.status().health.listed_problems]
 
 
 def test_no_primary_and_two_primaries_are_reported() -> None:
     answers = QueryBatch()
     answers.put("db-1", node=REFUSED)
     gone = answers.status()
-    assert (gone.leader, gone.problem) == (None, "no node claims to be the primary")
-    assert gone.members[0].problem == REFUSED.reason
+    assert (gone.health.state.leader, gone.health.state.problem) == (None, "no node claims to be the primary")
+    assert gone.health.state.members[0].problem == REFUSED.reason
     answers.says("node", node("primary"), node("master"), node("replica"))
     two = answers.status()
-    assert (two.leader, two.problem) == (None, "db-1 and db-2 each claim to be the primary")
+    assert (two.health.state.leader, two.health.state.problem) == (
+        None,
+        "db-1 and db-2 each claim to be the primary",
+    )
     answers.says("node", REFUSED, REFUSED, REFUSED)
-    assert answers.status().problem == "Patroni is not responding on any host"
+    assert answers.status().health.state.problem == "Patroni is not responding on any host"
 
 
 def test_leader_with_crashed_postgresql_is_not_the_primary() -> None:
     answers = QueryBatch()
     answers.put("db-1", node=node("primary", state="crashed"))
     status = answers.status()
-    assert (status.leader, status.members[0].role) == (None, "unknown")
+    assert (status.health.state.leader, status.health.state.members[0].role) == (None, "unknown")
 
 
 @pytest.mark.parametrize(
@@ -224,22 +236,23 @@ def test_leader_with_crashed_postgresql_is_not_the_primary() -> None:
         (NotKnown("port 5432: connection refused"), False),
         (SILENT, True),  # that node's Patroni has just queried it
         (PostgresStatus(True, "16.11", True), False),
-        (PostgresStatus(refused="role does not exist"), True),
+        (LoginRejected("role does not exist"), True),
     ],
 )
 def test_whether_the_primary_accepts_writes(postgres: object, serves: bool) -> None:
     answers = QueryBatch()
     answers.put("db-1", postgres=postgres)
-    assert answers.status().accepts_writes is serves
+    assert answers.status().health.state.accepts_writes is serves
 
 
 def test_postgresql_timeout_is_reported_as_not_responding() -> None:
     answers = QueryBatch()
     answers.put("db-1", postgres=SILENT)
     status = answers.status()
-    assert status.members[0].answers is None
-    assert status.problems[0] == StatusProblem(
-        "PostgreSQL on db-1 is not responding", "no response within 2 s"
+    assert status.health.state.members[0].answers is None
+    assert (
+        str(status.health.listed_problems[0])
+        == "PostgreSQL on db-1 is not responding: no response within 2 s"
     )
 
 
@@ -270,9 +283,13 @@ def test_other_nodes_identify_the_primary_when_it_times_out(
     for name in ("px-1", "px-2"):
         answers.put(name, haproxy=haproxy)
     status = answers.status(*lost)
-    assert (status.leader, status.verdict, status.accepts_writes) == (leader, verdict, leader is not None)
+    assert (status.health.state.leader, status.health.verdict, status.health.state.accepts_writes) == (
+        leader,
+        verdict,
+        leader is not None,
+    )
     if leader:
-        assert status.summary == "reported primary db-1, 2/2 replicas streaming"
+        assert status.health.summary == "reported primary db-1, 2/2 replicas streaming"
 
 
 class Dialled:
@@ -290,31 +307,31 @@ def test_port_timeout_is_not_treated_as_a_closed_port() -> None:
     with pytest.raises(FactTimeout, match=r"no response within 1\.5 s"):
         PortFact(5432).fetch(cast("Reader", Dialled(TimeoutError())))
     answers = QueryBatch()
-    answers.put("px-1", primary=SILENT)
-    problem = answers.status().problems[0]
+    answers.put("px-1", haproxy_port=SILENT)
+    problem = answers.status().health.listed_problems[0]
     assert (problem.title, "1.5 s" in problem.detail) == ("HAProxy on px-1 is not responding", True)
 
 
 def test_unreachable_host_is_reported_once() -> None:
     answers = QueryBatch()
-    answers.says("member", raft(third=False), raft())
+    answers.says("member", raft(third=False), raft(), UNASKED)
     status = answers.status("db-3", "px-2")
-    titles = [problem.title for problem in status.problems if "clients" not in problem.title]
+    titles = [problem.title for problem in status.health.listed_problems if "clients" not in problem.title]
     assert titles == ["db-3 unreachable", "px-2 unreachable"]
-    assert status.members[2].problem == "no route to it"
-    assert status.raft is not None
-    assert status.raft.missing == ("db-3",)
+    assert status.health.state.members[2].problem == "no route to it"
+    assert status.health.state.consensus is not None
+    assert status.health.state.consensus.missing == ("db-3",)
 
 
 def test_raft_status_comes_from_the_leader_or_the_newest_member_with_a_quorum() -> None:
     answers = QueryBatch()
     isolated = raft(term=9, leader=None, quorum=False, second=False, third=False)
     answers.says("member", isolated, raft(term=8, leader=RAFT[1]), raft(term=8, leader=RAFT[1], third=False))
-    found = answers.status().raft
+    found = answers.status().health.state.consensus
     assert found is not None
     assert (found.leader, found.quorum, found.term, found.isolated) == ("db-2", True, 8, ("db-1",))
     answers.says("member", SILENT, SILENT, raft(term=8, leader="192.0.2.99:7000"))
-    found = answers.status().raft
+    found = answers.status().health.state.consensus
     assert found is not None
     assert (found.leader, found.members) == ("192.0.2.99:7000", 3)
 
@@ -328,14 +345,14 @@ def test_a_paused_pgbouncer(state: dict[str, str], paused: int) -> None:
     console = PgBouncerStatus(databases=({"name": "keybuzz", "paused": paused},), state=state)
     answers.put("px-1", pooler=console)
     status = answers.status()
-    assert [proxy.paused for proxy in status.proxies] == [True, False]
-    assert status.problems[0].title == "PgBouncer on px-1 is paused"
+    assert [proxy.paused for proxy in status.health.state.proxies] == [True, False]
+    assert status.health.listed_problems[0].title == "PgBouncer on px-1 is paused"
 
 
 def test_open_port_with_an_unresponsive_service_is_reported() -> None:
     answers = QueryBatch()
     answers.put("px-1", haproxy=SILENT, pooler=SILENT)
-    titles = [problem.title for problem in answers.status().problems]
+    titles = [problem.title for problem in answers.status().health.listed_problems]
     assert titles[:2] == ["HAProxy on px-1 is not responding", "PgBouncer on px-1 is not responding"]
 
 

@@ -98,12 +98,11 @@ def _stale(scenario: Scenario) -> None:
 
 
 def _no_replica(scenario: Scenario) -> None:
-    scenario.say("db-1", scenario.ask.views.streaming, (("db-2", "streaming", "async", 0),))
+    scenario.change("db-1", scenario.ask.postgres, commits_wait=False)
 
 
 def _other_system(scenario: Scenario) -> None:
-    row = scenario.get("db-3", scenario.ask.views.node)[0]
-    scenario.say("db-3", scenario.ask.views.node, ((*row[:2], "1", *row[3:]),))
+    scenario.say("db-3", scenario.ask.views.identifier, (("1",),))
 
 
 def _older(scenario: Scenario) -> None:
@@ -139,10 +138,10 @@ def _session_pool(scenario: Scenario) -> None:
     [
         (_second_leader, "leader", "db-1 and db-2 each claim to be the primary"),
         (_stale, "leader", "db-3 reports db-2 as the primary"),
-        (_no_replica, "synchronous", "RPO is currently not 0"),
+        (_no_replica, "synchronous", "RPO is not 0"),
         (_other_system, "nodes", "2 different system identifiers"),
         (_older, "extension", "db-2: vector 0.7.4, expected 0.8.1"),
-        (_away, "raft", "db-1 has no quorum"),
+        (_away, "raft", "Raft has no quorum"),
         (_misrouted, "haproxy-route", "proxy-1: routes to db-2, which is a replica"),
         (_unchecked, "haproxy-checks", "server db-3 in backend primary has no health check"),
         (_session_pool, "pgbouncer-mode", "keybuzz/reports is in session mode"),
@@ -154,7 +153,7 @@ def _session_pool(scenario: Scenario) -> None:
         (lambda w: w.stop("proxy-2", "pgbouncer"), "pgbouncer", "proxy-2: container pgbouncer is exited"),
         (lambda w: w.stop("db-3", "patroni"), "rest", "db-3: nothing answers there"),
         (lambda w: w.change("db-2", w.ask.node, version="3.3.6"), "rest", "Patroni 3.3.6, expected 4.1.5"),
-        (lambda w: w.change("db-1", w.ask.node, paused=True), "rest", "db-1: Patroni is paused"),
+        (lambda w: w.change("db-1", w.ask.node, paused=True), "rest", "Patroni is paused"),
         (lambda w: w.off("proxy-1"), "haproxy", "no answer from proxy-1:22"),
     ],
 )

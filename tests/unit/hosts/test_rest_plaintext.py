@@ -27,7 +27,7 @@ from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
 from kbpg.hosts.trust import Mode, Trust
 from kbpg.inventory.load import parse
-from kbpg.operations import password_rotation
+from kbpg.operations import password_verification
 from kbpg.services.tls_change import TlsFact, is_tls_mode_changing
 
 
@@ -139,9 +139,9 @@ def test_password_is_not_sent_to_a_plaintext_server(
 def test_rotation_check_sends_no_password_in_plaintext(scenario: Scenario, somebody: Listener) -> None:
     scenario.written_for("require")
     with pytest.raises(
-        password_rotation.LoginInconclusive, match="TLS is required, so the password was not sent"
+        password_verification.LoginInconclusive, match="TLS is required, so the password was not sent"
     ):
-        password_rotation._rest_api_accepts_password(
+        password_verification._rest_api_accepts_password(
             scenario.context, scenario.host, CREDENTIALS.rest_password
         )
     assert somebody.logins == []

@@ -6,8 +6,8 @@ from dataclasses import asdict, replace
 import pytest
 from tests.fakes.health_scenario import Scenario
 
-from kbpg.cdc.services.slots import NodeSlots, SlotState
-from kbpg.migration.health.checks import MIGRATION_CHECKS
+from kbpg.cdc.services.slots import NodeSlots, SlotsFact, SlotState
+from kbpg.migration.health.diagnosis import MIGRATION_CHECKS
 from kbpg.migration.services.progress import ImportProgress, ImportProgressFact
 from kbpg.migration.services.state import (
     COPYING,
@@ -39,7 +39,9 @@ def findings(file, state, fact, answer):
 def upgrade_findings(state=UPGRADE, *, active=True, valid=True):
     name = UPGRADE.slots(17)["postgres"]
     slots = NodeSlots({name: SlotState(name, "postgres", "pgoutput", active, valid, 3 * MB, 3 * MB, None)})
-    return findings(UPGRADE_STATE, state, lambda scenario: scenario.ask.views.logical_slots, slots)
+    return findings(
+        UPGRADE_STATE, state, lambda scenario: SlotsFact(scenario.context.superuser_login()), slots
+    )
 
 
 def test_an_upgrade_that_follows_is_a_notice():

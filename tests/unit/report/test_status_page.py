@@ -6,10 +6,11 @@ import re
 from dataclasses import replace
 
 import pytest
-from tests.unit.cli.test_status_screen import ALL, GONE, HEALTHY, HOST_LOST, proxy, replica
+from tests.unit.cli.test_status_screen import ALL, GONE, HEALTHY, HOST_LOST, changed, proxy, replica
 
-from kbpg.health.status import ClusterStatus, ConsensusSummary
+from kbpg.health.status import ClusterStatus
 from kbpg.report.status import describe_outage_advice, render_html
+from kbpg.services.quorum import ConsensusSummary
 
 
 def test_page_is_self_contained() -> None:
@@ -37,29 +38,32 @@ def test_refreshing_page_has_a_staleness_limit() -> None:
 def test_problems_come_before_the_topology() -> None:
     page = render_html(HOST_LOST, [])
     assert page.index("Problems</h2>") < page.index("Topology</h2>")
-    assert all(problem.title in page for problem in HOST_LOST.problems)
+    assert all(problem.title in page for problem in HOST_LOST.health.listed_problems)
 
 
 def test_text_from_hosts_is_escaped() -> None:
-    members = (replace(HEALTHY.members[0], state='<img src=x onerror="alert(1)">'), *HEALTHY.members[1:])
-    page = render_html(replace(HEALTHY, members=members, cluster="a<b"), [("x", "<script>")])
+    members = (
+        replace(HEALTHY.health.state.members[0], state='<img src=x onerror="alert(1)">'),
+        *HEALTHY.health.state.members[1:],
+    )
+    page = render_html(replace(changed(HEALTHY, members=members), cluster="a<b"), [("x", "<script>")])
     assert "<img" not in page
     assert "<script" not in page
     assert "a&lt;b" in page
 
 
 LATE = proxy(1, routes_to=None, haproxy_problem="no response within 2 s")
-LONE = replace(GONE, raft=ConsensusSummary(None, False, 5, 3, 1))
+LONE = changed(GONE, consensus=ConsensusSummary(None, False, 5, 3, 1))
 
 
 @pytest.mark.parametrize(
     ("status", "said"),
     [
         (GONE, "Writes are unavailable. A replica should be promoted within 26 s of the fault"),
-        (replace(GONE, paused=True), "kbpg resume"),
+        (changed(GONE, paused=True), "kbpg resume"),
         (LONE, "Start those that are down"),
-        (replace(GONE, proxies=(proxy(1), proxy(2))), "HAProxy still sends writes to db-master-01"),
-        (replace(GONE, proxies=(LATE, LATE)), "hosts may just be slow"),
+        (changed(GONE, proxies=(proxy(1), proxy(2))), "HAProxy still sends writes to db-master-01"),
+        (changed(GONE, proxies=(LATE, LATE)), "hosts may just be slow"),
         (ALL["nothing-answers"][0], "All hosts are unreachable"),
         (ALL["two-leaders"][0], "More than one node is a primary"),
         (ALL["still-read-only"][0], "Writes are unavailable. If this persists"),
@@ -76,12 +80,12 @@ def test_cluster_that_accepts_writes_has_no_outage_advice() -> None:
 
 def test_running_replica_that_is_not_streaming_is_marked_bad() -> None:
     running = replace(replica(1), state="running")
-    page = render_html(replace(HEALTHY, members=(HEALTHY.members[0], running, replica(2))), [])
+    page = render_html(changed(HEALTHY, members=(HEALTHY.health.state.members[0], running, replica(2))), [])
     assert '<tspan class="bad">running, not streaming</tspan>' in page
 
 
 def test_proxy_without_a_primary_has_a_broken_line() -> None:
-    page = render_html(replace(HEALTHY, proxies=(proxy(1, routes_to=()), proxy(2))), [])
+    page = render_html(changed(HEALTHY, proxies=(proxy(1, routes_to=()), proxy(2))), [])
     wide = page.split("<svg")[1]
     assert wide.count('class="line broken"') == 1
     assert wide.count('class="line writes"') == 1

@@ -6,11 +6,14 @@ import socket
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import repeat
 
 import pytest
+from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 
+from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, ReplicationConnection
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.restart import MendingFact
 from kbpg.cluster.switchover import SwitchoverResult
@@ -29,6 +32,7 @@ from kbpg.services.raft import RaftFact
 
 CONTEXT = context()
 NODE = NodeFact(8008)
+POSTGRES = PostgresFact(CONTEXT.superuser_login())
 MENDING = MendingFact()
 RAFT = RaftFact(7000, CREDENTIALS.raft_password)
 MEMBERS = {f"db-{number}": f"192.0.2.{number}:7000" for number in (1, 2, 3)}
@@ -45,6 +49,7 @@ class Cluster:
     no_raft: set[str] = field(default_factory=set)
     cut: set[tuple[str, str]] = field(default_factory=set)
     uncounted: set[str] = field(default_factory=set)
+    stalled: set[str] = field(default_factory=set)
     vanished: set[str] = field(default_factory=set)
     """Replicas that do not respond, while the primary still lists their connection."""
 
@@ -52,6 +57,10 @@ class Cluster:
         found = FactStore()
         for name in DATABASES:
             found.put(name, {NODE.key: self._node(name), RAFT.key: self._raft(name)})
+            lags = tuple(
+                ReplicationConnection(each, "streaming", "quorum", 8192, 60.0) for each in self.stalled
+            )
+            found.put(name, {POSTGRES.key: PostgresStatus(name != self.leader, "16", True, followers=lags)})
         return found
 
     def _node(self, name: str) -> NodeStatus | NotKnown:
@@ -68,7 +77,7 @@ class Cluster:
             if other not in {name, *self.silent}
         )
         plain = NodeStatus("running", "replica", 1, "4.1.5", "7", False, False, True, ())
-        return replace(plain, role="primary", replicas=replicas) if leads else plain
+        return replace(plain, role="primary", receiving=False, replicas=replicas) if leads else plain
 
     def _raft(self, name: str) -> ConsensusMember | NotKnown:
         if name in self.no_raft:
@@ -136,10 +145,10 @@ class Watched:
             self.mended(*wanted)
             return
         assert set(wanted) == set(DATABASES)
-        assert {fact.key for facts in wanted.values() for fact in facts} == {NODE.key, RAFT.key}
+        assert {fact.key for facts in wanted.values() for fact in facts} <= {NODE.key, RAFT.key, POSTGRES.key}
         found = next(self.looks).knowledge()
         for name in DATABASES:
-            self.knowledge.put(name, {fact.key: _answer(found, name, fact) for fact in (NODE, RAFT)})
+            self.knowledge.put(name, {fact.key: _answer(found, name, fact) for fact in wanted[name]})
 
     def mended(self, host: str) -> None:
         """Set whether Patroni is rewinding or cloning the replica that is to be restarted."""
@@ -176,7 +185,6 @@ def switched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
     monkeypatch.setattr(rolling, "switchover", leave)
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
-    monkeypatch.setattr(rolling, "POLL_INTERVAL", 0.0)
     return left
 
 
@@ -217,9 +225,9 @@ REFUSED = [
     (Cluster(silent={"db-3"}), "db-2", "db-3 is not streaming"),
     (Cluster(vanished={"db-3"}), "db-2", "db-3 is not streaming"),
     (Cluster(lagging={"db-3"}), "db-1", "db-3 is not streaming"),
-    (Cluster(no_quorum={"db-3"}), "db-2", "db-3 has no Raft quorum"),
-    (Cluster(no_quorum={"db-1"}), "db-2", "db-1 has no Raft quorum"),
-    (Cluster(no_raft={"db-3"}), "db-2", "db-3: does not answer"),
+    (Cluster(no_quorum={"db-3"}), "db-2", "Raft on db-3 has no quorum"),
+    (Cluster(no_quorum={"db-1"}), "db-2", "Raft on db-1 has no quorum"),
+    (Cluster(no_raft={"db-3"}), "db-2", "db-3 is not responding: does not answer"),
     (Cluster(cut={("db-1", "db-3")}), "db-2", "db-1 cannot reach Raft member 192.0.2.3:7000"),
 ]
 
@@ -323,15 +331,32 @@ def test_restart_waits_for_a_synchronous_standby(switched: list[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("uncounted", "why"),
-    [({"db-3"}, "db-3 is not synchronous yet"), ({"db-2", "db-3"}, "no replica is synchronous yet")],
+    ("cluster", "why", "seconds"),
+    [
+        (Cluster(uncounted={"db-3"}), "db-3 is not synchronous yet", 20),
+        (Cluster(uncounted={"db-2", "db-3"}), "no synchronous standby is streaming", 20),
+        (Cluster(stalled={"db-3"}), "db-3 is lagging", 120),
+        (Cluster(uncounted={"db-3"}, no_quorum={"db-3"}), "has no quorum", 0),
+    ],
 )
-def test_restart_is_refused_without_another_synchronous_standby(
-    uncounted: set[str], why: str, switched: list[str], monkeypatch: pytest.MonkeyPatch
+def test_restart_is_refused_once_a_problem_has_had_time_to_settle(
+    cluster: Cluster, why: str, seconds: int, clock: Clock
 ) -> None:
-    monkeypatch.setattr(rolling, "SYNCHRONOUS_DEADLINE", 0.0)
-    with pytest.raises(NotConverged, match=f"cannot restart this node safely: {why}"):
-        before(Cluster(uncounted=uncounted), "db-2")
+    with pytest.raises(NotConverged, match=f"cannot restart this node safely: .*{why}"):
+        OneNodeAtATime(CONTEXT).before_change(Watched(repeat(cluster)).site("db-2"), Impact.RESTART)
+    assert clock.now == pytest.approx(seconds, abs=1)
+
+
+def test_stalled_replicas_restart_first_and_do_not_block_each_other(switched: list[str]) -> None:
+    assert waves(dict.fromkeys(DATABASES, Impact.RESTART), Cluster(stalled={"db-3"})) == [
+        "db-3",
+        "db-2",
+        "db-1",
+    ]
+    watched = Watched(iter([Cluster(stalled={"db-2", "db-3"}), Cluster(stalled={"db-3"})]))
+    OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
+    assert watched.looked == 2
 
 
 def test_restarted_replica_need_not_be_synchronous(switched: list[str]) -> None:

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing, site
 
+from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, ReplicationConnection
 from kbpg.cluster.restart import CloneAwareTimeout
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
@@ -26,6 +27,7 @@ from kbpg.steps import ALL
 CONTEXT = context()
 NODE, CLUSTER, RAFT = NodeFact(8008), ClusterFact(8008), RaftFact(7000, CREDENTIALS.raft_password)
 ROLES = RolesFact(CONTEXT.superuser_login())
+POSTGRES = PostgresFact(CONTEXT.superuser_login())
 LEADER = "db-1"
 Answers = dict[str, dict[str, object]]
 ROWS: Mapping[str, tuple[tuple[object, ...], ...]] = {
@@ -40,7 +42,6 @@ ROWS: Mapping[str, tuple[tuple[object, ...], ...]] = {
     "vector": (("1",),),
     "reads": ((1,),),
     "answers": ((1,),),
-    "replication": tuple((name, 0) for name in DATABASES if name != LEADER),
 }
 
 
@@ -79,6 +80,7 @@ def well() -> Answers:
         found[name] = {
             NODE.key: node(name),
             CLUSTER.key: members(),
+            POSTGRES.key: PostgresStatus(name != LEADER, "16.11", True),
             RAFT.key: ConsensusMember("192.0.2.1:7000", True, 1, 1, 1, others),
             ROLES.key: {each: dict(role) for each in names},
         }
@@ -132,7 +134,9 @@ def test_renamed_host_is_checked_by_its_patroni_member_name() -> None:
     streams = PROBES[6, "cluster", "probe:every replica streams"]
     assert check(streams, answers).change is None
     lag("old-2", 1 << 30)(answers)
-    assert "db-2 is 1073741824 bytes behind" in str(check(streams, answers).lines)
+    assert "db-2 is lagging: 1.0 GB behind the primary; limits 16MB, 10 s" in str(
+        check(streams, answers).lines
+    )
 
 
 def roles(answers: Answers) -> dict[str, dict[str, object]]:
@@ -155,8 +159,8 @@ def raft(**changes: object) -> Callable[[Answers], object]:
 
 def lag(name: str, behind: int) -> Callable[[Answers], object]:
     def change(answers: Answers) -> None:
-        (key,) = (key for key in answers[LEADER] if key.endswith(":replication"))
-        answers[LEADER][key] = ((name, behind),)
+        follower = ReplicationConnection(name, "streaming", "quorum", behind, None)
+        answers[LEADER][POSTGRES.key] = PostgresStatus(False, "16.11", True, followers=(follower,))
 
     return change
 
@@ -197,19 +201,45 @@ WRONG: list[tuple[int, str, Callable[[Answers], object], str]] = [
         6,
         "every node sees",
         member("db-3", "db-1", role="replica"),
-        "primary: db-3 reports no primary → agreed",
+        "primary: db-3 reports no node as the primary → agreed",
     ),
-    (6, "every replica", become("db-1", replicas=only_one), "replicas: db-3 is not streaming → streaming"),
-    (6, "every replica", become("db-2", timeline=2), "replicas: db-2 is on timeline 2, not 3 → streaming"),
+    (
+        6,
+        "every replica",
+        become("db-1", replicas=only_one),
+        "replicas: db-3 is not streaming: its state is running → streaming",
+    ),
+    (
+        6,
+        "every replica",
+        become("db-2", timeline=2),
+        "replicas: db-2 is on timeline 2: the primary is on timeline 3 → streaming",
+    ),
     (
         6,
         "every replica",
         lag("db-3", 1 << 30),
-        "replicas: db-3 is 1073741824 bytes behind → streaming",
+        "replicas: db-3 is lagging: 1.0 GB behind the primary; limits 16MB, 10 s → streaming",
     ),
-    (6, "Raft quorum", raft(has_quorum=False), "quorum: False → True"),
-    (6, "Raft quorum", raft(partners={"a:1": True, "b:1": False}), "unreachable: b:1 → none"),
-    (6, "Raft quorum", raft(partners={"a:1": True, "b:1": True, "ghost:1": True}), "partners: 3 → 2"),
+    (
+        6,
+        "Raft quorum",
+        raft(has_quorum=False),
+        "problems: Raft has no quorum: 3 of 3 members are connected → none",
+    ),
+    (
+        6,
+        "Raft quorum",
+        raft(partners={"192.0.2.1:7000": True, "192.0.2.3:7000": False}),
+        "problems: db-2 cannot reach Raft member 192.0.2.3:7000 → none",
+    ),
+    (
+        6,
+        "Raft quorum",
+        raft(partners={"192.0.2.1:7000": True, "192.0.2.3:7000": True, "ghost:1": True}),
+        "problems: ghost:1 is a member of Raft, but is not in the inventory: "
+        "kbpg consensus remove-member ghost:1 → none",
+    ),
     (6, "roles use SCRAM", lambda a: roles(a).pop("kb_app"), "roles: kb_app is missing → SCRAM-SHA-256"),
     (
         6,
@@ -300,17 +330,22 @@ def test_host_excluded_by_limit_may_be_down() -> None:
 
 def test_down_host_is_reported_without_a_limit() -> None:
     lines = {line for probe in PROBES.values() for line in check(probe, away()).lines}
-    assert {"streaming: 1 → 2", "unreachable: 192.0.2.3:7000 → none"} <= lines
+    assert {"streaming: 1 → 2", "problems: db-1 cannot reach Raft member 192.0.2.3:7000 → none"} <= lines
 
 
 def test_hosts_in_the_limit_must_be_healthy() -> None:
     answers = away()
     become("db-1", replicas=(StreamingReplica("db-2", "catchup", "async"),))(answers)
     lines = {line for seen in limited(answers).values() for line in seen.lines}
-    assert {"not streaming: db-2 → none", "replicas: db-2 is not streaming → streaming"} <= lines
+    assert {
+        "not streaming: db-2 → none",
+        "replicas: db-2 is not streaming: its state is running → streaming",
+    } <= lines
     assert not any("excluded" in line for line in lines)
     raft(has_quorum=False)(answers)
-    assert "quorum: False → True" in {line for seen in limited(answers).values() for line in seen.lines}
+    assert "problems: Raft has no quorum: 2 of 3 members are connected → none" in {
+        line for seen in limited(answers).values() for line in seen.lines
+    }
 
 
 def test_replication_is_checked_on_a_primary_excluded_by_limit() -> None:

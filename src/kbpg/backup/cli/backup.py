@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.backup.agent.catalog import SeenBackup, format_time
+from kbpg.backup.health.status import format_time_ago
 from kbpg.backup.operations import backups
 from kbpg.backup.operations.backups import RepositoryContents
 from kbpg.backup.services.agent import OnProgress
@@ -17,10 +18,9 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
-from kbpg.cli.status import format_time_ago
+from kbpg.cluster.assessment.state import format_bytes
 from kbpg.engine.options import Options
 from kbpg.errors import Exit
-from kbpg.health.status import format_bytes
 from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
 
 app = command_group("Take, list, check and expire backups.", no_args_is_help=False)

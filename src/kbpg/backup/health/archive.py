@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kbpg.backup.health.queries import backup_state
+from kbpg.backup.services.archiver import ArchiverFact
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NODE_FAULT, Check, Observation
 from kbpg.health.checks.containers import last_log_lines
@@ -15,7 +17,7 @@ from kbpg.services.layout import PATRONI
 def check_archive_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts with segments that differ from the archived ones."""
     for host in snapshot.connected_db_hosts:
-        state = snapshot.backup_state(host)
+        state = backup_state(snapshot, host)
         if state and state.archive.conflicts:
             first, *others = map(str, state.archive.conflicts)
             yield Observation(host, first, tuple(others))
@@ -25,8 +27,8 @@ def check_archiving_stuck(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose archive_command fails or hangs."""
     for host in snapshot.connected_db_hosts:
         archiver, state = (
-            snapshot.facts.get_or_none(snapshot.ask.views.archiver, host),
-            snapshot.backup_state(host),
+            snapshot.facts.get_or_none(ArchiverFact(snapshot.context.superuser_login()), host),
+            backup_state(snapshot, host),
         )
         if archiver is None:
             continue
@@ -42,7 +44,7 @@ def check_archiving_stuck(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_archive_gaps(snapshot: Snapshot) -> Iterable[Observation]:
-    state = snapshot.backup_state(snapshot.primary)
+    state = backup_state(snapshot, snapshot.primary)
     for gap in state.gaps if state else ():
         subject = f"repository {gap.repository}: {gap.first}"
         if gap.covered:
@@ -61,7 +63,7 @@ def check_archive_gaps(snapshot: Snapshot) -> Iterable[Observation]:
 def check_discarded_wal(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts that discarded unarchived WAL in the last 24 hours."""
     for host in snapshot.connected_db_hosts:
-        state = snapshot.backup_state(host)
+        state = backup_state(snapshot, host)
         if state is None or not state.archive.discarded:
             continue
         seen = f"WAL segments discarded in the last 24 hours: {state.archive.discarded}"

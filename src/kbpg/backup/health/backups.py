@@ -6,15 +6,15 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime, timedelta
 
 from kbpg.backup.agent.catalog import SeenBackup, format_time
+from kbpg.backup.health.queries import backup_state, repository_space_queries
 from kbpg.backup.services import wal_stream
 from kbpg.backup.services.pgbackrest import Stanza
 from kbpg.backup.services.wal_stream import SafeFact
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
-from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.queries import repository_space_queries
+from kbpg.health.checks.containers import observe_container_drift
+from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.resources.container import Container
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER, WAL_STREAM
 
 BACKUP_GRACE_PERIOD = timedelta(hours=6)
@@ -36,15 +36,8 @@ def check_backups_configured(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_backup_containers(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the backup containers that are missing, stopped, or differ from the inventory."""
-    for _, found in snapshot.drifted_resources(Container):
-        host, name = found.placed.place, found.placed.resource.id.removeprefix("container:")
-        if found.change and name in (PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER):
-            will = f"start the container {name} on {host} as configured in the inventory"
-            repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "07"})
-            lines = tuple(found.change.diff_lines())
-            seen = f"the container {name} is not in the expected state: {lines[0]}"
-            yield Observation(host, seen, lines, repair=repair, subject="" if name == PGBACKREST else name)
+    yield from observe_container_drift(snapshot, "07", PGBACKREST)
+    yield from observe_container_drift(snapshot, "07", PGBACKREST_BACKUP, PGBACKREST_SERVER)
 
 
 def check_wal_stream(snapshot: Snapshot) -> Iterable[Observation]:
@@ -52,16 +45,9 @@ def check_wal_stream(snapshot: Snapshot) -> Iterable[Observation]:
     keeper, leader = snapshot.inventory.repository_host, snapshot.primary
     if keeper is None or not wal_stream.is_streaming_enabled(snapshot.context):
         return
-    for _, found in snapshot.drifted_resources(Container):
-        if found.change and found.placed.resource.id == f"container:{WAL_STREAM}":
-            lines = tuple(found.change.diff_lines())
-            will = f"start the container {WAL_STREAM} on {keeper.name} as configured in the inventory"
-            repair = Repair(Action.APPLY_STEP, keeper.name, will, parameters={"step": "07"})
-            seen = f"the container {WAL_STREAM} is not in the expected state: {lines[0]}"
-            yield Observation(
-                keeper.name, seen, lines, f"{{kbpg}} step 07 --limit {keeper.name}", repair=repair
-            )
-            return
+    if drift := list(observe_container_drift(snapshot, "07", WAL_STREAM)):
+        yield from drift
+        return
     safe = (
         snapshot.facts.get_or_none(SafeFact(snapshot.context.superuser_login()), leader) if leader else None
     )
@@ -73,7 +59,7 @@ def check_wal_stream(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_repositories_available(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the repositories that the primary cannot read."""
-    found = snapshot.backup_state(snapshot.primary)
+    found = backup_state(snapshot, snapshot.primary)
     if found is None:
         return
     if found.error:
@@ -91,7 +77,7 @@ def check_first_backup_exists(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _newest_backup_times(snapshot: Snapshot) -> Iterator[tuple[str, datetime | None]]:
     """Yield each repository whose backups are known, and when the newest one ended."""
-    backup, found = snapshot.inventory.backup, snapshot.backup_state(snapshot.primary)
+    backup, found = snapshot.inventory.backup, backup_state(snapshot, snapshot.primary)
     if backup is None or found is None or found.error:
         return
     own = found.own_stanza or Stanza(found.stanza)
@@ -124,7 +110,7 @@ def _longest_backup_interval(at: tuple[str, ...]) -> timedelta:
 
 def check_unrestorable_backups(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the backups that failed a restore test, until their repository has a later full backup."""
-    found = snapshot.backup_state(snapshot.primary)
+    found = backup_state(snapshot, snapshot.primary)
     backups = found.own_stanza.backups if found and found.own_stanza else ()
     for each in backups:
         if each.damaged and not any(_supersedes_damaged_backup(later, each) for later in backups):
@@ -144,24 +130,24 @@ def _supersedes_damaged_backup(later: SeenBackup, damaged: SeenBackup) -> bool:
 
 def check_page_checksum_errors(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the relations in which the newest backups found page checksum errors."""
-    found = snapshot.backup_state(snapshot.primary)
+    found = backup_state(snapshot, snapshot.primary)
     for relation in dict.fromkeys(found.corrupt if found else ()):
         yield Observation(CLUSTER, relation, subject=relation)
 
 
 def check_last_backup_failed(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the primary if its last scheduled backup failed."""
-    found = snapshot.backup_state(snapshot.primary)
+    found = backup_state(snapshot, snapshot.primary)
     if found and found.backup_error:
         yield Observation(snapshot.primary or CLUSTER, found.backup_error)
 
 
 def check_incomplete_restore_tests(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts whose last restore test failed for a local reason, until a later test passes on any host."""
-    primary = snapshot.backup_state(snapshot.primary)
+    primary = backup_state(snapshot, snapshot.primary)
     backups = primary.own_stanza.backups if primary and primary.own_stanza else ()
     for host in snapshot.connected_db_hosts:
-        found = snapshot.backup_state(host)
+        found = backup_state(snapshot, host)
         test = found.failed_test if found else None
         if test and not any(each.proven and each.proven > test.at for each in backups):
             yield Observation(host, test.error)
@@ -169,7 +155,7 @@ def check_incomplete_restore_tests(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_repository_space(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the `host` and `directory` repositories that may be too full for the next full backup."""
-    found = snapshot.backup_state(snapshot.primary)
+    found = backup_state(snapshot, snapshot.primary)
     backups = found.own_stanza.backups if found and found.own_stanza else ()
     for host in (*snapshot.primaries[:1], *snapshot.connected_proxies):
         for number, fact in repository_space_queries(snapshot.context, host).items():

@@ -11,8 +11,8 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cluster.assessment.state import format_bytes
 from kbpg.engine.options import Options
-from kbpg.health.status import format_bytes
 from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
 
 app = command_group("List, reset and drop logical replication slots.")

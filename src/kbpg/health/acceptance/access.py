@@ -29,10 +29,10 @@ from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import AUTHENTICATION_FAILED, Login
 from kbpg.hosts.tunnel import PortForward, wrap_with_tls
 from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
-from kbpg.local import poll
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
+from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.health.acceptance.subject import AcceptanceSubject
@@ -509,7 +509,7 @@ def _wait_until_query_running(subject: AcceptanceSubject, mark: str, runs_on: Se
     )
     with ExitStack() as stack:
         connections = [stack.enter_context(sql.connect(subject.hosts[name], login)) for name in runs_on]
-        for _ in poll(QUERY_START_TIMEOUT, 0.02):
+        for _ in Poll(QUERY_START_TIMEOUT, 0.02):
             for connection in connections:
                 row = connection.execute(query, (f"/* {mark} */",)).fetchone()
                 if row and row[0]:

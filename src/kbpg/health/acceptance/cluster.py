@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
+from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.health.acceptance.attempts import ATTEMPT_TIMEOUT, run_concurrently
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
@@ -14,11 +16,10 @@ from kbpg.health.acceptance.check import (
     verdict_from_problems,
 )
 from kbpg.hosts import sql
-from kbpg.local import poll
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import HAPROXY, PGBOUNCER
-from kbpg.services.patroni import LEADER_ROLES, hosts_by_member
-from kbpg.services.sql_facts import RowsFact
+from kbpg.services.patroni import hosts_by_member
+from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.health.acceptance.subject import AcceptanceSubject
@@ -32,7 +33,6 @@ select application_name, state, sync_state, greatest(pg_wal_lsn_diff(%s::pg_lsn,
   from pg_catalog.pg_stat_replication order by 1
 """
 """Each replica's replay lag in bytes, behind a given LSN and behind the current one."""
-SYNCHRONOUS_STATES = ("sync", "quorum")
 
 
 def check_postgresql_nodes(subject: AcceptanceSubject) -> CheckVerdict:
@@ -40,13 +40,14 @@ def check_postgresql_nodes(subject: AcceptanceSubject) -> CheckVerdict:
     problems, evidence, systems = [], [], set()
     want = subject.context.inventory.versions.postgresql
     for name in subject.context.db_names:
-        rows, reason = subject.get_fact_or_error(subject.snapshot.ask.views.node, name)
-        if not rows:
-            problems.append(f"{name}: {reason}")
+        postgres, reason = subject.get_fact_or_error(subject.snapshot.ask.postgres, name)
+        rows, no_identifier = subject.get_fact_or_error(subject.snapshot.ask.views.identifier, name)
+        if not postgres or not rows:
+            problems.append(f"{name}: {reason or no_identifier}")
             continue
-        replica, _, system, version = rows[0][:4]
+        system, version = rows[0][0], postgres.version
         systems.add(system)
-        role = "replica" if replica else "primary"
+        role = "replica" if postgres.read_only else "primary"
         evidence.append(f"{name}: PostgreSQL {version}, {role}, system identifier {system}")
         if int(str(version).split(".")[0]) != want:
             problems.append(f"{name}: PostgreSQL {version}, expected {want}")
@@ -59,32 +60,14 @@ def check_postgresql_nodes(subject: AcceptanceSubject) -> CheckVerdict:
 
 def check_single_primary(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that there is exactly one primary, that it accepts writes, and that all nodes agree on it."""
-    snapshot = subject.snapshot
-    name = snapshot.primary
-    if name is None:
-        who = " and ".join(snapshot.primaries)
-        return failed_verdict(
-            f"{who} each claim to be the primary" if who else "there is no primary",
-            *_describe_node_states(subject),
-        )
-    problems: list[str] = []
-    agreed = 0
-    for other in subject.context.db_names:
-        members = snapshot.patroni_members(other)
-        if members is None:
-            continue  # other checks report an unresponsive node
-        seen = next((m.name for m in members if m.role in LEADER_ROLES), "no node")
-        if seen != name:
-            problems.append(f"{other} reports {seen} as the primary")
-        agreed += 1
-    rows, _ = subject.get_fact_or_error(snapshot.ask.views.node, name)
-    if not rows or rows[0][0]:
-        problems.append(f"PostgreSQL on {name} does not accept writes")
-    return verdict_from_problems(
-        problems,
-        f"{name} is the primary and accepts writes, {agreed} nodes agree",
-        _describe_node_states(subject),
+    state = subject.snapshot.health.state
+    problems = subject.problems(
+        rules.NO_PRIMARY, rules.SPLIT_BRAIN, rules.PRIMARY_READ_ONLY, rules.PRIMARY_DISPUTED
     )
+    if (primary := state.primary_member) and (primary.problem or primary.read_only is None):
+        problems.append(f"could not confirm that {primary.name} accepts writes")
+    summary = f"{state.leader} is the primary and accepts writes, {len(state.primary_seen_by)} nodes agree"
+    return verdict_from_problems(problems, summary, _describe_node_states(subject))
 
 
 def _describe_node_states(subject: AcceptanceSubject) -> list[str]:
@@ -99,13 +82,15 @@ def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every replica is streaming and has replayed up to the primary's WAL position at the start."""
     if not subject.context.inventory.has_failover:
         return NO_REPLICA
+    if problems := subject.problems(*rules.REPLICA_KINDS):
+        return verdict_from_problems(problems, "", _describe_node_states(subject))
     name = str(subject.snapshot.primary)
     login = subject.login_for_port(
         subject.context.inventory.ports.postgresql, admin=True, database="postgres"
     )
     with sql.connect(subject.hosts[name], login) as connection:
         position = str(sql.fetch_rows(connection, "select pg_current_wal_lsn()")[0][0])
-        for _ in poll(REPLICA_CATCH_UP_TIMEOUT, 0.05):
+        for _ in Poll(REPLICA_CATCH_UP_TIMEOUT, 0.05):
             rows = connection.execute(_REPLICATION_LAG_QUERY, (position,)).fetchall()
             late = [row for row in rows if row[1] == "streaming" and row[3] is not None and row[3] > 0]
             if not late:
@@ -113,14 +98,9 @@ def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
     facts, node = subject.snapshot.facts, subject.snapshot.ask.node
     hosts = hosts_by_member(facts, node, subject.context.db_names)
     found = {hosts.get(row[0]): row for row in rows}
-    problems, evidence = [], []
-    for other in subject.context.db_names:
-        if other == name:
-            continue
-        if other not in found:
-            problems.append(f"{other} is not streaming")
-            continue
-        _, state, how, lag, now = found[other]
+    evidence = []
+    for other in (each for each in subject.context.db_names if each != name):
+        _, state, how, lag, now = found.get(other, (other, "disconnected", "async", None, None))
         evidence.append(
             f"{other}: {state} ({how}), {lag} bytes left to replay up to {position}, current lag {now} bytes"
         )
@@ -135,26 +115,16 @@ def check_synchronous_replication(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that there is a synchronous standby, if the inventory requires one."""
     if not subject.context.inventory.has_failover:
         return NO_REPLICA
-    mode = subject.context.inventory.cluster.synchronous
-    rows, reason = subject.get_fact_or_error(
-        subject.snapshot.ask.views.streaming, str(subject.snapshot.primary)
-    )
-    if rows is None:
-        return failed_verdict(reason)
-    setting = subject.snapshot.postgres_settings(str(subject.snapshot.primary)).get(
-        "synchronous_standby_names"
-    )
+    state = subject.snapshot.health.state
+    setting = subject.snapshot.postgres_settings(str(state.leader)).get("synchronous_standby_names")
     evidence = [f"synchronous_standby_names = {setting[0] if setting else 'unknown'}"]
-    evidence += [f"{row[0]}: {row[1]} ({row[2]})" for row in rows]
-    count = sum(row[1] == "streaming" and row[2] in SYNCHRONOUS_STATES for row in rows)
-    if mode == "off":
-        return verdict_from_problems(
-            [], "asynchronous, as set in the inventory: a failover may lose commits", evidence
-        )
-    problems = [] if count else ["there is no synchronous standby: RPO is currently not 0"]
-    return verdict_from_problems(
-        problems, f"commits wait for a replica (at least 1 of {count} candidates)", evidence
-    )
+    evidence += [f"{name}: streaming ({how})" for name, how in state.sync_states.items()]
+    summary = "asynchronous, as set in the inventory: a failover may lose commits"
+    if state.synchronous:
+        count = sum(bool(member.sync) for member in state.members)
+        summary = f"commits wait for a replica (at least 1 of {count} candidates)"
+    problems = subject.problems(rules.NO_SYNCHRONOUS_STANDBY, rules.COMMITS_DO_NOT_WAIT)
+    return verdict_from_problems(problems, summary, evidence)
 
 
 def check_patroni_rest_api(subject: AcceptanceSubject) -> CheckVerdict:
@@ -169,48 +139,28 @@ def check_patroni_rest_api(subject: AcceptanceSubject) -> CheckVerdict:
         evidence.append(f"{name}: Patroni {node.version}, {node.role}, {node.state}")
         if node.version != want:
             problems.append(f"{name}: Patroni {node.version}, expected {want}")
-        if node.paused:
-            problems.append(f"{name}: Patroni is paused, so there is no automatic failover")
+    problems += subject.problems(rules.PATRONI_PAUSED)
     return verdict_from_problems(problems, f"all {len(evidence)} nodes respond, Patroni {want}", evidence)
 
 
 def check_consensus_quorum(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every member has a quorum, is connected to all its peers, and reports the same leader."""
-    snapshot, names = subject.snapshot, subject.context.db_names
-    problems, evidence, leaders, whole = [], [], set(), 0
-    peers = consensus_store(subject.context).partner_count
-    for name in names:
-        status, reason = subject.get_fact_or_error(snapshot.ask.member, name)
-        if status is None:
-            problems.append(f"{name}: {reason}")
-            continue
-        if status.endpoints:
-            usable = len(status.endpoints) - len(status.endpoint_errors)
-            evidence.append(
-                f"{name}: can read and write through {usable} of {len(status.endpoints)} etcd endpoints"
-            )
-            problems += [f"{name} cannot use {error}" for error in status.endpoint_errors]
-            whole += not status.endpoint_errors
-            continue
-        away = status.disconnected_partners
-        leaders.add(status.leader)
-        evidence.append(
-            f"{name}: quorum {'yes' if status.has_quorum else 'no'}, "
-            f"{len(status.partners) - len(away)} of {peers} peers, leader {status.leader},"
-            f" term {status.term}, commit index {status.commit_index}"
-        )
-        if not status.has_quorum:
-            problems.append(f"{name} has no quorum")
-        if away:
-            problems.append(f"{name} is not connected to {', '.join(away)}")
-        if len(status.partners) != peers:
-            problems.append(f"{name} has {len(status.partners)} peers, expected {peers}")
-        whole += status.has_quorum and not away
-    if len(leaders) > 1:
+    store = consensus_store(subject.context)
+    views = subject.snapshot.health.state.store.responding_members
+    problems = subject.problems(*rules.QUORUM_KINDS, *rules.MEMBERSHIP_KINDS, rules.ENDPOINT_UNUSABLE)
+    if len(leaders := {view.leader for view in views.values()}) > 1:
         problems.append(f"members report different leaders: {', '.join(map(str, leaders))}")
-    external = consensus_store(subject.context).external
-    what = "db hosts can use all etcd endpoints" if external else "members are connected to all others"
-    return verdict_from_problems(problems, f"{whole}/{len(names)} {what}", evidence)
+    evidence = [f"{name}: {view.describe(store.partner_count)}" for name, view in views.items()]
+    return verdict_from_problems(problems, f"{len(views)}/{len(views)} {store.healthy_phrase}", evidence)
+
+
+def check_health(subject: AcceptanceSubject) -> CheckVerdict:
+    """Check that the assessment finds no problem, including those that no other check is about."""
+    health = subject.snapshot.health
+    headline = f"{health.verdict}: {health.summary}"
+    if health.verdict is ClusterVerdict.HEALTHY:
+        return verdict_from_problems([], health.summary, [headline])
+    return failed_verdict(headline, *map(str, health.listed_problems))
 
 
 def check_application_database(subject: AcceptanceSubject) -> CheckVerdict:
@@ -250,19 +200,13 @@ def check_pgvector_extension(subject: AcceptanceSubject) -> CheckVerdict:
             continue
         installed = dict(rows).get("vector")
         role = "primary" if name == snapshot.primary else "replica"
-        files = {
-            row[1] for row in subject.get_fact_or_error(_available_extensions_fact(subject), name)[0] or ()
-        }
+        files = {row[1] for row in subject.get_fact_or_error(snapshot.ask.views.available, name)[0] or ()}
         evidence.append(f"{name} ({role}): vector {installed or 'missing'}, files {', '.join(sorted(files))}")
         if installed != want:
             problems.append(f"{name}: vector {installed or 'missing'}, expected {want}")
         elif want not in files:
             problems.append(f"{name}: the extension files for vector {want} are missing")
     return verdict_from_problems(problems, f"vector {want} on {len(evidence)} nodes", evidence)
-
-
-def _available_extensions_fact(subject: AcceptanceSubject) -> RowsFact:
-    return subject.snapshot.ask.views.available
 
 
 NODE_CHECKS = (
@@ -282,6 +226,7 @@ NODE_CHECKS = (
         "rest", "Patroni REST API reachable on port {ports.patroni}", "Cluster", check_patroni_rest_api
     ),
     AcceptanceCheck("raft", "{store} quorum {nodes}/{nodes}", "Cluster", check_consensus_quorum),
+    AcceptanceCheck("health", "status is healthy", "Cluster", check_health),
     AcceptanceCheck("database", "database {cluster.database}", "Database", check_application_database),
     AcceptanceCheck(
         "extension",
@@ -373,9 +318,8 @@ def check_haproxy_health_checks(subject: AcceptanceSubject) -> CheckVerdict:
             wrong += [
                 f"{missing} is missing from backend {proxy}" for missing in names if missing not in mine
             ]
-        up = [s.name for s in servers if s.proxy == "primary" and s.is_up]
-        if up != [snapshot.primary]:
-            wrong.append(f"up for writes: {', '.join(up) or 'none'}")
+        misrouted = snapshot.health.of_kind(rules.NO_WRITE_ROUTE, rules.WRONG_WRITE_ROUTE)
+        wrong += [str(problem) for problem in misrouted if problem.host == name]
         return wrong, "\n".join(_format_backend_servers(servers, proxy) for proxy in ("primary", "replicas"))
 
     return _check_each_proxy(

@@ -22,6 +22,7 @@ from kbpg.health.acceptance.trial_table import VECTOR_DIMENSIONS
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
+from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.health.acceptance.subject import AcceptanceSubject
@@ -136,14 +137,12 @@ def _measure_replication_delay(
         acknowledged = time.monotonic()
 
         def wait_for_row(name: str) -> tuple[float, float]:
-            while True:
+            for _ in Poll(REPLAY_DEADLINE, 0.001):
                 with contextlib.suppress(psycopg.errors.UndefinedTable):
                     row = readers[name].execute(query).fetchone()
                     if row and row[0] == 1:
                         return 1000 * (time.monotonic() - acknowledged), trips[name]
-                if time.monotonic() - acknowledged > REPLAY_DEADLINE:
-                    raise AttemptFailed(f"not visible after {REPLAY_DEADLINE:g} s")
-                time.sleep(0.001)
+            raise AttemptFailed(f"not visible after {REPLAY_DEADLINE:g} s")
 
         return run_concurrently(replicas, wait_for_row, deadline=REPLAY_DEADLINE + 1)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -10,24 +9,21 @@ from typing import Any, TypeVar
 
 import psycopg
 
+from kbpg.cluster.assessment.problem import ProblemKind
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, NotKnown, ShellFact
 from kbpg.errors import HostError
 from kbpg.health.acceptance.attempts import AttemptFailed
 from kbpg.health.acceptance.trial_table import TrialTable
-from kbpg.health.batch import query_hosts
 from kbpg.health.diagnose import run_checks_with_logs
-from kbpg.health.queries import build_diagnosis_queries, list_step_resources
-from kbpg.health.snapshot import Snapshot
+from kbpg.health.snapshot import Snapshot, take_snapshot
 from kbpg.hosts import sql
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
-from kbpg.migration.services.state import serving_context
 from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store
-from kbpg.services.consensus_record import with_installed_store
 from kbpg.services.layout import HAPROXY
 
 T = TypeVar("T")
@@ -106,6 +102,10 @@ class AcceptanceSubject:
                 return name
         raise AttemptFailed("no proxy is reachable")
 
+    def problems(self, *kinds: ProblemKind) -> list[str]:
+        """Return the assessment's problems of these kinds."""
+        return [str(problem) for problem in self.snapshot.health.of_kind(*kinds)]
+
     def get_fact_or_error(self, fact: Fact[T], host: str) -> tuple[T | None, str]:
         """Return the fact's value from the snapshot and "", or None and the reason why it is unknown."""
         lost = self.snapshot.unreachable.get(host)
@@ -140,17 +140,8 @@ def collect_check_inputs(
     unreachable: Mapping[str, HostError],
 ) -> AcceptanceSubject:
     """Take a snapshot of all hosts, as `kbpg diagnose` does, and return the input for the checks."""
-    items = list_step_resources(context)
-    questions = build_diagnosis_queries(context, items)
-    for name in context.proxy_names:
-        questions[name] += [make_pgbouncer_config_fact(context), HaproxyVersionFact()]
-    taken = time.time()
-    facts = query_hosts(hosts, questions)
-    if (installed := with_installed_store(context, facts)) is not context:
-        return collect_check_inputs(installed, found, hosts, unreachable)
-    if not context.split and (serving := serving_context(context, facts)).split:
-        return collect_check_inputs(serving, found, hosts, unreachable)
-    snapshot = Snapshot(context, facts, items, unreachable, taken)
+    more = dict.fromkeys(context.proxy_names, (make_pgbouncer_config_fact(context), HaproxyVersionFact()))
+    snapshot = take_snapshot(context, hosts, unreachable, more=more)
     return AcceptanceSubject(
-        context, found, hosts, run_checks_with_logs(snapshot, hosts).snapshot or snapshot
+        snapshot.context, found, hosts, run_checks_with_logs(snapshot, hosts).snapshot or snapshot
     )

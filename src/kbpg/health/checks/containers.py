@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from kbpg.backup.services.restore_state import COPYING, cutovers_by_host, find_unfinished_restore
 from kbpg.engine.compare import Comparison
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Change, Resource, Step
@@ -78,6 +77,23 @@ def apply_step_remedy(host: str, container: str, will: str, risk: str = "none") 
         "repair": Repair(Action.APPLY_STEP, host, will, risk, {"step": step}),
         "part": container,
     }
+
+
+def observe_container_drift(snapshot: Snapshot, step: str, *names: str) -> Iterable[Observation]:
+    """Yield those of a step's containers that are missing, stopped, or differ from the inventory."""
+    for _, found in snapshot.drifted_resources(Container):
+        host, name = found.placed.place, found.placed.resource.id.removeprefix("container:")
+        if found.change and name in names:
+            lines = tuple(found.change.diff_lines())
+            will = f"start the container {name} on {host} as configured in the inventory"
+            yield Observation(
+                host,
+                f"the container {name} is not in the expected state: {lines[0]}",
+                lines,
+                f"{{kbpg}} step {step} --limit {host}",
+                repair=Repair(Action.APPLY_STEP, host, will, parameters={"step": step}),
+                subject=name if len(names) > 1 else "",
+            )
 
 
 def _expected_container_states(snapshot: Snapshot) -> Iterable[tuple[str, str, str]]:
@@ -457,30 +473,6 @@ def check_unfinished_raft_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(CLUSTER, seen, containers)
 
 
-def check_interrupted_restore(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report a restore that was interrupted during its cutover."""
-    change = find_unfinished_restore(
-        cutovers_by_host(snapshot.context, snapshot.facts, snapshot.connected_db_hosts)
-    )
-    if change and change.stage != COPYING:
-        yield Observation(
-            CLUSTER, f"the cutover from {change.leaving} to the restored data on {change.to} did not finish"
-        )
-
-
-def check_leftover_restored_copy(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts on which a restored copy exists or is being created, unless its cutover has begun."""
-    change = find_unfinished_restore(
-        cutovers_by_host(snapshot.context, snapshot.facts, snapshot.connected_db_hosts)
-    )
-    if change and change.stage == COPYING:
-        yield Observation(change.to, f"a restore started creating the copy at {change.stamp}")
-    for host in snapshot.connected_db_hosts:
-        state = snapshot.backup_state(host)
-        if state and state.restored_copy and not (change and change.to == host):
-            yield Observation(host, f"{snapshot.paths.restored_copy_dir} exists")
-
-
 def check_unmanaged_cluster(snapshot: Snapshot) -> Iterable[Observation]:
     """Report a running cluster for which kbpg has no state files, or whose adoption is incomplete."""
     adopt = f"{{kbpg}} {ADOPT_COMMAND.partition(' ')[2]}"
@@ -531,23 +523,6 @@ UNFINISHED_CHECKS = (
         "{kbpg} consensus rebuild",
         check_unfinished_raft_rebuild,
         explained_by=(),
-    ),
-    Check(
-        "restore-unfinished",
-        "a restore was interrupted",
-        Severity.CRITICAL,
-        "Patroni may still be in maintenance mode, in which there is no automatic failover",
-        "{kbpg} apply-all reports which data is in use and finishes the interrupted operation",
-        check_interrupted_restore,
-        explained_by=(),
-    ),
-    Check(
-        "restore-copy",
-        "a restored copy exists or is being created",
-        Severity.NOTICE,
-        "it uses disk space until the restore finishes or is discarded; a restore to the same target reuses it",
-        "rerun the restore command, or {kbpg} restore --discard",
-        check_leftover_restored_copy,
     ),
     Check(
         "cluster-unmanaged",

@@ -5,24 +5,23 @@ from __future__ import annotations
 from collections.abc import Iterable
 from datetime import UTC, datetime
 
+from kbpg.cluster.assessment import rules
 from kbpg.credentials.certificate_store import WARN_BEFORE
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import HOST_FAULT, Check, Observation
+from kbpg.health.check import HOST_FAULT, Check, Observation, observe_problems
 from kbpg.health.checks import raft
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.resources.etcd import EtcdContainer
 from kbpg.resources.first_primary import StoreInspector
-from kbpg.services.consensus_record import describe_migration, find_record
+from kbpg.services.consensus_record import describe_migration, find_record, is_migration_due
 from kbpg.services.layout import ETCD
-from kbpg.services.quorum import ConsensusMember
 
 MEMBER_FAULT = (*HOST_FAULT, "etcd-down", "certificate-expires")
 
 
 def check_migration(snapshot: Snapshot) -> Iterable[Observation]:
-    if snapshot.context.next_consensus:
+    if is_migration_due(snapshot.context, snapshot.facts):
         yield Observation(
             CLUSTER, describe_migration(snapshot.context, find_record(snapshot.context, snapshot.facts))
         )
@@ -53,19 +52,9 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def check_alarms(snapshot: Snapshot) -> Iterable[Observation]:
-    statuses = (snapshot.member_status(host) for host in snapshot.connected_db_hosts)
-    if alarms := sorted({alarm for status in statuses if status for alarm in status.alarms}):
-        yield Observation(CLUSTER, f"etcd has raised the alarm {', '.join(alarms)}")
-
-
-def _external_views(snapshot: Snapshot) -> dict[str, ConsensusMember]:
-    return {host: view for host in snapshot.connected_db_hosts if (view := snapshot.member_status(host))}
-
-
 def check_external_access(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the db hosts that can use no endpoint, or the cluster if that is true of all."""
-    views, hosts = _external_views(snapshot), snapshot.connected_db_hosts
+    views, hosts = snapshot.health.state.store.responding_members, snapshot.connected_db_hosts
     failing = {host: view.endpoint_errors for host, view in views.items() if not view.has_quorum}
     failing |= {host: [error] for host in hosts if (error := snapshot.query_error(snapshot.ask.member, host))}
     if failing and len(failing) == len(hosts):
@@ -78,7 +67,7 @@ def check_external_access(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_external_endpoints(snapshot: Snapshot) -> Iterable[Observation]:
     errors: dict[str, list[str]] = {}
-    for host, view in _external_views(snapshot).items():
+    for host, view in snapshot.health.state.store.responding_members.items():
         for endpoint, error in view.endpoints.items():
             if error and view.has_quorum:
                 errors.setdefault(endpoint, []).append(f"{host}: {error}")
@@ -115,8 +104,7 @@ MIGRATION_CHECKS = (
         explained_by=("raft-rebuild-unfinished",),
     ),
 )
-CHECKS = raft.only_for_store(
-    "etcd",
+CHECKS = (
     Check(
         "etcd-down",
         "etcd is not running as configured",
@@ -161,12 +149,11 @@ CHECKS = raft.only_for_store(
         Severity.CRITICAL,
         "the primary keeps its lock, but no other node can take it, so there is no failover",
         "see docs/etcd.md#etcd-has-raised-an-alarm",
-        check_alarms,
+        observe_problems(rules.STORE_ALARM),
         explained_by=(),
     ),
 )
-EXTERNAL_CHECKS = raft.only_for_store(
-    EXTERNAL_ETCD,
+EXTERNAL_CHECKS = (
     Check(
         "external-etcd-unusable",
         "the external etcd cannot be used",

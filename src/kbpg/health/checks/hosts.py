@@ -14,7 +14,6 @@ from kbpg.errors import AccessDenied, HostKeyError
 from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.containers import last_log_lines
 from kbpg.health.checks.remedies import (
-    acting_primaries,
     alter_system_settings,
     reinit_replica_repair,
     reset_parameter_remedy,
@@ -260,7 +259,7 @@ def check_corrupt_replica_data(snapshot: Snapshot) -> Iterable[Observation]:
         if not leader or data is None:
             continue
         streams = host in snapshot.streaming_replicas
-        identifier = snapshot.facts.get(snapshot.ask.views.node, leader)[0][2]
+        identifier = snapshot.facts.get(snapshot.ask.views.identifier, leader)[0][0]
         record = cluster_record_fact(snapshot.inventory).path
         yield Observation(
             host,
@@ -301,11 +300,15 @@ def find_reinit_source(snapshot: Snapshot, host: str) -> str:
         return ""
     if node is not None and node.state == CLONING_STATE:  # a base backup writes pg_control last
         return ""
-    rows, member = snapshot.facts.get_or_none(snapshot.ask.views.node, leader), snapshot.member_status(leader)
-    if not rows or member is None or not member.has_quorum or acting_primaries(snapshot) != [leader]:
+    postgres, member = (
+        snapshot.facts.get_or_none(snapshot.ask.postgres, leader),
+        snapshot.member_status(leader),
+    )
+    if not postgres or postgres.read_only or not member or not member.has_quorum:
         return ""
-    read_only, _, identifier, *_ = rows[0]
-    return leader if read_only is False and str(identifier) == owner.system_identifier else ""
+    rows = snapshot.facts.get_or_none(snapshot.ask.views.identifier, leader)
+    same_cluster = rows and str(rows[0][0]) == owner.system_identifier
+    return leader if same_cluster and snapshot.health.state.acting_primaries == [leader] else ""
 
 
 STORAGE_CHECKS = (

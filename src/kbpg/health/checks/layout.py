@@ -7,11 +7,11 @@ from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation
-from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.checks.containers import observe_container_drift
+from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.host import format_ssh_command
 from kbpg.inventory.model import ProxyHost
-from kbpg.resources.container import Container
 from kbpg.services.layout import KEEPALIVED
 from kbpg.services.virtual_ip import (
     AddressesFact,
@@ -37,18 +37,7 @@ def check_backups_on_another_host(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_keepalived(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies on which keepalived is missing, stopped, or differs from the inventory."""
-    for _, found in snapshot.drifted_resources(Container):
-        if found.change and found.placed.resource.id == f"container:{KEEPALIVED}":
-            host, lines = found.placed.place, tuple(found.change.diff_lines())
-            will = f"start the container {KEEPALIVED} on {host} as configured in the inventory"
-            repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "04"})
-            yield Observation(
-                host,
-                f"the container {KEEPALIVED} is not in the expected state: {lines[0]}",
-                lines,
-                repair=repair,
-            )
+    return observe_container_drift(snapshot, "04", KEEPALIVED)
 
 
 def check_virtual_ip(snapshot: Snapshot) -> Iterable[Observation]:

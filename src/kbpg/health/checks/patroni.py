@@ -4,10 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
+from kbpg.health.check import (
+    CONTAINER_FAULT,
+    HOST_FAULT,
+    NO_SINGLE_PRIMARY,
+    NODE_FAULT,
+    Check,
+    Observation,
+    observe_problems,
+)
 from kbpg.health.checks.containers import last_log_lines
-from kbpg.health.checks.remedies import acting_primaries, alter_system_settings, reset_parameter_remedy
+from kbpg.health.checks.remedies import alter_system_settings, reset_parameter_remedy
 from kbpg.health.checks.startup import observe_start_failure
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
@@ -16,14 +26,14 @@ from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.data_directory import DataFact
 from kbpg.services.divergence import BranchFact, describe_divergence, most_written
 from kbpg.services.layout import PATRONI, host_paths
-from kbpg.services.patroni import CLONING_STATE, LEADER_ROLES, UNCONFIRMED_PAUSE_KEY, Member
+from kbpg.services.patroni import CLONING_STATE, UNCONFIRMED_PAUSE_KEY
 
 
 def check_patroni_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose container is running but whose REST API is not responding."""
-    for host in snapshot.connected_db_hosts:
-        why = snapshot.query_error(snapshot.ask.node, host)
-        if why and snapshot.container_state(host, PATRONI) == "running":
+    for problem in snapshot.health.of_kind(rules.PATRONI_UNRESPONSIVE):
+        host, why = problem.host, problem.detail
+        if snapshot.container_state(host, PATRONI) == "running":
             fresh = snapshot.is_recently_started(host, PATRONI)
             yield Observation(
                 host,
@@ -36,8 +46,12 @@ def check_patroni_responding(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_no_primary(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that no reachable node is the primary."""
-    if snapshot.primaries or _has_unreachable_primary(snapshot):
+    health = snapshot.health
+    yield from observe_problems(rules.PRIMARY_READ_ONLY)(snapshot)
+    if not health.of_kind(rules.NO_PRIMARY):
         return
+    if health.verdict is ClusterVerdict.UNKNOWN and any(m.state == "streaming" for m in health.state.members):
+        return  # there is one, but kbpg cannot reach it
     shown = [f"{name}: {_describe_node(snapshot, name)}" for name in snapshot.context.db_names]
     everywhere = tuple(snapshot.context.db_names)
     idle = paused_nodes(snapshot)
@@ -60,15 +74,6 @@ def paused_nodes(snapshot: Snapshot) -> list[str]:
     ]
 
 
-def _has_unreachable_primary(snapshot: Snapshot) -> bool:
-    """Return whether a replica is streaming from a primary that kbpg cannot reach."""
-    for host in snapshot.connected_db_hosts:
-        node, seen = snapshot.patroni_status(host), primary_name_in(snapshot.patroni_members(host) or ())
-        if node and node.receiving and seen in snapshot.unreachable:
-            return True
-    return False
-
-
 def _describe_node(snapshot: Snapshot, host: str) -> str:
     node = snapshot.patroni_status(host)
     if node:
@@ -78,9 +83,9 @@ def _describe_node(snapshot: Snapshot, host: str) -> str:
 
 def check_split_brain(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that more than one node is a primary or accepts writes."""
-    leaders = acting_primaries(snapshot)
-    if len(leaders) < 2:
+    if not snapshot.health.of_kind(rules.SPLIT_BRAIN):
         return
+    leaders = snapshot.health.state.acting_primaries
     fact = BranchFact(snapshot.context.superuser_login())
     branches = {host: found for host in leaders if (found := snapshot.facts.get_or_none(fact, host))}
     if len(branches) == len(leaders):
@@ -107,19 +112,11 @@ def check_split_brain(snapshot: Snapshot) -> Iterable[Observation]:
     )
 
 
-def primary_name_in(members: Iterable[Member]) -> str:
-    """Return the primary in one node's view of the cluster, or "" if there is none."""
-    return next((member.name for member in members if member.role in LEADER_ROLES), "")
-
-
 def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose view of the cluster does not show the actual primary."""
     leader = snapshot.primary
-    for host in snapshot.connected_db_hosts if leader else ():
-        members = snapshot.patroni_members(host)
-        seen = primary_name_in(members) if members is not None else leader
-        if seen == leader:
-            continue
+    for problem in snapshot.health.of_kind(rules.PRIMARY_DISPUTED):
+        host, seen = problem.host, snapshot.health.state.primary_seen_by[problem.host]
         member = snapshot.member_status(host)
         lines = [f"{leader} reports itself as the primary, but {host} sees {seen or 'no primary'}"]
         if member:
@@ -171,15 +168,14 @@ def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_postgres_responding(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose PostgreSQL responds to Patroni but to none of kbpg's superuser queries.
+    """Yield the nodes whose PostgreSQL responds to Patroni but not to kbpg.
 
     `batch.query_hosts` has already retried them. A rejected password is reported as `role-password`.
     """
-    for host in snapshot.connected_db_hosts:
-        node, why = snapshot.patroni_status(host), snapshot.query_error(snapshot.ask.views.node, host)
-        if not node or not node.is_running or AUTHENTICATION_FAILED in why:
-            continue
-        if all(snapshot.query_error(fact, host) for fact in snapshot.ask.views.db_host_queries()):
+    for problem in snapshot.health.of_kind(rules.POSTGRES_UNRESPONSIVE, rules.LOGIN_REJECTED):
+        host = problem.host
+        node, why = snapshot.patroni_status(host), snapshot.query_error(snapshot.ask.postgres, host)
+        if node and node.is_running and AUTHENTICATION_FAILED not in why:
             yield Observation(
                 host,
                 f"Patroni reports `{node.state}`, but PostgreSQL is not responding to kbpg: {why}",
@@ -293,10 +289,9 @@ SAFE_SETTINGS = {"fsync": "on", "full_page_writes": "on", "password_encryption":
 
 def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that automatic failover is off. With two primaries, no automatic repair is offered."""
-    nodes = paused_nodes(snapshot)
-    if not nodes:
+    if not snapshot.health.of_kind(rules.PATRONI_PAUSED):
         return
-    two = len(acting_primaries(snapshot)) > 1
+    nodes, two = paused_nodes(snapshot), snapshot.health.of_kind(rules.SPLIT_BRAIN)
     configs = [
         snapshot.facts.get_or_none(snapshot.ask.config, host) or {} for host in snapshot.connected_db_hosts
     ]

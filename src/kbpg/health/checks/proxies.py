@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.reader import held_databases
 from kbpg.engine.model import ABSENT, CLUSTER
 from kbpg.health.check import (
     CONTAINER_FAULT,
@@ -45,9 +47,9 @@ def _is_haproxy_running(snapshot: Snapshot, proxy: str) -> bool:
 
 def check_haproxy_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies whose HAProxy is running but not responding."""
-    for proxy in snapshot.connected_proxies:
-        why = snapshot.query_error(snapshot.ask.haproxy, proxy)
-        if why and _is_haproxy_running(snapshot, proxy):
+    for problem in snapshot.health.of_kind(rules.HAPROXY_UNRESPONSIVE):
+        proxy, why = problem.host, problem.detail
+        if _is_haproxy_running(snapshot, proxy):
             will = f"reapply the inventory's configuration to HAProxy on {proxy}"
             yield Observation(
                 proxy,
@@ -63,12 +65,8 @@ def _format_server_states(servers: Iterable[Server]) -> tuple[str, ...]:
 
 def check_haproxy_has_primary(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies that have no server up for the read-write port."""
-    for proxy in snapshot.connected_proxies:
+    for proxy in (problem.host for problem in snapshot.health.of_kind(rules.NO_WRITE_ROUTE)):
         servers = [each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary"]
-        if snapshot.haproxy_servers(proxy) is None or any(each.is_up for each in servers):
-            continue
-        if any(each.is_coming_up for each in servers):
-            continue
         leader = snapshot.primary
         about = (leader,) if leader else tuple(snapshot.context.db_names)
         remedy = (
@@ -125,8 +123,11 @@ def check_read_write_routing(snapshot: Snapshot) -> Iterable[Observation]:
                 f"port {port} routes to {where}, but {snapshot.primary} is the primary",
                 _format_server_states(up),
             )
-        elif len(up) > 1:
-            yield Observation(proxy, f"{len(up)} servers are up for port {port}", _format_server_states(up))
+        else:
+            problems = [
+                each for each in snapshot.health.of_kind(rules.WRONG_WRITE_ROUTE) if each.host == proxy
+            ]
+            yield from (Observation(proxy, str(each), _format_server_states(up)) for each in problems)
 
 
 def check_query_through_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
@@ -143,32 +144,25 @@ def check_query_through_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_replicas_marked_down(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas that each proxy has marked down for the read-only port."""
-    for proxy in snapshot.connected_proxies:
-        servers = {
-            each.name: each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "replicas"
-        }
-        if not servers:
-            continue
-        replicas = [
-            name for name in snapshot.context.db_names if name != snapshot.primary and name in servers
-        ]
-        down = [name for name in replicas if not servers[name].is_up and not servers[name].is_coming_up]
-        port = snapshot.inventory.ports.replicas
-        by_leader = snapshot.inventory.haproxy.read_fallback == "primary"
-        instead = "the primary serves reads" if by_leader else "no node serves reads"
-        for name in down:
-            alone = f", and no other replica is up: {instead}" if len(down) == len(replicas) else ""
-            yield Observation(
-                proxy,
-                f"{name} is down for the read-only port {port}{alone}",
-                _format_server_states([servers[name]]),
-                _format_enable_server_command(snapshot, proxy, servers[name])
-                if servers[name].is_manually_disabled
-                else _format_patroni_probe_command(snapshot, proxy, name, "/replica"),
-                why=OUT_OF_SERVICE_WHY if servers[name].is_manually_disabled else "",
-                about=(name,),
-                subject=name,
-            )
+    by_leader = snapshot.inventory.haproxy.read_fallback == "primary"
+    instead = "the primary serves reads" if by_leader else "no node serves reads"
+    for problem in snapshot.health.of_kind(rules.REPLICA_MARKED_DOWN):
+        proxy, name = problem.host, problem.peer
+        server = next(
+            s for s in snapshot.health.state.servers[proxy] if (s.proxy, s.name) == ("replicas", name)
+        )
+        alone = "" if _has_replica_up(snapshot, proxy) else f", and no other replica is up: {instead}"
+        yield Observation(
+            proxy,
+            f"{name} is down for the read-only port {snapshot.inventory.ports.replicas}{alone}",
+            _format_server_states([server]),
+            _format_enable_server_command(snapshot, proxy, server)
+            if server.is_manually_disabled
+            else _format_patroni_probe_command(snapshot, proxy, name, "/replica"),
+            why=OUT_OF_SERVICE_WHY if server.is_manually_disabled else "",
+            about=(name,),
+            subject=name,
+        )
 
 
 HAPROXY_CHECKS = (
@@ -270,17 +264,15 @@ PAUSE_CHECKS = (
 # --- PgBouncer ---
 
 
-CLIENT_WAIT_THRESHOLD = 1
-"""Seconds that a client must wait for a server connection to be reported; brief saturation lasts milliseconds."""
 PGBOUNCER_DOWN = (*CONTAINER_FAULT, "pgbouncer-silent", "pgbouncer-paused")
 HAPROXY_FAULT = ("haproxy-silent", "haproxy-no-leader", "haproxy-route-wrong", "haproxy-unusable")
 
 
 def check_pgbouncer_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the proxies whose PgBouncer is running but whose admin console is not responding."""
-    for proxy in snapshot.connected_proxies:
-        why = snapshot.query_error(snapshot.ask.pooler, proxy)
-        if why and snapshot.container_state(proxy, PGBOUNCER) == "running":
+    for problem in snapshot.health.of_kind(rules.PGBOUNCER_UNRESPONSIVE):
+        proxy, why = problem.host, problem.detail
+        if snapshot.container_state(proxy, PGBOUNCER) == "running":
             will = f"reapply the inventory's configuration to PgBouncer on {proxy}"
             yield Observation(
                 proxy,
@@ -298,30 +290,19 @@ def _pgbouncer_databases(snapshot: Snapshot, proxy: str) -> list[Row]:
 
 def check_pgbouncer_paused(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers that are paused, or have a paused or disabled database."""
-    for proxy in snapshot.connected_proxies:
-        held = [
-            str(row["name"])
-            for row in _pgbouncer_databases(snapshot, proxy)
-            if _is_flag_set(row, "paused") or _is_flag_set(row, "disabled")
-        ]
-        pooler = snapshot.pgbouncer_status(proxy)
-        whole = pooler is not None and pooler.state.get("paused") == "yes"
-        if held or whole:
-            waiting = sum(int(row.get("cl_waiting") or 0) for row in pooler.pools) if pooler else 0
-            yield Observation(
+    for proxy in (problem.host for problem in snapshot.health.of_kind(rules.PGBOUNCER_PAUSED)):
+        pooler = snapshot.facts.get(snapshot.ask.pooler, proxy)
+        held, waiting = held_databases(pooler), sum(int(row.get("cl_waiting") or 0) for row in pooler.pools)
+        yield Observation(
+            proxy,
+            "paused" + (f": {', '.join(held)}" if held else ""),
+            (f"waiting clients: {waiting}",),
+            repair=Repair(
+                Action.RESUME_POOLER,
                 proxy,
-                "paused" + (f": {', '.join(held)}" if held else ""),
-                (f"waiting clients: {waiting}",),
-                repair=Repair(
-                    Action.RESUME_POOLER,
-                    proxy,
-                    f"run RESUME on {proxy}" + (f", and ENABLE for {', '.join(held)}" if held else ""),
-                ),
-            )
-
-
-def _is_flag_set(row: Row, name: str) -> bool:
-    return str(row.get(name, 0)) not in ("0", "", "None", "no")
+                f"run RESUME on {proxy}" + (f", and ENABLE for {', '.join(held)}" if held else ""),
+            ),
+        )
 
 
 def check_pgbouncer_points_to_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
@@ -425,26 +406,21 @@ def check_vector_queries(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_waiting_clients(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the pools whose clients are waiting for a server connection."""
-    for proxy in snapshot.connected_proxies:
-        pooler = snapshot.pgbouncer_status(proxy)
-        for row in pooler.pools if pooler else ():
-            clients, seconds = _int_column(row, "cl_waiting"), _int_column(row, "maxwait")
-            if row.get("database") == "pgbouncer" or not clients or seconds < CLIENT_WAIT_THRESHOLD:
-                continue
-            busy, database = _int_column(row, "sv_active"), str(row.get("database"))
-            pool = f"{row.get('user')}@{database}"
+    for proxy in snapshot.health.state.proxies:
+        for pool in rules.saturated_pools(proxy):
+            name = f"{pool.user}@{pool.database}"
             size, remedy = snapshot.inventory.pgbouncer.pool_size, ""
-            if database not in _configured_database_names(snapshot):
+            if pool.database not in _configured_database_names(snapshot):
                 size = UNLISTED_CONNECTIONS
                 remedy = (
                     "add the database to databases: in the inventory with a pool_size, then {kbpg} apply-all"
                 )
             yield Observation(
-                proxy,
-                f"{clients} clients of {pool} are waiting, the oldest for {seconds} s",
-                (f"{busy} server connections are active, pool size {size}",),
+                proxy.name,
+                f"{pool.clients_waiting} clients of {name} are waiting, the oldest for {pool.max_wait_seconds:.0f} s",
+                (f"{pool.servers_active} server connections are active, pool size {size}",),
                 remedy,
-                subject=pool,
+                subject=name,
             )
 
 
@@ -453,10 +429,6 @@ def _configured_database_names(snapshot: Snapshot) -> set[str]:
     inventory = snapshot.inventory
     names = {inventory.cluster.database, "postgres", *(each.name for each in inventory.databases)}
     return names | {read_only_database_name(name) for name in names}
-
-
-def _int_column(row: Row, name: str) -> int:
-    return int(row.get(name) or 0)
 
 
 def check_pgbouncer_vulnerability(snapshot: Snapshot) -> Iterable[Observation]:

@@ -4,28 +4,21 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable
-from dataclasses import replace
-from functools import partial
 
+from kbpg.cluster.assessment import rules
 from kbpg.cluster.replicas import why_not_stop_patroni
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation
+from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation, observe_problems
 from kbpg.health.checks.containers import last_log_lines
 from kbpg.health.checks.remedies import find_raft_log_error
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
-from kbpg.inventory.model import ConsensusName
-from kbpg.services.consensus import consensus_state, consensus_store, member_addresses
+from kbpg.services.consensus import member_addresses
 from kbpg.services.layout import PATRONI
 from kbpg.services.raft import RAFT_PATCH, UNPATCHED_RISK, RaftPatchFact
 
 MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "raft-silent", "patroni-silent")
 """Findings that explain why a member is disconnected from its peers."""
-
-
-def hosts_by_raft_address(snapshot: Snapshot) -> dict[str, str]:
-    """Map each Raft address ("address:port") in the inventory to its host name."""
-    return {address: name for name, address in member_addresses(snapshot.context).items()}
 
 
 def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
@@ -91,7 +84,7 @@ def check_corrupt_raft_log(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair | None, str]:
     """Return the repair and remedy for a corrupt log. There is no repair unless the other members have a quorum."""
-    seen = consensus_state(snapshot.facts, snapshot.context)
+    seen = snapshot.health.state.store
     if why_not_stop_patroni(host, seen.members[host], tuple(snapshot.primaries), seen.responding_members):
         whole = not snapshot.unreachable.keys() & set(snapshot.context.db_names)
         return (
@@ -108,13 +101,9 @@ def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair |
 
 def check_raft_responding(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that are not responding although their container is running."""
-    for host in snapshot.connected_db_hosts:
-        why = snapshot.query_error(snapshot.ask.member, host)
-        if (
-            why
-            and not _has_wrong_password(snapshot, host, why)
-            and _is_patroni_container_running(snapshot, host)
-        ):
+    for problem in snapshot.health.of_kind(rules.MEMBER_UNRESPONSIVE):
+        host, why = problem.host, problem.detail
+        if not _has_wrong_password(snapshot, host, why) and _is_patroni_container_running(snapshot, host):
             remedy = snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}")
             severity = Severity.WARNING if snapshot.is_recently_started(host, PATRONI) else None
             yield Observation(host, why, last_log_lines(snapshot, host, PATRONI), remedy, severity=severity)
@@ -122,11 +111,10 @@ def check_raft_responding(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that no reachable member is connected to a majority."""
-    seen = consensus_state(snapshot.facts, snapshot.context)
-    found = seen.responding_members
-    if not found or seen.hosts_with_quorum:
+    found = snapshot.health.state.store.responding_members
+    if not found or not snapshot.health.of_kind(rules.NO_QUORUM):
         return
-    names = hosts_by_raft_address(snapshot)
+    names = {address: name for name, address in member_addresses(snapshot.context).items()}
     away = {
         names.get(partner, partner) for status in found.values() for partner in status.disconnected_partners
     }
@@ -146,14 +134,12 @@ def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_isolated_members(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that have no quorum while other members do."""
-    seen = consensus_state(snapshot.facts, snapshot.context)
+    seen = snapshot.health.state.store
     others = ", ".join(seen.hosts_with_quorum)
-    for host, status in seen.responding_members.items():
-        if others and not status.has_quorum:
-            lines = tuple(
-                f"{p}: {'connected' if there else 'disconnected'}" for p, there in status.partners.items()
-            )
-            yield Observation(host, f"has no quorum, unlike {others}", lines)
+    for problem in snapshot.health.of_kind(rules.MEMBER_ISOLATED):
+        partners = seen.responding_members[problem.host].partners
+        lines = tuple(f"{p}: {'connected' if there else 'disconnected'}" for p, there in partners.items())
+        yield Observation(problem.host, f"has no quorum, unlike {others}", lines)
 
 
 def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
@@ -161,16 +147,11 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
 
     Two members that cannot reach each other are one fault, reported for the one that comes first in the inventory.
     """
-    seers: dict[str, list[str]] = {}
-    for host in snapshot.connected_db_hosts:
-        status = snapshot.member_status(host)
-        for partner, there in (status.partners if status and status.has_quorum else {}).items():
-            if not there:
-                seers.setdefault(partner, []).append(host)
-    names = hosts_by_raft_address(snapshot)
-    missed = {names[partner]: hosts for partner, hosts in seers.items() if partner in names}
-    addresses = {name: address for address, name in names.items()}
-    order, store = snapshot.context.db_names, consensus_store(snapshot.context).title
+    store, order = snapshot.health.state.store, snapshot.context.db_names
+    missed: dict[str, list[str]] = {}
+    for problem in snapshot.health.of_kind(rules.MEMBER_UNREACHABLE):
+        if store.responding_members[problem.host].has_quorum:
+            missed.setdefault(problem.peer, []).append(problem.host)
     for name in order:
         mutual = [host for host in missed.get(name, ()) if name in missed.get(host, ())]
         later = order[order.index(name) :]
@@ -178,10 +159,10 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
         if not hosts:
             continue
         others = "".join(f"; it cannot reach {host} either" for host in hosts if host in mutual)
-        partner = addresses[name]
+        partner = store.members[name]
         yield Observation(
             name,
-            f"{', '.join(hosts)} cannot reach this {store} member at {partner}{others}",
+            f"{', '.join(hosts)} cannot reach this {store.title} member at {partner}{others}",
             remedy=snapshot.format_ssh_command(
                 hosts[0], f"timeout 3 bash -c '</dev/tcp/{partner.replace(':', '/')}'"
             ),
@@ -191,18 +172,13 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the members that are not in the inventory."""
-    names = hosts_by_raft_address(snapshot)
-    seers: dict[str, list[str]] = {}
-    for host in snapshot.connected_db_hosts:
-        status = snapshot.member_status(host)
-        for partner in status.partners if status else ():
-            if partner not in names:
-                seers.setdefault(partner, []).append(host)
-    for partner, hosts in seers.items():
-        total, store = len(names) + len(seers), consensus_store(snapshot.context).title
+    store = snapshot.health.state.store
+    names, ghosts = store.members, store.members_not_in_inventory
+    for problem in snapshot.health.of_kind(rules.MEMBER_NOT_IN_INVENTORY):
+        partner, hosts, total = problem.peer, ghosts[problem.peer], len(names) + len(ghosts)
         yield Observation(
             CLUSTER,
-            f"{partner} is a member of {store}, but is not in the inventory",
+            problem.title,
             (
                 f"seen by {', '.join(hosts)}",
                 f"a quorum needs {total // 2 + 1} of {total} members, but the inventory has {len(names)} db hosts",
@@ -211,24 +187,12 @@ def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
             repair=Repair(
                 Action.REMOVE_RAFT_MEMBER,
                 CLUSTER,
-                f"remove {partner} from the {store} cluster",
+                f"remove {partner} from the {store.title} cluster",
                 "none, if that host is permanently gone",
                 {"member": partner},
             ),
             subject=partner,
         )
-
-
-def check_missing_members(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members whose peer list lacks a db host from the inventory."""
-    names = hosts_by_raft_address(snapshot)
-    for host in snapshot.connected_db_hosts:
-        status = snapshot.member_status(host)
-        if status is None:
-            continue
-        lacking = [name for address, name in names.items() if name != host and address not in status.partners]
-        if lacking:
-            yield Observation(host, f"its member list lacks {', '.join(lacking)}", tuple(status.partners))
 
 
 def check_raft_patch(snapshot: Snapshot) -> Iterable[Observation]:
@@ -247,17 +211,7 @@ def report_raft_deprecation(snapshot: Snapshot) -> Iterable[Observation]:
     )
 
 
-def only_for_store(store: ConsensusName, *checks: Check) -> tuple[Check, ...]:
-    """Return the checks, changed to find nothing in a cluster that uses the other consensus store."""
-
-    def examine(check: Check, snapshot: Snapshot) -> Iterable[Observation]:
-        return check.examine(snapshot) if snapshot.inventory.consensus == store else ()
-
-    return tuple(replace(check, examine=partial(examine, check)) for check in checks)
-
-
-CHECKS = only_for_store(
-    "raft",
+CHECKS = (
     Check(
         "raft-password",
         "wrong Raft password",
@@ -331,7 +285,7 @@ CHECKS = only_for_store(
         Severity.WARNING,
         "the members disagree about the membership, and therefore about what a quorum is",
         "{kbpg} consensus status",
-        check_missing_members,
+        observe_problems(rules.MEMBER_LIST_INCOMPLETE),
         explained_by=(*MEMBER_FAULT, "raft-no-quorum"),
     ),
     Check(

@@ -276,20 +276,3 @@ def _format_restart_command(snapshot: Snapshot, host: str) -> str:
     return snapshot.format_ssh_command(
         host, f"docker exec {PATRONI} patronictl restart {name} {host} --force"
     )
-
-
-# --- Primaries ---
-
-
-def acting_primaries(snapshot: Snapshot) -> list[str]:
-    """Return the nodes that report themselves as the primary or accept writes."""
-    return [
-        host
-        for host in snapshot.connected_db_hosts
-        if host in snapshot.primaries or _accepts_writes(snapshot, host)
-    ]
-
-
-def _accepts_writes(snapshot: Snapshot, host: str) -> bool:
-    rows = snapshot.facts.get_or_none(snapshot.ask.views.node, host)
-    return bool(rows) and rows is not None and rows[0][0] is False

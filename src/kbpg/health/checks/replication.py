@@ -5,8 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from kbpg.capabilities import CAPABILITIES
+from kbpg.cluster.assessment import rules
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
+from kbpg.health.check import (
+    CONTAINER_FAULT,
+    HOST_FAULT,
+    NO_SINGLE_PRIMARY,
+    Check,
+    Observation,
+    observe_problems,
+)
 from kbpg.health.checks.remedies import (
     BrokenReplica,
     diagnose_replica,
@@ -19,44 +28,25 @@ from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.document import format_exact_size
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.layout import PATRONI
-from kbpg.services.patroni import CLONING_STATE, hosts_by_member
+from kbpg.services.patroni import CLONING_STATE
 from kbpg.services.templates import sql_literal
 
 # --- Lag, synchronous standbys and slots ---
 
 
-def check_replication_lag(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the replicas whose lag exceeds the limit of the proxies, or the limit for a failover."""
-    leader, limit = snapshot.primary, snapshot.inventory.haproxy.replica_max_lag
-    if snapshot.inventory.cluster.synchronous == "off":
-        limit = min(limit, snapshot.inventory.timers.maximum_lag_on_failover)
-    rows = snapshot.facts.get_or_none(snapshot.ask.views.streaming, leader) if leader else None
-    hosts = hosts_by_member(snapshot.facts, snapshot.ask.node, snapshot.connected_db_hosts)
-    for member, state, _, lag in rows or ():
-        name = hosts.get(member)
-        if state == "streaming" and isinstance(lag, int) and lag > limit and name:
-            yield Observation(
-                name,
-                f"{lag:,} bytes behind {leader}, more than {format_exact_size(limit)}",
-                (f"replay lag of {name} as reported by {leader}",),
-            )
-
-
 def check_replay_paused(snapshot: Snapshot) -> Iterable[Observation]:
-    for host in snapshot.connected_db_hosts:
-        rows = snapshot.facts.get_or_none(snapshot.ask.views.node, host)
-        if rows and rows[0][0] and rows[0][4]:
-            yield Observation(
+    for host in (problem.host for problem in snapshot.health.of_kind(rules.REPLAY_PAUSED)):
+        yield Observation(
+            host,
+            "WAL replay is paused",
+            remedy=format_psql_command(snapshot, host, "select pg_wal_replay_resume()"),
+            repair=Repair(
+                Action.RESUME_REPLAY,
                 host,
-                "WAL replay is paused",
-                remedy=format_psql_command(snapshot, host, "select pg_wal_replay_resume()"),
-                repair=Repair(
-                    Action.RESUME_REPLAY,
-                    host,
-                    f"resume WAL replay on {host}",
-                    "if replay was paused in order to read older data there, that data is lost",
-                ),
-            )
+                f"resume WAL replay on {host}",
+                "if replay was paused in order to read older data there, that data is lost",
+            ),
+        )
 
 
 def drop_slot_sql(slot: str) -> str:
@@ -67,19 +57,19 @@ def check_synchronous_standby(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that there is no synchronous standby although the inventory requires one."""
     leader, wanted = snapshot.primary, snapshot.inventory.cluster.synchronous
     node = snapshot.patroni_status(leader) if leader else None
-    if leader is None or node is None or not snapshot.inventory.has_synchronous_standby:
-        return
-    if any(each.sync_state in ("sync", "quorum") and each.state == "streaming" for each in node.replicas):
+    problems = snapshot.health.of_kind(rules.NO_SYNCHRONOUS_STANDBY, rules.COMMITS_DO_NOT_WAIT)
+    if leader is None or node is None or not problems:
         return
     names, _, _ = snapshot.postgres_settings(leader).get("synchronous_standby_names", ("unknown", "", False))
     changed = any(True for _ in snapshot.drifted_resources(DynamicConfig))
-    stalls = ", so writes are blocked" if wanted == "strict" else ""
+    stalls = ", so writes are blocked" if wanted == "strict" and snapshot.health.state.rpo_zero else ""
     yield Observation(
         CLUSTER,
         f"no replica confirms the commits of {leader}{stalls}: RPO is not 0",
         (
             f"synchronous_standby_names on {leader}: {names or 'empty'}",
             *(f"{each.name}: {each.state}, {each.sync_state}" for each in node.replicas),
+            problems[0].detail,
         ),
         "{kbpg} step 02" if changed else "",
         about=tuple(name for name in snapshot.context.db_names if name != leader),
@@ -139,7 +129,7 @@ REPLICATION_CHECKS = (
         "the proxies remove it from the read-only port, and after a failover it must replay this much WAL; a query "
         "on the replica can delay replay for up to max_standby_streaming_delay (30 s)",
         "{kbpg} status --watch",
-        check_replication_lag,
+        observe_problems(rules.LAGGING),
         explained_by=(*HOST_FAULT, "replica-replay-paused"),
     ),
     Check(
@@ -173,14 +163,6 @@ REPLICATION_CHECKS = (
 # --- Replicas that are not streaming ---
 
 
-KNOWN_CAUSES = (
-    "replica-no-checkpoint",
-    "replica-wal-removed",
-    "replica-diverged",
-    "replica-foreign",
-    "replica-password",
-    "replica-slot-missing",
-)
 CAUSES_NEEDING_REINIT = frozenset({"replica-no-checkpoint", "replica-wal-removed", "replica-diverged"})
 """Causes that only reinitializing the replica can fix."""
 REPLICA_HOST_FAULT = (
@@ -214,12 +196,11 @@ def streaming_check_for_cause(cause: str) -> Callable[[Snapshot], Iterable[Obser
 
 
 def _is_catching_up_from_archive(snapshot: Snapshot, host: str) -> bool:
-    """Return whether the backup agent is fetching archived WAL for this replica.
+    """Return whether archived WAL is being fetched for this replica.
 
     Its log then looks like that of a broken replica, but a re-clone or restart would only set it back.
     """
-    state = snapshot.backup_state(host)
-    return state is not None and state.archive.catching_up
+    return any(hooks.is_catching_up(snapshot, host) for each in CAPABILITIES if (hooks := each.diagnosis()))
 
 
 def check_required_wal_removed(snapshot: Snapshot) -> Iterable[Observation]:
@@ -286,7 +267,7 @@ def check_replicas_streaming(snapshot: Snapshot) -> Iterable[Observation]:
         if (
             found is None
             or node is None
-            or found.cause in KNOWN_CAUSES
+            or found.cause in rules.STREAMING_FAILURES
             or _is_catching_up_from_archive(snapshot, host)
         ):
             continue

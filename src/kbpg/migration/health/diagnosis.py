@@ -1,7 +1,116 @@
-"""Additions to `kbpg diagnose`."""
+"""Health checks for an upgrade or an import in progress."""
 
 from __future__ import annotations
 
-from kbpg.health.diagnosis_hooks import DiagnosisHooks
+from collections.abc import Iterable
 
-DIAGNOSIS = DiagnosisHooks()
+from kbpg.cdc.services.slots import SlotsFact
+from kbpg.engine.context import Context
+from kbpg.engine.facts import FactsByHost
+from kbpg.engine.model import CLUSTER
+from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
+from kbpg.health.diagnosis_hooks import DiagnosisHooks
+from kbpg.health.finding import Severity
+from kbpg.health.snapshot import Snapshot
+from kbpg.migration.services.progress import (
+    ImportProgressFact,
+    describe_import,
+    describe_upgrade,
+    import_problem,
+    upgrade_problem,
+)
+from kbpg.migration.services.state import CUTTING_OVER, FINISHING, RUNNING, find_import, find_upgrade
+
+
+def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
+    state = find_upgrade(snapshot.context, snapshot.facts)
+    if state is None:
+        return
+    slots = (
+        snapshot.facts.get_or_none(SlotsFact(snapshot.context.superuser_login()), snapshot.primary)
+        if snapshot.primary
+        else None
+    )
+    seen, start = describe_upgrade(state, slots), f"{{kbpg}} upgrade --to {state.new.major}"
+    if state.phase == RUNNING:
+        yield Observation(
+            CLUSTER,
+            seen,
+            remedy="" if state.serving == state.new.major else f"{start} cuts over; --undo gives up",
+        )
+    else:
+        remedy = (
+            start
+            if state.phase == CUTTING_OVER
+            else f"{{kbpg}} upgrade {'--finish' if state.phase == FINISHING else '--undo'}"
+        )
+        severity = Severity.CRITICAL if state.phase == CUTTING_OVER else Severity.WARNING
+        yield Observation(
+            CLUSTER, seen, remedy=f"unless kbpg upgrade is still running: {remedy}", severity=severity
+        )
+
+
+def check_upgrade_replication(snapshot: Snapshot) -> Iterable[Observation]:
+    state = find_upgrade(snapshot.context, snapshot.facts)
+    if state and state.phase == RUNNING and not state.in_place and snapshot.primary:
+        other = state.other_side
+        if problem := upgrade_problem(
+            state, snapshot.facts.get(SlotsFact(snapshot.context.superuser_login()), snapshot.primary)
+        ):
+            yield Observation(CLUSTER, f"PostgreSQL {other.major} on {', '.join(other.hosts)} {problem}")
+
+
+def check_import(snapshot: Snapshot) -> Iterable[Observation]:
+    state = find_import(snapshot.context, snapshot.facts)
+    if state and snapshot.primary:
+        found = snapshot.facts.get(ImportProgressFact(snapshot.context.superuser_login()), snapshot.primary)
+        if problem := import_problem(state, found):
+            yield Observation(
+                CLUSTER,
+                f"import of {state.source_name}: {problem}",
+                remedy="run the same kbpg import again, or {kbpg} import --abort; the primary's log has any error",
+                severity=Severity.WARNING,
+            )
+        else:
+            yield Observation(CLUSTER, describe_import(state, found))
+
+
+MIGRATION_CHECKS = (
+    Check(
+        "upgrade-in-progress",
+        "a major version upgrade is in progress",
+        Severity.NOTICE,
+        "the cluster that serves clients has fewer replicas, and unless the upgrade is in place, DDL is blocked",
+        "{kbpg} upgrade --finish, or --undo",
+        check_upgrade,
+        explained_by=(),
+    ),
+    Check(
+        "upgrade-not-following",
+        "the other cluster of an upgrade is not following",
+        Severity.WARNING,
+        "no lossless cutover to it is possible, and the primary retains WAL for it up to max_slot_wal_keep_size",
+        "start its hosts, run the last {kbpg} upgrade --to again, and read their PostgreSQL log; if it "
+        "has missed changes, give it up with {kbpg} upgrade "
+        "--finish, or with --undo before the cutover",
+        check_upgrade_replication,
+        explained_by=NO_SINGLE_PRIMARY,
+    ),
+    Check(
+        "import-in-progress",
+        "an import is in progress",
+        Severity.NOTICE,
+        "the source retains WAL for it, and its disk fills up if the import stops",
+        "{kbpg} import --cutover, or --abort",
+        check_import,
+        explained_by=NO_SINGLE_PRIMARY,
+    ),
+)
+
+
+def _facts(context: Context) -> FactsByHost:
+    login = context.superuser_login()
+    return dict.fromkeys(context.db_names, (SlotsFact(login), ImportProgressFact(login)))
+
+
+DIAGNOSIS = DiagnosisHooks(MIGRATION_CHECKS, _facts)

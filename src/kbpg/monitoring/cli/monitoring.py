@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
 from pathlib import Path
-from time import sleep
 from typing import Annotated, Any
 
 import typer
@@ -40,6 +39,7 @@ from kbpg.report.files import prepare_report_directory
 from kbpg.secret import mask_json_strings
 from kbpg.services.layout import host_paths
 from kbpg.session import Session, read_context
+from kbpg.wait import periodically
 
 app = command_group("Export health checks as metrics, and write Prometheus and Grafana configuration.")
 
@@ -176,16 +176,12 @@ def check_and_export_periodically(options: Options) -> int:
     nothing in memory. Raises `KbpgError` if the first round cannot start.
     """
     every = require_monitoring_config(read_context(options, credentials_exist=True)[0].inventory).check_every
-    try:
-        with _treat_sigterm_as_interrupt():
-            while True:
-                started = time.monotonic()
-                _run_checks_in_subprocess(options)
-                with contextlib.suppress(KbpgError):  # being edited; the subprocess has reported the error
-                    every = require_monitoring_config(load(options.inventory_path)).check_every
-                sleep(max(0.0, started + every - time.monotonic()))
-    except KeyboardInterrupt:
-        return int(Exit.OK)
+    with contextlib.suppress(KeyboardInterrupt), _treat_sigterm_as_interrupt():
+        for _ in periodically(lambda: every):  # noqa: B023 (the latest value)
+            _run_checks_in_subprocess(options)
+            with contextlib.suppress(KbpgError):  # being edited; the subprocess has reported the error
+                every = require_monitoring_config(load(options.inventory_path)).check_every
+    return int(Exit.OK)
 
 
 def _run_checks_in_subprocess(options: Options) -> None:

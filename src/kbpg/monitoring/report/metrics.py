@@ -6,11 +6,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
+from kbpg.backup.health.queries import backup_state
+from kbpg.backup.health.status import BackupSummary
 from kbpg.drills.measurements import DrillMeasurement
 from kbpg.health.checks.hosts import certificate_expiry_times
 from kbpg.health.diagnose import Diagnosis
 from kbpg.health.snapshot import Snapshot
-from kbpg.health.status import BackupSummary
 from kbpg.inventory.prediction import predict_recovery_times
 from kbpg.secret import Mask
 
@@ -106,7 +107,7 @@ def metrics_from_diagnosis(
 
 
 def _backup_metrics(snapshot: Snapshot) -> Iterator[Metric]:
-    seen = snapshot.backup_state(snapshot.primary)
+    seen = backup_state(snapshot, snapshot.primary)
     found = BackupSummary.from_backup_state(seen) if seen else BackupSummary()
     newest = (
         {each.repository: each.ended for each in seen.own_stanza.backups if each.usable}

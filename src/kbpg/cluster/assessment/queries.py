@@ -1,0 +1,132 @@
+"""The facts from which the cluster's health is assessed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import CallFact, Fact, FactsByHost, FactTimeout, SqlFact, merge_facts
+from kbpg.hosts.host import Reader
+from kbpg.hosts.sql import Login
+from kbpg.inventory.types import STREAM_ROLE
+from kbpg.services.consensus import member_status_fact
+from kbpg.services.haproxy import HaproxyFact
+from kbpg.services.patroni import ClusterFact, NodeFact
+from kbpg.services.pgbouncer import PoolerFact, console_login
+from kbpg.services.quorum import MemberFact
+from kbpg.services.virtual_ip import AddressesFact
+
+PORT_CONNECT_TIMEOUT = 1.5
+"""Seconds for a proxy port to accept a connection; must be less than the deadline for all queries."""
+
+
+@dataclass(frozen=True)
+class PortFact(CallFact[bool]):
+    """Whether a port on the host's cluster address accepts connections."""
+
+    port: int
+    live = True
+
+    def fetch(self, reader: Reader) -> bool:
+        """Connect and disconnect. Raises `Late` if the connection is neither accepted nor refused in time."""
+        try:
+            reader.open_tcp(self.port, timeout=PORT_CONNECT_TIMEOUT).close()
+        except ConnectionRefusedError:
+            return False
+        except TimeoutError:
+            raise FactTimeout(f"no response within {PORT_CONNECT_TIMEOUT:g} s") from None
+        return True
+
+
+@dataclass(frozen=True)
+class ReplicationConnection:
+    """A row of the primary's `pg_stat_replication`. The lags are replay lags, None if unknown."""
+
+    name: str
+    state: str
+    sync_state: str
+    lag_bytes: int | None
+    lag_seconds: float | None
+
+
+@dataclass(frozen=True)
+class PostgresStatus:
+    """What a node's PostgreSQL reports. `commits_wait` is whether a commit waits for a standby."""
+
+    read_only: bool
+    version: str
+    commits_wait: bool
+    replay_paused: bool = False
+    followers: tuple[ReplicationConnection, ...] = ()
+
+
+@dataclass(frozen=True)
+class PostgresFact(SqlFact[PostgresStatus]):
+    """PostgreSQL's status and replication connections."""
+
+    login: Login
+    live = True
+
+    @property
+    def query(self) -> str:
+        return f"""
+select recovering, current_setting('server_version'), current_setting('synchronous_standby_names'),
+       current_setting('synchronous_commit'), case when recovering then pg_is_wal_replay_paused() end,
+       application_name, state, sync_state,
+       case when not recovering then pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint end,
+       extract(epoch from replay_lag)::float8
+  from pg_is_in_recovery() as recovering
+  left join pg_catalog.pg_stat_replication on usename is distinct from '{STREAM_ROLE}'"""  # noqa: S608 (a constant)
+
+    def parse(self, rows: Sequence[tuple[Any, ...]]) -> PostgresStatus:
+        read_only, version, names, commit, paused = rows[0][:5]
+        # A commit is only guaranteed to be on a standby if it waits for one (PostgreSQL manual, 20.6.2 and 20.5.1)
+        waits = bool(names) and commit not in ("off", "local")
+        followers = tuple(ReplicationConnection(*row[5:]) for row in rows if row[5] is not None)
+        return PostgresStatus(read_only, str(version).split()[0], waits, bool(paused), followers)
+
+
+@dataclass(frozen=True)
+class AssessmentQueries:
+    """The facts to assess. What is None is neither queried nor judged; without `haproxy`, no proxy is."""
+
+    node: NodeFact
+    member: MemberFact | None = None
+    postgres: PostgresFact | None = None
+    cluster: ClusterFact | None = None
+    haproxy: HaproxyFact | None = None
+    pooler: PoolerFact | None = None
+    addresses: AddressesFact | None = None
+    haproxy_port: PortFact | None = None
+    pgbouncer_port: PortFact | None = None
+
+    @classmethod
+    def for_nodes(cls, context: Context) -> AssessmentQueries:
+        """Return the queries for what each node reports about itself."""
+        node = NodeFact(context.inventory.ports.patroni)
+        return cls(node, member_status_fact(context), PostgresFact(context.superuser_login()))
+
+    @classmethod
+    def for_cluster(cls, context: Context) -> AssessmentQueries:
+        """Return all queries except the port tests, which a caller that logs in through those ports does not need."""
+        inventory = context.inventory
+        return replace(
+            cls.for_nodes(context),
+            cluster=ClusterFact(inventory.ports.patroni),
+            haproxy=HaproxyFact(inventory.ports.stats),
+            pooler=PoolerFact(console_login(context)),
+            addresses=AddressesFact() if inventory.cluster.virtual_ip else None,
+        )
+
+    @property
+    def db_host_facts(self) -> tuple[Fact[object], ...]:
+        return tuple(fact for fact in (self.node, self.member, self.postgres, self.cluster) if fact)
+
+    def by_host(self, context: Context) -> FactsByHost:
+        on_proxies = (self.haproxy, self.pooler, self.addresses, self.haproxy_port, self.pgbouncer_port)
+        return merge_facts(
+            dict.fromkeys(context.db_names, self.db_host_facts),
+            {name: [fact for fact in on_proxies if fact] for name in context.proxy_names if self.haproxy},
+        )
