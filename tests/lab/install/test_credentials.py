@@ -1,4 +1,4 @@
-"""Recovery of a lost credentials file, and password rotation."""
+"""Recovery of a lost credentials file."""
 
 import pytest
 from tests.lab.commands import credentials_file, passwords, run_with_input
