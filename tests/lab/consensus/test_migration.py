@@ -1,24 +1,47 @@
-"""A running cluster moves from Raft to etcd. It can fail over while it is split between the two."""
+"""A running cluster moves from Raft to etcd and back, although kbpg is killed and a host is lost."""
+
+import re
 
 from tests.lab.faults import await_promotion, primary_and_replicas
 from tests.lab.harness import DB, PROXIES
 from tests.lab.layouts import power, writing
 
 
-def test_the_primary_loses_power_during_an_interrupted_migration(cluster):
-    primary, *replicas = primary_and_replicas(cluster)
-    cluster.edit(consensus="etcd")
-    with writing(cluster, PROXIES, 4) as load:
-        cluster.interrupt("consensus-migration.switchover", "apply-all", "--yes")
+def test_interrupted_migrations(cluster):
+    with writing(cluster, PROXIES, 2) as load:
+        interrupt_migration(cluster, "etcd", "start-node:2")
         assert "consensus-migration" in cluster.findings()
-        assert (load.seen().errors, cluster.leader()) == ((), primary)
-        power("kill", primary)
-        await_promotion(cluster, replicas)
-        load.keep_writing_for(0)
-        power("start", primary)
-        cluster.until(lambda: cluster.kbpg("plan").code == 3, 90, "the host is back")
-        cluster.apply()
+        finish_migration(cluster, "etcd")
+        assert load.seen().errors == ()
+
+        interrupt_migration(cluster, "raft", "next-node:3")
+        continue_without_the_primary(cluster, load)
+        finish_migration(cluster, "raft")
+
+
+def interrupt_migration(cluster, store, phase):
+    cluster.edit(consensus=store)
+    cluster.interrupt(f"consensus-migration.{phase}", "apply-all", "--yes")
+
+
+def continue_without_the_primary(cluster, load):
+    """Only the primary is still on the old store. The failover does not need kbpg."""
+    primary, *replicas = primary_and_replicas(cluster)
+    power("kill", primary)
+    refused = cluster.kbpg("apply-all", "--yes")
+    limit = re.search(r"--limit (\S+)", refused.err)
+    assert limit, refused.output
+    await_promotion(cluster, replicas)
+    cluster.json("apply-all", "--limit", limit[1])
+    load.keep_writing_for(0)
+    assert [each["name"] for each in cluster.rest(replicas[0], "/cluster")["members"]] == replicas
+    power("start", primary)
+    cluster.until(lambda: cluster.kbpg("plan").code == 3, 90, "the host is back")
+
+
+def finish_migration(cluster, store):
+    cluster.apply()
     members = cluster.json("consensus", "status")
-    assert (members["store"], members["healthy"]) == ("etcd", True)
-    assert [cluster.containers(host) for host in DB] == [{"patroni", "etcd"}] * 3
-    cluster.assert_healthy()
+    assert (members["store"], members["healthy"]) == (store, True)
+    for host in DB:
+        assert cluster.containers(host) == ({"patroni", "etcd"} if store == "etcd" else {"patroni"})

@@ -16,7 +16,7 @@ def test_a_killed_rebuild_is_finished_by_the_next_run(cluster):
             add_stale_raft_member(cluster, primary, port)
         cluster.until(lambda: cluster.rest(primary).get("failsafe_mode_is_active"), 60, "failsafe mode")
         await_writes()
-        cluster.interrupt("raft-rebuild.aside", "consensus", "rebuild", "--yes")
+        cluster.interrupt("raft-rebuild.start-first", "consensus", "rebuild", "--yes")
         assert cluster.findings()["raft-rebuild-unfinished"]["remedy"].endswith("consensus rebuild")
         assert cluster.kbpg("apply-all").code == 1
         assert cluster.json("consensus", "rebuild")["healthy"]

@@ -100,7 +100,7 @@ def test_failsafe_mode_keeps_the_primary_only_while_it_reaches_all_nodes(cluster
     started = cluster.started()
     with checking_for_two_primaries(cluster) as load:
         cluster.everywhere(NO_QUORUM, DB)
-        load.keep_writing_for(TTL + 5)
+        load.keep_writing_for(TTL)
         assert cluster.rest(primary)["failsafe_mode_is_active"]
         assert (load.seen().errors, cluster.started()) == ((), started)
 

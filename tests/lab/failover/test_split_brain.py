@@ -9,7 +9,7 @@ import pytest
 from tests.lab.faults import psql
 from tests.lab.harness import DB, PROXIES
 
-pytestmark = pytest.mark.layout("backup")
+pytestmark = [pytest.mark.layout("backup"), pytest.mark.keeps_cluster]
 
 
 def insert(cluster, host, rows):
@@ -17,6 +17,7 @@ def insert(cluster, host, rows):
 
 
 def rows_in_directory(cluster, host, path):
+    cluster.sh(host, f"rm -f {path}/postmaster.pid")  # another process may have that PID now
     inside = f"/var/lib/postgresql/data/{path.rpartition('/')[2]}"
     single = f"docker exec -i patroni postgres --single -D {inside} postgres"
     return int(cluster.sh(host, f"echo 'select count(*) from split' | {single}").split('"')[1])  # noqa: S608
@@ -25,8 +26,9 @@ def rows_in_directory(cluster, host, path):
 @pytest.mark.parametrize("busier", ["older timeline", "without the lock"])
 def test_the_remedy_keeps_the_primary_that_has_written_more(cluster, busier):
     old = cluster.leader()
+    timeline = cluster.rest(old)["timeline"]
     promoted = next(name for name in DB if name != old)
-    psql(cluster, old, "create table split ()")
+    psql(cluster, old, "drop table if exists split; create table split ()")
     cluster.json("pause")
     psql(cluster, promoted, "select pg_promote()")
     keep, other = (old, promoted) if busier == "older timeline" else (promoted, old)
@@ -47,5 +49,6 @@ def test_the_remedy_keeps_the_primary_that_has_written_more(cluster, busier):
     assert {psql(cluster, name, "select count(*) from split") for name in DB} == {"50"}
     assert cluster.one(PROXIES[0], 6432, "select host(inet_server_addr())") == cluster.addresses[keep]
     assert rows_in_directory(cluster, other, json.loads(ran.out)["kept"][other][0]) == 3
-    assert cluster.rest(keep)["timeline"] > 2  # the archive's newest timeline is not the abandoned one
+    abandoned = timeline + 1 if other == promoted else timeline
+    assert cluster.rest(keep)["timeline"] > abandoned, "disaster recovery follows the newest timeline"
     cluster.json("backup", "check")

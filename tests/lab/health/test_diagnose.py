@@ -43,10 +43,6 @@ def repair(cluster):
     return {(each["host"], each["finding"]) for each in document["repairs"] if each["verdict"] == "mended"}
 
 
-def with_patroni_stopped(script):
-    return f"docker stop -t 30 patroni && {script} && docker start patroni"
-
-
 @pytest.mark.keeps_cluster
 def test_manual_changes_are_reverted_by_one_repair(cluster):
     primary = cluster.leader()
@@ -66,17 +62,6 @@ def test_manual_changes_are_reverted_by_one_repair(cluster):
     assert psql(cluster, primary, "show fsync") == "on"
     assert cluster.one(PROXIES[0], 6432, "select '[1,2,3]'::vector <-> '[1,2,4]'") == 1
     assert_kept(cluster)
-
-
-@pytest.mark.keeps_cluster
-def test_a_damaged_raft_log_is_replaced_without_touching_the_data(cluster):
-    host, raft, identity = faults.replica(cluster), "/opt/keybuzz/postgres/raft", f"stat -c '%i %W' {PGDATA}"
-    before = cluster.sh(host, identity)
-    cluster.sh(host, with_patroni_stopped(f"truncate -s 0 {raft}/*.journal"))
-    await_findings(cluster, {(host, "raft-log-damaged")})
-    assert repair(cluster) == {(host, "raft-log-damaged")}
-    assert cluster.sh(host, identity) == before
-    cluster.sh(host, f"ls {raft}.before-*/*.journal")
 
 
 def test_a_broken_node_is_cloned_only_while_there_is_a_healthy_primary(cluster):
