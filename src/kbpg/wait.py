@@ -1,4 +1,4 @@
-"""Waiting for a condition. No other module of the controller sleeps in a loop."""
+"""Waiting for a condition. No other module sleeps in a loop. The agents on the hosts include this file."""
 
 from __future__ import annotations
 

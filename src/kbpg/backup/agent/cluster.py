@@ -6,7 +6,6 @@ import base64
 import json
 import os
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from kbpg.backup.agent import AgentError, host
+from kbpg.wait import Poll
 from kbpg.wal import parse_lsn
 
 if TYPE_CHECKING:  # slow imports are left to the functions that need them: most commands are short
@@ -143,9 +143,7 @@ def primary() -> dict[str, Any] | None:
 
 def holds_leader_lock(timeout: float = 15.0) -> bool:
     """Wait for any primary, then return whether it is this node."""
-    deadline = time.monotonic() + timeout
-    while (found := primary()) is None and time.monotonic() < deadline:
-        time.sleep(0.5)
+    found = Poll(timeout, 0.5).until(primary)
     return found is not None and found["name"] == local_node_name()
 
 

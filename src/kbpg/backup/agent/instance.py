@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import re
 import subprocess
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.wait import Poll
 
 SOCKET = Path("/run/postgresql")
 SESSION_ENVIRONMENT = {
@@ -136,11 +137,12 @@ class Instance:
             process = subprocess.Popen(
                 argv, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
             )
-        while "".join(self._pid_file()[7:8]).strip() != "ready":
+        for _ in Poll(math.inf, 0.05):
+            if "".join(self._pid_file()[7:8]).strip() == "ready":
+                return
             check()
             if process.poll() is not None:
                 raise AgentError(f"PostgreSQL did not start on the copy: {self.fatal_error()}")
-            time.sleep(0.05)
 
     def _unload_missing_libraries(self) -> None:
         """Remove libraries from the backup's shared_preload_libraries that have since been removed from the image."""

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from kbpg.backup.agent import AgentError, host
+from kbpg.wait import Poll
 
 RUNNING, DONE, FAILED, INTERRUPTED = "running", "done", "failed", "interrupted"
 
@@ -77,9 +78,7 @@ class Job:
 
     def wait(self, seconds: float) -> dict[str, Any]:
         """Return its state once it has finished, or after `seconds`."""
-        deadline = time.monotonic() + seconds
-        while self.is_running() and time.monotonic() < deadline:
-            time.sleep(0.05)
+        Poll(seconds, 0.05).until(lambda: not self.is_running())
         return self.state()
 
     def cancel(self) -> None:

@@ -18,6 +18,7 @@ from kbpg.backup.agent.repository import Repo, combined_info, repos, unreachable
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool
 from kbpg.backup.agent.uploader import HEARTBEAT_INTERVAL
+from kbpg.wait import Poll
 
 ARCHIVE_IDLE_TIMEOUT = 2 * HEARTBEAT_INTERVAL + 5
 """Seconds without an upload after which a cluster counts as lost."""
@@ -110,12 +111,8 @@ def is_archiving(stanza: str) -> bool:
         return sources.last_upload
 
     first = last_upload()
-    deadline = time.monotonic() + min(ARCHIVE_IDLE_TIMEOUT, first + ARCHIVE_IDLE_TIMEOUT - time.time())
-    while (remaining := deadline - time.monotonic()) > 0:
-        time.sleep(min(remaining, 5))
-        if last_upload() != first:
-            return True
-    return False
+    remaining = min(ARCHIVE_IDLE_TIMEOUT, first + ARCHIVE_IDLE_TIMEOUT - time.time())
+    return remaining > 0 and any(last_upload() != first for _ in Poll(remaining, 5))
 
 
 def copy_state() -> dict[str, Any]:

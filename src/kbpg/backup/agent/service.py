@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import signal
 import sys
-import time
 from collections.abc import Callable
 from threading import Thread
-from typing import NoReturn
 
 from kbpg.backup.agent import cluster, datadirs, host, promotion
 from kbpg.backup.agent.catchup import fetch_removed_wal
@@ -16,6 +15,7 @@ from kbpg.backup.agent.jobs import describe_error
 from kbpg.backup.agent.scheduler import BackupScheduler, request_poll, schedule_restore_test
 from kbpg.backup.agent.spool import Spool, file_age
 from kbpg.backup.agent.uploader import Uploader, clean_spool
+from kbpg.wait import Poll
 
 STATUS_INTERVAL = 5.0
 TASK_INTERVAL = 2.0
@@ -32,7 +32,7 @@ class Service:
         self._catching_up = False
         self._discarded = ""
 
-    def run(self, part: str) -> NoReturn:
+    def run(self, part: str) -> None:
         """Run `all` tasks, only the `backups`, or the `rest`; `tablespaces` explains why they may be split."""
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
         tasks: list[Task] = [BackupScheduler().tick] if part != "rest" else []
@@ -46,20 +46,18 @@ class Service:
             ]
         for task in tasks:
             Thread(target=self._run_task_forever, args=(task,), daemon=True).start()
-        while True:
-            time.sleep(STATUS_INTERVAL)
+        for _ in Poll(math.inf, STATUS_INTERVAL):
             self._status = cluster.local_status()
 
-    def _run_task_forever(self, task: Task) -> NoReturn:
+    def _run_task_forever(self, task: Task) -> None:
         last_error = ""
-        while True:
+        for _ in Poll(math.inf, TASK_INTERVAL):
             try:
                 task(self._status)
                 last_error = ""
             except Exception as error:  # noqa: BLE001 (a task must outlive any failure)
                 if describe_error(error) != last_error:
                     host.log(last_error := describe_error(error))
-            time.sleep(TASK_INTERVAL)
 
     def _catch_up_from_archive(self, status: LocalStatus | None) -> None:
         catching_up = False

@@ -15,6 +15,7 @@ from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
 from kbpg.backup.agent.sources import conflict_marker
 from kbpg.backup.agent.spool import Spool, contains_named_segment, file_age, ready_files
+from kbpg.wait import Poll
 from kbpg.wal import is_segment, timeline_of
 
 READY_GRACE = 3.0
@@ -138,9 +139,7 @@ def flush() -> None:
     """Upload this host's waiting WAL now, as far as possible. kbpg runs this on one host at a time."""
     spool = Spool(host.own_stanza())
     if cluster.primary():
-        deadline = time.monotonic() + 3 * SPOOL_GRACE
-        while spool.files() and time.monotonic() < deadline:  # the uploaders are at work
-            time.sleep(0.5)
+        Poll(3 * SPOOL_GRACE, 0.5).until(lambda: not spool.files())  # the uploaders are at work
         return
     files = [*spool.files(), *ready_files(host.DATA)]
     for repo in repos():

@@ -1,7 +1,7 @@
 """The SQL of upgrades and imports. It is sent to a db host with each call, and runs in Patroni's container.
 
 That host reaches both servers, so no data passes through the controller, and a cutover that has begun ends properly
-even if kbpg is killed. This package imports only itself, the standard library and psycopg.
+even if kbpg is killed. This package imports only itself, `kbpg.wait`, the standard library and psycopg.
 """
 
 from __future__ import annotations

@@ -55,6 +55,13 @@ def _epoch(link: Link) -> str:
     return " ".join(sorted((link.source.epoch(), link.target.epoch())))
 
 
+def _require_epoch(link: Link, verified: str) -> None:
+    if _epoch(link) != verified:
+        raise AgentError(
+            "a primary has changed since the rows were compared", hint="run the same command again"
+        )
+
+
 def _analyze(server: Server, database: str, jobs: int = 2) -> None:
     argv = ["vacuumdb", "--analyze-only", f"--jobs={jobs}", f"--dbname={server.conninfo(database)}"]
     done = subprocess.run(
@@ -146,10 +153,7 @@ def cut_over(verified: str, **arguments: Any) -> bool:
         return bool(sys.stdin.readline())
 
     link = _upgrade_link(**arguments)
-    if _epoch(link) != verified:
-        raise AgentError(
-            "a primary has changed since the rows were compared", hint="run the same command again"
-        )
+    _require_epoch(link, verified)
     return cutover.cut_over(link, await_signal)
 
 
@@ -173,13 +177,6 @@ def close_cluster(server: Parameters) -> None:
     primary = _exclusive(server)
     fence.fence(primary)
     fence.disconnect_clients(primary, list_databases(primary))
-
-
-@command
-def unsubscribe(server: Parameters) -> None:
-    primary = _exclusive(server)
-    for name in list_databases(primary):
-        replication.unsubscribe(primary.database(name), UPGRADE)
 
 
 @command
@@ -240,10 +237,7 @@ def verify_import(verified: str, **arguments: Any) -> dict[str, Any]:
 @command
 def close_source(verified: str, read_only: str | None, **arguments: Any) -> None:
     work = _import(**arguments)
-    if _epoch(work.link) != verified:
-        raise AgentError(
-            "a primary has changed since the rows were compared", hint="run the same command again"
-        )
+    _require_epoch(work.link, verified)
     work.close_source(read_only)
 
 

@@ -6,14 +6,13 @@ All of this is stored in the catalogs, so it also holds after a failover, a rest
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Sequence
 
 from psycopg.sql import SQL, Composable, Identifier
 
 from kbpg.migration.agent import UPGRADE
 from kbpg.migration.agent.catalog import list_databases
-from kbpg.migration.agent.server import APPLICATION, POLL_INTERVAL, Server, Session
+from kbpg.migration.agent.server import APPLICATION, Server, Session
 
 FENCED = "kbpg.fenced"
 """A database setting that holds its connection limit and read-only default from before the fence."""
@@ -130,8 +129,8 @@ def disconnect_clients(server: Server, databases: Sequence[str]) -> bool:
         list(databases),
         APPLICATION,
     )
-    while pids and server.main.rows(
-        "select pg_terminate_backend(pid) from pg_stat_activity where pid = any({}::int[])", pids
-    ):
-        time.sleep(POLL_INTERVAL)
+    if pids:
+        server.main.repeat_until_no_rows(
+            "select pg_terminate_backend(pid) from pg_stat_activity where pid = any({}::int[])", pids
+        )
     return bool(pids)

@@ -11,7 +11,6 @@ import os
 import re
 import subprocess
 import tempfile
-import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -27,7 +26,7 @@ from kbpg.migration.agent.cutover import DRAIN_TIMEOUT, deadline, drain
 from kbpg.migration.agent.obstacles import user_data
 from kbpg.migration.agent.replication import Link
 from kbpg.migration.agent.sequences import SequenceCopy
-from kbpg.migration.agent.server import APPLICATION, POLL_INTERVAL, Server
+from kbpg.migration.agent.server import APPLICATION, Server
 
 STAGING, REPLACED = IMPORT, f"{IMPORT}_replaced"
 """The database that receives the copy, and the empty target database after the cutover."""
@@ -262,8 +261,7 @@ class Import:
             for name in (STAGING, self.into):
                 self.target.close(name)
             terminate = "select pg_terminate_backend(pid) from pg_stat_activity where datname in ({}, {})"
-            while main.rows(terminate, STAGING, self.into):
-                time.sleep(POLL_INTERVAL)
+            main.repeat_until_no_rows(terminate, STAGING, self.into)
             main.run(
                 "alter database {0} rename to {1}; alter database {2} rename to {0}; comment on database {0} is null;"
                 " revoke all on database {0} from public; alter database {0} connection limit {3}",
@@ -288,12 +286,11 @@ class Import:
         if not self.slot:
             return
         found = "from pg_replication_slots where slot_name = {}"
-        for _ in range(replication.LOCK_ATTEMPTS):
+        for _ in replication.lock_attempts():
             with suppress(psycopg.errors.ObjectInUse):
                 self.source.main.run(f"select pg_terminate_backend(active_pid) {found}", self.slot)
                 self.source.main.run(f"select pg_drop_replication_slot(slot_name) {found}", self.slot)
                 break
-            time.sleep(replication.RETRY_INTERVAL)
         else:
             raise AgentError(f"slot {self.slot} on the source is still in use")
         replication.unpublish(self.source.main, IMPORT)

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain, islice
 
 import psycopg
 from psycopg.sql import SQL, Identifier
@@ -13,6 +16,7 @@ from psycopg.sql import SQL, Identifier
 from kbpg.migration.agent import AgentError
 from kbpg.migration.agent.catalog import Table
 from kbpg.migration.agent.server import POLL_INTERVAL, Server, Session
+from kbpg.wait import Poll
 
 LOCK_TIMEOUT_MS = 200
 """How long a lock request may wait. Clients that need the same table wait behind it."""
@@ -27,17 +31,19 @@ LOOKUP_TIMEOUT = 2.0
 """Seconds after which even a long statement is past its lookup of publications."""
 
 
+def lock_attempts() -> Iterator[None]:
+    return islice(Poll(math.inf, RETRY_INTERVAL), LOCK_ATTEMPTS)
+
+
 def run_with_short_lock(session: Session, table: str, action: str) -> None:
     """Run ALTER TABLE, which needs an exclusive lock, without making clients wait for a long transaction."""
-    for _ in range(LOCK_ATTEMPTS):
-        try:
+    for _ in lock_attempts():
+        with suppress(psycopg.errors.LockNotAvailable):
             with session.connection.transaction():
                 # This cancels autovacuum and blocks no query
                 session.run(f"lock table only {table} in share update exclusive mode")
                 session.run(f"set local lock_timeout = {LOCK_TIMEOUT_MS}; alter table only {table} {action}")
             return
-        except psycopg.errors.LockNotAvailable:
-            time.sleep(RETRY_INTERVAL)
     raise AgentError(
         f"could not lock table {table}", hint="end the long transactions that use it, and try again"
     )
@@ -96,14 +102,14 @@ def _remove_tables(session: Session, name: str) -> None:
     for start in range(0, len(tables), TABLES_PER_STATEMENT):
         batch = (SQL(f"only {each}") for each in tables[start : start + TABLES_PER_STATEMENT])
         session.run("alter publication {} drop table {}", Identifier(name), SQL(", ").join(batch))
-    emptied, ends = session.value("select clock_timestamp()"), time.monotonic() + LOOKUP_TIMEOUT
+    emptied = session.value("select clock_timestamp()")
     # Ordinary users cannot see what the sessions of other roles are doing
     earlier = (
         "select from pg_stat_activity where datname = current_database() and"
         " coalesce(backend_type = 'client backend' and state = 'active' and query_start < {}, true)"
     )
-    while tables and session.rows(earlier, emptied) and time.monotonic() < ends:
-        time.sleep(POLL_INTERVAL)
+    if tables:
+        session.repeat_until_no_rows(earlier, emptied, seconds=LOOKUP_TIMEOUT)
 
 
 def subscription_id(session: Session, name: str) -> int | None:
@@ -181,7 +187,7 @@ class Link:
         )
         started = running = time.monotonic()
         failures = set[int]()
-        while True:
+        for _ in chain(Poll(1, POLL_INTERVAL), Poll(math.inf, 0.1)):
             done, workers, errors = self.target.main.rows(query, position, self.name)[0]
             if done == len(self.databases):
                 return True
@@ -193,5 +199,5 @@ class Link:
                     "logical replication has stopped", hint="the target's PostgreSQL log has the reason"
                 )
             if now - started > seconds:
-                return False
-            time.sleep(POLL_INTERVAL if now - started < 1 else 0.1)
+                break
+        return False

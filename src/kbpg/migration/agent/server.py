@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import time
+import math
 from collections.abc import Mapping
 from typing import Any
 
 import psycopg
 from psycopg.conninfo import make_conninfo
 from psycopg.sql import SQL, Composable
+
+from kbpg.wait import Poll
 
 APPLICATION = "kbpg migration"
 SETTINGS = {
@@ -67,6 +69,9 @@ class Session:
     def value(self, statement: str | Composable, *values: Any) -> Any:
         """Return the first value, or None without a row."""
         return next(iter(self.column(statement, *values)), None)
+
+    def repeat_until_no_rows(self, statement: str, *values: Any, seconds: float = math.inf) -> None:
+        Poll(seconds, POLL_INTERVAL).until(lambda: not self.rows(statement, *values))
 
 
 class Server:
@@ -127,5 +132,4 @@ class Server:
             "select pg_terminate_backend(pid) from pg_stat_activity"
             " where application_name = {} and usename = session_user and pid <> pg_backend_pid()"
         )
-        while self.main.rows(query, APPLICATION):
-            time.sleep(POLL_INTERVAL)
+        self.main.repeat_until_no_rows(query, APPLICATION)

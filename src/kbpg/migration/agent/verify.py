@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -12,7 +11,7 @@ import psycopg
 
 from kbpg.migration.agent import UPGRADE, AgentError
 from kbpg.migration.agent.catalog import Table, list_relations
-from kbpg.migration.agent.replication import LOCK_ATTEMPTS, LOCK_TIMEOUT_MS, RETRY_INTERVAL, Link
+from kbpg.migration.agent.replication import LOCK_TIMEOUT_MS, Link, lock_attempts
 from kbpg.migration.agent.server import Session
 
 SMALL_TABLE = 4 << 20
@@ -38,7 +37,7 @@ def _checksums(sessions: Sequence[Session], tables: Sequence[Table]) -> list[lis
 def _take_matching_snapshots(link: Link, locker: Session, sessions: Sequence[Session], table: Table) -> None:
     """Begin a transaction on each server in which `table` has the same rows, by blocking its writers briefly."""
     begin = "begin isolation level repeatable read; select"
-    for _ in range(LOCK_ATTEMPTS):
+    for _ in lock_attempts():
         with suppress(psycopg.errors.LockNotAvailable), locker.connection.transaction():
             locker.run(f"lock table only {table.name} in share update exclusive mode")  # cancels autovacuum
             link.catch_up()
@@ -49,7 +48,6 @@ def _take_matching_snapshots(link: Link, locker: Session, sessions: Sequence[Ses
                 for session in sessions:
                     session.run(begin)
                 return
-        time.sleep(RETRY_INTERVAL)
     raise AgentError(
         f"could not compare table {table.name}: it is in a long transaction, or the target cannot keep up",
         hint="try again when there are fewer writes",
