@@ -29,9 +29,7 @@ def test_a_replica_is_cloned_if_it_cannot_start(states, log, cloned):
     site = SimpleNamespace(
         context=context(),
         poll=lambda seconds: states if seconds > 0 else (),
-        read=lambda fact, host: SimpleNamespace(get_or_none=lambda *_: next(reported)).get_or_none(
-            fact, host
-        ),
+        read=lambda *_: next(reported),
         hosts={"db-1": SimpleNamespace(run=lambda *_, **__: SimpleNamespace(stdout=log, stderr=""))},
     )
     since = -restore_replicas.REWIND_TIMEOUT

@@ -39,6 +39,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.operations import patroni_pause
 from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
@@ -148,10 +149,11 @@ def _clean_up_abandoned_copy(site: Site, change: Cutover) -> None:
                 host.run(["docker", "stop", "--time", "5", PATRONI], check=False)
             run_agent_with_patroni_stopped(site, change.to, "give-back", change.name, change.stamp)
         host.run(["docker", "start", PATRONI])
-        if change.name == COPY:
-            discard_copy(site, change.to)
     elif change.to in site.context.db_names:
         return
+    patroni_pause.resume(site)  # kbpg may have been killed right after it abandoned the copy
+    if host and change.name == COPY:
+        discard_copy(site, change.to)
     remove_state_files(site, change.to)
     site.say(ROLLED_BACK)
     await_replicas(site)

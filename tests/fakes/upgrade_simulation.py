@@ -1,0 +1,168 @@
+"""A cluster for upgrades from PostgreSQL 16 to 17. The agent, pg_upgrade and the engine's steps are simulated."""
+
+from __future__ import annotations
+
+import json
+from contextlib import nullcontext
+from functools import partial
+from types import SimpleNamespace
+
+from tests.fakes.simulation import OK, Simulation, node_status, resume_at_once
+from tests.fakes.small_cluster import DATABASES, PROXIES
+
+from kbpg.migration.agent import MARKER
+from kbpg.migration.cli import upgrade as cli
+from kbpg.migration.operations import check, cutover, nodes, upgrade
+from kbpg.migration.services import agent
+from kbpg.migration.services.state import read_state_files, serving_context
+from kbpg.operations import patroni_pause
+from kbpg.services.haproxy import routing_map_entry
+from kbpg.services.patroni import ConfigFact
+
+
+def major_of(site):
+    return site.context.inventory.versions.postgresql
+
+
+class UpgradeSimulation(Simulation):
+    """`data` has each host's major version, or 0. `primaries` and `commits` are by major version.
+
+    `lossy` allows the loss of commits, which only an undo that announces it may cause.
+    """
+
+    def __init__(self, monkeypatch):
+        super().__init__(monkeypatch)
+        self.data, self.primaries = dict.fromkeys(DATABASES, 16), {16: "db-1"}
+        self.commits, self.acknowledged = {16: 0}, 0
+        self.routes = dict.fromkeys(PROXIES, 16)
+        self.fenced, self.subscribed, self.published, self.slots = set(), set(), set(), set()
+        self.paused = self.lossy = False
+        self.inventory_version, self.kept = 16, []
+        for host in self.hosts.values():
+            host.start_background = partial(self.start_background, host.name)
+        monkeypatch.setattr(cutover, "pause_clients", self.pause_clients)
+        self.simulate(check, upgrade_obstacles=lambda *_, **__: [])
+        self.simulate(agent, call_agent=self.agent, install_agent=lambda host: [])
+        self.simulate(
+            patroni_pause,
+            pause=lambda _: setattr(self, "paused", True),
+            resume=lambda _: setattr(self, "paused", False),
+        )
+        self.simulate(
+            cutover,
+            "checkpoint",
+            "wake_patroni_while_paused",
+            resume_when_writable=resume_at_once,
+            require_writes_through_proxies=lambda site: self.assert_serves(major_of(site)),
+        )
+        self.simulate(
+            nodes,
+            "install_image",
+            "require_quorum_without",
+            prepare_conversion=lambda old, new, host, _, replica: self.action(
+                lambda: self.convert(host, replica)
+            ),
+            end_conversion=lambda site, host: self.data[host],
+            start_node=self.start_node,
+            remove_container_keeping_log=lambda *_: nullcontext(),
+        )
+        self.simulate(
+            upgrade,
+            "apply_stages",
+            "_await_replay",
+            choose_first_host=lambda site, in_place: "db-1" if in_place else "db-3",
+            inventory_edit=lambda site, side: SimpleNamespace(
+                write=lambda: setattr(self, "inventory_version", side.major)
+            ),
+            _create_slots=lambda sides, major: self.slots.add(major),
+            _drop_slots=lambda site: self.slots.discard(major_of(site)),
+        )
+
+    def open_site(self, options):
+        """Do what every session that takes the lock does."""
+        opening = SimpleNamespace(make_site=self.site, say=self.said.append)
+        cutover.unfinished(self.context, options).finish(opening)
+        site = self.site()
+        site.context = serving_context(self.context, read_state_files(site))
+        return site
+
+    def upgrade(self, **flags):
+        self.run_command(cli, cli.app.registered_commands[0].callback, self.open_site, **flags)
+
+    def assert_serves(self, major):
+        assert set(self.routes.values()) == self.primaries.keys() - self.fenced == {major}
+
+    def advance(self):
+        self.primaries = {major: host for major, host in self.primaries.items() if self.data[host] == major}
+        for host, major in self.data.items():
+            if major and not (major == 16 and self.paused):
+                self.primaries.setdefault(major, host)
+        writable = self.primaries.keys() - self.fenced
+        assert len(writable) <= 1, "both clusters accept writes"
+        for major in () if self.clients_paused else writable & set(self.routes.values()):
+            assert self.lossy or self.commits[major] == self.acknowledged, "acknowledged commits are lost"
+            self.acknowledged = self.commits[major] = self.commits[major] + 1
+
+    def status(self, host):
+        return node_status(host, primary=host in self.primaries.values(), running=bool(self.data[host]))
+
+    def answer(self, host, fact):
+        return {} if isinstance(fact, ConfigFact) else super().answer(host, fact)
+
+    def execute(self, host, argv):
+        if "set-aside" in argv and (major := self.data[host]):
+            others = self.primaries.keys() - self.fenced
+            assert any(self.primaries[each] != host for each in others), "no primary serves elsewhere"
+            if ".undone-" in argv[-1]:
+                self.kept.append(major)
+            self.data[host] = 0
+        if argv[-1].startswith("set map"):
+            (self.routes[host],) = (major for major in (16, 17) if routing_map_entry(major) in argv[-1])
+        return OK
+
+    def convert(self, host, replica):
+        self.data[host], self.commits[17] = 17, self.commits[16]
+        if replica:
+            self.fenced.add(17)
+            self.published.add(17)
+            self.subscribed.discard(17)
+
+    def start_node(self, site, host):
+        assert self.data[host] in (0, major_of(site))
+        assert major_of(site) in self.primaries
+        self.data[host] = major_of(site)
+
+    def agent(self, host, command, **arguments):
+        major = self.data[host.name]
+        changes = {
+            "publish": [self.published.add],
+            "subscribe": [self.subscribed.add],
+            "open_cluster": [self.fenced.discard],
+            "close_cluster": [self.fenced.add],
+            "clean_up": [self.fenced.discard, self.subscribed.discard, self.published.discard],
+        }
+        results = {
+            "publish": ["app"],
+            "analyze": None,
+            "is_open": major not in self.fenced,
+            "verify_upgrade": {"warnings": [], "tables": 1, "epoch": "e"},
+        }
+        assert command in changes | results
+        for change in changes.get(command, ()):
+            change(major)
+        return results.get(command)
+
+    def cut_over(self, source):
+        (target,) = {16, 17} - {source}
+        if target in self.subscribed and source in self.published & self.slots:
+            self.commits[target] = self.commits[source]
+        self.fenced = {source}
+
+    def start_background(self, host, argv, **_):
+        """The agent's cutover, or a proxy's change of routes. Each acts when it is sent a line."""
+        result = json.dumps({"result": True})
+        if "cut_over" in argv:
+            work, last = lambda _: self.cut_over(self.data[host]), MARKER + result
+        else:
+            work, last = lambda _: self.execute(host, argv), "switched"
+        return SimpleNamespace(answer=result, send=self.action(work), release=lambda *_: last)

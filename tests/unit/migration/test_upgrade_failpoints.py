@@ -1,0 +1,129 @@
+"""An upgrade that is killed in any phase can be completed or undone.
+
+The simulation asserts throughout that only one cluster accepts writes, and that it has every acknowledged commit.
+"""
+
+import pytest
+from tests.fakes.failpoints import every_phase
+from tests.fakes.upgrade_simulation import UpgradeSimulation
+
+from kbpg.engine.options import Options
+from kbpg.errors import Refused
+from kbpg.migration.services.state import UpgradePhase
+from kbpg.services.state_file import UPGRADE_STATE
+
+LIVE, IN_PLACE = {"to": 17}, {"to": 17, "in_place": True}
+FINISH, UNDO, FORCED_UNDO = {"finish": True}, {"undo": True}, {"undo": True, "force": True}
+CLONING = "REMOVE_DATA CLONE"
+CUTOVER = f"VERIFY CUT_OVER CLOSE_SOURCE DRAIN SERVE {CLONING}"
+# The commands, of which the last is killed, and the phases that it passes
+STARTS = [
+    (
+        [LIVE],
+        f"PREPARE PUBLISH CREATE_SLOTS CONVERT_REPLICA SUBSCRIBE ANALYZE FOLLOW {CUTOVER} UPDATE_SERVICES",
+    ),
+    ([IN_PLACE], f"PREPARE CUT_OVER CONVERT_PRIMARY START_PRIMARY SERVE {CLONING} UPDATE_SERVICES"),
+]
+ENDS = [
+    ([LIVE, FINISH], f"FINISH {CLONING} UNITE"),
+    ([IN_PLACE, FINISH], f"FINISH {CLONING} UNITE"),
+    ([LIVE, UNDO], f"{CUTOVER} UNDO UNITE"),
+    ([LIVE, FORCED_UNDO], f"ABANDON UNDO {CLONING} UNITE"),
+    ([IN_PLACE, UNDO], f"ABANDON UNDO {CLONING} UNITE"),
+]
+pytestmark = pytest.mark.usefixtures("clock")
+
+
+def at_each_phase(scenarios):
+    cases = [
+        pytest.param(
+            commands, UpgradePhase[name], id="-".join([*(flag for each in commands for flag in each), name])
+        )
+        for commands, names in scenarios
+        for name in names.split()
+    ]
+    return pytest.mark.parametrize(("commands", "phase"), cases)
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    return UpgradeSimulation(monkeypatch)
+
+
+def assert_united(cluster, major):
+    cluster.assert_serves(major)
+    assert set(cluster.data.values()) == {cluster.inventory_version} == {major}
+    assert major not in cluster.published | cluster.subscribed | cluster.slots
+    assert major == 17 or not cluster.paused
+    assert cluster.kept == ([17] if cluster.lossy else [])
+    assert cluster.hosts_with(UPGRADE_STATE) == []
+    assert not [path for host in cluster.hosts.values() for path in host.files if path.endswith(".pgpass")]
+
+
+@every_phase(UpgradePhase)
+def test_phase_has_a_scenario(phase):
+    assert any(phase.name in names.split() for _, names in STARTS + ENDS)
+
+
+@at_each_phase(STARTS)
+def test_killed_upgrade_is_completed_by_the_same_command(cluster, commands, phase):
+    with cluster.killed_at(phase):
+        cluster.upgrade(**commands[0])
+    cluster.upgrade(**commands[0])
+    cluster.assert_serves(17)
+    assert sorted(cluster.data.values()) == [16, 17, 17]
+    cluster.upgrade(**FINISH)
+    assert_united(cluster, 17)
+
+
+@at_each_phase(STARTS)
+def test_killed_upgrade_serves_after_any_command_and_can_be_undone(cluster, commands, phase):
+    with cluster.killed_at(phase):
+        cluster.upgrade(**commands[0])
+    serving = cluster.open_site(Options()).context.inventory.versions.postgresql
+    cluster.assert_serves(serving)
+    cluster.lossy = commands == [IN_PLACE] and serving == 17
+    cluster.upgrade(**UNDO)
+    assert_united(cluster, 16)
+
+
+@at_each_phase(ENDS)
+def test_killed_finish_or_undo_is_completed_by_the_same_command(cluster, commands, phase):
+    start, end = commands
+    cluster.upgrade(**start)
+    cluster.lossy = commands in ([LIVE, FORCED_UNDO], [IN_PLACE, UNDO])
+    with cluster.killed_at(phase):
+        cluster.upgrade(**end)
+    if end == FINISH:
+        with pytest.raises(Refused):
+            cluster.upgrade(**UNDO)
+    if phase is not UpgradePhase.UNITE:  # what remains then is the work of apply-all
+        cluster.upgrade(**end)
+    assert_united(cluster, 17 if end == FINISH else 16)
+
+
+FILE_OF_60160AB = (
+    '{"stamp": "20261224120000", "in_place": false, '
+    '"old": {"major": 16, "namespace": null, "base_image": null, "hosts": ["db-1", "db-2"]}, '
+    '"new": {"major": 17, "namespace": "pg17-20261224120000", "base_image": null, "hosts": ["db-3"]}, '
+    '"serving": 16, "phase": "PHASE", "databases": ["app"], "verified": "", "lossy": false, "serial": 6}\n'
+)
+
+
+@pytest.mark.parametrize(
+    ("phase", "recorded"),
+    [
+        (UpgradePhase.SUBSCRIBE, "preparing"),
+        (UpgradePhase.SUBSCRIBE, "undoing"),
+        (UpgradePhase.VERIFY, "running"),
+        (UpgradePhase.CLOSE_SOURCE, "cutting over"),
+        (UpgradePhase.DRAIN, "cutting over"),
+    ],
+)
+def test_state_file_of_an_earlier_release_resumes(cluster, phase, recorded):
+    with cluster.killed_at(phase):
+        cluster.upgrade(**LIVE)
+    cluster.put_state_file("upgrade.json", FILE_OF_60160AB.replace("PHASE", recorded))
+    cluster.upgrade(**LIVE)
+    cluster.upgrade(**FINISH)
+    assert_united(cluster, 17)

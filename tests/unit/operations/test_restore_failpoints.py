@@ -1,0 +1,125 @@
+"""A restore that is killed in any phase is finished or rolled back, and loses no acknowledged commit."""
+
+import pytest
+from tests.fakes.agent_host import STAMP
+from tests.fakes.failpoints import every_phase
+from tests.fakes.restore_simulation import RestoreSimulation
+
+from kbpg.backup.agent.planner import Target
+from kbpg.backup.operations import restore, restore_copy
+from kbpg.backup.operations.restore_copy import CopyRequest
+from kbpg.backup.operations.restore_resume import resolve_interrupted_restore
+from kbpg.backup.operations.restore_undo import prepare_undo
+from kbpg.backup.services.restore_state import RestorePhase
+from kbpg.services.state_file import RESTORE_STATE
+
+
+def phases(first, last):
+    order = list(RestorePhase)
+    return order[order.index(first) : order.index(last) + 1]
+
+
+IRREVERSIBLE = phases(RestorePhase.RESUME_CLIENTS, RestorePhase.CLEAN_UP)
+FAILURES = {RestorePhase.ROLL_BACK: {"take-place"}, RestorePhase.ABANDON: {"take-place", "give-back"}}
+
+
+@pytest.fixture
+def cluster(monkeypatch, tmp_path, clock):
+    return RestoreSimulation(monkeypatch, tmp_path)
+
+
+def run_restore(cluster, database=""):
+    site, request = cluster.site(), CopyRequest("latest", Target("latest"), database)
+    copy = restore_copy.restore_or_reuse_copy(site, request, pytest.fail, print)
+    if database:
+        restore_copy.load_partial_restore(site, copy, request)
+    else:
+        restore.cut_over(site, copy.change)
+
+
+def assert_serves(cluster, *histories):
+    """Clients have seen these histories, and the last one has automatic failover and all its replicas."""
+    assert cluster.served == list(histories)
+    assert not cluster.paused
+    cluster.assert_replicas_stream()
+
+
+def assert_keeps_only(cluster, history):
+    ((name, data),) = cluster.other_directories().items()
+    assert "/pgdata.before-" in name
+    assert data == (history, cluster.acknowledged[history])
+    assert cluster.hosts_with(RESTORE_STATE) == []
+
+
+def resume_and_check(cluster, phase):
+    resolve_interrupted_restore(cluster.site())
+    if phase not in IRREVERSIBLE:
+        assert_serves(cluster, "original")
+        run_restore(cluster)
+    assert_serves(cluster, "original", "restored")
+    assert_keeps_only(cluster, "original")
+
+
+@every_phase(RestorePhase)
+def test_killed_restore(cluster, phase):
+    cluster.failing = FAILURES.get(phase, set())
+    with cluster.killed_at(phase):
+        run_restore(cluster, "app" if phase is RestorePhase.LOAD else "")
+    cluster.failing = set()
+    resume_and_check(cluster, phase)
+    if phase in phases(RestorePhase.RESERVE_HOST, RestorePhase.PREPARE_COPY):
+        assert cluster.jobs == ["restore"], "the copy was not reused"
+
+
+@pytest.mark.parametrize("phase", [RestorePhase.PAUSE_CLIENTS, RestorePhase.STOP_PRIMARY])
+def test_killed_restore_that_the_guard_has_rolled_back(cluster, phase):
+    with cluster.killed_at(phase):
+        run_restore(cluster)
+    cluster.run_cutover_guard()
+    resume_and_check(cluster, phase)
+
+
+@pytest.mark.parametrize("phase", phases(RestorePhase.RESUME_CLIENTS, RestorePhase.RESUME_PATRONI))
+def test_commits_on_the_copy_survive_a_kill_followed_by_a_crash_of_the_copy(cluster, phase):
+    with cluster.killed_at(phase):
+        run_restore(cluster)
+    cluster.stop("db-3")
+    resume_and_check(cluster, phase)
+
+
+@pytest.mark.parametrize("phase", phases(RestorePhase.PREPARE_COPY, RestorePhase.CLEAN_UP))
+def test_killed_undo_keeps_both_histories(cluster, phase):
+    run_restore(cluster)
+    with cluster.killed_at(phase):
+        restore.cut_over(cluster.site(), prepare_undo(cluster.site()))
+    resolve_interrupted_restore(cluster.site())
+    histories = ["original", "restored", "original"] if phase in IRREVERSIBLE else ["original", "restored"]
+    assert_serves(cluster, *histories)
+    assert_keeps_only(cluster, histories[-2])
+
+
+RELEASED_FILES = {
+    "1d8b9d5": '{"leaving": "db-1", "to": "db-3", "name": "restored", "stamp": "STAMP", "timeline": 1, '
+    '"stage": "STAGE"}\n',
+    "60160ab": '{"leaving": "db-1", "to": "db-3", "name": "restored", "stamp": "STAMP", "timeline": 1, '
+    '"stage": "STAGE", "new_timeline": 2}\n',
+}
+
+
+@pytest.mark.parametrize("release", RELEASED_FILES)
+@pytest.mark.parametrize(
+    ("phase", "stage"),
+    [
+        (RestorePhase.PREPARE_COPY, "copying"),
+        (RestorePhase.STOP_PRIMARY, "changing"),
+        (RestorePhase.RESUME_CLIENTS, "changing"),
+        (RestorePhase.CLEAN_UP, "serving"),
+    ],
+)
+def test_state_file_of_an_earlier_release_resumes(cluster, release, phase, stage):
+    with cluster.killed_at(phase):
+        run_restore(cluster)
+    cluster.put_state_file(
+        "restore.json", RELEASED_FILES[release].replace("STAMP", STAMP).replace("STAGE", stage)
+    )
+    resume_and_check(cluster, phase)
