@@ -1,7 +1,7 @@
 """The backup agent: runs in the `pgbackrest` container of every db host.
 
 It uploads WAL, takes and tests backups on schedule, and restores copies next to the live data directory. kbpg ships
-this package and `kbpg.wal` as a zip file, so it imports only those, the standard library, psycopg and PyYAML.
+it in a zip file with `kbpg.wait` and `kbpg.wal`, so it imports only those, the standard library, psycopg and PyYAML.
 
 `catalog` and `planner` do no I/O; the controller shares their types.
 """

@@ -1,4 +1,3 @@
-# ruff: noqa: E402
 """Point-in-time recovery of the whole cluster: restore a copy next to it, verify it, and cut clients over.
 
 The copy is made on a replica's host while the cluster is serving. Then Patroni is paused, and the copy becomes that
@@ -239,16 +238,3 @@ def _require_copy_has_leader_lock(site: Site, change: Cutover, done: CutoverResu
         raise NotConverged(f"{change.to} did not acquire the leader lock", hint="kbpg status")
     for name, seconds in done.waited.items():
         site.say(f"{change.to} is the primary; clients of {name} waited {seconds:.1f} s")
-
-
-from kbpg.backup.operations.restore_resume import resolve_interrupted_restore as resolve_interrupted_restore
-from kbpg.backup.operations.restore_undo import (
-    discard_pre_restore_data as discard_pre_restore_data,
-)
-from kbpg.backup.operations.restore_undo import (
-    list_pre_restore_data as list_pre_restore_data,
-)
-from kbpg.backup.operations.restore_undo import (
-    prepare_undo as prepare_undo,
-)
-from kbpg.backup.services.restore_state import pending_restore as pending_restore
