@@ -24,7 +24,7 @@ import psycopg
 
 from kbpg.drills.host_faults import is_lab_inventory, power_control_commands
 from kbpg.lab.docker import PREFIX, docker
-from kbpg.local import poll
+from kbpg.wait import Poll
 from monitored import Monitored
 
 CLIENTS = 8
@@ -62,7 +62,7 @@ class Client(threading.Thread):
 
 def wait_until(condition: Callable[[], object], what: str) -> None:
     """Raise SystemExit if `condition` does not become true."""
-    if not any(condition() for _ in poll(TIMEOUT, 0.2)):
+    if not any(condition() for _ in Poll(TIMEOUT, 0.2)):
         raise SystemExit(f"timed out waiting for {what}")
 
 

@@ -15,7 +15,7 @@ import yaml
 from kbpg.drills.host_faults import is_lab_inventory
 from kbpg.inventory.load import load
 from kbpg.lab.docker import PREFIX
-from kbpg.local import poll
+from kbpg.wait import Poll
 
 KBPG = str(Path(sys.executable).with_name("kbpg"))
 APPLY = 600
@@ -65,7 +65,7 @@ class Monitored:
 
         It is healthy before, if it soon is by itself: apply-all does not begin where no leader answers.
         """
-        for _ in poll(HEALTHY, 2.0):
+        for _ in Poll(HEALTHY, 2.0):
             if not self.trouble():
                 break
         done = self.kbpg("apply-all")

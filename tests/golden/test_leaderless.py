@@ -14,10 +14,10 @@ from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 
 from kbpg.hosts.trust import TlsState
-from kbpg.local import poll
 from kbpg.services.templates import render
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.s03_haproxy import SCRIPTS
+from kbpg.wait import Poll
 
 pytestmark = pytest.mark.docker
 
@@ -47,7 +47,7 @@ class Proxy:
 
     def await_client(self) -> None:
         """Wait until a client is connected to the read-write port."""
-        assert any("fe=primary" in self.command("show sess") for _ in poll(10, 0.05))
+        assert any("fe=primary" in self.command("show sess") for _ in Poll(10, 0.05))
 
 
 @pytest.fixture(scope="module")
@@ -149,7 +149,7 @@ def test_session_from_before_a_reload_is_closed_when_its_primary_is_down(proxy: 
     """PostgreSQL keeps running here, so only HAProxy's old worker can have closed the session."""
     with ThreadPoolExecutor() as pool:
         survived = pool.submit(proxy.ask, "across_a_reload")
-        for _ in poll(20, 0.05):
+        for _ in Poll(20, 0.05):
             if docker("exec", proxy.nodes, "test", "-e", "/tmp/connected").returncode == 0:
                 break
         assert "Success=1" in proxy.command("reload", MASTER)

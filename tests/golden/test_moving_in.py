@@ -11,9 +11,9 @@ from tests.golden.real_cluster import RealCluster, cluster, server
 
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
-from kbpg.local import poll
 from kbpg.resources.databases import VECTOR_DISTANCE_QUERY
 from kbpg.resources.locales import LocalesFact
+from kbpg.wait import Poll
 
 __all__ = ["cluster", "server"]
 
@@ -283,7 +283,7 @@ def test_a_database_is_dropped_once_a_connection_to_it_ends_within_seconds(clust
     )
     with ThreadPoolExecutor() as pool, cluster.connect("kb_app", "test_one") as held:
         dropped = pool.submit(cluster.refusal, "drop database test_one", "kb_app", "keybuzz")
-        for _ in poll(4, 0.05):
+        for _ in Poll(4, 0.05):
             if cluster.execute(waiting) == [(1,)]:
                 break
         held.close()

@@ -14,10 +14,10 @@ from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 
 from kbpg.hosts.trust import TlsState
-from kbpg.local import poll
 from kbpg.resources.userlist import UNMATCHABLE_VERIFIER
 from kbpg.services.templates import render
 from kbpg.steps.images import PGBOUNCER_IMAGE
+from kbpg.wait import Poll
 
 pytestmark = pytest.mark.docker
 
@@ -56,7 +56,7 @@ class Cluster:
         script = "cd /etc/pgbouncer && cat >next && mv next userlist.txt && kill -HUP 1"
         before = log(self.joined).count(RELOADED)
         docker("exec", "-i", self.joined, "sh", "-c", script, stdin="\n".join([OWN, *lines, ""]).encode())
-        for _ in poll(10, 0.05):
+        for _ in Poll(10, 0.05):
             if log(self.joined).count(RELOADED) > before:
                 break
         return self.ask("let_in")

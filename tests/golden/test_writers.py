@@ -9,10 +9,10 @@ from tests.fakes.small_cluster import context
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 
 from kbpg.hosts.trust import TlsState
-from kbpg.local import poll
 from kbpg.services.templates import render
 from kbpg.steps.images import HAPROXY_IMAGE
 from kbpg.steps.s03_haproxy import SCRIPTS
+from kbpg.wait import Poll
 
 pytestmark = pytest.mark.docker
 
@@ -49,7 +49,7 @@ def test_writes_are_routed_only_to_a_promoted_lock_holder() -> None:
         proxy = stack.enter_context(container(HAPROXY_IMAGE, HAPROXY, files, network=f"container:{nodes}"))
         assert docker("start", proxy).returncode == 0
         up = set[str]()
-        for _ in poll(15, 0.1):
+        for _ in Poll(15, 0.1):
             up = _serving(proxy)
             if up == {"db-2"}:
                 break

@@ -30,7 +30,8 @@ def test_it_imports_nothing_else_of_kbpg():
             modules |= {each.name for each in node.names}
         elif isinstance(node, ast.ImportFrom):
             modules.add(node.module)
-    others = {name.partition(".")[0] for name in modules if not name.startswith("kbpg.backup.agent")}
+    shipped = ("kbpg.backup.agent", "kbpg.wait", "kbpg.wal")
+    others = {name.partition(".")[0] for name in modules if not name.startswith(shipped)}
     assert others - sys.stdlib_module_names == {"psycopg", "yaml"}
 
 

@@ -9,8 +9,8 @@ from tests.fakes.small_cluster import context
 
 from kbpg.drills import observer
 from kbpg.drills.observer import NodeSample, Observer
-from kbpg.local import poll
 from kbpg.services.patroni import NodeStatus, StreamingReplica
+from kbpg.wait import Poll
 
 
 def node(role: str, name: str, *replicas: str) -> NodeStatus:
@@ -49,7 +49,7 @@ def test_replication_problem_is_described(nodes: Any, missing: str, monkeypatch:
     monkeypatch.setattr(observer, "NODE_POLL_INTERVAL", 0.001)
     links: Any = Links(*nodes)
     with Observer(context(), links, lambda: 0.0) as watching:
-        for _ in poll(10, 0.001):
+        for _ in Poll(10, 0.001):
             if {look.host for look in watching.looks} == {"db-1", "db-2", "db-3"}:
                 break
         lacking = watching.replication_problem()

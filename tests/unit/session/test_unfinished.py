@@ -165,7 +165,7 @@ def note_restore(cluster: Cluster, *names: str, stage: str = "") -> Callable[[],
         for key, value in RESTORE.__dict__.items()
         if key not in ("timeline", "stage", "new_timeline")
     }
-    text = replace(RESTORE, stage=stage).to_json_text() if stage else json.dumps(old)
+    text = json.dumps(vars(replace(RESTORE, stage=stage)) if stage else old)
     context, _ = read_context(cluster.options)
     path = RESTORE_STATE.path(context)
     for name in names:
