@@ -161,3 +161,8 @@ class LockHeld(KbpgError):
 
 class Refused(KbpgError):
     """kbpg refuses the operation because it would put data or credentials at risk."""
+
+
+def describe_os_error(error: OSError) -> str:
+    """Return the reason without the number and the path, such as "permission denied"."""
+    return (error.strerror or str(error)).lower()

@@ -5,22 +5,23 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.console import Console, Style
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_cli_session
 from kbpg.cli.status import STATUS_CONNECT_DEADLINE
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, KbpgError, Refused, UsageError
+from kbpg.errors import Exit, KbpgError, Refused
 from kbpg.hosts.attached import run_attached, run_in_terminal
-from kbpg.hosts.command import STDOUT
+from kbpg.hosts.command import STDOUT, Terminal
 from kbpg.operations import attach as client
 from kbpg.operations import attach as log
 from kbpg.services.layout import host_paths
@@ -33,40 +34,14 @@ if TYPE_CHECKING:
 _READ_SIZE = 1 << 15
 
 
-def open_psql(options: Options, words: Sequence[str], *, host: str | None, pooled: bool) -> int:
-    """Run psql on `host` (None: the primary), attached to this terminal or pipe. Return 0 on success, else 1."""
-    context, _ = read_context(options, credentials_exist=True)
-    if host is not None and context.inventory.host(host).role != "db":
-        raise UsageError(f"{host} is not a db host", hint=f"db hosts: {', '.join(context.db_names)}")
-    try:
-        return _connect_and_run_psql(options, words, host, pooled=pooled)
-    except BrokenPipeError:
-        return _handle_broken_pipe()
-
-
-def _handle_broken_pipe() -> int:
+@contextmanager
+def _until_pipe_closes() -> Iterator[None]:
     """Treat a reader that closed the pipe, as `head` does, as a normal exit."""
-    # The interpreter's flush at exit must not fail
-    sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115
-    return int(Exit.OK)
-
-
-def _connect_and_run_psql(options: Options, words: Sequence[str], host: str | None, *, pooled: bool) -> int:
-    context, _ = read_context(options, credentials_exist=True)
-    options.patience = None if host else STATUS_CONNECT_DEADLINE
-    with (
-        Console.from_options(options) as console,
-        open_cli_session(
-            options,
-            console,
-            "psql",
-            replace(READ_REACHABLE_HOSTS, partial=host is None),
-            only=(host,) if host else context.db_names,
-        ) as session,
-    ):
-        target = cast("SshHost", session.hosts[host or _find_primary(session)])
-        status = _run_psql(session, target, words, pooled=pooled)
-    return int(Exit.OK if status == 0 else Exit.FAILED)
+    try:
+        yield
+    except BrokenPipeError:
+        # The interpreter's flush at exit must not fail
+        sys.stdout = Path(os.devnull).open("w")  # noqa: SIM115
 
 
 def _find_primary(session: Session) -> str:
@@ -86,8 +61,6 @@ def _find_primary(session: Session) -> str:
 
 
 def _run_psql(session: Session, host: SshHost, words: Sequence[str], *, pooled: bool) -> int:
-    from kbpg.hosts.command import Terminal
-
     context = session.context
     screen = Terminal() if sys.stdin.isatty() and sys.stdout.isatty() else None
     kind = screen.term_type if screen else None
@@ -122,24 +95,6 @@ def _write_bytes(stream: object, data: bytes) -> None:
         buffer.flush()
 
 
-def show_logs(
-    options: Options, host: str, component: str, *, follow: bool, since: str | None, lines: int | None
-) -> int:
-    """Print a container's log and return the exit code. Ctrl-C is the normal way to stop following."""
-    context, _ = read_context(options)
-    container = log.container_for_component(context, host, component)
-    request = log.LogRequest(container, follow=follow, since=since, lines=lines)
-    try:
-        with Console.from_options(options) as console:
-            _stream_container_log(console, options, host, request)
-    except BrokenPipeError:
-        return _handle_broken_pipe()
-    except (KeyboardInterrupt, KbpgError) as error:
-        if not follow or not _is_caused_by_interrupt(error):
-            raise
-    return int(Exit.OK)
-
-
 def _is_caused_by_interrupt(error: BaseException | None) -> bool:
     """Return whether Ctrl-C caused the error: it closes the connection, which makes pending reads fail."""
     while error is not None and not isinstance(error, KeyboardInterrupt):
@@ -150,7 +105,7 @@ def _is_caused_by_interrupt(error: BaseException | None) -> bool:
 def _stream_container_log(console: Console, options: Options, host: str, request: log.LogRequest) -> None:
     with open_cli_session(options, console, "logs", READ_ALL_HOSTS, only=(host,)) as session:
         if session.found is None:
-            console.log([Line("no credentials file: passwords cannot be masked", Style.WARNING)])
+            console.log_line("no credentials file: passwords cannot be masked", Style.WARNING)
         target = cast("SshHost", session.hosts[host])
         argv = request.command(host_paths(session.context).saved_logs_dir)
         with run_attached(target, argv, shown=request.command_for_journal()) as running:
@@ -193,7 +148,22 @@ def psql(
     """
 
     words = [word for text in command or () for word in ("--command", text)]
-    raise typer.Exit(open_psql(ctx.obj, [*words, *(arguments or ())], host=host, pooled=pooled))
+    options: Options = ctx.obj
+    context, _ = read_context(options, credentials_exist=True)
+    if host is not None:
+        context.inventory.require_db_host(context.inventory.host(host).name)
+    options.patience = None if host else STATUS_CONNECT_DEADLINE
+    needs, status = replace(READ_REACHABLE_HOSTS, partial=host is None), 0
+    with (
+        _until_pipe_closes(),
+        Console.from_options(options) as console,
+        open_cli_session(
+            options, console, "psql", needs, only=[host] if host else context.db_names
+        ) as session,
+    ):
+        target = cast("SshHost", session.hosts[host or _find_primary(session)])
+        status = _run_psql(session, target, [*words, *(arguments or ())], pooled=pooled)
+    raise typer.Exit(int(Exit.FAILED if status else Exit.OK))
 
 
 @app.command("logs")
@@ -219,5 +189,13 @@ def logs(
     ] = None,
 ) -> None:
     """Show a service's log, including that of replaced containers. Passwords are masked."""
-
-    raise typer.Exit(show_logs(ctx.obj, host, component, follow=follow, since=since, lines=lines))
+    options: Options = ctx.obj
+    context, _ = read_context(options)
+    container = log.container_for_component(context, host, component)
+    request = log.LogRequest(container, follow=follow, since=since, lines=lines)
+    try:
+        with _until_pipe_closes(), Console.from_options(options) as console:
+            _stream_container_log(console, options, host, request)
+    except (KeyboardInterrupt, KbpgError) as error:
+        if not follow or not _is_caused_by_interrupt(error):  # Ctrl-C is the normal way to stop following
+            raise

@@ -38,8 +38,14 @@ def show(ctx: typer.Context) -> None:
 
     Exit code 0: no differences; 3: kbpg apply-all would change something.
     """
-
-    raise typer.Exit(show_settings(ctx.obj))
+    options: Options = ctx.obj
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "config show", READ_REACHABLE_HOSTS) as session:
+            found = config.compare_config_with_inventory(
+                site_for_session(session, console), list(session.unreachable)
+            )
+        console.report(found.to_json(), format_settings_comparison(found))
+    raise typer.Exit(int(Exit.OK if found.matches_inventory else Exit.DIFFERS))
 
 
 @app.command("set")
@@ -71,20 +77,6 @@ def set_(
 
 
 # --- Implementation ---
-
-
-def show_settings(options: Options) -> int:
-    """Show the configuration and return the exit code: 0 when cluster and inventory agree, 3 otherwise."""
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "config show", READ_REACHABLE_HOSTS) as session:
-            found = config.compare_config_with_inventory(
-                site_for_session(session, console), list(session.unreachable)
-            )
-        if options.json:
-            console.print_json(found.to_json())
-        else:
-            console.print_result(format_settings_comparison(found))
-    return int(Exit.OK if found.matches_inventory else Exit.DIFFERS)
 
 
 def change_settings(options: Options, words: Sequence[str], unset: Sequence[str]) -> int:
@@ -156,10 +148,9 @@ class _SettingsUpdate:
             .plan(ALL)
             .outcomes_with_status(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
         )
-        if options.json:
-            self._console.print_json(self._result_to_json(applied, verified, left))
-        else:
-            self._console.print_result(self._format_result(verified, left))
+        self._console.report(
+            self._result_to_json(applied, verified, left), self._format_result(verified, left)
+        )
         return int(Exit.FAILED if verified.problems else Exit.OK)
 
     def _require_no_obstacles(self, in_the_way: Sequence[ResourceOutcome]) -> None:

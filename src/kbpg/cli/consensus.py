@@ -36,8 +36,12 @@ def status(ctx: typer.Context) -> None:
 
     Exit code 0: all agree; 1: they differ, or a member is unreachable or no longer in the inventory.
     """
-
-    raise typer.Exit(show_members(ctx.obj))
+    options: Options = ctx.obj
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "consensus status", READ_REACHABLE_HOSTS) as session:
+            found = consensus_members.read_consensus(site_for_session(session, console))
+        console.report(found.to_json(), format_members(found))
+    raise typer.Exit(int(Exit.OK if found.is_healthy else Exit.FAILED))
 
 
 @app.command("remove-member")
@@ -48,8 +52,18 @@ def remove_member(
     ],
 ) -> None:
     """Remove a permanently lost member, so that it no longer counts towards the quorum."""
-
-    raise typer.Exit(remove_stale_member(ctx.obj, address))
+    options: Options = ctx.obj
+    if not re.fullmatch(r"\S+:\d{1,5}", address):
+        raise UsageError(f"expected ADDRESS:PORT, got {address}", hint="such as 10.0.0.123:7000")
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "consensus remove-member", CHANGE_STORE) as session:
+            question = (
+                f"remove {address} from the consensus store? if that host comes back, it has to join again"
+            )
+            require_confirmation(options, console, question, "nothing was removed")
+            found = consensus_members.remove_member(site_for_session(session, console), address)
+        done = Line(f"removed {address} from the {found.title} cluster", Style.GOOD)
+        console.report({"removed": address, **found.to_json()}, [done, Line(), *format_members(found)])
 
 
 @app.command()
@@ -78,59 +92,18 @@ def rebuild(
 # --- Implementation ---
 
 
+CHANGE_STORE = replace(REPAIR, during_upgrade=False)
 CONFIRMATION_WORD = "rebuild"
 """The word to type. A plain y is not enough, because PostgreSQL is stopped on all nodes."""
-
-
-def show_members(options: Options) -> int:
-    """Show all members and return the exit code: 0 if the store is healthy, otherwise 1."""
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "consensus status", READ_REACHABLE_HOSTS) as session:
-            found = consensus_members.read_consensus(site_for_session(session, console))
-        if options.json:
-            console.print_json(found.to_json())
-        else:
-            console.print_result(format_members(found))
-    return int(Exit.OK if found.is_healthy else Exit.FAILED)
-
-
-def remove_stale_member(options: Options, address: str) -> int:
-    """Remove a member permanently, show the remaining ones and return the exit code."""
-    if not re.fullmatch(r"\S+:\d{1,5}", address):
-        raise UsageError(f"expected ADDRESS:PORT, got {address}", hint="such as 10.0.0.123:7000")
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(
-            options, console, "consensus remove-member", replace(REPAIR, during_upgrade=False)
-        ) as session:
-            question = (
-                f"remove {address} from the consensus store? if that host comes back, it has to join again"
-            )
-            require_confirmation(options, console, question, "nothing was removed")
-            found = consensus_members.remove_member(site_for_session(session, console), address)
-        if options.json:
-            console.print_json({"removed": address, **found.to_json()})
-        else:
-            console.print_result(
-                [
-                    Line(f"removed {address} from the {found.title} cluster", Style.GOOD),
-                    Line(),
-                    *format_members(found),
-                ]
-            )
-    return int(Exit.OK)
 
 
 def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
     """Show the current state and the plan, ask for confirmation, rebuild, and return the exit code."""
     inventory = load(options.inventory_path)
-    names = [host.name for host in inventory.db]
     for name in without:
-        if inventory.host(name).role != "db":
-            raise UsageError(f"{name} is not a db host", hint=f"members: {', '.join(names)}")
+        inventory.require_db_host(inventory.host(name).name)
     with Console.from_options(options) as console:
-        with open_session_with_spinner(
-            options, console, "consensus rebuild", replace(REPAIR, during_upgrade=False)
-        ) as session:
+        with open_session_with_spinner(options, console, "consensus rebuild", CHANGE_STORE) as session:
             site = site_for_session(session, console)
             work = store_operations(site).plan_rebuild(without)
             if isinstance(work, RebuildPlan):
@@ -144,16 +117,9 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
             console.show_spinner("consensus rebuild")
             leader = work.run(_recheck_after_confirmation(work, before))
             found = consensus_members.read_consensus(site)
-        if options.json:
-            console.print_json({"leader": leader, **found.to_json()})
-        else:
-            console.print_result(
-                [
-                    Line(f"{leader} is the primary, and the other nodes have joined it", Style.GOOD),
-                    Line(),
-                    *format_members(found),
-                ]
-            )
+        done = Line(f"{leader} is the primary, and the other nodes have joined it", Style.GOOD)
+        console.report({"leader": leader, **found.to_json()}, [done, Line(), *format_members(found)])
+        if not options.json:
             console.log(_format_cleanup_hints(session, without))
     return int(Exit.OK)
 
@@ -178,18 +144,12 @@ def _rebuild_empty(
         plan = now
     promoted = store_rebuild.rebuild(site, plan)
     found = consensus_members.read_consensus(site)
-    if options.json:
-        console.print_json({"leader": plan.primary if promoted else None, **found.to_json()})
-        return int(Exit.OK)
-    limit = f" --limit {','.join(site.hosts)}" if without else ""
-    result = (
-        Line(f"{plan.primary} is the primary", Style.GOOD)
-        if promoted
-        else Line(
-            f"there is no primary until {plan.primary} is started: kbpg apply-all{limit}", Style.WARNING
-        )
-    )
-    console.print_result([*format_members(found), result])
+    result = Line(f"{plan.primary} is the primary", Style.GOOD)
+    if not promoted:
+        command = "kbpg apply-all" + (f" --limit {','.join(site.hosts)}" if without else "")
+        result = Line(f"there is no primary until {plan.primary} is started: {command}", Style.WARNING)
+    document = {"leader": plan.primary if promoted else None, **found.to_json()}
+    console.report(document, [*format_members(found), result])
     return int(Exit.OK)
 
 

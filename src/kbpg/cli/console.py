@@ -1,7 +1,7 @@
 """Terminal output: styled lines, a spinner, JSON. The only module that uses rich.
 
 All output is masked here, because a quoted log or server message may contain a password. Text that must be printed
-verbatim, such as a password that the user asked for, bypasses the mask (`echo_exactly`).
+verbatim, such as a password that the user asked for, bypasses the mask (`print_unmasked`).
 Data goes to standard output, progress and logs to standard error. Colour never carries information on its own. It is
 off if the stream is not a terminal, with --no-color, and if $NO_COLOR is set (https://no-color.org).
 """
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TextIO
 import typer
 
 from kbpg.engine.options import Options
-from kbpg.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused
+from kbpg.errors import CredentialsError, Exit, InventoryError, KbpgError, Refused, describe_os_error
 from kbpg.prompts import Prompter, running_spinners
 from kbpg.secret import Mask, Secret, mask_json_strings
 
@@ -177,11 +177,12 @@ class Console:
         *,
         mask: Mask,
         color: bool = True,
+        as_json: bool = False,
         out: TextIO | None = None,
         err: TextIO | None = None,
         terminal: bool | None = None,
     ) -> None:
-        self._mask = mask
+        self._mask, self._as_json = mask, as_json
         self._out, self._err = out or sys.stdout, err or sys.stderr
         dumb = os.environ.get("TERM") == "dumb"
         self._color = color and not dumb and not os.environ.get("NO_COLOR")
@@ -195,8 +196,8 @@ class Console:
 
     @classmethod
     def from_options(cls, options: Options) -> Console:
-        """Return a console with the colour setting and the secret mask of these options."""
-        return cls(mask=options.mask_secrets, color=options.color)
+        """Return a console with the output settings and the secret mask of these options."""
+        return cls(mask=options.mask_secrets, color=options.color, as_json=options.json)
 
     def __enter__(self) -> Console:
         return self
@@ -207,6 +208,16 @@ class Console:
     def log(self, lines: Iterable[Line]) -> None:
         """Print progress, logs and errors on standard error."""
         self._write_lines(self._err, lines)
+
+    def log_line(self, text: str, style: Style = Style.PLAIN) -> None:
+        self.log([Line(text, style)])
+
+    def report(self, document: Any, lines: Iterable[Line]) -> None:
+        """Print the command's result: `document` with `--json`, otherwise `lines`."""
+        if self._as_json:
+            self.print_json(document)
+        else:
+            self.print_result(lines)
 
     def print_result(self, lines: Iterable[Line]) -> None:
         """Print the command's result on standard output."""
@@ -383,13 +394,13 @@ def _handle_stdout_error(problem: OSError) -> Exception:
     if isinstance(problem, BrokenPipeError):
         # The reader has exited, which is not an error
         return problem
-    return KbpgError(f"could not write to standard output: {(problem.strerror or str(problem)).lower()}")
+    return KbpgError(f"could not write to standard output: {describe_os_error(problem)}")
 
 
 def set_up_standard_streams() -> None:
     """Replace closed standard streams with /dev/null, and substitute characters that a stream cannot encode.
 
-    Text in which nothing may be substituted, such as a password, is printed by `echo_exactly`.
+    Text in which nothing may be substituted, such as a password, is printed by `print_unmasked`.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:

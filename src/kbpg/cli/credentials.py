@@ -107,8 +107,23 @@ def recover(
     ] = False,
 ) -> None:
     """Recreate a lost credentials file from the hosts. No password is printed."""
-
-    raise typer.Exit(recover_credentials(ctx.obj, ask=ask_app_password, new=new_app_password))
+    options: Options = ctx.obj
+    if ask_app_password and new_app_password:
+        raise UsageError("--ask-app-password and --new-app-password cannot be combined")
+    context, found = read_context(options, salvaging=True)
+    if found is not None and not found.has_only_external_secrets:
+        raise CredentialsError(
+            f"{found.path}: already exists", hint="if it is the wrong file, move it away first"
+        )
+    with Console.from_options(options) as console:
+        seen = _read_credentials_from_hosts(console, options, context)
+        if refusal := credential_recovery.why_not_recover(context, seen):
+            raise refusal
+        console.log(format_password_sources(context, seen))
+        password = _obtain_app_password(context, seen, ask=ask_app_password, new=new_app_password)
+        _write_recovered_credentials(context, found, seen, password)
+        document = _recovery_result_to_json(context, seen, password)
+        console.report(document, _format_recovery_result(context, seen, password))
 
 
 @app.command("renew-tls")
@@ -192,32 +207,6 @@ def _print_file_warnings(found: ParsedCredentialsFile) -> None:
 # --- credentials recover ---
 
 
-def recover_credentials(options: Options, *, ask: bool, new: bool) -> int:
-    """Recreate the credentials file from the hosts and return the exit code.
-
-    `ask` reads the application's password from standard input; `new` generates one.
-    """
-    if ask and new:
-        raise UsageError("--ask-app-password and --new-app-password cannot be combined")
-    context, found = read_context(options, salvaging=True)
-    if found is not None and not found.has_only_external_secrets:
-        raise CredentialsError(
-            f"{found.path}: already exists", hint="if it is the wrong file, move it away first"
-        )
-    with Console.from_options(options) as console:
-        seen = _read_credentials_from_hosts(console, options, context)
-        if refusal := credential_recovery.why_not_recover(context, seen):
-            raise refusal
-        console.log(format_password_sources(context, seen))
-        password = _obtain_app_password(context, seen, ask=ask, new=new)
-        _write_recovered_credentials(context, found, seen, password)
-        if options.json:
-            console.print_json(_recovery_result_to_json(context, seen, password))
-        else:
-            console.print_result(_format_recovery_result(context, seen, password))
-    return int(Exit.OK)
-
-
 def _read_credentials_from_hosts(console: Console, options: Options, context: Context) -> RecoveredSecrets:
     """Collect the credentials from the reachable hosts, and report the unreachable ones."""
     options.patience = CONNECT_DEADLINE
@@ -298,19 +287,16 @@ def _format_recovery_result(context: Context, seen: RecoveredSecrets, password: 
                 Style.WARNING,
             )
         )
-    lines += [
-        Line(f"{role_password_name(role)}: not found on any host; add it to the file manually", Style.WARNING)
-        for role in context.inventory.login_roles
-        if seen.verifiers.get(role)
-    ]
-    lines += [
-        Line(f"{name}: not found on any host; add it to the file manually", Style.WARNING)
-        for name in credential_recovery.missing_external_keys(context, seen)
-    ]
+    missing = [role_password_name(role) for role in context.inventory.login_roles if seen.verifiers.get(role)]
+    for name in (*missing, *credential_recovery.missing_external_keys(context, seen)):
+        lines.append(Line(f"{name}: not found on any host; add it to the file manually", Style.WARNING))
     return [*lines, Line("next: kbpg plan", Style.HINT)]
 
 
 # --- credentials rotate ---
+
+
+BOTH_FILES_KEPT = f"both credentials files are kept; continue with {RESUME_COMMAND}"
 
 
 def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cut: bool) -> int:
@@ -349,10 +335,8 @@ def _parse_password_names(context: Context, words: Sequence[str], *, resume: boo
 
 def _report_nothing_to_resume(options: Options) -> int:
     with Console.from_options(options) as console:
-        if options.json:
-            console.print_json(_rotation_result_to_json((), resumed=False, proven=()))
-        else:
-            console.print_result([Line("there is no interrupted rotation: nothing to do", Style.GOOD)])
+        document = _rotation_result_to_json((), resumed=False, proven=())
+        console.report(document, [Line("there is no interrupted rotation: nothing to do", Style.GOOD)])
     return int(Exit.OK)
 
 
@@ -398,16 +382,16 @@ class _RotationRunner:
                 rotated += part
         except password_rotation.RotationStepFailed as stopped:
             self._report_completed_rotations(rotated, proven)
-            return self._report_stopped_rotation(stopped)
+            self._console.stop_spinner()
+            self._console.log(output.format_failure_report(stopped.report))
+            self._console.log_line(f"{stopped.message}; {BOTH_FILES_KEPT}", Style.BAD)
+            return int(Exit.FAILED)
         except KbpgError:
             self._report_completed_rotations(rotated, proven)
             raise
-        self._console.stop_spinner()
-        if options.json:
-            words = rotation.arguments_for_variables(rotated)
-            self._console.print_json(_rotation_result_to_json(words, resumed=self._resumed, proven=proven))
-        else:
-            self._console.print_result(self._format_result(rotated, proven))
+        words = rotation.arguments_for_variables(rotated)
+        document = _rotation_result_to_json(words, resumed=self._resumed, proven=proven)
+        self._console.report(document, self._format_result(rotated, proven))
         return int(Exit.OK)
 
     def _apply_new_passwords(self, new: ParsedCredentialsFile, *, cut: bool) -> list[str]:
@@ -421,13 +405,8 @@ class _RotationRunner:
             names = rotation.changed_variables(self._old, new)
             try:
                 proven = password_rotation.rotate(site, names, self._apply_steps, PauseOptions(cut=cut))
-            except password_rotation.RotationStepFailed:
-                raise
             except KbpgError as error:
-                error.detail = (
-                    *error.detail,
-                    f"both credentials files are kept; continue with {RESUME_COMMAND}",
-                )
+                error.detail = (*error.detail, BOTH_FILES_KEPT)
                 raise
             self._finish_rotation(new)
         finally:
@@ -491,19 +470,6 @@ class _RotationRunner:
         run = Run(self._context, session.hosts, session.controller, self._progress, watched=watched)
         return run.apply(steps)
 
-    def _report_stopped_rotation(self, stopped: password_rotation.RotationStepFailed) -> int:
-        self._console.stop_spinner()
-        self._console.log(output.format_failure_report(stopped.report))
-        self._console.log(
-            [
-                Line(
-                    f"{stopped.message}; both credentials files are kept; continue with {RESUME_COMMAND}",
-                    Style.BAD,
-                )
-            ]
-        )
-        return int(Exit.FAILED)
-
     def _finish_rotation(self, new: ParsedCredentialsFile) -> None:
         PasswordRotationPhase.REPLACE_FILE.begin()
         rotation.finish_rotation(self._old, new)
@@ -526,21 +492,11 @@ class _RotationRunner:
             lines.append(Line(f"the Raft password is unchanged; to rotate it too: {again}"))
         advice = "commit and push it" if self._old.is_encrypted else "keep a copy of it"
         lines.append(Line(f"{self._old.path} has the new passwords; {advice}"))
-        if "POSTGRES_APP_PASS" in names:
-            lines.append(
-                Line("applications must use the new password from now on; to print it:", Style.WARNING)
-            )
-            lines.append(Line(f"  {output.suggested_command(context, 'uri', '--show-password')}"))
-        roles = [
-            r for r in context.inventory.login_roles if f"role {r}" in rotation.arguments_for_variables(names)
-        ]
-        for role in roles:
-            lines.append(
-                Line(f"role {role} must use the new password from now on; to print it:", Style.WARNING)
-            )
-            lines.append(
-                Line(f"  {output.suggested_command(context, 'uri', '--role', role, '--show-password')}")
-            )
+        users = {APP_PASSWORD: ("applications", list[str]())}
+        users |= {role_password_name(r): (f"role {r}", ["--role", r]) for r in context.inventory.login_roles}
+        for who, option in (user for name, user in users.items() if name in names):
+            lines.append(Line(f"{who} must use the new password from now on; to print it:", Style.WARNING))
+            lines.append(Line(f"  {output.suggested_command(context, 'uri', *option, '--show-password')}"))
         return lines
 
 

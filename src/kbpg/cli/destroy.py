@@ -12,7 +12,7 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, site_for_session
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, Refused, UsageError
+from kbpg.errors import Refused, UsageError
 from kbpg.operations import uninstall
 from kbpg.operations.hooks import operation_hooks
 from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
@@ -46,14 +46,7 @@ def destroy(
     it again.
     """
     wanted = RemovalOptions(with_data=with_data, force=force, keep_images=keep_images)
-    raise typer.Exit(destroy_cluster(ctx.obj, wanted, confirm=confirm))
-
-
-# --- Implementation ---
-
-
-def destroy_cluster(options: Options, wanted: RemovalOptions, *, confirm: str | None) -> int:
-    """Show what will be removed, ask, remove it, and return the exit code."""
+    options: Options = ctx.obj
     context, _ = read_context(options, credentials_exist=True)
     name = context.inventory.cluster.name
     if confirm is not None and confirm != name:
@@ -65,11 +58,11 @@ def destroy_cluster(options: Options, wanted: RemovalOptions, *, confirm: str | 
             options, console, "destroy", replace(CHANGE_REACHABLE_HOSTS, during_upgrade=False)
         ) as session:
             removed = _confirm_and_destroy(session, console, options, wanted, confirm)
-        if options.json:
-            console.print_json(_result_to_json(session, wanted, removed))
-        else:
-            console.print_result(_format_removal_result(session, wanted, removed))
-    return int(Exit.OK)
+        document = _result_to_json(session, wanted, removed)
+        console.report(document, _format_removal_result(session, wanted, removed))
+
+
+# --- Implementation ---
 
 
 def _confirm_and_destroy(

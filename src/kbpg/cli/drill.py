@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
@@ -28,7 +28,7 @@ from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run
 from kbpg.drills.undo import run_undo_step
 from kbpg.drills.workload import AccessPath, ClientMix
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, KbpgError, Refused, UsageError
+from kbpg.errors import Exit, KbpgError, Refused, UsageError, describe_os_error
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import format_prediction
@@ -123,28 +123,15 @@ def drill(
 def list_drills(options: Options) -> int:
     """Print every drill, and return the exit code. No inventory is needed."""
     with Console.from_options(options) as console:
-        if options.json:
-            console.print_json(
-                [{"name": drill.name, "title": drill.title, "summary": drill.summary} for drill in ALL_DRILLS]
-            )
-        else:
-            width = max(len(drill.name) for drill in ALL_DRILLS)
-            console.print_result(
-                [Line(f"{drill.name:<{width}}  {_describe_drill(drill)}") for drill in ALL_DRILLS]
-            )
-            console.log(
-                [
-                    Line(
-                        "kbpg drill NAME..., kbpg drill all, kbpg drill random --minutes 10, kbpg drill soak",
-                        Style.HINT,
-                    )
-                ]
-            )
+        width = max(len(each.name) for each in ALL_DRILLS)
+        console.report(
+            [{"name": each.name, "title": each.title, "summary": each.summary} for each in ALL_DRILLS],
+            [Line(f"{each.name:<{width}}  {each.summary}{' (lab only)' * each.lab}") for each in ALL_DRILLS],
+        )
+        if not options.json:
+            usage = "kbpg drill NAME..., kbpg drill all, kbpg drill random --minutes 10, kbpg drill soak"
+            console.log_line(usage, Style.HINT)
     return int(Exit.OK)
-
-
-def _describe_drill(drill: Drill) -> str:
-    return drill.summary + (" (lab only)" if drill.lab else "")
 
 
 def run_drills(
@@ -185,10 +172,15 @@ def run_drill_series(
         reconnecting_host_links(session.context.inventory, options, session.journal, session.hosts) as links,
     ):
         console.stop_spinner()
-        ground = DrillCluster(session.context, links, session.controller, _progress_logger(console))
+        ground = DrillCluster(
+            session.context,
+            links,
+            session.controller,
+            lambda text: console.log_line(f"  {text}", Style.QUIET),
+        )
         with _temporary_drill_database(ground, options.state_directory):
             for drill in drills_in_run_order(order, drills):
-                console.log([Line(f"{drill.name}: {drill.title}", Style.TITLE)])
+                console.log_line(f"{drill.name}: {drill.title}", Style.TITLE)
                 try:
                     found = running.run_drill(ground, drill, crowd, options.state_directory)
                     done.append(found)
@@ -219,17 +211,10 @@ def _save_measurements(
             state, inventory, identifier, measurements.summarize_runs_by_drill(done)
         )
     except OSError as error:
-        reason = (error.strerror or str(error)).lower()
+        reason = describe_os_error(error)
         path = state / measurements.MEASUREMENTS_FILE
         text = f"could not save the measurements for kbpg validate to {path}: {reason}"
-        console.log([Line(text, Style.WARNING)])
-
-
-def _progress_logger(console: Console) -> Callable[[str], None]:
-    def log_progress(text: str) -> None:
-        console.log([Line(f"  {text}", Style.QUIET)])
-
-    return log_progress
+        console.log_line(text, Style.WARNING)
 
 
 @contextmanager

@@ -102,14 +102,11 @@ def save(ctx: typer.Context, file: File) -> None:
         options.journals.append(journal)
         console.show_spinner(f"saving the images to {file}")
         architecture = image_bundle.save(context, LocalHost(journal), file, lambda t: console.log([Line(t)]))
-        console.stop_spinner()
         size = file.stat().st_size
-        if options.json:
-            console.print_json({"file": str(file), "architecture": architecture, "bytes": size})
-        else:
-            console.print_result(
-                [Line(f"saved the {architecture} images to {file} ({size >> 20} MB)", Style.GOOD)]
-            )
+        document = {"file": str(file), "architecture": architecture, "bytes": size}
+        console.report(
+            document, [Line(f"saved the {architecture} images to {file} ({size >> 20} MB)", Style.GOOD)]
+        )
 
 
 @app.command()
@@ -122,10 +119,6 @@ def load(ctx: typer.Context, file: File) -> None:
     ):
         loaded = image_bundle.load(site_for_session(session, console), file)
         console.stop_spinner()
-        if options.json:
-            console.print_json({"loaded": loaded})
-        else:
-            text = (
-                f"loaded the images on {', '.join(loaded)}" if loaded else "all hosts have the images already"
-            )
-            console.print_result([Line(text, Style.GOOD), Line("next: kbpg apply-all", Style.HINT)])
+        text = f"loaded the images on {', '.join(loaded)}" if loaded else "all hosts have the images already"
+        document = {"loaded": loaded}
+        console.report(document, [Line(text, Style.GOOD), Line("next: kbpg apply-all", Style.HINT)])

@@ -17,7 +17,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.inventory import print_inventory_summary
 from kbpg.cli.options import command_group
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError
+from kbpg.errors import UsageError, describe_os_error
 from kbpg.inventory.load import parse
 from kbpg.inventory.template import Answers, NamedAddress, parse_hosts, render_inventory, validate_answers
 from kbpg.local import create_file, format_kbpg_command
@@ -114,7 +114,7 @@ def write_inventory(options: Options, answers: Answers) -> None:
         except FileExistsError:
             raise _path_exists_error(path) from None
         except OSError as error:
-            raise UsageError(f"could not write {path}: {(error.strerror or str(error)).lower()}") from error
+            raise UsageError(f"could not write {path}: {describe_os_error(error)}") from error
         print_inventory_summary(inventory, "written", as_json=options.json)
         if not options.json:
             console.print_result(_format_next_steps(path))
@@ -219,7 +219,7 @@ def _prompt_for_missing_answers(console: Console, path: Path, answers: Answers) 
     """Prompt for the missing answers. Raises `typer.Abort` at end of input."""
     questions = [question for question in QUESTIONS if getattr(answers, question.about) is None]
     if questions:
-        console.log([Line(f"answer these questions to create {path}; Ctrl-C cancels", Style.QUIET)])
+        console.log_line(f"answer these questions to create {path}; Ctrl-C cancels", Style.QUIET)
     for question in questions:
         answers = _prompt_until_valid(console, question, answers)
     return answers
@@ -227,7 +227,7 @@ def _prompt_for_missing_answers(console: Console, path: Path, answers: Answers) 
 
 def _prompt_until_valid(console: Console, question: Question, answers: Answers) -> Answers:
     if question.explained:
-        console.log([Line(question.explained, Style.QUIET)])
+        console.log_line(question.explained, Style.QUIET)
     while True:
         line = console.prompt(question.prompt)
         if line is None:

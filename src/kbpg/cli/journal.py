@@ -46,49 +46,8 @@ def show_runs(options: Options, *, last: int, hosts: Collection[str], changes: b
                 _format_run_list([record.filter_entries(hosts) for record, _ in found], names)
             )
         else:
-            console.log(
-                [
-                    Line(
-                        f"no matching runs in {options.journal_directory}"
-                        if names
-                        else _empty_journal_message(options)
-                    )
-                ]
-            )
-    return int(Exit.OK)
-
-
-def show_run(options: Options, which: str, *, hosts: Collection[str], changes: bool) -> int:
-    """Show one run and return 0. Raises `UsageError` unless exactly one matches, `KbpgError` if it is unreadable."""
-    names = _journal_file_names(options)
-    ids = [name.removesuffix(".jsonl") for name in names]
-    meant = matching_runs(which, ids)
-    if not meant:
-        raise UsageError(
-            f"run {which} not found in {options.journal_directory}", hint="kbpg journal lists the runs"
-        )
-    if len(meant) > 1:
-        raise UsageError(f"{which} matches {len(meant)} runs", detail=meant[:10], hint="specify one of them")
-    try:
-        record = journal.read_journal(options.journal_directory, f"{meant[0]}.jsonl")
-    except journal.UnreadableJournal as problem:
-        raise KbpgError(str(problem)) from problem
-    kept = record.filter_entries(hosts, acts=changes)
-    with Console.from_options(options) as console:
-        if options.json:
-            entries = [_entry_to_json(entry) for entry in kept.entries]
-            console.print_json({**_run_to_json(record.filter_entries(hosts)), "entries": entries})
-        else:
-            longest = None if options.verbose else MAX_COMMAND_LENGTH
-            left_out = len(record.entries) - len(kept.entries)
-            console.print_result(
-                [
-                    *_format_run_header(record),
-                    Line(),
-                    *_format_entries(kept, longest),
-                    *_format_omitted_count(left_out),
-                ]
-            )
+            missing = "no matching runs" if names else "nothing has run yet: no journal"
+            console.log_line(f"{missing} in {options.journal_directory}")
     return int(Exit.OK)
 
 
@@ -104,16 +63,12 @@ def _journal_file_names(options: Options) -> list[str]:
     return names
 
 
-def _empty_journal_message(options: Options) -> str:
-    return f"nothing has run yet: no journal in {options.journal_directory}"
-
-
 def _read_run_records(console: Console, options: Options, names: list[str]) -> Iterator[RunRecord]:
     for record in journal.read_records(options.journal_directory, names):
         if isinstance(record, RunRecord):
             yield record
         else:
-            console.log([Line(f"skipping {record}", Style.WARNING)])
+            console.log_line(f"skipping {record}", Style.WARNING)
 
 
 def _format_run_list(found: list[RunRecord], names: list[str]) -> list[Line]:
@@ -322,4 +277,33 @@ def show(
     """
 
     hosts = frozenset((*(host or ()), *ctx.obj.limit))
-    raise typer.Exit(show_run(ctx.obj, which, hosts=hosts, changes=changes))
+    options: Options = ctx.obj
+    names = _journal_file_names(options)
+    ids = [name.removesuffix(".jsonl") for name in names]
+    meant = matching_runs(which, ids)
+    if not meant:
+        raise UsageError(
+            f"run {which} not found in {options.journal_directory}", hint="kbpg journal lists the runs"
+        )
+    if len(meant) > 1:
+        raise UsageError(f"{which} matches {len(meant)} runs", detail=meant[:10], hint="specify one of them")
+    try:
+        record = journal.read_journal(options.journal_directory, f"{meant[0]}.jsonl")
+    except journal.UnreadableJournal as problem:
+        raise KbpgError(str(problem)) from problem
+    kept = record.filter_entries(hosts, acts=changes)
+    with Console.from_options(options) as console:
+        if options.json:
+            entries = [_entry_to_json(entry) for entry in kept.entries]
+            console.print_json({**_run_to_json(record.filter_entries(hosts)), "entries": entries})
+        else:
+            longest = None if options.verbose else MAX_COMMAND_LENGTH
+            left_out = len(record.entries) - len(kept.entries)
+            console.print_result(
+                [
+                    *_format_run_header(record),
+                    Line(),
+                    *_format_entries(kept, longest),
+                    *_format_omitted_count(left_out),
+                ]
+            )

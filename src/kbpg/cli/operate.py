@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
 from functools import partial
@@ -28,7 +28,7 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Refused, UsageError
 from kbpg.inventory.load import load
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.model import Inventory
 from kbpg.operations import patroni_pause, split_brain
 from kbpg.operations.failover import (
     FailoverState,
@@ -54,29 +54,6 @@ from kbpg.session import (
 )
 
 
-def run_switchover(options: Options, to: str, without: Sequence[str], *, cut: bool) -> int:
-    """Show the candidates, perform the switchover, print the result and return the exit code."""
-    _require_known_proxies(load(options.inventory_path), without)
-    with (
-        Console.from_options(options) as console,
-        _open_session_and_site(options, console, "switchover", CHANGE_WITH_CLIENT_PAUSE) as (session, site),
-    ):
-        _require_proxies_reachable(session, without)
-        leaving = find_primary(site)
-        console.stop_spinner()
-        console.log([Line(f"{leaving} is the primary", Style.TITLE)])
-        console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(site, leaving)])
-        confirm_switchover(options, console, site)
-        console.show_spinner("switchover")
-        done = hand_over(site, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut, without=without))
-        console.stop_spinner()
-        if options.json:
-            console.print_json(asdict(done))
-        else:
-            console.print_result(_format_switchover_result(done))
-    return int(Exit.FAILED if done.problems else Exit.OK)
-
-
 def _format_switchover_result(done: SwitchoverResult) -> list[Line]:
     longest = max(done.waited.values(), default=0.0)
     waited = f"; clients waited up to {longest:.1f} s" if done.waited else "; no PgBouncer is running"
@@ -99,21 +76,17 @@ def restart_postgresql(
         started = time.monotonic()
         confirm = partial(confirm_switchover, options, console)
         done = restart_nodes(site, chosen, pending=pending, without=without, before_switchover=confirm)
-        console.stop_spinner()
         seconds = time.monotonic() - started
-        if options.json:
-            shown = {"restarted": done.hosts, "seconds": round(seconds, 3), "problems": done.problems}
-            console.print_json(shown)
-        else:
-            console.print_result(_format_restart_result(done, seconds))
+        document = {"restarted": done.hosts, "seconds": round(seconds, 3), "problems": done.problems}
+        console.report(document, _format_restart_result(done, seconds))
     return int(Exit.FAILED if done.problems else Exit.OK)
 
 
 def _select_db_hosts(inventory: Inventory, hosts: Sequence[str], limit: Collection[str]) -> list[str]:
     """Return the db hosts selected by both --host and --limit; an option that is absent selects all."""
     for name in (*hosts, *sorted(limit)):
-        _require_db_host(inventory, name)
-    chosen = [n for n in _host_names(inventory.db) if n in (hosts or (n,)) and n in (limit or (n,))]
+        inventory.require_db_host(name)
+    chosen = [n for n in map(str, inventory.db) if n in (hosts or (n,)) and n in (limit or (n,))]
     if not chosen:
         raise UsageError(
             "--host and --limit have no host in common",
@@ -122,20 +95,11 @@ def _select_db_hosts(inventory: Inventory, hosts: Sequence[str], limit: Collecti
     return chosen
 
 
-def _require_db_host(inventory: Inventory, name: str) -> None:
-    if name not in (names := _host_names(inventory.db)):
-        raise UsageError(f"{name} is not a db host", hint=f"db hosts: {', '.join(names)}")
-
-
 def _require_known_proxies(inventory: Inventory, without: Sequence[str]) -> None:
-    names = _host_names(inventory.proxies)
+    names = [host.name for host in inventory.proxies]
     for name in without:
         if name not in names:
             raise UsageError(f"{name} is not a proxy", hint=f"proxies: {', '.join(names)}")
-
-
-def _host_names(hosts: Iterable[Host]) -> list[str]:
-    return [host.name for host in hosts]
 
 
 def _format_restart_result(done: RestartResult, seconds: float) -> list[Line]:
@@ -149,7 +113,7 @@ def _format_proxy_problems(problems: Mapping[str, str]) -> list[Line]:
 
 def reinitialize_replica(options: Options, host: str) -> int:
     """Reinitialize a replica after confirmation, and return the exit code."""
-    _require_db_host(load(options.inventory_path), host)
+    load(options.inventory_path).require_db_host(host)
     with (
         Console.from_options(options) as console,
         _open_session_and_site(options, console, "reinit", replace(REPAIR, pauses=True)) as (session, site),
@@ -166,11 +130,7 @@ def reinitialize_replica(options: Options, host: str) -> int:
         )
         console.show_spinner(f"reinit {host}")
         said = reinitialize(site, host)
-        console.stop_spinner()
-        if options.json:
-            console.print_json({"host": host, "done": said})
-        else:
-            console.print_result([Line(said, Style.GOOD)])
+        console.report({"host": host, "done": said}, [Line(said, Style.GOOD)])
     return int(Exit.OK)
 
 
@@ -193,9 +153,6 @@ def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None
         )
 
 
-# --- reconnect ---
-
-
 def reconnect_pgbouncers(options: Options) -> int:
     """Make every PgBouncer reopen its server connections, print the result and return the exit code."""
     context, _ = read_context(options, credentials_exist=True)
@@ -210,17 +167,15 @@ def reconnect_pgbouncers(options: Options) -> int:
                 except HostError as error:
                     problems[name] = error.reason
         done = [name for name in context.proxy_names if name not in problems]
-        if options.json:
-            console.print_json({"reconnected": done, "problems": problems})
-        else:
-            text = (
-                f"replacing PgBouncer's server connections on {', '.join(done)}"
-                if done
-                else "no PgBouncer accepted RECONNECT"
-            )
-            console.print_result(
-                [Line(text, Style.GOOD if done else Style.BAD), *_format_proxy_problems(problems)]
-            )
+        text = (
+            f"replacing PgBouncer's server connections on {', '.join(done)}"
+            if done
+            else "no PgBouncer accepted RECONNECT"
+        )
+        document = {"reconnected": done, "problems": problems}
+        console.report(
+            document, [Line(text, Style.GOOD if done else Style.BAD), *_format_proxy_problems(problems)]
+        )
     return int(Exit.FAILED if problems else Exit.OK)
 
 
@@ -237,17 +192,7 @@ def set_maintenance_mode(options: Options, *, paused: bool) -> int:
                     hint="kbpg diagnose compares them, and shows how to keep the data of both",
                 )
             seen = patroni_pause.pause(site) if paused else patroni_pause.resume(site)
-        if options.json:
-            console.print_json(
-                {
-                    "paused": seen.paused,
-                    "changed": seen.changed,
-                    "confirmed": list(seen.confirmed),
-                    "silent": list(seen.silent),
-                }
-            )
-        else:
-            console.print_result(_format_maintenance_mode(seen))
+        console.report({**asdict(seen), "silent": list(seen.silent)}, _format_maintenance_mode(seen))
     return int(Exit.OK)
 
 
@@ -268,8 +213,7 @@ def _format_maintenance_mode(seen: patroni_pause.PauseObservation) -> list[Line]
 def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
     """Show what would be lost, promote `to` if the user agreed, and return the exit code."""
     context, _ = read_context(options, credentials_exist=True)
-    if context.inventory.host(to).role != "db":
-        raise UsageError(f"{to} is not a db host", hint=f"db hosts: {', '.join(context.db_names)}")
+    context.inventory.require_db_host(context.inventory.host(to).name)
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(options, console, "failover") as site:
             seen = read_failover_state(site, to)
@@ -284,16 +228,13 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
                 raise Refused("nothing was changed", hint="use --yes to proceed")
             console.show_spinner(f"failover to {to}")
             timeline = fail_over(site, seen, accept_loss=accept_loss)
-        if options.json:
-            console.print_json(_failover_result_to_json(seen, timeline))
-        else:
-            console.print_result(_format_failover_result(seen, timeline))
+        console.report(_failover_result_to_json(seen, timeline), _format_failover_result(seen, timeline))
     return int(Exit.OK)
 
 
 def resolve_split_brain(options: Options, to: str) -> int:
     """Show how the primaries differ, keep only `to` after confirmation, and return the exit code."""
-    _require_db_host(load(options.inventory_path), to)
+    load(options.inventory_path).require_db_host(to)
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(options, console, "failover") as site:
             plan = split_brain.plan_resolution(site, to)
@@ -306,13 +247,9 @@ def resolve_split_brain(options: Options, to: str) -> int:
             require_confirmation(options, console, f"continue with only the writes that {to} has?")
             console.show_spinner(f"failover to {to}")
             kept = split_brain.resolve(site, plan)
-        if options.json:
-            console.print_json({"leader": to, "kept": kept})
-        else:
-            places = [
-                Line(f"{name}: its former data is in {', '.join(paths)}") for name, paths in kept.items()
-            ]
-            console.print_result([Line(f"{to} is the only primary", Style.GOOD), *places])
+        places = [Line(f"{name}: its former data is in {', '.join(paths)}") for name, paths in kept.items()]
+        document = {"leader": to, "kept": kept}
+        console.report(document, [Line(f"{to} is the only primary", Style.GOOD), *places])
     return int(Exit.OK)
 
 
@@ -448,8 +385,25 @@ def switchover(
 
     Clients that connect directly to HAProxy are disconnected.
     """
-
-    raise typer.Exit(run_switchover(ctx.obj, to, tuple(without or ()), cut=cut_transactions))
+    options: Options = ctx.obj
+    without = without or []
+    _require_known_proxies(load(options.inventory_path), without)
+    with (
+        Console.from_options(options) as console,
+        _open_session_and_site(options, console, "switchover", CHANGE_WITH_CLIENT_PAUSE) as (session, site),
+    ):
+        _require_proxies_reachable(session, without)
+        leaving = find_primary(site)
+        console.stop_spinner()
+        console.log_line(f"{leaving} is the primary", Style.TITLE)
+        console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(site, leaving)])
+        confirm_switchover(options, console, site)
+        console.show_spinner("switchover")
+        done = hand_over(
+            site, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut_transactions, without=without)
+        )
+        console.report(asdict(done), _format_switchover_result(done))
+    raise typer.Exit(int(Exit.FAILED if done.problems else Exit.OK))
 
 
 @app.command("reconnect")

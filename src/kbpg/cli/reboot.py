@@ -68,9 +68,6 @@ def reboot(
                 rest = " ".join(f"--host {name}" for name in remaining)
                 error.detail = (*error.detail, f"rebooted: {', '.join(done)}; to continue, add {rest}")
             raise
-        console.stop_spinner()
         seconds = time.monotonic() - started
-        if options.json:
-            console.print_json({"rebooted": done, "seconds": round(seconds, 3)})
-        else:
-            console.print_result([Line(f"rebooted: {', '.join(done)} ({seconds:.0f} s)", Style.GOOD)])
+        document = {"rebooted": done, "seconds": round(seconds, 3)}
+        console.report(document, [Line(f"rebooted: {', '.join(done)} ({seconds:.0f} s)", Style.GOOD)])

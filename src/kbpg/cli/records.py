@@ -114,10 +114,8 @@ def show_history(options: Options) -> None:
                 }
             )
             lines += [Line(_describe(each), Style.TITLE), *_format_changes(before.settings, each.settings)]
-        if options.json:
-            console.print_json({"revisions": entries})
-        else:
-            console.print_result(lines or [Line("no inventory is recorded yet; kbpg apply-all records it")])
+        document = {"revisions": entries}
+        console.report(document, lines or [Line("no inventory is recorded yet; kbpg apply-all records it")])
 
 
 def show_diff(options: Options, number: int | None) -> int:
@@ -157,11 +155,9 @@ def pull_inventory(options: Options, number: int | None) -> None:
             edit.write()
         records.checkout.mark_seen(records.record.revisions[-1].id)
         missing = take_snapshot(text, records.record.fingerprint).unresolved_keys
-        if options.json:
-            console.print_json({"revision": revision.number, "written": differs, "redacted": missing})
-        else:
-            kept = [Line(f"the previous file is {saved}")] if differs else []
-            console.print_result([Line(f"{path} matches {_describe(revision)}"), *kept])
+        kept = [Line(f"the previous file is {saved}")] if differs else []
+        document = {"revision": revision.number, "written": differs, "redacted": missing}
+        console.report(document, [Line(f"{path} matches {_describe(revision)}"), *kept])
         console.log(
             Line(f"warning: fill in {key}: the hosts record no secrets", Style.WARNING) for key in missing
         )

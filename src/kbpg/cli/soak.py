@@ -54,17 +54,15 @@ def run_soak(
         restores=restores or DEFAULT_RESTORE_COUNT,
     )
     with Console.from_options(options) as console:
-        console.log([Line(f"soak test with seed {plan.seed}", Style.TITLE)])
+        console.log_line(f"soak test with seed {plan.seed}", Style.TITLE)
         console.log([Line(f"  skipping {name}: {reason}", Style.QUIET) for name, reason in skipped.items()])
         result = _connect_and_run_soak(options, console, plan, lab=lab)
         if result.problems:
             console.log([Line(text, Style.BAD) for text in result.problems])
             kept = f"database {DRILL_DATABASE} and any pre-restore data are kept for inspection"
-            console.log([Line(f"{kept}; before the next soak test, run kbpg restore --discard", Style.HINT)])
-        if options.json:
-            console.print_json(soak_result_to_json(inventory, started, plan.seed, skipped, result))
-        else:
-            console.print_result([_format_summary(plan.seed, result)])
+            console.log_line(f"{kept}; before the next soak test, run kbpg restore --discard", Style.HINT)
+        document = soak_result_to_json(inventory, started, plan.seed, skipped, result)
+        console.report(document, [_format_summary(plan.seed, result)])
     return int(Exit.FAILED if result.problems else Exit.OK)
 
 
@@ -79,7 +77,7 @@ def _connect_and_run_soak(options: Options, console: Console, plan: Plan, *, lab
     ):
 
         def log(text: str) -> None:
-            console.log([Line(f"  {text}", Style.QUIET)])
+            console.log_line(f"  {text}", Style.QUIET)
 
         def current_context() -> Context:
             context, _ = read_context(options, credentials_exist=True)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kbpg.credentials import storage
-from kbpg.errors import CredentialsError, EncryptionError
+from kbpg.errors import CredentialsError, EncryptionError, describe_os_error
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.local import EncodingError, decode_text, lock_directory
 from kbpg.secret import Secret
@@ -229,7 +229,7 @@ def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> StoredC
     except FileNotFoundError:
         return StoredCertificates(place)
     except OSError as error:
-        raise CredentialsError(f"{place}: cannot be read: {_describe_os_error(error)}") from error
+        raise CredentialsError(f"{place}: cannot be read: {describe_os_error(error)}") from error
     if not stat.S_ISDIR(status.st_mode):
         kind = "a symbolic link" if stat.S_ISLNK(status.st_mode) else "a file"
         raise CredentialsError(f"{place}: expected a directory, found {kind}", hint="move it elsewhere")
@@ -260,7 +260,7 @@ def _read_directory(place: Path, problems: list[str], exposed: dict[Path, int]) 
         names = {storage.plain_path(path) for path in place.iterdir()}
         paths = sorted(path for path in names if path.suffix in SUFFIXES and path.stem[:1] != ".")
     except OSError as error:
-        raise CredentialsError(f"{place}: cannot be read: {_describe_os_error(error)}") from error
+        raise CredentialsError(f"{place}: cannot be read: {describe_os_error(error)}") from error
     found = {}
     for path in paths:
         try:
@@ -302,7 +302,7 @@ def read_file(path: Path, *, follow: bool, exposed: dict[Path, int] | None = Non
     except FileNotFoundError:
         raise CredentialsError(f"{path}: no such file") from None
     except OSError as error:
-        raise CredentialsError(f"{path}: cannot be read: {_describe_os_error(error)}") from error
+        raise CredentialsError(f"{path}: cannot be read: {describe_os_error(error)}") from error
     if len(data) > MAX_BYTES:
         raise CredentialsError(f"{path}: too large for a PEM file (more than {MAX_BYTES} bytes)")
     try:
@@ -342,7 +342,7 @@ def write(pki: Pki, stored: StoredCertificates) -> tuple[str, ...]:
         ) from error
     except OSError as error:
         raise CredentialsError(
-            f"{stored.directory}: cannot be written: {_describe_os_error(error)}"
+            f"{stored.directory}: cannot be written: {describe_os_error(error)}"
         ) from error
     return names
 
@@ -359,7 +359,3 @@ def require_saved_to_disk(pki: Pki, directory: Path) -> None:
 def _write_order(name: str) -> tuple[bool, bool]:
     """Sort key for writing: the CA first, and keys before certificates."""
     return not name.startswith(f"{CA}."), name.endswith(".crt")
-
-
-def _describe_os_error(error: OSError) -> str:
-    return (error.strerror or str(error)).lower()

@@ -15,7 +15,7 @@ from pathlib import Path
 from kbpg.credentials import age, members, rotation, storage
 from kbpg.credentials.members import Member
 from kbpg.credentials.storage import MEMBERS_FILE, encrypted_path, is_encrypted, plain_path
-from kbpg.errors import EncryptionError, LockHeld
+from kbpg.errors import EncryptionError, LockHeld, describe_os_error
 from kbpg.inventory.model import Inventory
 from kbpg.local import DIRECTORY_MODE, lock_directory, replace_file, sync_directory
 
@@ -201,7 +201,7 @@ class CredentialsDirectory:
             ) from error
         except OSError as error:
             raise EncryptionError(
-                f"{error.filename or self.path}: {(error.strerror or str(error)).lower()}",
+                f"{error.filename or self.path}: {describe_os_error(error)}",
                 hint="fix the cause, then run the same command again",
             ) from error
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from kbpg.credentials import file, rotation, storage
-from kbpg.errors import CredentialsError
+from kbpg.errors import CredentialsError, describe_os_error
 from kbpg.local import EncodingError, decode_text
 from kbpg.secret import Secret
 
@@ -19,7 +19,7 @@ def _read_lines(path: Path) -> list[str]:
     except OSError as error:
         if isinstance(error, FileNotFoundError) and file.load(path) is None:  # it rejects a dangling link
             return []
-        raise CredentialsError(f"{path}: cannot be read: {(error.strerror or str(error)).lower()}") from error
+        raise CredentialsError(f"{path}: cannot be read: {describe_os_error(error)}") from error
     except EncodingError as error:
         raise CredentialsError(f"{path}:{error.line}: {error}") from None
 

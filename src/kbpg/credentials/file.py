@@ -34,7 +34,7 @@ from kbpg.credentials.model import (
     generate_password,
     role_password_name,
 )
-from kbpg.errors import CredentialsError
+from kbpg.errors import CredentialsError, describe_os_error
 from kbpg.local import EncodingError, decode_text, lock_directory
 from kbpg.secret import Secret
 
@@ -337,7 +337,7 @@ def load(
             ) from exc
         return None
     except OSError as exc:
-        raise CredentialsError(f"{file}: cannot be read: {_describe_os_error(exc)}") from exc
+        raise CredentialsError(f"{file}: cannot be read: {_describe_read_error(exc)}") from exc
     if not stat.S_ISREG(status.st_mode):
         raise CredentialsError(
             f"{file}: expected a file, found {_describe_file_type(status.st_mode)}",
@@ -534,10 +534,10 @@ def _read_with_stat(file: Path) -> tuple[bytes, os.stat_result]:
         os.close(descriptor)
 
 
-def _describe_os_error(exc: OSError) -> str:
+def _describe_read_error(exc: OSError) -> str:
     if exc.errno == errno.EACCES:
         return f"permission denied for user {os.geteuid()}"
-    return (exc.strerror or str(exc)).lower()
+    return describe_os_error(exc)
 
 
 # --- Building credentials from a file ---
@@ -622,7 +622,7 @@ def write(path: str | os.PathLike[str], text: Secret) -> None:
             f"{path}: another kbpg process is writing to it", hint="try again when it has finished"
         ) from exc
     except OSError as exc:
-        raise CredentialsError(f"{path}: cannot be written: {(exc.strerror or str(exc)).lower()}") from exc
+        raise CredentialsError(f"{path}: cannot be written: {describe_os_error(exc)}") from exc
 
 
 def _format_assignment(name: str, value: Secret) -> str:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kbpg.credentials import age
-from kbpg.errors import EncryptionError
+from kbpg.errors import EncryptionError, describe_os_error
 from kbpg.local import EncodingError, decode_text, expand_tilde
 
 _HEADER = "# These keys can decrypt the files in this directory. Change them with: kbpg credentials members\n"
@@ -60,7 +60,7 @@ def load(path: Path) -> list[Member]:
     try:
         return parse(decode_text(path.read_bytes()), str(path))
     except OSError as error:
-        raise EncryptionError(f"{path}: cannot be read: {(error.strerror or str(error)).lower()}") from error
+        raise EncryptionError(f"{path}: cannot be read: {describe_os_error(error)}") from error
     except EncodingError as error:
         raise EncryptionError(f"{path}:{error.line}: {error}") from None
 

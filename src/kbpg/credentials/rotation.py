@@ -26,7 +26,7 @@ from kbpg.credentials.model import (
     generate_password,
     role_password_name,
 )
-from kbpg.errors import CredentialsError, LockHeld, UsageError
+from kbpg.errors import CredentialsError, LockHeld, UsageError, describe_os_error
 from kbpg.local import is_locked
 from kbpg.secret import Secret
 from kbpg.wait import Poll
@@ -194,7 +194,7 @@ def finish_rotation(old: ParsedCredentialsFile, new: ParsedCredentialsFile) -> N
         storage.rename(new.path, old.path)
     except OSError as exc:
         raise CredentialsError(
-            f"{old.path}: cannot be replaced by {new.path.name}: {(exc.strerror or str(exc)).lower()}",
+            f"{old.path}: cannot be replaced by {new.path.name}: {describe_os_error(exc)}",
             hint=f"the new passwords are already in effect; fix the cause, then: {RESUME_COMMAND}",
         ) from exc
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kbpg.cluster.replicas import list_switchover_candidates
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import host_faults, virtual_ip
@@ -11,6 +13,7 @@ from kbpg.drills.observer import DrillCluster, wait_until_healthy
 from kbpg.drills.undo import UndoKind, UndoStep
 from kbpg.engine.context import Context
 from kbpg.errors import NotConverged, UsageError
+from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import Fault
 from kbpg.operations.restart import restart_nodes
@@ -26,22 +29,8 @@ STOP_TIMEOUT = "60"
 _LOSE_RAFT_LOG_SCRIPT = 'docker stop --time "$2" "$3" >/dev/null && mv "$1" "$1.drill-aside"'
 
 
-def inject_postmaster_crash(ground: DrillCluster, target: str) -> None:
-    ground.links.call_on_host(target, host_faults.crash_postmaster)
-
-
-def inject_patroni_crash(ground: DrillCluster, target: str) -> None:
-    """Kill Patroni on the primary; its container exits and Docker restarts it."""
-    ground.links.call_on_host(target, host_faults.crash_patroni)
-
-
-def inject_patroni_freeze(ground: DrillCluster, target: str) -> None:
-    """Freeze Patroni on the primary, while PostgreSQL keeps running."""
-    ground.links.call_on_host(target, host_faults.freeze_patroni)
-
-
-def inject_pgbouncer_crash(ground: DrillCluster, target: str) -> None:
-    ground.links.call_on_host(target, lambda host: host_faults.crash_container(host, PGBOUNCER))
+def _on_target(fault: Callable[[Writer], None]) -> Callable[[DrillCluster, str], None]:
+    return lambda ground, target: ground.links.call_on_host(target, fault)
 
 
 def inject_power_cut(ground: DrillCluster, target: str) -> None:
@@ -168,7 +157,7 @@ CORE_DRILLS = (
         "PostgreSQL crashes on the primary",
         "the postmaster is killed with SIGKILL on the primary",
         DrillCluster.current_primary,
-        inject_postmaster_crash,
+        _on_target(host_faults.crash_postmaster),
         undo_on_target(UndoKind.START),
         Fault.CRASH,
         uniform_goals(3.0),
@@ -178,7 +167,7 @@ CORE_DRILLS = (
         "Patroni crashes on the primary",
         "Patroni is killed with SIGKILL on the primary; PostgreSQL exits with the container, which Docker restarts",
         DrillCluster.current_primary,
-        inject_patroni_crash,
+        _on_target(host_faults.crash_patroni),
         undo_on_target(UndoKind.START),
         Fault.PATRONI,
         uniform_goals(3.0),
@@ -226,7 +215,7 @@ CORE_DRILLS = (
         "Patroni hangs on the primary",
         "Patroni is frozen with SIGSTOP on the primary for 30 s, while PostgreSQL keeps running",
         DrillCluster.current_primary,
-        inject_patroni_freeze,
+        _on_target(host_faults.freeze_patroni),
         undo_on_target(UndoKind.CONTINUE),
         Fault.FROZEN,
         {},
@@ -266,7 +255,7 @@ CORE_DRILLS = (
         "PgBouncer crashes on a proxy",
         "PgBouncer is killed with SIGKILL on the first proxy; Docker restarts it",
         DrillCluster.first_proxy,
-        inject_pgbouncer_crash,
+        _on_target(lambda host: host_faults.crash_container(host, PGBOUNCER)),
         undo_on_target(UndoKind.START),
         Fault.POOLER,
         uniform_goals(2.0),

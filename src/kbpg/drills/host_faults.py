@@ -50,18 +50,7 @@ def freeze_patroni(host: Writer) -> None:
 
 def pause_wal_receiver(host: Writer) -> None:
     """Pause a replica's WAL receiver, for at most `WAL_RECEIVER_MAX_PAUSE` seconds. Raises `HostError`."""
-    host.run(
-        [
-            "docker",
-            "exec",
-            PATRONI,
-            "sh",
-            "-c",
-            _PAUSE_RECEIVER_SCRIPT,
-            "kbpg-drill",
-            str(WAL_RECEIVER_MAX_PAUSE),
-        ]
-    )
+    _run_in_patroni_container(host, _PAUSE_RECEIVER_SCRIPT, "kbpg-drill", str(WAL_RECEIVER_MAX_PAUSE))
 
 
 def resume_wal_receiver(host: Writer) -> None:
@@ -76,8 +65,8 @@ def crash_container(host: Writer, name: str) -> None:
     )
 
 
-def _run_in_patroni_container(host: Writer, script: str) -> None:
-    host.run(["docker", "exec", PATRONI, "sh", "-c", script])
+def _run_in_patroni_container(host: Writer, script: str, *arguments: str) -> None:
+    host.run(["docker", "exec", PATRONI, "sh", "-c", script, *arguments])
 
 
 # --- Replication lag, as during a bulk load or an index build ---

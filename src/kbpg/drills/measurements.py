@@ -383,10 +383,8 @@ def load_measurements_by_fault(
     `system_identifier` identifies the current cluster, or is "" if unknown. Entries are ignored if they are
     unreadable, belong to another cluster, or might because either identifier is unknown.
     """
-    kept, found = (
-        _load_cluster_measurements(state, inventory, system_identifier),
-        dict[str, DrillMeasurement](),
-    )
+    kept = _load_cluster_measurements(state, inventory, system_identifier)
+    found = dict[str, DrillMeasurement]()
     for drill in ALL_DRILLS:
         if drill.predicted and drill.name in kept:
             found.setdefault(drill.predicted.value, kept[drill.name])

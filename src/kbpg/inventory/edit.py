@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from kbpg import local
-from kbpg.errors import InventoryError, UsageError
+from kbpg.errors import InventoryError, UsageError, describe_os_error
 from kbpg.inventory import document
 from kbpg.inventory.document import Node, Yaml11Boolean
 from kbpg.inventory.load import parse, read_inventory_bytes
@@ -373,9 +373,7 @@ class Edit:
                 )
             replace_content_atomically(self.path, new)
         except OSError as error:
-            raise UsageError(
-                f"{self.path}: cannot be written: {(error.strerror or str(error)).lower()}"
-            ) from error
+            raise UsageError(f"{self.path}: cannot be written: {describe_os_error(error)}") from error
 
 
 def prepare_settings_edit(path: Path, assignments: Sequence[SettingChange]) -> Edit:

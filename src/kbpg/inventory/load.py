@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from kbpg.errors import InventoryError
+from kbpg.errors import InventoryError, describe_os_error
 from kbpg.inventory import document, rules
 from kbpg.inventory.backup import KEY_ALIASES
 from kbpg.inventory.document import (
@@ -215,7 +215,7 @@ def read_inventory_bytes(path: str | os.PathLike[str]) -> bytes:
             [f"{file}: is a directory"], hint="specify the inventory file with -i PATH"
         ) from exc
     except OSError as exc:
-        raise InventoryError([f"{file}: cannot be read: {(exc.strerror or str(exc)).lower()}"]) from exc
+        raise InventoryError([f"{file}: cannot be read: {describe_os_error(exc)}"]) from exc
 
 
 def parse(data: bytes | str, path: str | os.PathLike[str]) -> Inventory:

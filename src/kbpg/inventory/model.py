@@ -542,9 +542,10 @@ class Inventory(Section):
     def is_proxy(self, name: str) -> bool:
         return any(host.name == name for host in self.proxies)
 
-    def is_combined(self, name: str) -> bool:
-        """Return whether the host is both a db host and a proxy."""
-        return self.is_db(name) and self.is_proxy(name)
+    def require_db_host(self, name: str) -> None:
+        """Raises `UsageError`."""
+        if not self.is_db(name):
+            raise UsageError(f"{name} is not a db host", hint=f"db hosts: {', '.join(map(str, self.db))}")
 
     def host_roles(self, name: str) -> frozenset[Role]:
         return frozenset(host.role for host in (*self.db, *self.proxies) if host.name == name)

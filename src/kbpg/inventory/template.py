@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from kbpg.errors import KbpgError, UsageError
+from kbpg.errors import KbpgError, UsageError, describe_os_error
 from kbpg.inventory import document
 from kbpg.inventory.document import InventoryProblem, Loc, escape_unprintable
 from kbpg.inventory.edit import remove_key, set_string_value, set_value, to_yaml_string
@@ -164,7 +164,7 @@ def render_inventory(answers: Answers) -> str:
         text = document.decode_inventory(path.read_bytes())
     except OSError as error:
         raise KbpgError(
-            f"{path}: could not read kbpg's inventory template: {(error.strerror or str(error)).lower()}",
+            f"{path}: could not read kbpg's inventory template: {describe_os_error(error)}",
             hint="reinstall kbpg",
         ) from error
     for name in ("name", "user", "load_balancer", "virtual_ip"):

@@ -275,10 +275,8 @@ class Removal:
         slots = RowsFact(site.context.superuser_login(), "physical slots", _SLOTS, live=True)
         config = ConfigFact(site.context.inventory.ports.patroni)
         facts = site.refresh_facts({self.primary: (slots, config)})
-        settings, found = (
-            facts.get_or_none(config, self.primary) or {},
-            dict(facts.get_or_none(slots, self.primary) or ()),
-        )
+        settings = facts.get_or_none(config, self.primary) or {}
+        found = dict(facts.get_or_none(slots, self.primary) or ())
         kept = {member_slot_name(name) for name in self._target.db_names}
         unused = {member_slot_name(each.name) for each in self.hosts if each.was_db} & found.keys() - kept
         if not unused or not settings.get("member_slots_ttl"):

@@ -47,7 +47,7 @@ from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
 from kbpg.services.quorum import Consensus
-from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time, run_raft_command
+from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
@@ -495,10 +495,8 @@ class Rebuild:
         host.write(self._config, text.encode(), owner=OWNER, mode=0o600)
 
     def _is_primary_with_quorum(self, name: str) -> bool:
-        node, status = (
-            self._read_node_statuses().get(name),
-            read_consensus(self.site).responding_members.get(name),
-        )
+        node = self._read_node_statuses().get(name)
+        status = read_consensus(self.site).responding_members.get(name)
         return bool(node and node.is_primary and status and status.has_quorum)
 
     def _restore_full_config(self, leader: str) -> None:
@@ -529,30 +527,21 @@ class Rebuild:
         )
 
     def _has_joined(self, name: str, leader: str, *, add: bool) -> bool:
-        address, status = (
-            member_addresses(self._context)[name],
-            read_consensus(self.site).responding_members.get(leader),
-        )
+        address = member_addresses(self._context)[name]
+        status = read_consensus(self.site).responding_members.get(leader)
         if status is None:
             return False
         if address not in status.partners and add:
-            self._add_raft_member(leader, address)
+            try:
+                Raft(self._context).run_command(self.site.hosts[leader], "add", address)
+            except NotKnown as error:
+                self.site.say(f"could not add {address} to Raft yet: {error.reason}")
         try:
             facts = self.site.refresh_facts({leader: (self._node,)})
             streams = name in streaming_replicas(facts, self._node, leader, self._context.db_names)
         except NotKnown:
             return False
         return streams and status.partners.get(address, False)
-
-    def _add_raft_member(self, leader: str, address: str) -> None:
-        store = Raft(self._context)
-        password, former = store.passwords
-        try:
-            run_raft_command(
-                self.site.hosts[leader], store.member_port, password, ["add", address], former=former
-            )
-        except NotKnown as silence:
-            self.site.say(f"could not add {address} to Raft yet: {silence.reason}")
 
     def _await_condition(
         self, name: str, what: str, seconds: float, needed: Sequence[str], check: Callable[[], bool]

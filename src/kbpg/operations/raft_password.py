@@ -128,13 +128,7 @@ def next_host_to_restart(seen: RaftPasswordState, leader: str, addresses: Mappin
     """
     if leader in seen.old and len(seen.old) - 1 < seen.quorum_size:
         return leader
-    return min(
-        (n for n in seen.old if n != leader), key=lambda name: _restart_order_key(name, leader, addresses)
-    )
-
-
-def _restart_order_key(name: str, leader: str, addresses: Mapping[str, str]) -> tuple[bool, str]:
-    return addresses[name] > addresses.get(leader, ""), addresses[name]
+    return min((name for name in seen.old if name != leader), key=lambda name: addresses[name])
 
 
 def why_not_restart_replica(

@@ -512,10 +512,10 @@ def remove_roles(site: Site, footprint: HostFootprint, roles: Collection[Role]) 
         site, {footprint.host: footprint}, RemovedItems(), footprint.containers.keys() - gone, host.name
     )
     if "db" in roles:
-        _run_removal_script(host.run, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
+        _run_removal_script(host, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
     own = {"db": (paths.patroni_dir, paths.etcd_dir), "proxy": _proxy_directories(site.context)}
     directories = [*(path for role in roles for path in own[role]), *map(paths.monitoring_service_dir, gone)]
-    _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, *directories)
+    _remove_directories(host, *directories)
     host.run(["rm", "-f", *map(paths.loaded_config_marker, (*gone, *[PATRONI, ETCD] * ("db" in roles)))])
 
 
@@ -553,34 +553,26 @@ def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bo
     host.run(
         ["sh", "-c", REMOVE_UNIT_SCRIPT, "kbpg-containers", systemd_unit_path(SHUTDOWN_UNIT), SHUTDOWN_UNIT]
     )
-    _run_removal_script(host.run, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
+    _run_removal_script(host, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
     host.run(["rmdir", paths.backup_config_dir], check=False)
-    _run_removal_script(
-        host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.monitoring_dir, paths.etcd_dir, paths.bridge_dir
-    )
+    _remove_directories(host, paths.monitoring_dir, paths.etcd_dir, paths.bridge_dir)
     if name in site.context.proxy_names:
-        _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, *_proxy_directories(site.context))
+        _remove_directories(host, *_proxy_directories(site.context))
     if name not in site.context.db_names:
         _run_removal_script(
-            host.run, _REMOVE_PROXY_STATE_SCRIPT, paths.state_dir, ownership_record_path(paths.base)
+            host, _REMOVE_PROXY_STATE_SCRIPT, paths.state_dir, ownership_record_path(paths.base)
         )
-        removed.record_removed(name, "configuration")
     elif with_data:
-        _run_removal_script(host.run, _REMOVE_LINKED_DATA_SCRIPT, paths.data_mount)
-        _run_removal_script(
-            host.run,
-            _REMOVE_DIRECTORIES_SCRIPT,
-            paths.data_mount,
-            paths.postgres_dir,
-            *_restored_copy_tablespace_dirs(site.context),
+        _run_removal_script(host, _REMOVE_LINKED_DATA_SCRIPT, paths.data_mount)
+        _remove_directories(
+            host, paths.data_mount, paths.postgres_dir, *_restored_copy_tablespace_dirs(site.context)
         )
         removed.record_removed(name, "data")
-        _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.patroni_dir, paths.state_dir)
-        removed.record_removed(name, "configuration")
+        _remove_directories(host, paths.patroni_dir, paths.state_dir)
     else:
-        _run_removal_script(host.run, _REMOVE_DIRECTORIES_SCRIPT, paths.patroni_dir)
-        _run_removal_script(host.run, _REMOVE_ALL_BUT_STATE_FILES_SCRIPT, paths.state_dir)
-        removed.record_removed(name, "configuration")
+        _remove_directories(host, paths.patroni_dir)
+        _run_removal_script(host, _REMOVE_ALL_BUT_STATE_FILES_SCRIPT, paths.state_dir)
+    removed.record_removed(name, "configuration")
     if site.context.inventory.prepare.sysctls == "managed":
         host.run(["rm", "-f", SYSCTLS])
     # Last, because the rules protect whatever is still running
@@ -589,8 +581,12 @@ def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bo
     host.run(["rmdir", paths.base], check=False)
 
 
-def _run_removal_script(run: Callable[..., object], script: str, *words: str) -> None:
-    run(["sh", "-c", script, "remove", *words], timeout=REMOVE_TIMEOUT)
+def _run_removal_script(host: Writer, script: str, *words: str) -> None:
+    host.run(["sh", "-c", script, "remove", *words], timeout=REMOVE_TIMEOUT)
+
+
+def _remove_directories(host: Writer, *paths: str) -> None:
+    _run_removal_script(host, _REMOVE_DIRECTORIES_SCRIPT, *paths)
 
 
 def _remove_images(site: Site, belongings: HostFootprint, removed: RemovedItems) -> None:
@@ -599,16 +595,8 @@ def _remove_images(site: Site, belongings: HostFootprint, removed: RemovedItems)
     ours = [name for name, image in belongings.images.items() if image.inputs]
     if not belongings.images and not belongings.containers:
         return
-    dangling = [
-        "docker",
-        "images",
-        "--quiet",
-        "--filter",
-        "dangling=true",
-        "--filter",
-        f"label={LABEL_INPUTS}",
-    ]
-    older = host.run(dangling, check=False).stdout.split()
+    superseded = ["--filter", "dangling=true", "--filter", f"label={LABEL_INPUTS}"]
+    older = host.run(["docker", "images", "--quiet", *superseded], check=False).stdout.split()
     for image in (*ours, *dict.fromkeys(older)):
         if host.run(["docker", "rmi", image], check=False).ok and image in ours:
             removed.record_removed(belongings.host, f"image {image}")

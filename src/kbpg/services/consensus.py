@@ -152,10 +152,11 @@ class Raft(ConsensusStore):
         return aside
 
     def request_removal(self, host: Writer, address: str) -> str:
+        return self.run_command(host, "remove", address)
+
+    def run_command(self, host: Writer, *words: str) -> str:
         password, former = self.passwords
-        return str(
-            raft.run_raft_command(host, self.member_port, password, ["remove", address], former=former)
-        )
+        return str(raft.run_raft_command(host, self.member_port, password, [*words], former=former))
 
     def accepts_password(self, host: Reader, password: Secret) -> bool:
         try:

@@ -132,7 +132,7 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         (
             ["raft", "rebuild", "--without", "proxy-1"],
-            ["error: proxy-1 is not a db host", "hint: members: db-1, db-2, db-3"],
+            ["error: proxy-1 is not a db host", "hint: db hosts: db-1, db-2, db-3"],
         ),
         (
             ["credentials", "recover"],

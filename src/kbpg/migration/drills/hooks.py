@@ -15,10 +15,8 @@ def _upgrade_and_undo(soak: Soak, random: Random) -> str:
     if soak.cutovers:
         soak.kbpg("restore", "--discard")
     current = soak.ground.context.inventory.versions.postgresql
-    major, since = (
-        random.choice([each for each in SUPPORTED_POSTGRESQL if each > current]),
-        soak.server_time_after_commits(),
-    )
+    major = random.choice([each for each in SUPPORTED_POSTGRESQL if each > current])
+    since = soak.server_time_after_commits()
     soak.kbpg("upgrade", "--to", str(major))
     soak.clients.await_commits()
     soak.kbpg("upgrade", "--undo")
