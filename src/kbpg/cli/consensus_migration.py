@@ -32,17 +32,14 @@ def session_record(session: Session) -> ConsensusRecord:
 
 
 def migration_outcome(session: Session, record: ConsensusRecord, status: Status) -> ResourceOutcome:
-    new, single = (
-        record.leaving or session.context.declared.consensus,
-        not session.context.inventory.has_failover,
-    )
+    new = record.leaving or session.context.declared.consensus
     members = consensus_store(with_store(session.context, record.store)).member_hosts
     lines = (
         *[describe_migration(session.context, record)] * bool(record.leaving),
         f"consensus: {record.store} → {new}",
         f"restart each node on {new}" + (f", then remove {record.store}" if members else ""),
     )
-    impact = Impact.DOWNTIME if single else Impact.SWITCHOVER
+    impact = Impact.SWITCHOVER if session.context.inventory.has_failover else Impact.DOWNTIME
     return ResourceOutcome(steps.PATRONI, CLUSTER, "consensus store", status, lines, impact)
 
 
@@ -53,12 +50,8 @@ def apply_with_migration(
 
     An interrupted migration is finished first, even if the inventory names the old store again.
     """
-    wanted, record, outcomes = (
-        session.context.declared.consensus,
-        session_record(session),
-        list[ResourceOutcome](),
-    )
-    context = session.context
+    context, outcomes = session.context, list[ResourceOutcome]()
+    wanted, record = context.declared.consensus, session_record(session)
     while True:
         current = replace(session, context=with_store(context, record.store))
         if not record.leaving:

@@ -111,29 +111,6 @@ def _format_proxy_problems(problems: Mapping[str, str]) -> list[Line]:
     return [Line(f"{name}: {text}", Style.WARNING) for name, text in problems.items()]
 
 
-def reinitialize_replica(options: Options, host: str) -> int:
-    """Reinitialize a replica after confirmation, and return the exit code."""
-    load(options.inventory_path).require_db_host(host)
-    with (
-        Console.from_options(options) as console,
-        _open_session_and_site(options, console, "reinit", replace(REPAIR, pauses=True)) as (session, site),
-    ):
-        if host not in session.hosts:
-            raise session.unreachable[host]
-        if find_primary(site) == host:
-            raise Refused(
-                f"cannot reinitialize {host}: it is the primary",
-                hint="run kbpg switchover first, then kbpg reinit",
-            )
-        require_confirmation(
-            options, console, f"replace the data on {host} with a new copy from the primary?"
-        )
-        console.show_spinner(f"reinit {host}")
-        said = reinitialize(site, host)
-        console.report({"host": host, "done": said}, [Line(said, Style.GOOD)])
-    return int(Exit.OK)
-
-
 @contextmanager
 def _open_session_and_site(
     options: Options, console: Console, doing: str, needs: SessionRequirements
@@ -151,32 +128,6 @@ def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None
             f"cannot pause PgBouncer on {', '.join(missing)}: unreachable",
             hint=f"bring it back, or continue with --without {' --without '.join(missing)}",
         )
-
-
-def reconnect_pgbouncers(options: Options) -> int:
-    """Make every PgBouncer reopen its server connections, print the result and return the exit code."""
-    context, _ = read_context(options, credentials_exist=True)
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(
-            options, console, "reconnect", CHANGE_REACHABLE_HOSTS, only=context.proxy_names
-        ) as session:
-            problems = {name: error.reason for name, error in session.unreachable.items()}
-            for name in (name for name in context.proxy_names if name in session.hosts):
-                try:
-                    pooler_reconnect.reconnect_servers(session.context, session.hosts[name])
-                except HostError as error:
-                    problems[name] = error.reason
-        done = [name for name in context.proxy_names if name not in problems]
-        text = (
-            f"replacing PgBouncer's server connections on {', '.join(done)}"
-            if done
-            else "no PgBouncer accepted RECONNECT"
-        )
-        document = {"reconnected": done, "problems": problems}
-        console.report(
-            document, [Line(text, Style.GOOD if done else Style.BAD), *_format_proxy_problems(problems)]
-        )
-    return int(Exit.FAILED if problems else Exit.OK)
 
 
 # --- failover, pause and resume ---
@@ -413,8 +364,29 @@ def reconnect(ctx: typer.Context) -> None:
     Each connection is replaced when its transaction ends. This fixes "cached plan must not change result type"
     after a migration, and clears locks and settings that clients left behind.
     """
-
-    raise typer.Exit(reconnect_pgbouncers(ctx.obj))
+    options: Options = ctx.obj
+    context, _ = read_context(options, credentials_exist=True)
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(
+            options, console, "reconnect", CHANGE_REACHABLE_HOSTS, only=context.proxy_names
+        ) as session:
+            problems = {name: error.reason for name, error in session.unreachable.items()}
+            for name in (name for name in context.proxy_names if name in session.hosts):
+                try:
+                    pooler_reconnect.reconnect_servers(session.context, session.hosts[name])
+                except HostError as error:
+                    problems[name] = error.reason
+        done = [name for name in context.proxy_names if name not in problems]
+        text = (
+            f"replacing PgBouncer's server connections on {', '.join(done)}"
+            if done
+            else "no PgBouncer accepted RECONNECT"
+        )
+        document = {"reconnected": done, "problems": problems}
+        console.report(
+            document, [Line(text, Style.GOOD if done else Style.BAD), *_format_proxy_problems(problems)]
+        )
+    raise typer.Exit(int(Exit.FAILED if problems else Exit.OK))
 
 
 @app.command("restart")
@@ -443,5 +415,22 @@ def reinit(
 
     Refused for the primary, without a healthy primary of the same cluster, or without enough disk space.
     """
-
-    raise typer.Exit(reinitialize_replica(ctx.obj, host))
+    options: Options = ctx.obj
+    load(options.inventory_path).require_db_host(host)
+    with (
+        Console.from_options(options) as console,
+        _open_session_and_site(options, console, "reinit", replace(REPAIR, pauses=True)) as (session, site),
+    ):
+        if host not in session.hosts:
+            raise session.unreachable[host]
+        if find_primary(site) == host:
+            raise Refused(
+                f"cannot reinitialize {host}: it is the primary",
+                hint="run kbpg switchover first, then kbpg reinit",
+            )
+        require_confirmation(
+            options, console, f"replace the data on {host} with a new copy from the primary?"
+        )
+        console.show_spinner(f"reinit {host}")
+        said = reinitialize(site, host)
+        console.report({"host": host, "done": said}, [Line(said, Style.GOOD)])

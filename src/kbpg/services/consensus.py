@@ -33,9 +33,6 @@ class ConsensusStore(ABC):
 
     context: Context
 
-    title: ClassVar[str] = "etcd"
-    embedded: ClassVar[bool] = False
-    external: ClassVar[bool] = False
     views: ClassVar[type[Consensus]] = Consensus
     member_container: ClassVar[str] = PATRONI
     """The container that listens on `Inventory.consensus_ports`."""
@@ -44,6 +41,10 @@ class ConsensusStore(ABC):
     diagnosis_facts: ClassVar[tuple[Fact[object], ...]] = ()
     """What the store's health checks need from each db host, besides `status_fact`."""
     healthy_phrase: ClassVar[str] = "members are connected to all others"
+
+    @property
+    def title(self) -> str:
+        return self.context.inventory.store_profile.title
 
     @property
     def member_hosts(self) -> list[str]:
@@ -120,7 +121,6 @@ class ConsensusStore(ABC):
 
 
 class Raft(ConsensusStore):
-    title, embedded = "Raft", True
     diagnosis_facts = (raft.RaftPatchFact(),)
 
     @property
@@ -225,7 +225,6 @@ class Etcd(ConsensusStore):
 
 
 class ExternalEtcd(ConsensusStore):
-    external = True
     views, healthy_phrase = ExternalConsensus, "db hosts can use all etcd endpoints"
 
     @property

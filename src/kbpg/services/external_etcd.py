@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import base64
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -84,9 +84,6 @@ class ExternalEtcdView(ConsensusMember):
         usable = len(self.endpoints) - len(self.endpoint_errors)
         return f"can read and write through {usable} of {len(self.endpoints)} etcd endpoints"
 
-    def problems(self, peers: int) -> Iterator[str]:
-        return (f"cannot use {error}" for error in self.endpoint_errors)
-
 
 class ExternalSummary(ConsensusSummary):
     """The members are the endpoints. One is missing if any db host that can use etcd cannot use it."""
@@ -95,12 +92,6 @@ class ExternalSummary(ConsensusSummary):
 
     def describe(self) -> str:
         return f"external, {self.connected} of {self.members} endpoints usable"
-
-    def problems(self, down: Collection[str]) -> Iterator[tuple[str, str]]:
-        if self.isolated:
-            yield "etcd cannot be used", f"no endpoint works for {', '.join(self.isolated)}"
-        if self.quorum and self.missing:
-            yield "etcd is degraded", f"cannot use {', '.join(self.missing)}"
 
 
 class ExternalConsensus(Consensus):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -68,15 +68,6 @@ class ConsensusMember:
             f"leader {self.leader}, term {self.term}, commit index {self.commit_index}"
         )
 
-    def problems(self, peers: int) -> Iterator[str]:
-        """Yield phrases that follow the host's name."""
-        if not self.has_quorum:
-            yield "has no quorum"
-        if self.disconnected_partners:
-            yield f"is not connected to {', '.join(self.disconnected_partners)}"
-        if len(self.partners) != peers:
-            yield f"has {len(self.partners)} peers, expected {peers}"
-
 
 @dataclass(frozen=True)
 class MemberFact(CallFact[ConsensusMember]):
@@ -117,16 +108,6 @@ class ConsensusSummary:
         leader = f"leader {self.leader}" if self.leader else "no leader"
         quorum = "quorum" if self.quorum else "no quorum"
         return f"{leader}, {quorum}, {self.connected} of {self.members} members connected, term {self.term}"
-
-    def problems(self, down: Collection[str]) -> Iterator[tuple[str, str]]:
-        """Yield the headline and the detail of each. The hosts that are reported as `down` are not repeated."""
-        count = f"{self.connected} of {self.members} members"
-        if not self.quorum:
-            yield f"{self.title} has no quorum", f"{count} are connected"
-        elif missing := ", ".join(name for name in self.missing if name not in down):
-            yield f"{self.title} has {count}", f"{missing} not connected to {self.leader or 'the others'}"
-        elif isolated := ", ".join(self.isolated):
-            yield f"{self.title} on {isolated} has no quorum", "it is cut off from the other members"
 
 
 @dataclass(frozen=True)
@@ -307,7 +288,3 @@ class Consensus:
     def hosts_listing(self, address: str) -> list[str]:
         """Return the hosts whose member has `address` as a partner."""
         return [name for name, status in self.responding_members.items() if address in status.partners]
-
-
-def keeps_quorum_without(status: ConsensusMember, address: str) -> bool:
-    return status.keeps_quorum_without(address)
