@@ -17,7 +17,7 @@ from tests.fakes.clock import clock  # noqa: F401 (a fixture)
 from tests.fakes.ports import reserved_port
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.local import poll
+from kbpg.wait import Poll
 
 SSHD = shutil.which("sshd", path=f"{os.environ['PATH']}:/usr/sbin:/usr/local/sbin")
 
@@ -62,7 +62,7 @@ class Sshd:
 
     def session(self) -> int:
         """Return the process of its only session, after the process of the readiness probe has exited."""
-        for _ in poll(HANG_TIMEOUT, 0.05):
+        for _ in Poll(HANG_TIMEOUT, 0.05):
             if len(found := self.children()) == 1:
                 return found[0]
         raise AssertionError(f"not one session, but {len(found)}")
