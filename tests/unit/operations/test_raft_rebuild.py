@@ -10,6 +10,7 @@ from typing import Any, cast
 
 import pytest
 import yaml
+from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
@@ -22,7 +23,13 @@ from kbpg.engine.options import Options
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.operations import raft
-from kbpg.operations.raft import BeforeRebuild, Rebuild, render_full_patroni_config, why_not_rebuild
+from kbpg.operations.raft import (
+    BeforeRebuild,
+    RaftRebuildPhase,
+    Rebuild,
+    render_full_patroni_config,
+    why_not_rebuild,
+)
 from kbpg.resources.wal_position import NO_DATA, WalPosition
 from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataFact, DataState
@@ -220,6 +227,33 @@ def test_rebuild_killed_at_any_step_is_finished_by_the_next_run(
     assert {host.files[CONFIG].content.decode() for host in cluster.hosts.values()} == {
         render_full_patroni_config(CONTEXT, name) for name in DATABASES
     }
+
+
+def assert_resumes(cluster: Cluster) -> None:
+    work = Rebuild(cluster.site())
+    before = work.read_state()
+    assert why_not_rebuild(before) is None
+    assert (work.run(before), cluster.joined) == ("db-2", ["db-1", "db-3"])
+    for name, host in cluster.hosts.items():
+        assert host.files[CONFIG].content.decode() == render_full_patroni_config(CONTEXT, name)
+        assert NOTE not in host.files
+
+
+@every_phase(RaftRebuildPhase)
+def test_rebuild_is_resumed_from_every_failpoint(cluster: Cluster, phase: RaftRebuildPhase) -> None:
+    with killed_at(phase, cluster.hosts.values()):
+        Rebuild(cluster.site()).run(LOST)
+    assert all(NOTE in host.files for host in cluster.hosts.values())
+    assert_resumes(cluster)
+
+
+def test_state_file_of_the_first_release_is_resumed(cluster: Cluster) -> None:
+    for host in cluster.hosts.values():
+        host.write(
+            NOTE, b'{"id": "20261123T135809Z", "doing": "kbpg raft rebuild"}\n', owner="0:0", mode=0o600
+        )
+        host.run(["docker", "stop", "patroni"])
+    assert_resumes(cluster)
 
 
 def unreadable(monkeypatch: pytest.MonkeyPatch, *names: str) -> None:

@@ -18,6 +18,7 @@ from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
+from kbpg.inventory import load
 from kbpg.operations.credential_recovery import (
     RecoveredSecrets,
     build_credentials,
@@ -27,6 +28,7 @@ from kbpg.operations.credential_recovery import (
     read_secrets_from_hosts,
     why_not_recover,
 )
+from kbpg.operations.password_adoption import read_passwords_from_hosts
 from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
@@ -244,3 +246,19 @@ def test_different_backup_key_in_a_partial_file_is_refused() -> None:
     )
     assert why_not_recover(mine, remains(backups="repo1-cipher-pass=one\n")) is None
     assert why_not_recover(mine, remains()) is None
+
+
+def test_a_host_with_both_roles_has_the_passwords_of_both() -> None:
+    entry = "[{name: one, address: 192.0.2.1}]"
+    inventory = load.parse(
+        f"cluster: {{name: kb}}\nports: {{postgresql: 5434}}\ndb: {entry}\nproxies: {entry}\n", "i.yaml"
+    )
+    answers = {
+        PatroniInUseFact: lambda *_: Output(0, json.dumps(IN_USE)),
+        SecretsFact: lambda *_: Output(NOT_FOUND_STATUS, ""),
+        PoolerInUseFact: _userlist,
+    }
+    hosts = {"one": FakeHost("one", answers=answers, programs={"docker": lambda *_: Output(1, "")})}
+    site = make_cluster_site(replace(CONTEXT, inventory=inventory), hosts, FakeHost("c"))
+    assert read_secrets_from_hosts(site).missing_keys == []
+    assert read_passwords_from_hosts(inventory, hosts).values.keys() >= {"RAFT_PASS", "PGBOUNCER_AUTH_PASS"}

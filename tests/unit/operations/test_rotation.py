@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.rotation_scenario import Killed, Scenario, build, secrets_in
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 
@@ -14,6 +15,7 @@ from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.canary import WriteCanary
 from kbpg.engine.model import Status
 from kbpg.errors import CredentialsError, NotConverged, Refused
+from kbpg.operations.password_rotation import PasswordRotationPhase
 from kbpg.services.layout import POOLER_USER
 from kbpg.session import read_context
 from kbpg.steps import ALL, s02_patroni
@@ -40,7 +42,7 @@ def rotate(scenario: Scenario, *words: str, resume: bool = False) -> int:
     return rotate_passwords(scenario.options, words, resume=resume, cut=False)
 
 
-def killed_at(scenario: Scenario, moment: tuple[int, str], *words: str) -> str:
+def killed_at_change(scenario: Scenario, moment: tuple[int, str], *words: str) -> str:
     """Rotate and get killed at `moment`, and return the unchanged old file. The guard resumes PgBouncer."""
     before, scenario.kill = scenario.path.read_text(), moment
     try:
@@ -173,13 +175,20 @@ def test_pgbouncer_always_has_the_old_or_new_password_of_each_role(
     assert met == []
 
 
-def moments() -> list[tuple[int, str]]:
-    return [(number, when) for number in range(ACTS) for when in ("before", "after")]
+@every_phase(PasswordRotationPhase)
+def test_rotation_is_resumed_from_every_failpoint(scenario: Scenario, phase: PasswordRotationPhase) -> None:
+    before = scenario.path.read_text()
+    with killed_at(phase, scenario.hosts.values()):
+        rotate(scenario, *TOGETHER)
+    assert (scenario.path.read_text() == before) is (phase is not PasswordRotationPhase.RECORD_END)
+    scenario.paused.clear()  # by the guard
+    assert rotate(scenario, resume=True) == 0
+    assert_in_force(scenario, before, *EVERY)
 
 
-@pytest.mark.parametrize("moment", moments(), ids=lambda m: f"{m[1]}-{m[0]}")
-def test_rotation_killed_at_any_step_is_resumed(scenario: Scenario, moment: tuple[int, str]) -> None:
-    before = killed_at(scenario, moment, *TOGETHER)
+@pytest.mark.parametrize("change", range(ACTS))
+def test_rotation_killed_at_any_step_is_resumed(scenario: Scenario, change: int) -> None:
+    before = killed_at_change(scenario, (change, "after"), *TOGETHER)
     assert rotate(scenario, resume=True) == 0
     assert_in_force(scenario, before, *EVERY)
 

@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.rotation_scenario import Killed, Scenario, build
 from tests.fakes.small_cluster import DATABASES, PROXIES
-from tests.unit.operations.test_rotation import assert_in_force, killed_at, rotate
+from tests.unit.operations.test_rotation import assert_in_force, killed_at_change, rotate
 
 from kbpg.credentials import rotation
 from kbpg.credentials.file import load
@@ -22,7 +23,7 @@ from kbpg.errors import ConnectionLost, NotConverged, Refused
 from kbpg.hosts.controller import LocalHost
 from kbpg.operations import raft_password
 from kbpg.operations.password_verification import verify_passwords
-from kbpg.operations.raft_password import RaftPasswordState, next_host_to_restart
+from kbpg.operations.raft_password import RaftPasswordPhase, RaftPasswordState, next_host_to_restart
 from kbpg.services import raft
 from kbpg.services.consensus import member_status_fact
 from kbpg.services.quorum import ConsensusMember
@@ -124,13 +125,21 @@ def test_each_node_gets_its_file_just_before_its_restart(scenario: Scenario) -> 
     ]
 
 
-@pytest.mark.parametrize(
-    "moment",
-    [(number, when) for number in range(ACTS) if number not in IN_THREADS for when in ("before", "after")],
-    ids=lambda m: f"{m[1]}-{m[0]}",
-)
-def test_rotation_killed_at_any_step_is_resumed(scenario: Scenario, moment: tuple[int, str]) -> None:
-    before = killed_at(scenario, moment, "raft")
+@pytest.mark.parametrize("change", [number for number in range(ACTS) if number not in IN_THREADS])
+def test_rotation_killed_at_any_step_is_resumed(scenario: Scenario, change: int) -> None:
+    assert_resumes_with_a_majority(scenario, killed_at_change(scenario, (change, "after"), "raft"))
+
+
+@every_phase(RaftPasswordPhase)
+def test_rotation_is_resumed_from_every_failpoint(scenario: Scenario, phase: RaftPasswordPhase) -> None:
+    before = scenario.path.read_text()
+    with killed_at(phase, scenario.hosts.values()):
+        rotate(scenario, "raft")
+    scenario.paused.clear()  # by the guard
+    assert_resumes_with_a_majority(scenario, before)
+
+
+def assert_resumes_with_a_majority(scenario: Scenario, before: str) -> None:
     assert len(scenario.side(scenario.leader)) >= 2
     assert rotate(scenario, resume=True) == 0
     assert_in_force(scenario, before, "raft")

@@ -5,12 +5,14 @@ from datetime import UTC, datetime
 
 import pytest
 import yaml
-from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, hosts, knowing
 
 from kbpg.credentials import certificates
 from kbpg.credentials.external_etcd import load_etcd_certificates
 from kbpg.engine.facts import NotKnown
-from kbpg.errors import CredentialsError, InventoryError, UsageError
+from kbpg.engine.gather import make_cluster_site
+from kbpg.errors import CredentialsError, InventoryError, Refused, UsageError
+from kbpg.operations.consensus import store_operations
 from kbpg.resources.external_etcd import ExternalEtcdKeys
 from kbpg.resources.preflight import data_directory_fact, patroni_node_fact
 from kbpg.secret import Secret
@@ -166,3 +168,28 @@ def test_the_keys_may_be_used(view, situation):
 )
 def test_the_keys_must_not_be_used(view, situation, problem):
     assert problem in keys_problem(view, **situation)
+
+
+def operations():
+    return store_operations(make_cluster_site(external(), hosts(), None))
+
+
+def test_a_namespace_needs_its_own_permission(monkeypatch):
+    def fetch(fact, host):
+        return combine_results(
+            {"e1:2379": ("1", VIEW) if fact.prefix == "/pg17/kb/" else "permission denied"}
+        )
+
+    monkeypatch.setattr(ExternalEtcdFact, "fetch", fetch)
+    operations().require_namespace_access("pg17")
+    with pytest.raises(Refused, match="cannot write /pg18/kb/") as raised:
+        operations().require_namespace_access("pg18")
+    assert "grant-permission" in raised.value.hint
+
+
+@pytest.mark.parametrize(("owner", "through"), [("7", ["e2:2379"]), ("8", []), ("", [])])
+def test_only_the_keys_of_this_cluster_are_deleted(monkeypatch, owner, through):
+    results, used = {"e1:2379": "timed out", "e2:2379": ("1", replace(VIEW, system_identifier=owner))}, []
+    monkeypatch.setattr(ExternalEtcdFact, "fetch", lambda *_: combine_results(results))
+    monkeypatch.setattr(ExternalEtcdFact, "delete_keys", lambda fact, host, address: used.append(address))
+    assert (operations().delete_remote_keys({"7", ""}), used) == (bool(through), through)

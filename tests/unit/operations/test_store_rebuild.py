@@ -1,0 +1,98 @@
+"""Rebuilding an etcd without a quorum: wherever it is interrupted, only the most advanced node may be promoted."""
+
+import pytest
+from tests.fakes.failpoints import every_phase, killed_at
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeFile, FakeHost
+from tests.fakes.small_cluster import DATABASES, context, looking
+
+from kbpg.errors import Refused
+from kbpg.hosts.host import Output
+from kbpg.operations import store_rebuild
+from kbpg.operations.consensus import store_operations
+from kbpg.resources.first_primary import StoreRebuildPhase
+from kbpg.resources.wal_position import WalPosition
+from kbpg.services.consensus import consensus_store
+from kbpg.services.data_directory import DataFact, DataState, ownership_record_path
+from kbpg.services.docker import DB_CONTAINERS
+from kbpg.services.files import FileFact, FileState
+from kbpg.services.layout import PATRONI, host_paths
+from kbpg.services.quorum import ConsensusMember
+
+CONTEXT = context("consensus: etcd\n")
+PATHS, STORE = host_paths(CONTEXT), consensus_store(CONTEXT)
+DATA = f"{PATHS.etcd_data_dir}/data"
+POSITIONS = {name: WalPosition(2, lsn, "7") for name, lsn in zip(DATABASES, (10, 30, 20), strict=True)}
+
+
+class Cluster:
+    """Three replicas. db-3 has the permission of an earlier attempt."""
+
+    def __init__(self):
+        self.quorum, self.primary = False, ""
+        self.hosts = {name: with_docker(FakeHost(name), DATA, PATHS.raft_dir) for name in DATABASES}
+        for host in self.hosts.values():
+            host.containers[PATRONI] = {"State": {"Status": "running"}, "Config": {"Cmd": ["guard.py"]}}
+            host.programs["test"] = lambda host, argv, _: Output(int(argv[1] not in host.directories), "")
+        self.hosts["db-3"].files[PATHS.first_primary_file] = FakeFile(b"/service/kb/")
+
+    def facts(self, name):
+        host = self.hosts.get(name) or FakeHost()
+        return {
+            DB_CONTAINERS.key: host.containers,
+            DataFact(PATHS.data_mount).key: DataState(PATHS.pgdata, True, "16"),
+            FileFact(ownership_record_path(PATHS.base)).key: FileState("0:0", 0o600, "", "{}"),
+            STORE.data_fact().key: DATA in host.directories,
+            STORE.status_fact().key: ConsensusMember(
+                "x", self.quorum, 1, 1, 1, {}, has_keys=bool(self.primary)
+            ),
+        }
+
+    def allowed(self):
+        return [name for name, host in self.hosts.items() if PATHS.first_primary_file in host.files]
+
+    def create_members(self, site):
+        assert self.allowed() == ["db-2"]
+        assert not any(DATA in host.directories for host in self.hosts.values())
+        self.quorum = True
+
+    def promote(self, site, name):
+        assert self.quorum
+        (self.primary,) = self.allowed()
+
+    def rebuild(self):
+        site = looking(self.hosts, CONTEXT, self.facts)
+        return store_rebuild.rebuild(site, store_operations(site).plan_rebuild(()))
+
+
+@pytest.fixture
+def cluster(monkeypatch, clock):
+    fake = Cluster()
+    monkeypatch.setattr(store_rebuild, "_create_etcd_on_connected_hosts", fake.create_members)
+    monkeypatch.setattr(store_rebuild, "await_promotion", fake.promote)
+    monkeypatch.setattr("kbpg.operations.raft.read_wal_position", lambda _, host: POSITIONS[host.name])
+    monkeypatch.setattr("kbpg.resources.first_primary.read_wal_positions", lambda _: POSITIONS)
+    return fake
+
+
+@every_phase(StoreRebuildPhase)
+def test_rebuild_is_resumed_from_every_failpoint(cluster, phase):
+    with killed_at(phase, cluster.hosts.values(), count=2 if phase is StoreRebuildPhase.RESET_HOST else 1):
+        cluster.rebuild()
+    assert len(cluster.allowed()) <= 1
+    assert (cluster.rebuild(), cluster.primary) == (True, "db-2")
+    for host in cluster.hosts.values():
+        assert sum(path.startswith(f"{DATA}.before-") for path in host.directories) == 1
+
+
+def test_a_working_store_is_not_rebuilt(cluster):
+    cluster.quorum, cluster.primary = True, "db-1"
+    with pytest.raises(Refused, match="it has a quorum"):
+        cluster.rebuild()
+
+
+def test_an_unreachable_host_prevents_the_rebuild(cluster):
+    del cluster.hosts["db-2"]
+    with pytest.raises(Refused, match="db-2 is unreachable, and its data may be the most advanced"):
+        cluster.rebuild()
+    assert not any(host.journal for host in cluster.hosts.values())
