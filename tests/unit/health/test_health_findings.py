@@ -992,7 +992,7 @@ def no_way(scenario: Scenario) -> None:
 
 def restore_left(scenario: Scenario, stage: str = CUTTING_OVER) -> None:
     change = Cutover("db-1", "db-2", "restored", "20261224T083000Z", stage=stage)
-    note = FileState("0:0", 0o600, "", change.to_json_text())
+    note = FileState("0:0", 0o600, "", json.dumps(vars(change)))
     for name in scenario.context.db_names:
         scenario.say(name, RESTORE_STATE.fact(scenario.context), note)
 

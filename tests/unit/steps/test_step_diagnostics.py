@@ -317,7 +317,7 @@ def away() -> Answers:
 
 def limited(answers: Answers, given: Context = LIMITED) -> dict[tuple[int, str, str], Comparison]:
     """Return the result of each probe that a run with this limit compares."""
-    chosen = {*given.limit, "cluster"}
+    chosen = {*given.scope.selected, "cluster"}
     return {which: check(probe, answers) for which, probe in probes(given).items() if which[1] in chosen}
 
 
