@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -53,6 +52,7 @@ from kbpg.lab.images import (
 )
 from kbpg.lab.standin import lab_templates_directory
 from kbpg.services.templates import yaml
+from kbpg.wait import Poll
 
 # --- Files in the lab directory ---
 
@@ -266,15 +266,12 @@ def _start_host_containers(
 
 def _wait_for_ssh_host_key(host: LabHost) -> str:
     """Return the host's public key once it is up; raises DockerError after READY_SECONDS."""
-    deadline = time.monotonic() + READY_SECONDS
-    while True:
-        try:
-            return docker("exec", host.container, "sh", "-c", READY_CHECK_SCRIPT)
-        except DockerError as exc:
-            if time.monotonic() > deadline:
-                log = docker("logs", "--tail", "8", host.container).splitlines()
-                raise DockerError(f"{host.name} did not come up", detail=[*exc.detail, *log]) from exc
-        time.sleep(0.2)
+    check = ("exec", host.container, "sh", "-c", READY_CHECK_SCRIPT)
+    try:
+        return Poll(READY_SECONDS, 0.2).retry(lambda: docker(*check), DockerError)
+    except DockerError as exc:
+        log = docker("logs", "--tail", "8", host.container).splitlines()
+        raise DockerError(f"{host.name} did not come up", detail=[*exc.detail, *log]) from exc
 
 
 def down(directory: Path, *, report: Report = _ignore_progress) -> None:
