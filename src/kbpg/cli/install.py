@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Annotated, Any
@@ -22,17 +23,18 @@ from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ProgressListener, Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
-from kbpg.engine.gather import gather
+from kbpg.engine.gather import gather, make_cluster_site
 from kbpg.engine.model import CONTROLLER, Impact, Site, Stage, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.errors import Exit, UsageError
+from kbpg.errors import Exit, Refused, UsageError
 from kbpg.hosts.address_book import update_address_book
 from kbpg.hosts.host import Writer
 from kbpg.secret import Secret
-from kbpg.services.consensus_record import is_migration_due
+from kbpg.services.consensus_record import find_record, is_migration_due
 from kbpg.services.layout import PATRONI
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
+from kbpg.services.serving import effective_context, effective_context_facts
 from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN, OtherProblemsCallback, Session
 
 app = command_group()
@@ -376,16 +378,22 @@ def _add_switchover_warning(report: Report, site: Site) -> None:
 
 
 def _unreachable_details_callback(steps: Sequence[Step]) -> OtherProblemsCallback:
-    """Return a callback that extends an unreachable-host error with other unmet requirements, or a --limit hint."""
+    """Return a callback that extends an unreachable-host error with other unmet requirements and a --limit hint."""
 
     def describe_other_problems(
         context: Context, hosts: Mapping[str, Writer], controller: Writer
     ) -> list[str]:
-        unmet = Run(context, hosts, controller).unmet_requirements(steps)
-        lines = [line.text for line in output.format_failed_outcomes(unmet)]
-        if lines:
-            return ["also, on the reachable hosts:", *(f"  {line}" for line in lines)]
-        return [f"to continue with only the reachable hosts: --limit {','.join(hosts)}"] if hosts else []
+        site = make_cluster_site(context, hosts, controller)
+        facts = site.refresh_facts(dict.fromkeys(context.db_names, effective_context_facts(context)))
+        unmet = []
+        # An interrupted migration is finished before any check: its own containers hold the store's ports
+        if not find_record(context, facts).leaving:
+            with suppress(Refused, UsageError):  # reported once the hosts can be reached
+                context = effective_context(context, facts)
+            unmet = Run(context, hosts, controller).unmet_requirements(steps)
+        problems = [f"  {line.text}" for line in output.format_failed_outcomes(unmet)]
+        hint = [f"to continue with only the reachable hosts: --limit {','.join(hosts)}"] if hosts else []
+        return ["also, on the reachable hosts:", *problems, *hint] if problems else hint
 
     return describe_other_problems
 

@@ -10,6 +10,7 @@ like any other. Each write opens a new connection, because a change may break on
 from __future__ import annotations
 
 import base64
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -26,7 +27,8 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.prediction import Fault, predict_recovery_time
-from kbpg.local import parallel_map, poll
+from kbpg.local import parallel_map
+from kbpg.wait import Poll
 
 MAX_WRITE_GAP = 5.0
 """Seconds without a write, beyond the expected downtime, that count as an outage. HAProxy may hold a connection for
@@ -154,10 +156,10 @@ class WriteCanary:
         """Wait for writes begun after `since` (monotonic) and HAProxy's next checks. Return False on an outage."""
         since += self._haproxy_detection_seconds
         try:
-            self.raise_on_write_outage()
-            while any(way.begun < since for way in self.ways):
-                time.sleep(POLL_INTERVAL)
+            for _ in Poll(math.inf, POLL_INTERVAL):
                 self.raise_on_write_outage()
+                if all(way.begun >= since for way in self.ways):
+                    break
         except WriteOutage:
             return False
         return True
@@ -168,11 +170,8 @@ class WriteCanary:
 
     def wait_for_failing_routes(self, since: float, seconds: float) -> list[Route]:
         """Wait up to `seconds` for writes begun after `since` (monotonic). Return the routes that still have none."""
-        for _ in poll(seconds, POLL_INTERVAL):
-            away = [way for way in self.ways if way.begun < since]
-            if not away:
-                break
-        return away
+        Poll(seconds, POLL_INTERVAL).until(lambda: all(way.begun >= since for way in self.ways))
+        return [way for way in self.ways if way.begun < since]
 
     @property
     def _haproxy_detection_seconds(self) -> float:

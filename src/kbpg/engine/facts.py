@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import cache
 from typing import Any, ClassVar, Generic, TypeVar, cast
 
@@ -95,11 +96,25 @@ class RestFact(Fact[T_co]):
         """Parse the HTTP status and the decoded JSON body. Raises `NotKnown`."""
 
 
+@dataclass(frozen=True)
+class Condition:
+    """A test of another fact on the same host."""
+
+    fact: Fact[Any]
+    test: Callable[[Any], bool]
+
+    def is_ruled_out(self, facts: Facts, host: str) -> bool:
+        """Return whether the fact is known, and fails the test."""
+        value = facts.get_or_none(self.fact, host)
+        return value is not None and not self.test(value)
+
+
 class SqlFact(Fact[T_co]):
-    """An SQL query, run on the host as `login`."""
+    """An SQL query, run on the host as `login`. It is skipped where `only_if` is ruled out, to save the login."""
 
     login: Login
     pooled: bool = False
+    only_if: Condition | None = None
 
     @property
     @abstractmethod

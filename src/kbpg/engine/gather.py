@@ -1,4 +1,4 @@
-"""Gather facts from all hosts in parallel. Each host gets one shell script, one REST worker and one per SQL login."""
+"""Gather facts from all hosts in parallel. Each host gets one shell script, and one SQL session per login."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import http.client
 import json
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -30,16 +31,18 @@ from kbpg.errors import HostError
 from kbpg.hosts import rest, sql
 from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
+from kbpg.local import parallel_map
 
 MAX_WORKERS = 32
-"""Maximum number of threads. They wait for I/O and use almost no CPU."""
+"""Maximum number of threads for each host. They wait for I/O and use almost no CPU."""
 READ_TIMEOUT = 60.0
 """Seconds for one host's whole shell script."""
 POOLED_TIMEOUT = 10.0
 """Seconds for queries through PgBouncer. It holds them while there is no primary, which must not delay a repair."""
+BATCH_STATEMENT_TIMEOUT = 5000
+"""Milliseconds for each query of a batch. It leaves the session enough time to repeat them singly."""
 
 FactResults = dict[str, object]
-Job = Callable[[], FactResults]
 
 
 def gather(readers: Mapping[str, Reader], knowledge: FactStore, wanted: FactsByHost) -> None:
@@ -47,22 +50,15 @@ def gather(readers: Mapping[str, Reader], knowledge: FactStore, wanted: FactsByH
 
     A failed query is stored as `NotKnown` with its reason, and does not raise.
     """
-    jobs: list[tuple[str, Job]] = []
-    for name, facts in wanted.items():
-        missing = knowledge.missing_facts(name, list({fact.key: fact for fact in facts}.values()))
-        if name == CONTROLLER:
-            knowledge.put(
-                name, {f.key: _result_or_not_known(f.read) for f in missing if isinstance(f, LocalFact)}
-            )
-        elif name in readers:
-            jobs += [(name, job) for job in _build_query_jobs(readers[name], missing)]
-        else:
-            knowledge.put(name, {fact.key: NotConnected(f"{name} is not connected") for fact in missing})
-    if not jobs:
-        return
-    with ThreadPoolExecutor(min(MAX_WORKERS, len(jobs))) as pool:
-        for (name, _), answers in zip(jobs, pool.map(lambda job: job[1](), jobs), strict=True):
-            knowledge.put(name, answers)
+    missing = {name: knowledge.missing_facts(name, facts) for name, facts in wanted.items()}
+    local = {fact.key: fact for fact in missing.pop(CONTROLLER, ()) if isinstance(fact, LocalFact)}
+    knowledge.put(CONTROLLER, {key: _result_or_not_known(fact.read) for key, fact in local.items()})
+    for name in missing.keys() - readers.keys():
+        knowledge.put(
+            name, {fact.key: NotConnected(f"{name} is not connected") for fact in missing.pop(name)}
+        )
+    names = [name for name, facts in missing.items() if facts]
+    parallel_map(lambda name: _gather_on_host(name, readers[name], knowledge, missing[name]), names)
 
 
 def refresh_facts(readers: Mapping[str, Reader], knowledge: FactStore, wanted: FactsByHost) -> None:
@@ -76,24 +72,48 @@ def refresh_facts(readers: Mapping[str, Reader], knowledge: FactStore, wanted: F
     knowledge.update_from(newer)
 
 
-def _build_query_jobs(reader: Reader, facts: Iterable[Fact[object]]) -> list[Job]:
-    facts = list(facts)
-    shell = [fact for fact in facts if isinstance(fact, ShellFact)]
-    web = [fact for fact in facts if isinstance(fact, RestFact)]
+def _gather_on_host(name: str, reader: Reader, knowledge: FactStore, facts: Sequence[Fact[object]]) -> None:
+    """Start all queries at once, except that a conditional one waits for the fact that decides it."""
+    always = {fact.key: fact for fact in facts if not (isinstance(fact, SqlFact) and fact.only_if)}
+    needed: dict[str, Fact[object]] = {}
+    with ThreadPoolExecutor(MAX_WORKERS) as pool:
+        started = _start_queries(pool, reader, always.values())
+        for fact in facts:
+            if isinstance(fact, SqlFact) and fact.only_if and fact.key not in always:
+                if deciding := started.get(fact.only_if.fact.key):
+                    knowledge.put(name, deciding.result())
+                if not fact.only_if.is_ruled_out(Facts(knowledge, name), name):
+                    needed[fact.key] = fact
+        started |= _start_queries(pool, reader, needed.values())
+    knowledge.put(name, {key: query.result()[key] for key, query in started.items()})
+
+
+def _start_queries(
+    pool: Executor, reader: Reader, facts: Iterable[Fact[object]]
+) -> dict[str, Future[FactResults]]:
+    """Return, by key, the query that will have each fact's result."""
+    started: dict[str, Future[FactResults]] = {}
+    shell: list[ShellFact[object]] = []
     logins: dict[tuple[Login, bool], list[SqlFact[object]]] = {}
     for fact in facts:
-        if isinstance(fact, SqlFact):
+        if isinstance(fact, ShellFact):
+            shell.append(fact)
+        elif isinstance(fact, SqlFact):
             logins.setdefault((fact.login, fact.pooled), []).append(fact)
-    jobs: list[Job] = []
+        elif isinstance(fact, (RestFact, CallFact)):
+            started[fact.key] = pool.submit(_query_single_fact, reader, fact)
     if shell:
-        jobs.append(lambda: _query_shell_facts(reader, shell))
-    if web:
-        jobs.append(lambda: {fact.key: _query_rest_fact(reader, fact) for fact in web})
-    for fact in facts:
-        if isinstance(fact, CallFact):
-            jobs.append(lambda f=fact: {f.key: _query_call_fact(reader, f)})  # type: ignore[misc]
-    jobs += [lambda k=key, f=asked: _query_sql_facts(reader, k[0], k[1], f) for key, asked in logins.items()]  # type: ignore[misc]
-    return jobs
+        query = pool.submit(_query_shell_facts, reader, shell)
+        started |= {fact.key: query for fact in shell}
+    for (login, pooled), group in logins.items():
+        query = pool.submit(_query_sql_facts, reader, login, pooled, group)
+        started |= {fact.key: query for fact in group}
+    return started
+
+
+def _query_single_fact(reader: Reader, fact: RestFact[object] | CallFact[object]) -> FactResults:
+    result = _query_rest_fact(reader, fact) if isinstance(fact, RestFact) else _query_call_fact(reader, fact)
+    return {fact.key: result}
 
 
 def _result_or_not_known(call: Callable[[], object]) -> object:
@@ -112,7 +132,7 @@ def _query_shell_facts(reader: Reader, facts: Sequence[ShellFact[object]]) -> Fa
         outputs = reader.read(facts, timeout=READ_TIMEOUT)
     except HostError as error:
         return {fact.key: NotKnown(error.reason) for fact in facts}
-    return {fact.key: _result_or_not_known(lambda f=fact: f.parse(outputs[f.key])) for fact in facts}  # type: ignore[misc]
+    return {fact.key: _result_or_not_known(partial(fact.parse, outputs[fact.key])) for fact in facts}
 
 
 def _query_rest_fact(reader: Reader, fact: RestFact[object]) -> object:
@@ -175,6 +195,8 @@ def _connect_and_query(
     try:
         with sql.connect(reader, login, pooled=pooled, catalog=not pooled, seconds=seconds) as connection:
             connected = True
+            if len(facts) > 1 and not pooled and (together := _run_fact_queries_at_once(connection, facts)):
+                return together
             for fact in facts:
                 answers[fact.key] = _run_fact_query(connection, fact)
     except HostError as error:
@@ -189,6 +211,26 @@ def _connect_and_query(
     else:
         return answers
     return {fact.key: answers.get(fact.key, failure) for fact in facts}
+
+
+def _run_fact_queries_at_once(connection: Any, facts: Sequence[SqlFact[object]]) -> FactResults | None:
+    """Run the queries in one round trip. Return None if one fails or is slow: that must not affect the others."""
+    import psycopg
+
+    statements = [f"set local statement_timeout = {BATCH_STATEMENT_TIMEOUT}", *(fact.query for fact in facts)]
+    results = []
+    try:
+        cursor = connection.execute("\n;".join(statements).encode())
+        while cursor.nextset():
+            results.append(cursor.fetchall())
+    except psycopg.Error:
+        if connection.closed:
+            raise
+        return None
+    return {
+        fact.key: _result_or_not_known(partial(fact.parse, rows))
+        for fact, rows in zip(facts, results, strict=True)
+    }
 
 
 def _run_fact_query(connection: Any, fact: SqlFact[object]) -> object:

@@ -35,8 +35,15 @@ from kbpg.engine.model import (
 from kbpg.errors import HostError, KbpgError, NotConverged, WriteOutage
 from kbpg.hosts.host import Writer
 from kbpg.local import parallel_map
+from kbpg.phases import Begins, Phase
 
 # --- Fixing a stage ---
+
+
+class ApplyPhase(Phase):
+    """A run needs no state file: the next one finds what is left as differences."""
+
+    FIX = Begins()
 
 
 Outcomes = dict[Placed, ResourceOutcome]
@@ -185,6 +192,7 @@ def _fix_resource(
     step: Step, found: Comparison, site: Site, recorded: Mapping[str, RecordingWriter]
 ) -> ResourceOutcome:
     assert found.change is not None  # noqa: S101 (only differences are fixed)
+    ApplyPhase.FIX.begin()
     started = time.monotonic()
     for host in recorded.values():
         host.ran.clear()

@@ -469,9 +469,10 @@ class SwitchoverPrerequisites(Resource):
         await_config_refresh(site, leader, previous)
         if not self._synchronous:
             return
-        for _ in site.poll(SYNCHRONOUS_DEADLINE, each=[leader]):
-            if self._has_synchronous_standby(site, leader):
-                return
+        if site.poll(SYNCHRONOUS_DEADLINE, each=[leader]).until(
+            lambda: self._has_synchronous_standby(site, leader)
+        ):
+            return
         raise NotConverged(
             f"timed out after {SYNCHRONOUS_DEADLINE:g} s waiting for a synchronous standby of {leader}"
         )

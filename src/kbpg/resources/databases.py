@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Self
 
 from kbpg.credentials import scram
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, NotKnown
+from kbpg.engine.facts import Condition, Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
 from kbpg.errors import NotConverged, Refused
 from kbpg.hosts import sql
@@ -46,7 +47,15 @@ class PrimaryResource(Resource):
         return pinned
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        return [(host, fact) for host in self._hosts for fact in (self._node, *self.facts)]
+        facts = (self._node, *(self._skipped_on_replicas(fact, context) for fact in self.facts))
+        return [(host, fact) for host in self._hosts for fact in facts]
+
+    def _skipped_on_replicas(self, fact: Fact[object], context: Context) -> Fact[object]:
+        """Save the replicas a login to each further database. Other resources need the two usual ones anyway."""
+        usual = ("postgres", context.inventory.cluster.database)
+        if self._future_primary or not isinstance(fact, RowsFact) or fact.login.database in usual:
+            return fact
+        return replace(fact, only_if=Condition(self._node, lambda node: node.is_primary))
 
     def find_primary(self, facts: Facts) -> str:
         """Return the name of the primary. Raises `NotKnown`."""

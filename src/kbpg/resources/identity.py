@@ -277,7 +277,7 @@ class RecordedSystemIdentifier(ClusterRecord):
         """Patroni reports none during its bootstrap. Without replicas, no earlier stage waits for that to end."""
         primary = primary_from_facts(site.facts, self._node, self._hosts)
         for _ in site.poll(BOOTSTRAP_TIMEOUT, each=[primary]):
-            node = site.refresh_facts({primary: (self._node,)}).get_or_none(self._node, primary)
+            node = site.read(self._node, primary)
             if node and node.is_running and node.system_identifier:
                 return node.system_identifier
         raise NotConverged(f"{primary} does not report its system identifier", hint="kbpg diagnose")

@@ -59,9 +59,7 @@ class ImageCheckedRollout(OneNodeAtATime):
             started = site.host.run(run_command_from_inspect(self._working)).stdout.strip()[:12]
         marker = host_paths(context).loaded_config_marker(PATRONI)
         site.host.run(["sed", "-i", f"s/container=.*/container={started}/", marker], check=False)
-        for _ in site.poll(JOIN_DEADLINE, each=[site.place]):
-            if site.refresh_facts({site.place: (self._node,)}).get_or_none(self._node):
-                break
+        site.wait_for(self._node, site.place, JOIN_DEADLINE)
         return [f"the container on {site.place}", *super()._roll_back(site, previous)]
 
     def check_image(self, site: Site) -> None:

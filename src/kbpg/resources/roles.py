@@ -108,13 +108,13 @@ because the view may not exist. The view shows the statements of all databases, 
 class NoPasswordsInStatStatements(Resource):
     """pg_stat_statements on this node shows no statement that sets a password; each node has its own statistics.
 
-    Only the inventory's databases are checked. If none has the extension, nobody can read the statements there.
+    The view covers all databases. Step 05 creates it in `postgres`; until then, the application's may have it.
     """
 
     id = "passwords in pg_stat_statements"
 
     def __init__(self, context: Context) -> None:
-        databases = dict.fromkeys(("postgres", *context.inventory.database_names))
+        databases = dict.fromkeys(("postgres", context.inventory.cluster.database))
         logins = [context.superuser_login(database) for database in databases]
         self._facts = {
             login.database: RowsFact(login, "recorded passwords", _PASSWORD_STATEMENTS_QUERY)

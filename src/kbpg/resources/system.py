@@ -10,9 +10,9 @@ from kbpg.engine.facts import Facts, ShellFact
 from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
-from kbpg.local import poll
 from kbpg.resources.firewall import RulesFact
 from kbpg.services.machine import SystemFact, read_system_info
+from kbpg.wait import Poll
 
 APT_TIMEOUT = 600.0
 """Seconds for a download and installation; Docker is about 100 MB."""
@@ -55,7 +55,7 @@ def upgrade_packages(site: Site) -> None:
 
 def _run_apt_get(site: Site, *words: str, timeout: float = APT_TIMEOUT) -> None:
     argv = [*_APT, *words]
-    for _ in poll(LOCK_DEADLINE, INTERVAL):
+    for _ in Poll(LOCK_DEADLINE, INTERVAL):
         output = site.host.run(argv, timeout=timeout, check=False)
         if output.ok:
             return

@@ -71,11 +71,14 @@ def _inspect_script(kind: str, names: tuple[str, ...]) -> str:
 def _batch_inspect(questions: Sequence[ContainersFact | ImagesFact]) -> CombinedQueries:
     """Inspect containers and images in one call; each fact picks its own objects from the output.
 
-    The output is used only if Docker found all of them, since a missing object could also be an error. Without a
+    An object is also missing if the daemon is down, so in that case a second call checks that it responds. Without a
     type, Docker looks for a container, then an image, then other objects, which the facts ignore.
     """
-    asked = " ".join(shlex.quote(name) for question in questions for name in question.names)
-    prepare = f"command -v docker >/dev/null && found=$(docker inspect {asked} 2>/dev/null)"
+    asked = " ".join(dict.fromkeys(shlex.quote(name) for question in questions for name in question.names))
+    prepare = (
+        f"command -v docker >/dev/null && {{ found=$(docker inspect {asked} 2>/dev/null) || "
+        '{ [ "$found" ] && [ "$found" != "[]" ] && docker version >/dev/null 2>&1; }; }'
+    )
     return CombinedQueries(prepare, ('printf %s "$found"; s=0',) * len(questions))
 
 

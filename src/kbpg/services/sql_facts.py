@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
-from kbpg.engine.facts import SqlFact
+from kbpg.engine.facts import Condition, SqlFact
 from kbpg.hosts.sql import Login
 
 
@@ -37,6 +37,7 @@ class RowsFact(SqlFact[tuple[tuple[Any, ...], ...]]):
     sql: str
     pooled: bool = False
     live: bool = False
+    only_if: Condition | None = field(default=None, compare=False)
 
     @property
     def key(self) -> str:

@@ -8,7 +8,6 @@ import shlex
 import ssl
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from datetime import datetime
 from functools import partial
 
@@ -49,6 +48,7 @@ from kbpg.services.scripts import GUARD, WATCHDOG
 from kbpg.services.templates import render
 from kbpg.steps.hooks import install_hooks
 from kbpg.steps.images import patroni_image
+from kbpg.wait import Poll
 
 # --- Certificates ---
 
@@ -417,17 +417,16 @@ def _reload_after_rollback(context: Context, site: Site) -> None:
     port, path = context.inventory.ports.patroni, f"{host_paths(context).patroni_dir}/tls/{CERTIFICATE}"
     wanted = "".join(site.host.run(["cat", path]).stdout.split())
     one_round = context.inventory.timers.loop_wait + HA_LOOP_MARGIN
-    ends = time.monotonic() + 3 * one_round + TLS_MARGIN
+
+    def presents_certificate() -> bool:
+        shown = rest.fetch_server_certificate(site.host, port)
+        return shown is None or "".join(shown.split()) in wanted
+
     site.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
-    while time.monotonic() < ends:
+    for _ in Poll(3 * one_round + TLS_MARGIN, 0):
         site.host.run(signal_container_command(PATRONI, "HUP"))
-        asked = time.monotonic()
-        while time.monotonic() < asked + one_round:
-            with suppress(OSError):
-                shown = rest.fetch_server_certificate(site.host, port)
-                if shown is None or "".join(shown.split()) in wanted:
-                    return
-            time.sleep(0.2)
+        if Poll(one_round, 0.2).until(presents_certificate, OSError):
+            return
     raise HostError(site.place, "Patroni's REST API did not reload its previous certificate")
 
 
@@ -439,8 +438,8 @@ def _wait_for_rest_tls(context: Context, site: Site) -> None:
     patroni/__main__.py, 4.1.5), so after such a cycle it is reloaded once more.
     """
     one_round = context.inventory.timers.loop_wait + HA_LOOP_MARGIN
-    began = asked = time.monotonic()
-    while True:
+    asked = time.monotonic()
+    for _ in Poll(2 * one_round + TLS_MARGIN, 0.2):
         try:
             problem = _describe_stale_tls(
                 context, site.place, rest.fetch_server_certificate(site.host, context.inventory.ports.patroni)
@@ -452,12 +451,10 @@ def _wait_for_rest_tls(context: Context, site: Site) -> None:
         except OSError as error:
             problem = str(error) or type(error).__name__
         now = time.monotonic()
-        if now - began > 2 * one_round + TLS_MARGIN:
-            raise HostError(site.place, f"Patroni's REST API did not apply its new settings: {problem}")
         if problem == STALE_CERTIFICATE and now - asked > one_round:
             site.host.run(signal_container_command(PATRONI, "HUP"))
             asked = now
-        time.sleep(0.2)
+    raise HostError(site.place, f"Patroni's REST API did not apply its new settings: {problem}")
 
 
 def _describe_stale_tls(context: Context, host: str, shown: str | None) -> str:

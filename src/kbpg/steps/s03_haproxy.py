@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -43,6 +44,7 @@ from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps.images import proxy_images
 from kbpg.steps.node import tls_file_contents, tls_file_resources
+from kbpg.wait import Poll
 
 HEALTH_CHECKS_DONE = CheckedFact()
 ROUTE_DEADLINE = 30.0
@@ -167,14 +169,7 @@ class HaproxyContainer(Container):
         with PoolerPause(site, [site.place], "a restart of HAProxy", lenient=True) as clients:
             clients.pause()
             super().fix(site, change)
-            _await_health_checks(site, site.place, PAUSED_CHECK_TIMEOUT)
-
-
-def _await_health_checks(site: Site, proxy: str, seconds: float) -> None:
-    """Wait up to `seconds` for HAProxy on `proxy` to complete its first health checks."""
-    for _ in site.poll(seconds, each=[proxy]):
-        if site.refresh_facts({proxy: (HEALTH_CHECKS_DONE,)}).get_or_none(HEALTH_CHECKS_DONE, proxy):
-            return
+            site.wait_for(HEALTH_CHECKS_DONE, site.place, PAUSED_CHECK_TIMEOUT)
 
 
 def _container_spec(context: Context) -> ContainerSpec:
@@ -247,7 +242,7 @@ def reload_haproxy_config(context: Context, site: Site) -> None:
     its connections. A failure on another proxy is only reported, since a proxy does not depend on the others.
     """
     ends = time.monotonic() + RELOAD_DEADLINE
-    while True:
+    for _ in Poll(math.inf, 0.2):
         late = time.monotonic() > ends
         output = site.host.run(_reload_command(context, anyway=late), check=False, timeout=30.0)
         if "Success=1" in output.stdout:
@@ -255,7 +250,6 @@ def reload_haproxy_config(context: Context, site: Site) -> None:
         if late or "Success=0" in output.stdout:
             said = (output.stdout + output.stderr).strip().splitlines()[-8:]
             raise StartFailed("could not reload HAProxy", detail=[*said, *read_log_tail(site, HAPROXY)])
-        time.sleep(0.2)
     for name in context.proxy_names:
         if name in site.hosts and is_container_running(
             site.facts.get_or_none(PROXY_CONTAINERS, name), PGBOUNCER
@@ -283,7 +277,7 @@ class _PrimaryRouteProbe(Probe):
 
     def wait_for_condition(self, site: Site) -> None:
         ((proxy, _),) = self._sources
-        _await_health_checks(site, proxy, ROUTE_DEADLINE)
+        site.wait_for(HEALTH_CHECKS_DONE, proxy, ROUTE_DEADLINE)
         super().wait_for_condition(site)
 
 

@@ -13,7 +13,6 @@ from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, 
 from kbpg.errors import HostError
 from kbpg.inventory.model import Host, Inventory
 from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
-from kbpg.local import poll
 from kbpg.resources.container import (
     ALL_CAPABILITIES,
     PROXY_PIDS_LIMIT,
@@ -43,6 +42,7 @@ from kbpg.services.templates import render
 from kbpg.steps import keepalived
 from kbpg.steps.images import proxy_images
 from kbpg.steps.node import tls_file_contents, tls_file_resources
+from kbpg.wait import Poll
 
 QUERY_DEADLINE = 30.0
 """Seconds for a newly started PgBouncer to serve a query."""
@@ -214,7 +214,7 @@ def _reload_pgbouncer(context: Context, site: Site) -> None:
 def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
     """Reload, and wait until the new server_tls_sslmode is in effect. Raises `HostError`."""
     site.host.run(signal_container_command(PGBOUNCER, "HUP"))
-    for _ in poll(RELOAD_DEADLINE, 0.05):
+    for _ in Poll(RELOAD_DEADLINE, 0.05):
         try:
             if _current_server_sslmode(context, site) == context.tls.pgbouncer_server_sslmode:
                 pooler_reconnect.reconnect_servers(context, site.host)

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 from urllib.parse import quote
 
 import pytest
+import yaml
 from syrupy.assertion import SnapshotAssertion
 from tests.unit.cli.conftest import PASSWORD, Thing
 
@@ -19,6 +20,7 @@ from kbpg.__main__ import run_command_line
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import AccessDenied, InputError, Unreachable
+from kbpg.services.consensus_record import ConsensusRecord
 from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN
 
 CONFIGURATION = "file:/opt/keybuzz/haproxy/haproxy.cfg"
@@ -113,11 +115,12 @@ def test_unreachable_host_does_not_hide_unmet_requirements_on_others(
     before = dict(scenario.states)
     assert run_command_line(command) == 1
     err = capsys.readouterr().err.splitlines()
-    assert err[-5:] == [
+    assert err[-6:] == [
         "error: db-3: sudo wants a password",
         "  also, on the reachable hosts:",
         "    db-1, proxy-1 · 01 prepare · require:disk",
         "      fit: False → True",
+        "  to continue with only the reachable hosts: --limit db-1,db-2,proxy-1,proxy-2",
         "hint: NOPASSWD",
     ]
     assert scenario.states == before
@@ -258,3 +261,20 @@ def test_a_password_in_the_log_of_a_container_that_fails_is_masked(
     text = said(capsys)
     assert "PASSWORD '***'" in text
     assert PASSWORD not in text
+
+
+def test_requirements_are_not_reported_during_an_interrupted_migration(
+    scenario: Any, capsys: Capture, tmp_path: Path
+) -> None:
+    """The migration's own Raft voter would be reported as a port conflict."""
+    inventory = yaml.safe_load(Path("inventory.yaml").read_text())
+    inventory["cluster"]["base_dir"] = str(tmp_path)
+    Path("inventory.yaml").write_text(yaml.safe_dump(inventory))
+    (tmp_path / "kbpg").mkdir()
+    (tmp_path / "kbpg/consensus.json").write_text(ConsensusRecord("etcd", "raft", 1).to_text())
+    scenario.states["db-1", "require:disk"] = {"fit": False}
+    scenario.unreachable["db-3"] = Unreachable("db-3", "no answer")
+    assert run_command_line(["apply-all"]) == 1
+    err = capsys.readouterr().err
+    assert "--limit db-1,db-2," in err
+    assert "require:disk" not in err

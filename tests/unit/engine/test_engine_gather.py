@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
 from typing import Any
@@ -17,13 +17,25 @@ from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CountingHost, ValueFact, answer_value, context, hosts, put, run
 
-from kbpg.engine.facts import CallFact, Fact, FactStore, LocalFact, NotKnown, RestFact, ShellFact, SqlFact
+from kbpg.engine.facts import (
+    CallFact,
+    Condition,
+    Fact,
+    Facts,
+    FactStore,
+    LocalFact,
+    NotKnown,
+    RestFact,
+    ShellFact,
+    SqlFact,
+)
 from kbpg.engine.gather import gather, make_cluster_site
 from kbpg.engine.model import CONTROLLER, Site
 from kbpg.errors import ConnectionLost
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
 from kbpg.secret import Secret
+from kbpg.services.sql_facts import RowsFact
 
 PASSWORD = Secret("a-very-secret-password")
 SUPERUSER = Login("kb_admin", PASSWORD, "postgres", 5432)
@@ -309,7 +321,7 @@ class Database:
         self.connections: list[tuple[str, str, bool]] = []
         self.refuses: Exception | None = None
         self.rows: dict[str, list[tuple[Any, ...]] | Exception] = {}
-        self.closed = False
+        self.closed, self.round_trips = False, 0
         self.refuses_once: Exception | None = None
 
     @contextmanager
@@ -326,16 +338,28 @@ class Database:
             raise self.refuses
         yield self
 
-    def execute(self, query: bytes) -> Database:
-        found = self.rows[query.decode()]
-        if isinstance(found, Exception):
-            self.closed = type(found) is psycopg.OperationalError
-            raise found
-        self._last = found
-        return self
+    def execute(self, query: bytes) -> Cursor:
+        self.round_trips += 1
+        results = []
+        for statement in query.decode().split("\n;"):
+            found = [] if statement.startswith("set local ") else self.rows[statement]
+            if isinstance(found, Exception):
+                self.closed = type(found) is psycopg.OperationalError
+                raise found
+            results.append(found)
+        return Cursor(results)
+
+
+@dataclass
+class Cursor:
+    results: list[Any]
 
     def fetchall(self) -> list[tuple[Any, ...]]:
-        return self._last
+        return self.results[0]
+
+    def nextset(self) -> bool:
+        del self.results[0]
+        return bool(self.results)
 
 
 @pytest.fixture
@@ -494,3 +518,27 @@ def test_all_fact_kinds_are_gathered_together(database: Database, web: tuple[str
     assert [knowledge.get("db-1", fact.key) for fact in facts] == [None, (200, 1), 1, "db-1"]
     assert len(host.reads) == 1
     assert isinstance(facts[0], ShellFact)
+
+
+def test_queries_of_one_login_take_one_round_trip(database: Database) -> None:
+    database.rows = {f"select {n}": [(n,)] for n in range(5)}
+    facts = [Rows(SUPERUSER, query) for query in database.rows]
+    knowledge = gathered(hosts(["db-1"]), {"db-1": facts})
+    assert [knowledge.get("db-1", fact.key) for fact in facts] == [0, 1, 2, 3, 4]
+    assert database.round_trips == 1
+
+
+@pytest.mark.parametrize(
+    ("deciding", "also_unconditional", "queried"),
+    [([(1,)], False, True), ([(0,)], False, False), ([(0,)], True, True), ([], False, True)],
+    ids=["holds", "ruled out", "needed anyway", "unknown"],
+)
+def test_query_is_skipped_only_if_its_condition_is_ruled_out(
+    database: Database, deciding: Any, also_unconditional: bool, queried: bool
+) -> None:
+    database.rows = {"select 1": deciding, "select 2": [(2,)]}
+    first, plain = Rows(SUPERUSER, "select 1"), RowsFact(APPLICATION, "two", "select 2")
+    facts = [*[plain] * also_unconditional, replace(plain, only_if=Condition(first, bool)), first]
+    knowledge = gathered(hosts(["db-1"]), {"db-1": facts})
+    assert Facts(knowledge, "db-1").was_queried(plain, "db-1") is queried
+    assert len(database.connections) == 1 + queried

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 import pytest
 from jinja2 import UndefinedError
+from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import (
     DATABASES,
@@ -39,7 +40,7 @@ from kbpg.engine.model import (
     Step,
     Want,
 )
-from kbpg.engine.run import Run
+from kbpg.engine.run import ApplyPhase, Run
 from kbpg.errors import CommandFailed, ConnectionLost, HostError, KbpgError, NotConverged, Unreachable
 from kbpg.hosts.host import Output
 
@@ -835,3 +836,12 @@ def test_recording_writer_delegates_to_the_host_and_records_only_changes() -> No
     changed = only(run(scenario).apply([step(stage(("db-1", Value("a", fix=fix))))]), Status.CHANGED)
     assert seen == [44, b"text", ("db-1", "127.0.0.1")]
     assert changed.commands == ("`cat x`", "write /opt/a")
+
+
+@every_phase(ApplyPhase)
+def test_next_run_makes_the_changes_that_a_killed_one_has_left(phase: ApplyPhase) -> None:
+    scenario = hosts()
+    steps = [step(Stage("values", tuple(Placed("db-1", Value(name, "1")) for name in "ab")))]
+    with killed_at(phase, scenario.values(), count=2):
+        run(scenario).apply(steps)
+    assert statuses(run(scenario).apply(steps)) == {("db-1", "a"): Status.OK, ("db-1", "b"): Status.CHANGED}

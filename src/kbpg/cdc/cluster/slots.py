@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 from kbpg.cdc.services.slots import NodeSlots, PermanentSlot, SlotsFact, is_upgrade_slot, permanent_slots
 from kbpg.cluster.patroni_change import patch_dynamic_config
@@ -163,15 +164,8 @@ def _drop_on_all_nodes(site: Site, found: ClusterSlots, name: str, *, disconnect
         " WHERE slot_name = {0}"
     ).format(name, disconnect)
     for host in (found.primary, *found.on_replicas):
-        failures: list[HostError] = []
-        for _ in site.poll(_settle_timeout(site), each=[host]):
-            try:
-                sql.execute(site.hosts[host], site.context.superuser_login(), drop)
-                break
-            except HostError as error:
-                failures.append(error)
-        else:
-            raise failures[-1]
+        attempt = partial(sql.execute, site.hosts[host], site.context.superuser_login(), drop)
+        site.poll(_settle_timeout(site), each=[host]).retry(attempt, HostError)
 
 
 def reset_slot(site: Site, name: str) -> None:
