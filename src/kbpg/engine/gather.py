@@ -344,12 +344,4 @@ def make_cluster_site(
 
     `hosts` are the connected hosts. `say(place, text)` receives progress messages.
     """
-    knowledge = FactStore()
-
-    def refresh(wanted: FactsByHost) -> None:
-        refresh_facts(hosts, knowledge, wanted)
-
-    def report_progress(text: str) -> None:
-        say(CLUSTER, text)
-
-    return Site(CLUSTER, hosts, controller, context, Facts(knowledge, CLUSTER), refresh, report_progress)
+    return FactGatherer(context, hosts, controller, say).make_site(CLUSTER)

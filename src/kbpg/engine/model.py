@@ -11,12 +11,12 @@ import socket
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, IntEnum, StrEnum
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar, runtime_checkable
 
 from kbpg.engine.facts import Fact, Facts, FactsByHost
-from kbpg.errors import HostError, NotConverged
+from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
 from kbpg.wait import Poll
 
@@ -163,16 +163,7 @@ class Site:
 
     def for_place(self, place: str) -> Site:
         """Return a copy of this site for another place."""
-        return Site(
-            place,
-            self.hosts,
-            self.controller,
-            self.context,
-            self.facts.for_place(place),
-            self.refresh,
-            self.say,
-            self.heed,
-        )
+        return replace(self, place=place, facts=self.facts.for_place(place))
 
 
 # --- Resources, stages and steps ---
@@ -332,6 +323,26 @@ class Resource(ABC):
     def prepare_undo(self, site: Site, change: Change) -> Undo | None:
         """Called before the fix: return the rollback action, if any, to run after `writes` have been restored."""
         return None
+
+
+class Requirement(Resource):
+    """A condition that only the user can establish. It belongs in a stage with `requirement` set."""
+
+    @abstractmethod
+    def problem(self, facts: Facts) -> list[str]:
+        """Return what is wrong and a hint, as lines; none if the requirement is met. Raises `NotKnown`."""
+
+    def want(self, facts: Facts) -> Want:
+        return {"met": True}
+
+    def have(self, facts: Facts) -> Want:
+        return {"met": not self.problem(facts)}
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        return self.problem(facts)
+
+    def fix(self, site: Site, change: Change) -> None:
+        raise Refused(f"the requirement {self.id} is not met", detail=self.problem(site.facts))
 
 
 @dataclass(frozen=True)

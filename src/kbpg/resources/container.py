@@ -19,7 +19,7 @@ from kbpg.inventory.document import format_exact_size
 from kbpg.resources.files import File
 from kbpg.services.docker import LABEL_INPUTS, LABEL_SPEC, ContainersFact
 from kbpg.services.files import FileFact
-from kbpg.services.layout import CONTAINER_UID
+from kbpg.services.layout import CONTAINER_UID, OWNER
 from kbpg.services.machine import UNLIMITED, System, SystemFact, read_system_info
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.services.startup_log import startup_error
@@ -220,7 +220,7 @@ class ContainerSpec:
     allows, so a change does not recreate it.
     `cpu_shares`: relative CPU weight under contention; 0 for the 1024 that other containers have.
 
-    docs/containers.md explains the restrictions.
+    docs/containers.md explains the restrictions, which are the defaults.
     """
 
     name: str
@@ -232,10 +232,10 @@ class ContainerSpec:
     shm_size: int = 64 << 20
     tmpfs: tuple[str, ...] = ()
     restart_for: str = ""
-    user: str = ""
-    read_only: bool = False
-    cap_drop: tuple[str, ...] = ()
-    pids_limit: int = 0
+    user: str = OWNER
+    read_only: bool = True
+    cap_drop: tuple[str, ...] = ALL_CAPABILITIES
+    pids_limit: int = PROXY_PIDS_LIMIT
     health: DockerHealthCheck | None = None
     memory: int = 0
     open_files: int = 0

@@ -13,7 +13,7 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Resource, Site, Want
+from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Site, Want
 from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import Inventory
 from kbpg.services.data_directory import DataFact, Ownership, ownership_record_path, parse_json_object
@@ -72,7 +72,7 @@ def is_disaster_recovery(context: Context, facts: Facts) -> bool:
     return bool(record) and not record.get("clone")
 
 
-class NoExistingCluster(Resource):
+class NoExistingCluster(Requirement):
     """This db host neither holds nor records data, as a restore onto empty hosts requires.
 
     The remains of an interrupted restore do not count as data: pg_control is written last.
@@ -84,28 +84,19 @@ class NoExistingCluster(Resource):
         self._record, self._data = _record_and_data_facts(context.inventory.cluster.base_dir)
         self.facts = (self._record, self._data)
 
-    def want(self, facts: Facts) -> Want:
-        return {"data": "none"}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         found, data = facts.get(self._record), facts.get(self._data)
         record = parse_json_object(found.text if found else None)
         if record.get("restores") and not data.system_identifier:
-            return {"data": "none"}
+            return []
         recorded = record.get("system_identifier")
-        return {
-            "data": data.path if data.present else f"recorded as cluster {recorded}" if recorded else "none"
-        }
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        if not (data.present or recorded):
+            return []
         return [
-            f"this host already has a cluster: {'; '.join(change.diff_lines())}",
+            f"this host already has a cluster: {data.path if data.present else f'recorded as cluster {recorded}'}",
             "hint: kbpg apply-all starts it again, or resumes an interrupted restore; kbpg destroy "
             "--with-data removes it",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("restoring into a new cluster requires empty db hosts")
 
 
 class RemovedFile(Resource):
@@ -185,7 +176,7 @@ class ClusterRecord(Resource):
         site.host.write(self._path, (json.dumps(record) + "\n").encode(), owner="0:0", mode=0o600)
 
 
-class NotBlockedByPreRestoreData(Resource):
+class NotBlockedByPreRestoreData(Requirement):
     """This db host is not waiting, for lack of disk space, for its pre-restore data to be discarded.
 
     Until that data is discarded the host cannot become a replica, and the steps would wait for it in vain.
@@ -197,20 +188,13 @@ class NotBlockedByPreRestoreData(Resource):
         self._data = _record_and_data_facts(context.inventory.cluster.base_dir)[1]
         self.facts = (self._data,)
 
-    def want(self, facts: Facts) -> Want:
-        return {"data": "current"}
-
-    def have(self, facts: Facts) -> Want:
-        return {"data": "pre-restore" if facts.get(self._data).is_placeholder else "current"}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+    def problem(self, facts: Facts) -> list[str]:
+        if not facts.get(self._data).is_placeholder:
+            return []
         return [
             "this host still has its pre-restore data directory, and not enough disk space for a replica",
             "hint: run kbpg restore --discard or --undo, or exclude this host with --limit",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("a host still has its pre-restore data directory", hint="kbpg restore --discard")
 
 
 class HostClaim(ClusterRecord):

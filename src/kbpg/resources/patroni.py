@@ -13,8 +13,8 @@ from kbpg.cluster.restart import restart_postgresql
 from kbpg.cluster.startup import require_startable
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Resource, Site, State, Undo, Value, Want
-from kbpg.errors import NotConverged, Refused
+from kbpg.engine.model import Change, Impact, Requirement, Resource, Site, State, Undo, Value, Want
+from kbpg.errors import NotConverged
 from kbpg.inventory.prediction import Fault, predict_recovery_time
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
 from kbpg.resources.extensions import preloaded_libraries, require_safe_preload_change
@@ -112,7 +112,7 @@ class PrimarySettings:
 # --- Raft requirements ---
 
 
-class NoUnfinishedRaftRebuild(Resource):
+class NoUnfinishedRaftRebuild(Requirement):
     """This host has no state file of an unfinished Raft rebuild. Nothing else may start or stop nodes then.
 
     Some nodes then have an empty Raft directory, one may have no partners, and others still have the old Raft state:
@@ -125,26 +125,17 @@ class NoUnfinishedRaftRebuild(Resource):
         self._fact = RAFT_REBUILD_STATE.fact(context)
         self.facts = (self._fact,)
 
-    def want(self, facts: Facts) -> Want:
-        return {"unfinished since": "never"}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         found = facts.get(self._fact)
-        return {
-            "unfinished since": "never" if found is None else rebuild_start_time(found) or "an unknown time"
-        }
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        if found is None:
+            return []
         return [
-            f"a Raft rebuild has not finished: {'; '.join(change.diff_lines())}",
+            f"a Raft rebuild has not finished: it began at {rebuild_start_time(found) or 'an unknown time'}",
             "hint: run kbpg consensus rebuild to finish it",
         ]
 
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("a Raft rebuild has not finished", hint="kbpg consensus rebuild")
 
-
-class SameRaftPassword(Resource):
+class SameRaftPassword(Requirement):
     """The credentials file has the Raft password that the members are running with.
 
     With a different one, from an old copy of the file or a manual edit, every restarted Patroni would be cut off from
@@ -165,21 +156,12 @@ class SameRaftPassword(Resource):
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(place, DB_CONTAINERS), *((name, self._written) for name in self._members)]
 
-    def want(self, facts: Facts) -> Want:
-        return {"Raft password": "matches"}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         """No password is in use on a host where Patroni has never been started."""
         used = facts.get(self._written)
         started = PATRONI in (facts.get_or_none(DB_CONTAINERS) or {})
-        same = used is None or not started or used.raft in self._known or self._majority_matches(facts)
-        return {"Raft password": "matches" if same else "differs"}
-
-    def _majority_matches(self, facts: Facts) -> bool:
-        written = [facts.get_or_none(self._written, name) for name in self._members]
-        return sum(each is not None and each.raft in self._known for each in written) > len(written) / 2
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        if used is None or not started or used.raft in self._known or self._majority_matches(facts):
+            return []
         return [
             f"RAFT_PASS in {self._path} is not the password that Patroni is using on this host: nodes with "
             "different passwords cannot communicate",
@@ -187,8 +169,9 @@ class SameRaftPassword(Resource):
             "to change it, run kbpg credentials rotate raft",
         ]
 
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("cannot replace the Raft password while Patroni is using it")
+    def _majority_matches(self, facts: Facts) -> bool:
+        written = [facts.get_or_none(self._written, name) for name in self._members]
+        return sum(each is not None and each.raft in self._known for each in written) > len(written) / 2
 
 
 # --- Dynamic configuration and pending restarts ---
@@ -481,7 +464,7 @@ def _is_primary(facts: Facts, node: NodeFact, host: str) -> bool:
     return status is not None and status.is_primary
 
 
-class ShortTtlSupported(Resource):
+class ShortTtlSupported(Requirement):
     """The node's Patroni supports a `ttl` below `SMALLEST_TTL`, according to a label of its image."""
 
     id = "patroni:ttl"
@@ -490,23 +473,16 @@ class ShortTtlSupported(Resource):
     def __init__(self, context: Context) -> None:
         self._ttl = context.inventory.timers.ttl
 
-    def want(self, facts: Facts) -> Want:
-        return {"supported": True}
-
-    def have(self, facts: Facts) -> Want:
-        """Read the container's label, which it inherits from its image. Raises `NotKnown`."""
+    def problem(self, facts: Facts) -> list[str]:
+        """Read the container's label, which it inherits from its image."""
         labels = (facts.get(DB_CONTAINERS).get(PATRONI) or {}).get("Config", {}).get("Labels") or {}
-        return {"supported": int(labels.get(LABEL_SMALLEST_TTL, UNPATCHED_MIN_TTL)) <= self._ttl}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        if int(labels.get(LABEL_SMALLEST_TTL, UNPATCHED_MIN_TTL)) <= self._ttl:
+            return []
         return [
             f"the running Patroni image needs a ttl of at least {UNPATCHED_MIN_TTL} s, but {self._ttl} s is "
             "configured",
             "hint: run kbpg apply-all to replace the image, then repeat this command",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused(f"the Patroni image does not support a ttl below {UNPATCHED_MIN_TTL} s")
 
 
 class PendingRestart(Resource):
@@ -576,7 +552,7 @@ def restart_impact(facts: Facts, node: NodeFact) -> Impact:
 # --- Maintenance mode ---
 
 
-class NotPaused(Resource):
+class NotPaused(Requirement):
     """Patroni is not paused for manual maintenance. A node that is not responding counts as not paused."""
 
     id = "patroni:pause"
@@ -586,14 +562,10 @@ class NotPaused(Resource):
         self._node, self._config = NodeFact(port), ConfigFact(port)
         self.facts = (self._node, self._config)
 
-    def want(self, facts: Facts) -> Want:
-        return {"paused": False}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         node = facts.get_or_none(self._node)
-        return {"paused": bool(node and node.paused)}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        if not (node and node.paused):
+            return []
         asked = (facts.get_or_none(self._config) or {}).get(UNCONFIRMED_PAUSE_KEY)
         if asked:
             return [
@@ -604,9 +576,6 @@ class NotPaused(Resource):
             "Patroni is paused: the cluster is in maintenance mode",
             "hint: when the maintenance is finished, run kbpg resume",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("Patroni is paused")
 
 
 # --- PgBouncer pauses left by an interrupted run ---

@@ -12,8 +12,8 @@ from kbpg.credentials import scram
 from kbpg.credentials.model import role_password_name
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
-from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Site, State, Want
+from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.document import SIZE_UNITS
 from kbpg.inventory.model import OwnRole, Setting
@@ -482,7 +482,7 @@ def _unknown_password_hint(name: str) -> str:
     )
 
 
-class PasswordKnown(PrimaryResource):
+class PasswordKnown(Requirement, PrimaryResource):
     """No password is generated for a role that has or may have one, since applications may be using it."""
 
     def __init__(self, context: Context, role: str) -> None:
@@ -500,34 +500,22 @@ class PasswordKnown(PrimaryResource):
             *(initialization_facts(context) if self._made_up else ()),
         ]
 
-    def want(self, facts: Facts) -> Want:
-        return {"password": "known"}
-
-    def have(self, facts: Facts) -> Want:
-        """Return whether a password that the file lacks is in use, or may be, in a cluster without a primary."""
+    def problem(self, facts: Facts) -> list[str]:
         if not self._made_up:
-            return self.want(facts)
+            return []
         try:
             found = facts.get(self._roles, self.find_primary(facts)).get(self._name)
         except NotKnown:
-            return {
-                "password": UNKNOWN_WITHOUT_PRIMARY
-                if is_cluster_initialized(self._context, facts)
-                else "known"
-            }
-        return {"password": NOT_IN_CREDENTIALS_FILE if found and found["verifier"] else "known"}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        if isinstance(change.have, dict) and change.have.get("password") == UNKNOWN_WITHOUT_PRIMARY:
+            if not is_cluster_initialized(self._context, facts):
+                return []
             lacks = f"the credentials file has no password for role {self._name}"
             return [
                 f"{lacks}, and without a primary kbpg cannot check whether the role already has one",
                 f"hint: {_password_hint_without_primary(self._name)}",
             ]
+        if not (found and found["verifier"]):
+            return []
         return [_unknown_password_message(self._name), f"hint: {_unknown_password_hint(self._name)}"]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused(_unknown_password_message(self._name))
 
 
 def _password_hint_without_primary(name: str) -> str:

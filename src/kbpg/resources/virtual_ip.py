@@ -8,8 +8,7 @@ from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
-from kbpg.engine.model import CLUSTER, Change, Placed, Resource, Site, Stage, Want
-from kbpg.errors import Refused
+from kbpg.engine.model import CLUSTER, Placed, Requirement, Stage
 from kbpg.hosts.host import Output
 from kbpg.local import load_host_script
 from kbpg.services.layout import host_paths
@@ -36,7 +35,7 @@ class AddressUserFact(ShellFact[str]):
         return output.stdout.strip()
 
 
-class VirtualIpUnused(Resource):
+class VirtualIpUnused(Requirement):
     """The db hosts are asked too: they know that the address is the cluster's even if all proxies are new."""
 
     id = "virtual-ip:unused"
@@ -55,28 +54,18 @@ class VirtualIpUnused(Resource):
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return self._facts.items()
 
-    def want(self, facts: Facts) -> Want:
-        return {"used by": ""}
-
-    def have(self, facts: Facts) -> Want:
-        found = {facts.get_or_none(fact, name) for name, fact in self._facts.items()}
-        if OURS in found:
-            return self.want(facts)
+    def problem(self, facts: Facts) -> list[str]:
+        users = {facts.get_or_none(fact, name) for name, fact in self._facts.items()}
+        if OURS in users:
+            return []
         for name in self._probing:  # a failed probe does not show that the address is free
             facts.get(self._facts[name], name)
-        return {"used by": ", ".join(sorted(filter(None, found)))}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        users = {facts.get_or_none(fact, name) for name, fact in self._facts.items()}
         if not any(users):
-            return change.diff_lines()
+            return []
         return [
             f"another machine already uses {self._address}: MAC address {', '.join(sorted(filter(None, users)))}",
             "hint: set cluster.virtual_ip to an unused address, or remove this one from that machine",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused(f"another machine already uses {self._address}")
 
 
 def virtual_ip_requirement(context: Context) -> Iterator[Stage]:

@@ -9,8 +9,6 @@ from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Site, Stage, State
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
-    PROXY_PIDS_LIMIT,
     Container,
     ContainerConfiguration,
     ContainerSpec,
@@ -103,10 +101,7 @@ def _resources(context: Context, host: Host, address: str) -> tuple[list[Placed]
         restart_for=SCRIPT_REVISION,
         tmpfs=("/run:mode=0700,size=1m",),
         user="0:0",  # Docker gives other users no capabilities
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
         cap_add=("NET_ADMIN", "NET_RAW"),
-        pids_limit=PROXY_PIDS_LIMIT,
         memory=MEMORY,
     )
     loaded = LoadedConfiguration(config, KEEPALIVED_CONTAINER, _reload, [file])

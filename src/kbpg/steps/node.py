@@ -22,7 +22,6 @@ from kbpg.hosts import rest
 from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
     Container,
     ContainerConfiguration,
     ContainerSpec,
@@ -343,9 +342,6 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
         # of initdb, patronictl and Python.
         tmpfs=(tmpfs_mount("/run/postgresql", 16, "0755"), tmpfs_mount("/tmp", 64, "1777")),  # noqa: S108
         restart_for=_startup_settings_digest(context, host),
-        user=OWNER,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
         pids_limit=postgres_pids_limit(max_connections(context.inventory)),
         health=DockerHealthCheck(_pg_isready_command(host.address, context.inventory.cluster.superuser)),
     )

@@ -18,8 +18,7 @@ from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.credentials.model import NO_EXTRA_SECRETS, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, LocalFact
-from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Resource, Site, Stage, Want
-from kbpg.errors import Refused
+from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Requirement, Resource, Site, Stage, Want
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import CA
 from kbpg.resources.files import DirectoryFact
@@ -58,7 +57,7 @@ class StoredFact(LocalFact[StoredCertificates]):
         return load(self.directory, lenient=True)
 
 
-class CaKeyNotLost(Resource):
+class CaKeyNotLost(Requirement):
     """Never generate a CA for a cluster that trusts one: if the CA key is missing, the host must have no CA file."""
 
     id = "certificates:lost"
@@ -71,15 +70,9 @@ class CaKeyNotLost(Resource):
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(CONTROLLER, self._stored), (place, self._there)]
 
-    def want(self, facts: Facts) -> Want:
-        return {"CA without its key": "none"}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         if key_file_name(CA) in facts.get(self._stored, CONTROLLER).files or facts.get(self._there) is None:
-            return self.want(facts)
-        return {"CA without its key": self._there.path}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+            return []
         missing = self._stored.directory / key_file_name(CA)
         return [
             f"{missing} is missing, but this host has a CA certificate in {self._there.path}",
@@ -87,11 +80,8 @@ class CaKeyNotLost(Resource):
             "trusts the old one (to create one anyway, see docs/tls.md)",
         ]
 
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("cannot create a CA while hosts trust another one")
 
-
-class PkiUnchanged(Resource):
+class PkiUnchanged(Requirement):
     """The certificate files have not changed since this run read them, which was before it locked the hosts."""
 
     id = "certificates:as read"
@@ -101,28 +91,17 @@ class PkiUnchanged(Resource):
         self._fact = StoredFact.from_context(context)
         self.facts = (self._fact,)
 
-    def want(self, facts: Facts) -> Want:
-        return {"since they were read": "unchanged"}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         """Compare the files, ignoring leaf certificates that this run renews anyway."""
         stored, read = facts.get(self._fact).files, self._pki.file_contents()
         authority = (certificate_file_name(CA), key_file_name(CA))
-        checked = [name for name in read if name in stored]
-        same = all(
-            stored[name] == read[name] or (name in self._pki.fresh and name not in authority)
-            for name in checked
-        )
-        return {"since they were read": "unchanged" if same else "changed"}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        changed = [name for name in read if name in stored and stored[name] != read[name]]
+        if all(name in self._pki.fresh and name not in authority for name in changed):
+            return []
         return [
             f"{self._fact.directory} was modified while this command was starting",
             "hint: run the same command again",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("the certificates were modified concurrently")
 
 
 class PkiFiles(Resource):
@@ -190,7 +169,7 @@ class CredentialsFact(LocalFact[ParsedCredentialsFile | None]):
         return file.load(self.path, self.wanted)
 
 
-class CredentialsNotLost(Resource):
+class CredentialsNotLost(Requirement):
     """Never generate credentials for an existing cluster: without the file, the host must have no trace of one."""
 
     id = "credentials:lost"
@@ -205,15 +184,19 @@ class CredentialsNotLost(Resource):
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(CONTROLLER, self._file), *((place, fact) for fact in self.facts)]
 
-    def want(self, facts: Facts) -> Want:
-        return {"existing cluster": "none"}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         found = facts.get(self._file, CONTROLLER)
         if found is not None and not found.has_only_external_secrets:
-            return self.want(facts)
+            return []
         traces = [name for name, there in self._signs_of_cluster(facts) if there]
-        return {"existing cluster": ", ".join(traces) or "none"}
+        if not traces:
+            return []
+        lacks = "is missing" if found is None else "has no cluster passwords"
+        return [
+            f"{self._file.path} {lacks}, but this host has {', '.join(traces)}",
+            "hint: restore the file from a backup, or run kbpg credentials recover; new passwords would lock "
+            "everybody out",
+        ]
 
     def _signs_of_cluster(self, facts: Facts) -> list[tuple[str, bool]]:
         return [
@@ -226,23 +209,6 @@ class CredentialsNotLost(Resource):
         """Return whether the host's record names an initialized cluster; a mere claim has no data."""
         found = facts.get(self._record)
         return found is not None and '"system_identifier": ""' not in (found.text or "")
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [
-            f"{self._file.path} {self._describe_missing_credentials(facts)}, but this host has "
-            f"{'; '.join(self._current_state_values(change))}",
-            "hint: restore the file from a backup, or run kbpg credentials recover; new passwords would lock "
-            "everybody out",
-        ]
-
-    def _describe_missing_credentials(self, facts: Facts) -> str:
-        return "is missing" if facts.get(self._file, CONTROLLER) is None else "has no cluster passwords"
-
-    def _current_state_values(self, change: Change) -> list[str]:
-        return [str(value) for value in change.have.values()] if isinstance(change.have, dict) else []
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("cannot generate credentials for an existing cluster")
 
 
 class ProxyCredentialsNotLost(CredentialsNotLost):
@@ -263,7 +229,7 @@ class ProxyCredentialsNotLost(CredentialsNotLost):
         ]
 
 
-class CredentialsUnchanged(Resource):
+class CredentialsUnchanged(Requirement):
     """The credentials file has not changed since this run read it, which was before it locked the hosts."""
 
     id = "credentials:as read"
@@ -273,23 +239,15 @@ class CredentialsUnchanged(Resource):
         self._fact = CredentialsFact.from_context(context)
         self.facts = (self._fact,)
 
-    def want(self, facts: Facts) -> Want:
-        return {"since it was read": "unchanged"}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         found = facts.get(self._fact)
         values = found.values if found else {}
-        same = all(self._values.get(name) == value for name, value in values.items() if name in self._values)
-        return {"since it was read": "unchanged" if same else "changed"}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        if all(self._values.get(name) == value for name, value in values.items() if name in self._values):
+            return []
         return [
             f"{self._fact.path} was modified while this command was starting",
             "hint: run the same command again",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("the credentials file was modified concurrently")
 
 
 class CredentialsFile(Resource):

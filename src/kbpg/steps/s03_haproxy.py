@@ -19,9 +19,7 @@ from kbpg.inventory.rules import haproxy_memory_limit
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE, haproxy_config_path
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
     ONE_OFF_OPTIONS,
-    PROXY_PIDS_LIMIT,
     Container,
     ContainerConfiguration,
     ContainerSpec,
@@ -190,10 +188,6 @@ def _container_spec(context: Context) -> ContainerSpec:
         mounts=(f"{host_paths(context).haproxy_dir}:/etc/haproxy:ro",),
         stop_timeout=STOP_TIMEOUT,
         tmpfs=(tmpfs_mount("/run/haproxy", 4),),  # its sockets, and the server states during a reload
-        user=OWNER,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
-        pids_limit=PROXY_PIDS_LIMIT,
         health=HEALTH,
         memory=haproxy_memory_limit(context.inventory),
         open_files=required_open_files(context.inventory.haproxy.max_connections),

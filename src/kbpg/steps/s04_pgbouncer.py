@@ -14,8 +14,6 @@ from kbpg.errors import HostError
 from kbpg.inventory.model import Host, Inventory
 from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
-    PROXY_PIDS_LIMIT,
     Container,
     ContainerConfiguration,
     ContainerSpec,
@@ -159,10 +157,6 @@ def _container_spec(context: Context, host: Host) -> ContainerSpec:
         stop_timeout=STOP_TIMEOUT,
         restart_for=f"{at}:{ports.pgbouncer}{tracks}",
         tmpfs=(tmpfs_mount("/run/pgbouncer", 1),),  # its Unix socket
-        user=OWNER,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
-        pids_limit=PROXY_PIDS_LIMIT,
         health=DockerHealthCheck(_health_command(host.address, ports.pgbouncer)),
         memory=pgbouncer_memory_limit(context.inventory),
         open_files=required_open_files(context.inventory),

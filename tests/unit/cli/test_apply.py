@@ -11,7 +11,6 @@ from unittest.mock import Mock
 from urllib.parse import quote
 
 import pytest
-import yaml
 from syrupy.assertion import SnapshotAssertion
 from tests.unit.cli.conftest import PASSWORD, Thing
 
@@ -99,7 +98,9 @@ def test_error_in_a_later_step_is_raised_before_any_change_even_during_a_tls_cha
     monkeypatch.setattr("kbpg.steps.ALL", (*steps, broken))
     before = dict(scenario.states)
     for changes in (False, True):
-        monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, now=changes: now)
+        monkeypatch.setattr(
+            "kbpg.services.tls_change.is_tls_mode_changing", lambda *_, adopting, now=changes: now
+        )
         assert run_command_line(["apply-all"]) == 2
         assert "error: a template is missing" in capsys.readouterr().err
     assert scenario.states == before
@@ -264,14 +265,11 @@ def test_a_password_in_the_log_of_a_container_that_fails_is_masked(
 
 
 def test_requirements_are_not_reported_during_an_interrupted_migration(
-    scenario: Any, capsys: Capture, tmp_path: Path
+    scenario: Any, capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The migration's own Raft voter would be reported as a port conflict."""
-    inventory = yaml.safe_load(Path("inventory.yaml").read_text())
-    inventory["cluster"]["base_dir"] = str(tmp_path)
-    Path("inventory.yaml").write_text(yaml.safe_dump(inventory))
-    (tmp_path / "kbpg").mkdir()
-    (tmp_path / "kbpg/consensus.json").write_text(ConsensusRecord("etcd", "raft", 1).to_text())
+    monkeypatch.setattr("kbpg.services.layout.Layout.state_dir", str(tmp_path))
+    (tmp_path / "consensus.json").write_text(ConsensusRecord("etcd", "raft", 1).to_text())
     scenario.states["db-1", "require:disk"] = {"fit": False}
     scenario.unreachable["db-3"] = Unreachable("db-3", "no answer")
     assert run_command_line(["apply-all"]) == 1

@@ -406,7 +406,7 @@ def test_failed_query_does_not_affect_the_others(database: Database, error: psyc
     assert knowledge.get("db-1", facts["good"].key) == 1
 
 
-def test_broken_connection_keeps_earlier_results(database: Database) -> None:
+def test_broken_connection_is_the_reason_for_its_whole_batch(database: Database) -> None:
     database.rows = {
         "good": [(1,)],
         "lost": psycopg.OperationalError("the connection is lost"),
@@ -414,8 +414,7 @@ def test_broken_connection_keeps_earlier_results(database: Database) -> None:
     }
     facts = {name: Rows(SUPERUSER, name) for name in database.rows}
     knowledge = gathered(hosts(["db-1"]), {"db-1": list(facts.values())})
-    assert knowledge.get("db-1", facts["good"].key) == 1
-    for name in ("lost", "after"):
+    for name in facts:
         assert reason(knowledge, "db-1", facts[name]) == "port 5432: the connection is lost"
 
 

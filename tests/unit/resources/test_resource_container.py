@@ -279,7 +279,9 @@ def test_each_field_of_a_spec_is_in_its_digest_or_its_state(name: str, value: An
         assert other.expected_state() != SPEC.expected_state()
 
 
-PLAIN = ContainerSpec("app", IMAGE, INPUTS, ("app",), (), 30)
+PLAIN = ContainerSpec(
+    "app", IMAGE, INPUTS, ("app",), (), 30, user="", read_only=False, cap_drop=(), pids_limit=0
+)
 
 
 def test_spec_without_newer_options_keeps_its_command_line_and_digest() -> None:

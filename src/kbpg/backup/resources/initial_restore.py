@@ -15,7 +15,7 @@ from kbpg.backup.agent.planner import Target
 from kbpg.backup.services import agent
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, Change, Site, Want
+from kbpg.engine.model import ABSENT, Change, Requirement, Site, Want
 from kbpg.errors import Refused
 from kbpg.resources.container import ContainerSpec
 from kbpg.resources.identity import ClusterRecord
@@ -173,7 +173,7 @@ def _require_source_not_archiving(site: Site, stanza: str) -> None:
         )
 
 
-class NoInterruptedRestore(ClusterRecord):
+class NoInterruptedRestore(Requirement, ClusterRecord):
     """No initial restore was interrupted on this host: `apply-all` would otherwise create an empty cluster."""
 
     id = "initial restore"
@@ -183,19 +183,12 @@ class NoInterruptedRestore(ClusterRecord):
         self._data = DataFact(host_paths(context).data_mount)
         self.facts = (*self.facts, self._data)
 
-    def want(self, facts: Facts) -> Want:
-        return {"interrupted": False}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         record = self._read_record(facts)
-        pending = bool(record.get("restores")) and not record.get("restored")
-        return {"interrupted": pending and not facts.get(self._data).system_identifier}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        pending = record.get("restores") and not record.get("restored")
+        if not pending or facts.get(self._data).system_identifier:
+            return []
         return [
             "a restore onto these hosts has not finished",
             "hint: repeat that kbpg restore command; kbpg destroy --with-data abandons it",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("a restore onto these hosts has not finished")

@@ -11,8 +11,7 @@ from kbpg.backup.agent.catalog import OTHER_KEY
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, ShellFact
-from kbpg.engine.model import Change, Resource, Site, Want
-from kbpg.errors import Refused
+from kbpg.engine.model import Requirement
 from kbpg.hosts.host import Output
 from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS
@@ -66,7 +65,7 @@ class StanzasFact(ShellFact[Mapping[str, bytes]]):
         }
 
 
-class ReadableBackups(Resource):
+class ReadableBackups(Requirement):
     """The backups already in a repository can be read with the current backup key."""
 
     def __init__(self, context: Context, path: str) -> None:
@@ -77,25 +76,13 @@ class ReadableBackups(Resource):
         self._there = StanzasFact(path, context.inventory.cluster.name)
         self.facts = (self._there,)
 
-    def want(self, facts: Facts) -> Want:
-        return {"unreadable backups": "none"}
-
-    def have(self, facts: Facts) -> Want:
-        return {"unreadable backups": ", ".join(self._unreadable_stanzas(facts)) or "none"}
-
-    def _unreadable_stanzas(self, facts: Facts) -> list[str]:
-        return [
-            name for name, head in facts.get(self._there).items() if not is_readable_with_key(head, self._key)
+    def problem(self, facts: Facts) -> list[str]:
+        unreadable = [
+            self._describe_unreadable_stanza(name, head)
+            for name, head in facts.get(self._there).items()
+            if not is_readable_with_key(head, self._key)
         ]
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [
-            *(
-                self._describe_unreadable_stanza(name, facts.get(self._there)[name])
-                for name in self._unreadable_stanzas(facts)
-            ),
-            self._hint,
-        ]
+        return [*unreadable, self._hint] if unreadable else []
 
     def _describe_unreadable_stanza(self, name: str, head: bytes) -> str:
         if not head.startswith(ENCRYPTED_HEADER):
@@ -113,11 +100,8 @@ class ReadableBackups(Resource):
             f"{self._path} yourself; kbpg does not delete these backups"
         )
 
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("the repository contains backups that cannot be read")
 
-
-class NoBackupsElsewhere(Resource):
+class NoBackupsElsewhere(Requirement):
     """No backups would be left behind on another proxy when the default repository host has none yet.
 
     That happens if the inventory names no repository host, and a proxy is added after the one with the backups.
@@ -134,26 +118,14 @@ class NoBackupsElsewhere(Resource):
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(name, self._there) for name in context.proxy_names]
 
-    def want(self, facts: Facts) -> Want:
-        return {"backups elsewhere": "none"}
-
-    def have(self, facts: Facts) -> Want:
-        """Return the other proxies that have backups. Unreachable hosts are ignored."""
-        return {"backups elsewhere": ", ".join(self._other_proxies_with_backups(facts)) or "none"}
-
-    def _other_proxies_with_backups(self, facts: Facts) -> list[str]:
-        if facts.get_or_none(self._there, self._keeper) != {}:
+    def problem(self, facts: Facts) -> list[str]:
+        """Unreachable hosts are ignored."""
+        others = [name for name in self._proxies if facts.get_or_none(self._there, name)]
+        if not others or facts.get_or_none(self._there, self._keeper) != {}:
             return []
-        return [name for name in self._proxies if facts.get_or_none(self._there, name)]
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        others = self._other_proxies_with_backups(facts)
         return [
             f"{', '.join(others)}: {self._path} contains backups of {self._cluster}, but the repository host is now "
             f"{self._keeper}",
             f"hint: add `host: {others[0]}` next to `type: host` in backup.repositories to keep using them, or "
             f"`host: {self._keeper}` to start a new repository",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("the existing backups are on another proxy")

@@ -26,8 +26,6 @@ from kbpg.engine.model import (
 from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
-    PROXY_PIDS_LIMIT,
     BackgroundContainer,
     ContainerConfiguration,
     ContainerSpec,
@@ -117,10 +115,6 @@ def repository_server_resources(context: Context, host: Host) -> list[Resource]:
         ),
         stop_timeout=STOP_TIMEOUT,
         tmpfs=(tmpfs_mount("/tmp", 16, "1777"),),  # noqa: S108
-        user=OWNER,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
-        pids_limit=PROXY_PIDS_LIMIT,
     )
     return [
         combined_server_removal(context) if server == PGBACKREST else _ProxyServerRemoved(context),
@@ -178,10 +172,6 @@ def agent_container_spec(context: Context, name: str, configuration: Sequence[st
         stop_timeout=STOP_TIMEOUT,
         shm_size=1 << 30,
         tmpfs=tuple(tmpfs),
-        user=OWNER,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
-        pids_limit=PROXY_PIDS_LIMIT,
         cpu_shares=CPU_SHARES,
     )
 

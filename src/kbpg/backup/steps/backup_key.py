@@ -10,14 +10,13 @@ from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
-from kbpg.engine.model import CONTROLLER, Change, Placed, Resource, Site, Stage, Want
-from kbpg.errors import Refused
+from kbpg.engine.model import CONTROLLER, Placed, Requirement, Stage
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
 from kbpg.steps.s00_credentials import CredentialsFact
 
 
-class BackupKeyNotLost(Resource):
+class BackupKeyNotLost(Requirement):
     """Never generate a key for existing backups: if the file has none, the host must have no backup configuration."""
 
     id = "backup key:lost"
@@ -30,16 +29,10 @@ class BackupKeyNotLost(Resource):
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(CONTROLLER, self._file), (place, self._there)]
 
-    def want(self, facts: Facts) -> Want:
-        return {"backups without their key": "none"}
-
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         found = facts.get(self._file, CONTROLLER)
         if (found is not None and BACKUP_KEY in found.values) or facts.get(self._there) is None:
-            return self.want(facts)
-        return {"backups without their key": self._there.path}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+            return []
         return [
             f"{self._file.path} has no {BACKUP_KEY}, but this host already takes backups ({self._there.path}), which "
             "would be unreadable with a new key",
@@ -47,11 +40,8 @@ class BackupKeyNotLost(Resource):
             "set backup.encrypt to false",
         ]
 
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("cannot generate a backup key while backups exist")
 
-
-class SameBackupKey(Resource):
+class SameBackupKey(Requirement):
     """The host's backup key is the one in the file. Otherwise a run would overwrite the key to the backups."""
 
     id = "backup key:another"
@@ -67,24 +57,16 @@ class SameBackupKey(Resource):
         )
         self.facts = (self._there, self._state)
 
-    def want(self, facts: Facts) -> Want:
-        return {"backup key": "matches the file"}
-
-    def have(self, facts: Facts) -> Want:
-        """Compare the keys. A key that cannot decrypt the repository may be replaced."""
+    def problem(self, facts: Facts) -> list[str]:
+        """A key that cannot decrypt the repository may be replaced."""
         used, state = facts.get(self._there).get(BACKUP_KEY, self._key), facts.get_or_none(self._state)
-        opens = state is None or OTHER_KEY not in state.error
-        return {"backup key": "different" if used != self._key and opens else "matches the file"}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
+        if used == self._key or (state is not None and OTHER_KEY in state.error):
+            return []
         return [
             f"{BACKUP_KEY} in {self._path} differs from the key that this host encrypts backups with, so they would "
             "become unreadable",
             f"hint: remove the line {BACKUP_KEY}=… from the file, and kbpg will read the key from the db hosts",
         ]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("cannot replace the backup key while backups exist")
 
 
 def backup_key_requirement(context: Context) -> Iterator[Stage]:

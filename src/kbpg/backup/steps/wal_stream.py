@@ -15,8 +15,6 @@ from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
-    PROXY_PIDS_LIMIT,
     BackgroundContainer,
     ContainerConfiguration,
     ContainerSpec,
@@ -103,10 +101,6 @@ def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
         ),
         stop_timeout=STOP_TIMEOUT,
         tmpfs=(tmpfs_mount("/tmp", 16, "1777"),),  # noqa: S108
-        user=OWNER,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
-        pids_limit=PROXY_PIDS_LIMIT,
         memory=MEMORY,
     )
     return [

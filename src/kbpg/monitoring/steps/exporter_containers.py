@@ -19,8 +19,6 @@ from kbpg.inventory.model import Host
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.monitoring.steps import prometheus
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
-    PROXY_PIDS_LIMIT,
     RSLAVE_SUFFIX,
     BackgroundContainer,
     ContainerConfiguration,
@@ -198,9 +196,6 @@ def _container_spec(context: Context, host: Host, exporter: Exporter) -> Contain
         stop_timeout=STOP_TIMEOUT,
         tmpfs=exporter.tmpfs,
         user=exporter.user,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
-        pids_limit=PROXY_PIDS_LIMIT,
         memory=MEMORY,
         cpu_shares=CPU_SHARES,
     )

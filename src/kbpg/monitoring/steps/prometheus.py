@@ -28,9 +28,7 @@ from kbpg.inventory.monitoring import DAY
 from kbpg.inventory.types import LOOPBACK
 from kbpg.monitoring.services import alertmanager, prometheus
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
     ONE_OFF_OPTIONS,
-    PROXY_PIDS_LIMIT,
     BackgroundContainer,
     ContainerConfiguration,
     ContainerSpec,
@@ -190,10 +188,6 @@ def _service_resources(context: Context, program: MonitoringService) -> list[Res
         command=program.command,
         mounts=(f"{directory}/etc:{CONFIGURATION}:ro", f"{directory}/data:{DATA}:rw"),
         stop_timeout=STOP_TIMEOUT,
-        user=OWNER,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
-        pids_limit=PROXY_PIDS_LIMIT,
         memory=program.memory,
         cpu_shares=CPU_SHARES,
     )
