@@ -56,19 +56,6 @@ class Context:
     sibling: SiblingCluster | None = None
     accepts_both_tls_modes: bool = False
     _declared: Inventory | None = None
-    limit: frozenset[str] | None = None
-
-    def __post_init__(self) -> None:
-        if self.limit is not None:
-            vars(self).update(scope=Scope(self.limit), limit=None)
-
-    @property
-    def split(self) -> SiblingCluster | None:
-        return self.sibling
-
-    @property
-    def next_consensus(self) -> bool:
-        return self.inventory.consensus != self.declared.consensus
 
     @property
     def declared(self) -> Inventory:

@@ -87,8 +87,6 @@ ONE_OFF_OPTIONS = (
 )  # fmt: skip
 """`docker run` options for a container that runs one command, writes nothing and is removed. `--userns=host` matters
 only on hosts with `userns-remap`, where the container could not otherwise read files owned by 999:999."""
-ONE_OFF_OPTIONS_WITH_NETWORK = tuple("host" if word == "none" else word for word in ONE_OFF_OPTIONS)
-"""The same for a container that connects to another host."""
 _NANOSECONDS_PER_SECOND = 1_000_000_000
 """Docker shows durations in nanoseconds."""
 

@@ -20,7 +20,7 @@ from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
 from kbpg.resources.locales import is_same_locale, locale_clause
 from kbpg.secret import Secret
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
-from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.services.patroni import NodeFact, NodeStatus, primary_from_facts
 from kbpg.services.sql_facts import RolesFact, RowsFact
 
 if TYPE_CHECKING:
@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 # Cluster-wide objects are queried on every db host, and the primary's answer is used; changes go to the primary.
 # Passwords are compared by recomputing the stored SCRAM verifier, and set as verifiers, so that no plaintext
 # reaches the server, its log or `pg_stat_statements`.
+
+
+def _is_primary(node: NodeStatus) -> bool:
+    return node.is_primary
 
 
 class PrimaryResource(Resource):
@@ -55,7 +59,7 @@ class PrimaryResource(Resource):
         usual = ("postgres", context.inventory.cluster.database)
         if self._future_primary or not isinstance(fact, RowsFact) or fact.login.database in usual:
             return fact
-        return replace(fact, only_if=Condition(self._node, lambda node: node.is_primary))
+        return replace(fact, only_if=Condition(self._node, _is_primary))
 
     def find_primary(self, facts: Facts) -> str:
         """Return the name of the primary. Raises `NotKnown`."""

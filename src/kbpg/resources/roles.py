@@ -363,7 +363,6 @@ row per grantor, and any superuser's GRANT and REVOKE act as the bootstrap super
 PRIVILEGED_ATTRIBUTES = ("createdb", "createrole", "bypassrls")
 """Attributes that inventory roles do not have by default, besides SUPERUSER and REPLICATION."""
 NOT_IN_CREDENTIALS_FILE = "not in the credentials file"
-UNKNOWN_WITHOUT_PRIMARY = "unknown (there is no primary)"
 
 
 def role_attributes_fact(context: Context) -> RowsFact:

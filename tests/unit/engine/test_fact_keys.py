@@ -34,6 +34,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "tuple[int, ...]": ((1,), (2,), (12,), (1, 2)),
     "tuple[Endpoint, ...]": ((("127.0.0.1", 1),),),
     "ExtraSecrets": (ExtraSecrets(), ExtraSecrets(("a",))),
+    "Condition | None": (None,),
     "ExternalEtcd": (None,),
     "EtcdCertificates | None": (None,),
     "Secret": (SECRET,),
@@ -59,7 +60,7 @@ LEFT_OUT = {
     "PatroniLoginFact": {"port", "password"},
     "RaftFact": {"password", "former", "settling"},
     "RoomFact": {"mount"},
-    "RowsFact": {"sql", "pooled", "live"},
+    "RowsFact": {"sql", "pooled", "live", "only_if"},
     "TrialFact": {"major"},
 }
 """The fields that are left out of a fact's name, because they follow from other fields or the inventory, or only

@@ -1,6 +1,7 @@
 """Which module may import which: docs/architecture.md, "Layers". Imports for type annotations count too."""
 
 import ast
+import re
 from functools import cache
 from pathlib import Path
 
@@ -49,6 +50,7 @@ def imports(module):
         if isinstance(node, ast.Import):
             names |= {alias.name for alias in node.names}
         elif isinstance(node, ast.ImportFrom):
+            assert not node.level, f"{module} has a relative import"
             full = (f"{node.module}.{alias.name}" for alias in node.names)
             names |= {name if name in MODULES else node.module for name in full}
     return names & MODULES.keys() - {module} - REGISTRY
@@ -82,3 +84,14 @@ def test_there_are_no_import_cycles():
     while free := {module for module in MODULES.keys() - done if imports(module) <= done}:
         done |= free
     assert sorted(MODULES.keys() - done) == []
+
+
+def names_a_capability(module):
+    """Return whether a module imports a capability, or has the name of one of its modules in a string."""
+    pattern = re.compile(rf"kbpg\.({'|'.join(PACKAGES)})\b")
+    return any(map(pattern.search, [*imports(module), MODULES[module].read_text(encoding="utf-8")]))
+
+
+def test_only_the_list_of_capabilities_names_one():
+    core = [module for module, path in MODULES.items() if path.relative_to(SOURCE).parts[0] not in PACKAGES]
+    assert list(filter(names_a_capability, core)) == ["kbpg.capabilities"]

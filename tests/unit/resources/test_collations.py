@@ -1,7 +1,6 @@
 """The collation check before an image rollout."""
 
 import json
-from dataclasses import replace
 
 import pytest
 from tests.fakes.small_cluster import context, site
@@ -53,7 +52,7 @@ def start_rollout(monkeypatch):
         monkeypatch.setattr(collations, "read_image_versions", result(["2.42"]))
         facts = {"db-1": {DB_CONTAINERS.key: {"patroni": {"Config": {"Labels": labels}}}}}
         facts["db-1"][ConfigFact(8008).key] = {}
-        rollout = ImageCheckedRollout(replace(context(), allow_collation_change=allowed), IMAGE)
+        rollout = ImageCheckedRollout(context(), IMAGE, allow_collation_change=allowed)
         rollout.before_change(site("db-2", {"db-2": None}, facts), Impact.NONE)
 
     return start

@@ -21,7 +21,6 @@ from tests.fakes.waiting import HANG_TIMEOUT
 from kbpg.inventory.rules import DEFAULT_MEMORY_LIMIT, haproxy_memory_limit, pgbouncer_memory_limit
 from kbpg.resources.container import (
     ONE_OFF_OPTIONS,
-    ONE_OFF_OPTIONS_WITH_NETWORK,
     ContainerSpec,
     postgres_pids_limit,
 )
@@ -227,7 +226,6 @@ def test_one_off_containers_are_equally_restricted() -> None:
     # `docker run --detach` is a container that stays: ContainerSpec
     assert [line for line in runs if "ONE_OFF_OPTIONS" not in line and "--detach" not in line] == []
     assert len(runs) == 9
-    assert set(ONE_OFF_OPTIONS) - set(ONE_OFF_OPTIONS_WITH_NETWORK) == {"none"}
 
 
 def test_changed_connection_limit_does_not_recreate_the_container() -> None:

@@ -157,7 +157,9 @@ def test_identifier_is_unknown_without_a_primary() -> None:
 def test_identifier_is_recorded_once_the_bootstrap_has_finished() -> None:
     (facts, on), later = identified(None, identifier=""), identified(None)[0]
     resource = RecordedSystemIdentifier(CONTEXT, NODE)
-    waiting = Mock(facts=facts, host=on, refresh_facts=Mock(side_effect=[facts, later]))
+    waiting = Mock(
+        facts=facts, host=on, read=Mock(side_effect=[each.get(NODE, "db-1") for each in (facts, later)])
+    )
     waiting.poll.return_value = range(2)
     resource.fix(waiting, compare(Placed("db-2", resource), facts).change)
     assert kept(on)["system_identifier"] == MINE

@@ -24,7 +24,6 @@ from kbpg.secret import Secret
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.files import NOT_FOUND_STATUS, combined_digest
 from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, Layout, host_paths
-from kbpg.services.layout import repository_path as repository_path
 from kbpg.services.templates import render, templates_directory
 
 if TYPE_CHECKING:
