@@ -547,8 +547,14 @@ esac
 
 @pytest.mark.parametrize(
     ("docker", "label"),
-    [(DOCKER, {"app:latest": "abc"}), (FOUND_APART, {}), ("exit 1", None)],
-    ids=["all", "one is missing", "no daemon"],
+    [
+        (DOCKER, {"app:latest": "abc"}),
+        (f"[ $1 = version ] && exit; {DOCKER} exit 1", {"app:latest": "abc"}),
+        (f"{DOCKER} exit 1", None),
+        (FOUND_APART, {}),
+        ("exit 1", None),
+    ],
+    ids=["all", "one is missing", "daemon exits", "no combined output", "no daemon"],
 )
 def test_containers_and_images_are_inspected_in_one_call(
     docker: str, label: dict[str, str] | None, tmp_path: Path
