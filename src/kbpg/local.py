@@ -1,4 +1,4 @@
-"""Utilities for the controller: text decoding, the local user, atomic file writes, locks, polling and threads."""
+"""Utilities for the controller: text decoding, the local user, atomic file writes, locks and threads."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import os
 import re
 import shlex
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from pathlib import Path
@@ -261,22 +260,6 @@ def load_host_script(name: str) -> str:
 def detached_script(script: str, name: str, *arguments: object) -> list[str]:
     """Return the command for a script that outlives the SSH session and any signal sent to its processes."""
     return ["setsid", "--wait", "sh", "-c", script, name, *map(str, arguments)]
-
-
-# --- Polling ---
-
-
-def poll(seconds: float, pause: float, *, over: Callable[[], bool] | None = None) -> Iterator[None]:
-    """Yield immediately, then every `pause` seconds, and for the last time after `seconds` have passed.
-
-    If `over` is given, it decides when to stop instead of `seconds`.
-    """
-    ends = time.monotonic() + seconds
-    while True:
-        yield
-        if over() if over else time.monotonic() >= ends:
-            return
-        time.sleep(pause)
 
 
 # --- Parallel execution ---

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ast
 import time
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+import kbpg
 from kbpg.wait import Poll, periodically
 
 
@@ -79,3 +82,17 @@ def test_period_includes_the_work(clock) -> None:
         starts.append(clock.now)
         clock.sleep(work)
     assert starts == [0, 5, 12]
+
+
+def test_no_other_module_sleeps_in_a_loop() -> None:
+    source = Path(kbpg.__file__).parent
+    sleepers = {
+        str(path.relative_to(source))
+        for path in source.rglob("*.py")
+        if "sleep(" in (text := path.read_text(encoding="utf-8"))
+        for loop in ast.walk(ast.parse(text))
+        if isinstance(loop, ast.For | ast.While)
+        for call in ast.walk(loop)
+        if isinstance(call, ast.Call) and ast.unparse(call.func).rpartition(".")[2] == "sleep"
+    }
+    assert sleepers == {"wait.py"}

@@ -69,10 +69,6 @@ class Cutover:
         """Whether the copy is on the primary's own host, which is the only db host."""
         return self.leaving == self.to
 
-    def to_json_text(self) -> str:
-        """Return the contents of the state file."""
-        return json.dumps(self.__dict__) + "\n"
-
 
 def cutovers_by_host(context: Context, facts: Facts, names: Iterable[str]) -> dict[str, Cutover | None]:
     """Return the recorded cutover, or None, for each of these db hosts that responds."""
