@@ -1,4 +1,4 @@
-"""Prints the durations and client waits that docs/benchmarks.md gives for adding, removing and moving hosts."""
+"""Prints the durations and client waits that docs/benchmarks.md gives for changes to the hosts."""
 
 import pytest
 from tests.lab.commands import no_client_errors, run
@@ -6,6 +6,7 @@ from tests.lab.faults import replica
 from tests.lab.harness import DB, HOSTS, VIRTUAL
 from tests.lab.layouts import power
 from tests.lab.snapshots import BACKUP
+from tests.lab.watching import watching
 
 pytestmark = pytest.mark.timeout(1200)
 
@@ -54,3 +55,14 @@ def test_db_host_moves_to_a_new_address_and_keeps_its_data(cluster):
     run(cluster, "apply-all", "--yes")
     cluster.assert_healthy()
     assert cluster.sh(host, inode) == before
+
+
+def test_renamed_nodes_restart_one_at_a_time_without_client_errors(cluster):
+    renamed = {f"pg-{number}": cluster.addresses[host] for number, host in enumerate(DB)}
+    cluster.addresses |= renamed
+    cluster.edit(db=[{"name": name, "address": address} for name, address in renamed.items()])
+    with no_client_errors(cluster), watching({name: [address] for name, address in renamed.items()}) as watch:
+        run(cluster, "apply-all", "--yes")
+    watch.assert_one_at_a_time()
+    assert [cluster.rest(name)["patroni"]["name"] for name in renamed] == list(renamed)
+    run(cluster, "plan")

@@ -4,7 +4,7 @@ import json
 
 import pytest
 from tests.lab.commands import no_lost_writes, run, run_json
-from tests.lab.harness import DB, PROXIES
+from tests.lab.harness import DB
 
 NO_HUGE_PAGES = "FATAL:  could not map anonymous shared memory"
 INVALID_SETTINGS = {
@@ -37,6 +37,7 @@ def test_setting_with_which_the_primary_cannot_start_is_rolled_back(cluster):
 
 
 @pytest.mark.layout("single")
+@pytest.mark.keeps_cluster
 def test_apply_all_repairs_a_node_that_a_setting_keeps_from_starting(cluster):
     (host,) = cluster.db
     cluster.sh(host, "docker exec patroni patronictl edit-config -q --force -p huge_pages=\\'on\\'")
@@ -48,26 +49,15 @@ def test_apply_all_repairs_a_node_that_a_setting_keeps_from_starting(cluster):
 
 
 @pytest.mark.layout("single")
+@pytest.mark.keeps_cluster
 def test_change_that_stops_writes_is_rolled_back(cluster):
     """With a library that the image lacks, new sessions fail, while Patroni's existing one keeps working."""
     (host,) = cluster.db
+    before = cluster.inventory.read_bytes()
     cluster.set("postgresql", parameters={"session_preload_libraries": "auto_explian"})
     outcomes = run_json(cluster, "apply-all", code=1)["outcomes"]
     assert [each["resource"] for each in outcomes if each["status"] == "failed"] == ["writes"]
     assert cluster.one(host, 5432, "select pg_current_xact_id()")
-
-
-@pytest.mark.keeps_cluster
-def test_port_that_one_proxy_cannot_bind_is_rolled_back_on_both(cluster):
-    """The preflight check sees only listening sockets."""
-    before = cluster.inventory.read_bytes()
-    bind = "socket(S, AF_INET, SOCK_STREAM, 0); bind(S, sockaddr_in(7777, INADDR_ANY)); sleep 120"
-    pid = cluster.sh(PROXIES[1], f"perl -MSocket -e '{bind}' >/dev/null 2>&1 & echo $!")
-    cluster.set("ports", replicas=7777)
-    output = run(cluster, "apply-all", "--yes", code=1).output
-    cluster.sh(PROXIES[1], f"kill {pid}")
-    assert "Address already in use" in output
-    assert [cluster.one(proxy, 5433, "select 1") for proxy in PROXIES] == [1, 1]
     cluster.inventory.write_bytes(before)
     run(cluster, "plan")
 

@@ -1,4 +1,4 @@
-"""Connection formats, read back by their language, a shell or libpq. A lab test uses the real drivers."""
+"""Connection formats, read back by their language, a shell or libpq."""
 
 from __future__ import annotations
 

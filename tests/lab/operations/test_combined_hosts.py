@@ -1,10 +1,9 @@
-"""Hosts are replaced and renamed by editing the inventory."""
+"""Three hosts that each have both roles."""
 
 import pytest
-from tests.lab.commands import no_client_errors, no_lost_writes, run, run_json
+from tests.lab.commands import no_lost_writes, run, run_json
 from tests.lab.harness import DB, PROXIES
 from tests.lab.layouts import power
-from tests.lab.watching import watching
 
 
 @pytest.mark.layout("combined")
@@ -27,15 +26,4 @@ def test_combined_host_fails_at_the_default_timers_and_is_replaced(cluster):
     assert lost.replace("-", "_") not in slots
     status = run_json(cluster, "consensus", "status")
     assert (status["healthy"], status["ghosts"]) == (True, {})
-    run(cluster, "plan")
-
-
-def test_renamed_nodes_restart_one_at_a_time_without_client_errors(cluster):
-    renamed = {f"pg-{number}": cluster.addresses[host] for number, host in enumerate(DB)}
-    cluster.addresses |= renamed
-    cluster.edit(db=[{"name": name, "address": address} for name, address in renamed.items()])
-    with no_client_errors(cluster), watching({name: [address] for name, address in renamed.items()}) as watch:
-        run(cluster, "apply-all", "--yes")
-    watch.assert_one_at_a_time()
-    assert [cluster.rest(name)["patroni"]["name"] for name in renamed] == list(renamed)
     run(cluster, "plan")

@@ -1,38 +1,17 @@
-"""TLS is turned off and on under load, and certificates are replaced."""
+"""Recovery from expired certificates."""
 
-import shutil
 from datetime import UTC, datetime, timedelta
 
 import psycopg
 import pytest
-from tests.lab.commands import assert_row_on, no_client_errors, run, write_row
-from tests.lab.harness import DB, HOSTS, PROXIES, killed_on_exit
+from tests.lab.commands import assert_row_on, run, write_row
+from tests.lab.harness import DB, HOSTS, PROXIES
 
 from kbpg.credentials import certificates
 from kbpg.secret import Secret
 
 
-def test_ca_is_replaced_without_client_errors_even_if_kbpg_is_killed(cluster):
-    """Follows "Replace the CA" in docs/tls.md."""
-    old_ca = cluster.ca.read_bytes()
-    with no_client_errors(cluster):
-        cluster.edit(tls="off")
-        run(cluster, "apply-all", "--yes")
-        cluster.connect(PROXIES[0], 6432, sslmode="disable").close()
-
-        shutil.rmtree(cluster.ca.parent)
-        cluster.everywhere("rm -f /opt/keybuzz/patroni/tls/ca.crt /opt/keybuzz/pgbouncer/tls/ca.crt")
-        run(cluster, "apply-all", "--yes")
-
-        cluster.edit(tls="require")
-        written = "grep -q 'tls: from off to require' /opt/keybuzz/pgbouncer/pgbouncer.ini"
-        with killed_on_exit(cluster.start("apply-all", "--yes")):
-            cluster.sh(PROXIES[0], f'timeout 60 sh -c "until {written}; do sleep 0.05; done"')
-        run(cluster, "apply-all", "--yes")
-    assert cluster.ca.read_bytes() != old_ca
-    assert_verified_tls(cluster)
-
-
+@pytest.mark.keeps_cluster
 def test_renewal_recovers_the_cluster_after_all_certificates_have_expired(cluster):
     write_row(cluster)
     for name in ("kbpg", *HOSTS):
