@@ -500,7 +500,6 @@ class Scenario:
             views.pooled.key: ((False, address),),
             views.reads.key: ((True, "192.0.2.2"),),
             views.vector.key: (("1",),),
-            views.lookup.key: ((1,),),
             self.ask.extensions.key: (("plpgsql", "1.0"), ("vector", "0.8.1")),
         }
         by_name: dict[str, Any] = {

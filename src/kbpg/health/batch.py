@@ -49,8 +49,11 @@ class QueryBatch:
         """Start the queries that have not been started yet, without waiting for results."""
         asked = {(job.host, key) for job in self._jobs for key in job.fact_keys}
         for name, facts in wanted.items():
-            for group in _group_queries(name, [fact for fact in facts if (name, fact.key) not in asked]):
-                job = _QueryThread(readers, name, group)
+            groups = _group_queries(name, [fact for fact in facts if (name, fact.key) not in asked])
+            for group in sorted(groups, key=lambda group: bool(_deciding_keys(group))):
+                keys = _deciding_keys(group)
+                deciding = [job for job in self._jobs if job.host == name and keys & job.fact_keys]
+                job = _QueryThread(readers, name, group, deciding)
                 job.start()
                 self._jobs.append(job)
 
@@ -180,7 +183,7 @@ def _queries_to_retry(
         return []
     logins: dict[Login, list[SqlFact[object]]] = {}
     for fact in facts:
-        if sql and isinstance(fact, SqlFact):
+        if sql and isinstance(fact, SqlFact) and seen.was_queried(fact, host):
             logins.setdefault(fact.login, []).append(fact)
     lost = [each for asked in logins.values() if not _has_result(seen, asked[-1], host) for each in asked]
     members = [fact for fact in facts if isinstance(fact, MemberFact) and not _has_result(seen, fact, host)]
@@ -201,34 +204,47 @@ def _keep_earlier_patroni_status(newer: FactStore, asked: FactsByHost) -> None:
 
 
 class _QueryThread(threading.Thread):
-    """A thread that runs a group of queries on one host. Its results are private until it finishes."""
+    """A thread that runs a group of queries on one host. Its results are private until it finishes.
 
-    def __init__(self, readers: Mapping[str, Reader], host: str, facts: Sequence[Fact[object]]) -> None:
+    It waits for the `deciding` threads, whose results may make its queries unnecessary.
+    """
+
+    def __init__(
+        self,
+        readers: Mapping[str, Reader],
+        host: str,
+        facts: Sequence[Fact[object]],
+        deciding: Sequence[_QueryThread],
+    ) -> None:
         super().__init__(daemon=True)
         self.host, self.begun = host, time.monotonic()
         self._readers = {name: reader for name, reader in readers.items() if name == host}
         self._facts, self._knowledge, self._done = facts, FactStore(), False
+        self.fact_keys, self._deciding = {fact.key for fact in facts}, deciding
         self._error: BaseException | None = None
-
-    @property
-    def fact_keys(self) -> list[str]:
-        return [fact.key for fact in self._facts]
 
     def run(self) -> None:
         try:
+            for other in self._deciding:
+                other.join(QUERY_TIMEOUT)
+                self._knowledge.put(self.host, other.get_results(QUERY_TIMEOUT))
             gather(self._readers, self._knowledge, {self.host: self._facts})
             self._done = True
         except BaseException as error:  # noqa: BLE001 - re-raised when the results are collected
             self._error = error
 
     def get_results(self, deadline: float) -> dict[str, object]:
-        """Return the results, or `Late` for each if the job is unfinished. Re-raises the job's exception."""
+        """Return the results, or `FactTimeout` for each if the job is unfinished. Re-raises the job's exception."""
         if self._error:
             raise self._error
         if not self._done:
             return {fact.key: FactTimeout(f"no response within {deadline:g} s") for fact in self._facts}
         seen = Facts(self._knowledge, self.host)
-        return {fact.key: _result_or_error(seen, fact) for fact in self._facts}
+        return {
+            fact.key: _result_or_error(seen, fact)
+            for fact in self._facts
+            if seen.was_queried(fact, self.host)
+        }
 
 
 def _result_or_error(seen: Facts, fact: Fact[object]) -> object:
@@ -238,10 +254,14 @@ def _result_or_error(seen: Facts, fact: Fact[object]) -> object:
         return reason
 
 
+def _deciding_keys(facts: Iterable[Fact[object]]) -> set[str]:
+    return {fact.only_if.fact.key for fact in facts if isinstance(fact, SqlFact) and fact.only_if}
+
+
 def _group_queries(name: str, facts: Iterable[Fact[object]]) -> list[list[Fact[object]]]:
     """Group a host's queries by what can hang together: Docker, other shell commands, each login, the rest singly."""
     groups: dict[object, list[Fact[object]]] = {}
-    for fact in {fact.key: fact for fact in facts}.values():
+    for fact in facts:
         kind: object = fact.key
         if name == CONTROLLER:
             kind = CONTROLLER

@@ -11,7 +11,7 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresFact
 from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, NotKnown, ShellFact, merge_facts
+from kbpg.engine.facts import Condition, Fact, Facts, FactsByHost, FactStore, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Placed, Step
 from kbpg.health.status_hooks import status_hooks
 from kbpg.hosts.host import Output
@@ -21,6 +21,7 @@ from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.collations import COLLATIONS_QUERY
 from kbpg.resources.databases import VECTOR_DISTANCE_QUERY, extensions_fact
 from kbpg.resources.live_restore import DaemonFileFact
+from kbpg.resources.probe import Probe
 from kbpg.resources.versions import versions_fact
 from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store, member_status_fact
@@ -34,7 +35,6 @@ from kbpg.services.layout import (
     PGBACKREST,
     PGBACKREST_BACKUP,
     PGBOUNCER,
-    POOLER_USER,
     patroni_image_name,
 )
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
@@ -43,7 +43,7 @@ from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.quorum import MemberFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
-from kbpg.services.virtual_ip import virtual_ip_queries
+from kbpg.services.virtual_ip import ReachableFact, virtual_ip_queries
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
 
@@ -314,7 +314,6 @@ class SqlQueries:
     pooled: RowsFact
     reads: RowsFact
     vector: RowsFact
-    lookup: RowsFact
 
     def db_host_queries(self) -> Sequence[Fact[object]]:
         return (
@@ -334,11 +333,19 @@ class SqlQueries:
         )
 
     def proxy_queries(self) -> Sequence[RowsFact]:
-        return self.primary, self.replicas, self.pooled, self.reads, self.vector, self.lookup
+        return self.primary, self.replicas, self.pooled, self.reads, self.vector
+
+
+def without_extra_logins(context: Context, fact: RowsFact) -> RowsFact:
+    """Restrict a query to the primary, unless every node has a session in its database anyway."""
+    if fact.login.database in ("postgres", context.inventory.cluster.database):
+        return fact
+    return replace(
+        fact, only_if=Condition(NodeFact(context.inventory.ports.patroni), lambda node: node.is_primary)
+    )
 
 
 def build_sql_queries(context: Context) -> SqlQueries:
-    """Build the SQL queries. `lookup` logs in as PgBouncer's own role, whose password PgBouncer has in a file."""
     own, ports = context.superuser_login(), context.inventory.ports
     app = context.application_login(ports.pgbouncer)
     reader = replace(app, database=read_only_database_name(app.database))
@@ -349,14 +356,16 @@ def build_sql_queries(context: Context) -> SqlQueries:
     def queries_for_each_database(name: str, query: str) -> tuple[RowsFact, ...]:
         databases = dict.fromkeys(("postgres", *context.inventory.database_names))
         return tuple(
-            RowsFact(context.superuser_login(d), f"health {name}", query, live=True) for d in databases
+            without_extra_logins(
+                context, RowsFact(context.superuser_login(d), f"health {name}", query, live=True)
+            )
+            for d in databases
         )
 
     def route_query(port: int) -> RowsFact:
         login = context.make_login(own.user, "superuser_password", "postgres", port)
         return RowsFact(login, "health route", _ROUTE_SQL, live=True)
 
-    lookup = context.make_login(POOLER_USER, "pgbouncer_password", "postgres", ports.pgbouncer)
     return SqlQueries(
         identifier=superuser_query("identifier", _IDENTIFIER_SQL),
         slots=superuser_query("slots", _SLOTS_SQL),
@@ -376,7 +385,6 @@ def build_sql_queries(context: Context) -> SqlQueries:
         pooled=RowsFact(app, "health route", _ROUTE_SQL, pooled=True, live=True),
         reads=RowsFact(reader, "health route", _ROUTE_SQL, pooled=True, live=True),
         vector=RowsFact(app, "health vector", VECTOR_DISTANCE_QUERY, pooled=True, live=True),
-        lookup=RowsFact(lookup, "health lookup", "select 1", pooled=True, live=True),
     )
 
 
@@ -430,11 +438,17 @@ StepResources = list[tuple["Step", "Placed"]]
 
 
 def list_step_resources(context: Context) -> StepResources:
-    """Return the resources of all steps except the diagnostics step, which itself runs a diagnosis."""
+    """Return the resources of all steps, except the probes: those cannot drift, and checks replace them."""
     from kbpg.steps import ALL
 
     steps = [step for step in ALL if step.name != "diagnostics"]
-    return [(step, i) for step in steps for stage in step.stages(context) for i in stage.items]
+    return [
+        (step, i)
+        for step in steps
+        for stage in step.stages(context)
+        for i in stage.items
+        if not isinstance(i.resource, Probe)
+    ]
 
 
 def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHost:
@@ -451,8 +465,7 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [RAFT_REBUILD_STATE.fact(context), ask.config, ask.roles, ask.extensions]
         found[name].append(BranchFact(context.superuser_login()))
-        found[name] += consensus_store(context).diagnosis_facts
-        found[name] += [SwappedFact(), UnknownStatementsFact(), *ask.views.db_host_queries()]
+        found[name] += [SwappedFact(), *ask.views.db_host_queries()]
         found[name] += _queries_for_any_host(context, name, ask)
     for name in context.proxy_names:
         found[name] += [*ask.views.proxy_queries(), *_queries_for_any_host(context, name, ask)]
@@ -467,17 +480,24 @@ def checked_containers(context: Context, host: str) -> ContainersFact:
 
 
 def docker_queries(context: Context, host: str) -> list[Fact[object]]:
-    """Return a host's Docker queries. They are the slowest, and can be started before the steps are loaded."""
-    containers = checked_containers(context, host)
-    patroni = patroni_image_name(context.inventory.versions.postgresql)
-    names = {PATRONI: patroni, HAPROXY: HAPROXY_IMAGE, PGBOUNCER: PGBOUNCER_IMAGE}
-    images = ImagesFact(tuple(names[each] for each in containers.names))
-    own = [OutdatedPgbouncerFact()] if host in context.proxy_names else []
-    return [containers, images, NeighboursFact(containers.names), SystemFact(), *own]
+    """Return the Docker queries that share no command with others. They are slow, so they are started first."""
+    found = [NeighboursFact(checked_containers(context, host).names), SystemFact()]
+    on_node = (
+        [UnknownStatementsFact(), *consensus_store(context).diagnosis_facts]
+        if host in context.db_names
+        else []
+    )
+    return [*found, *on_node, *([OutdatedPgbouncerFact()] if host in context.proxy_names else [])]
 
 
 def _queries_for_any_host(context: Context, host: str, ask: HealthQueries) -> Iterable[Fact[object]]:
+    inventory, containers = context.inventory, checked_containers(context, host)
+    patroni, address = patroni_image_name(inventory.versions.postgresql), inventory.cluster.virtual_ip
+    images = {PATRONI: patroni, HAPROXY: HAPROXY_IMAGE, PGBOUNCER: PGBOUNCER_IMAGE}
     return (
+        containers,
+        ImagesFact(tuple(images[each] for each in containers.names)),
+        *([ReachableFact(address, inventory.ports.pgbouncer)] if address else []),
         *docker_queries(context, host),
         *virtual_ip_queries(context, host),
         DaemonFileFact(),

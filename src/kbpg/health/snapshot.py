@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -20,6 +21,7 @@ from kbpg.health.queries import (
     LogsFact,
     StepResources,
     build_diagnosis_queries,
+    build_sql_queries,
     checked_containers,
     list_step_resources,
 )
@@ -269,7 +271,7 @@ def take_snapshot(
     begun: QueryBatch | None = None,
     more: FactsByHost | None = None,
 ) -> Snapshot:
-    """Query all hosts in one round of at most `batch.QUERY_TIMEOUT` seconds.
+    """Query all hosts in a round of at most `batch.QUERY_TIMEOUT` seconds.
 
     `begun` holds queries that were started earlier. `more` are queried in addition to those of a diagnosis.
     """
@@ -277,4 +279,16 @@ def take_snapshot(
     facts = query_hosts(hosts, merge_facts(build_diagnosis_queries(context, items), more or {}), begun=begun)
     if (in_use := effective_context(context, facts)) is not context:
         return take_snapshot(in_use, hosts, unreachable, more=more)
+    if skipped := _skipped_collation_queries(context, facts):
+        facts = facts.merged_with(query_hosts(hosts, skipped))
     return Snapshot(context, facts, items, unreachable, time.time())
+
+
+def _skipped_collation_queries(context: Context, facts: Facts) -> FactsByHost:
+    """A replica's own collation versions matter only in the databases where the primary has found some in use."""
+    wanted: dict[str, list[Fact[object]]] = {}
+    for fact in build_sql_queries(context).collations:
+        if any(facts.get_or_none(fact, name) for name in context.db_names):
+            for name in (each for each in context.db_names if not facts.was_queried(fact, each)):
+                wanted.setdefault(name, []).append(replace(fact, only_if=None))
+    return wanted

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import ssl
+import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -132,6 +133,7 @@ class Trust:
     authority: Path | None = None
     _spoken: dict[tuple[str, int], bool] = field(default_factory=dict)
     _clients: dict[bytes, ssl.SSLContext] = field(default_factory=dict, repr=False)
+    _loading: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
     @property
     def ca_file(self) -> Path:
@@ -149,8 +151,9 @@ class Trust:
         """Return a context that verifies Patroni's REST API and presents kbpg's certificate. Raises `OSError`."""
         # Step 00 may replace an expired certificate after it was first used
         certificate = (self.directory / certificate_file_name(CLIENT)).read_bytes()
-        if certificate not in self._clients:
-            self._clients[certificate] = self._load_client_ssl_context()
+        with self._loading:  # all first requests start at once
+            if certificate not in self._clients:
+                self._clients[certificate] = self._load_client_ssl_context()
         return self._clients[certificate]
 
     def _load_client_ssl_context(self) -> ssl.SSLContext:

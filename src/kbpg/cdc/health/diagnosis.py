@@ -14,6 +14,7 @@ from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
+from kbpg.health.queries import without_extra_logins
 from kbpg.health.snapshot import Snapshot
 
 MAX_LISTED_TABLES = 12
@@ -144,8 +145,8 @@ CDC_CHECKS = (
 
 
 def _facts(context: Context) -> FactsByHost:
-    login = context.superuser_login()
-    return dict.fromkeys(context.db_names, (SlotsFact(login), *no_identity_facts(context)))
+    tables = [without_extra_logins(context, fact) for fact in no_identity_facts(context)]
+    return dict.fromkeys(context.db_names, (SlotsFact(context.superuser_login()), *tables))
 
 
 DIAGNOSIS = DiagnosisHooks(CDC_CHECKS, _facts)

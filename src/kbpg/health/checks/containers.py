@@ -37,7 +37,6 @@ from kbpg.resources.preflight import (
     has_unrecorded_data,
     is_partly_adopted,
 )
-from kbpg.resources.probe import Probe
 from kbpg.resources.roles import AuthQuery, ManagedRole, NoPasswordsInStatStatements
 from kbpg.resources.system import Docker
 from kbpg.resources.userlist import UserlistVerifiers
@@ -335,7 +334,6 @@ CHECKED_ELSEWHERE: tuple[type[Resource], ...] = (
     PkiUnchanged,
     NotBlockedByPreRestoreData,
     Preflight,
-    Probe,
     RemovedFile,
     CredentialsNotLost,
     CredentialsUnchanged,
