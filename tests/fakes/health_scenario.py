@@ -178,7 +178,7 @@ class Scenario:
     def _build(self, text: str) -> None:
         self.context = context(text)
         self._placed: tuple[Context, StepResources] | None = None
-        self.ask = HealthQueries.from_context(self.context)
+        self.ask = HealthQueries(self.context)
         self.unreachable: dict[str, HostError] = {}
         self.taken: float | None = None
         self.answers: dict[str, dict[str, Any]] = {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Annotated, Any
@@ -130,24 +131,17 @@ def format_finding(finding: Finding, kbpg: str) -> list[Line]:
     lines.append(Line(f"│    fix: {finding.remedy}", Style.HINT))
     if finding.repair:
         risk = "" if finding.repair.risk == "none" else f" (risk: {finding.repair.risk})"
-        command = repair_command_line(finding, kbpg)
+        place = "" if finding.host in (CLUSTER, CONTROLLER) else f" --host {finding.host}"
+        command = f"{kbpg} diagnose --repair{place}"
         if command != finding.remedy:
             lines.append(Line(f"│    or automatically: {command}", Style.HINT))
         lines.append(Line(f"│      it will {finding.repair.will}{risk}"))
     return lines
 
 
-def repair_command_line(finding: Finding, kbpg: str) -> str:
-    """Return the command that repairs the finding automatically."""
-    place = "" if finding.host in (CLUSTER, CONTROLLER) else f" --host {finding.host}"
-    return f"{kbpg} diagnose --repair{place}"
-
-
 def format_diagnosis_summary(diagnosis: Diagnosis) -> Line:
     """Return the last line: whether the cluster is healthy, and the counts by severity."""
-    counts = dict.fromkeys(Severity, 0)
-    for finding in diagnosis.findings:
-        counts[finding.severity] += 1
+    counts = Counter(finding.severity for finding in diagnosis.findings)
     parts = [f"{counts[Severity.CRITICAL]} critical"] if counts[Severity.CRITICAL] else []
     for severity in (Severity.WARNING, Severity.NOTICE):
         parts += [format_count(counts[severity], str(severity))] if counts[severity] else []
@@ -194,7 +188,6 @@ class ConsoleRepairPrompter:
 
 
 def format_repair_attempt(attempt: RepairAttempt) -> list[Line]:
-    """Return the result of a repair: the verdict, what was done, and any error."""
     style = _VERDICT_STYLES.get(attempt.verdict, Style.BAD)
     verdict = _VERDICT_LABELS.get(attempt.verdict, attempt.verdict)
     detail = f": {attempt.said}" if attempt.said else ""
@@ -249,7 +242,6 @@ def _create_repair_loop(
 
 
 def format_repair_summary(attempts: Sequence[RepairAttempt], could_ask: bool) -> list[Line]:
-    """Return a summary of the repairs."""
     if not attempts:
         return [Line("nothing that kbpg can repair automatically", Style.QUIET)]
     counts = {verdict: sum(each.verdict is verdict for each in attempts) for verdict in RepairVerdict}

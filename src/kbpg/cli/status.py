@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -31,6 +31,7 @@ from kbpg.credentials.model import PASSWORDS
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Unreachable, UsageError
 from kbpg.health.status import ClusterStatus, collect_status
+from kbpg.hosts.host import Reader
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.local import parallel_map
 from kbpg.secret import mask_json_strings
@@ -107,6 +108,16 @@ STATUS_CONNECT_DEADLINE = 2.5
 StatusPrinter = Callable[[ClusterStatus], None]
 
 
+@contextmanager
+def _open_status_session(options: Options, doing: str) -> Iterator[tuple[Console, Session]]:
+    options.patience = STATUS_CONNECT_DEADLINE
+    with Console.from_options(options) as console:
+        console.show_spinner("connecting to the hosts")
+        talk = UserInteraction(console.prompter, warning_printer(console))
+        with open_session(options, doing, READ_FOR_DIAGNOSIS, talk) as session:
+            yield console, session
+
+
 def show_status(options: Options, *, every: float | None = None, page: Path | None = None) -> int:
     """Show the cluster and return the exit code: 0 if a primary accepts writes, otherwise 1.
 
@@ -118,24 +129,14 @@ def show_status(options: Options, *, every: float | None = None, page: Path | No
         )
 
         prepare_report_directory(page.parent)
-    options.patience = STATUS_CONNECT_DEADLINE
     try:
-        with Console.from_options(options) as console:
-            console.show_spinner("connecting to the hosts")
-            with open_session(
-                options,
-                "status",
-                READ_FOR_DIAGNOSIS,
-                UserInteraction(console.prompter, warning_printer(console)),
-            ) as session:
-                for path, mode in session.context.pki.exposed.items():
-                    warning_printer(console)(
-                        f"{describe_insecure_mode(path, mode)}; kbpg diagnose shows the fix"
-                    )
-                console.show_spinner("reading the hosts")
-                if every is None:
-                    return _show_status_once(console, session, options, page)
-                _watch_status(console, session, options, every, page)
+        with _open_status_session(options, "status") as (console, session):
+            for path, mode in session.context.pki.exposed.items():
+                warning_printer(console)(f"{describe_insecure_mode(path, mode)}; kbpg diagnose shows the fix")
+            console.show_spinner("reading the hosts")
+            if every is None:
+                return _show_status_once(console, session, options, page)
+            _watch_status(console, session, options, every, page)
     except KeyboardInterrupt:
         if every is None:
             raise
@@ -155,39 +156,28 @@ def serve_status(options: Options, port: int, every: float) -> int:
     from kbpg.report.http_server import serve_page
     from kbpg.report.status import render_html
 
-    options.patience = STATUS_CONNECT_DEADLINE
     turn, made = threading.Lock(), [(-math.inf, "")]
-    with contextlib.suppress(KeyboardInterrupt), Console.from_options(options) as console:
-        console.show_spinner("connecting to the hosts")
-        with (
-            open_session(
-                options,
-                "status --serve",
-                READ_FOR_DIAGNOSIS,
-                UserInteraction(console.prompter, warning_printer(console)),
-            ) as session,
-            _reconnecting_hosts(session, options) as links,
-        ):
+    with (
+        contextlib.suppress(KeyboardInterrupt),
+        _open_status_session(options, "status --serve") as (console, session),
+        _reconnecting_hosts(session, options) as links,
+    ):
 
-            def render_page() -> str:
-                with turn:
-                    at, text = made[0]
-                    if time.monotonic() - at < every:
-                        return text
-                    status = collect_status(
-                        session.context,
-                        *links.connected_and_lost_hosts(),
-                        missing=_unknown_password_names(session),
-                    )
-                    text = options.mask_secrets(
-                        render_html(status, list(labelled_summary_lines(status)), every=every)
-                    )
-                    made[0] = time.monotonic(), text
+        def render_page() -> str:
+            with turn:
+                at, text = made[0]
+                if time.monotonic() - at < every:
                     return text
+                status = _collect(session, *links.connected_and_lost_hosts())
+                text = options.mask_secrets(
+                    render_html(status, list(labelled_summary_lines(status)), every=every)
+                )
+                made[0] = time.monotonic(), text
+                return text
 
-            serve_page(
-                render_page, port, lambda address: console.print_result([Line(f"{address} (Ctrl-C to stop)")])
-            )
+        serve_page(
+            render_page, port, lambda address: console.print_result([Line(f"{address} (Ctrl-C to stop)")])
+        )
     return int(Exit.OK)
 
 
@@ -223,15 +213,11 @@ def _collect_status_with_full_timeout(session: Session, options: Options) -> Clu
         )
         hosts, timeout = links.connected_hosts, session.context.inventory.ssh.connect_timeout
         lost = {name: error for name, error in session.unreachable.items() if name not in hosts}
-        return collect_status(
-            session.context, hosts, lost, missing=_unknown_password_names(session), deadline=timeout
-        )
+        return _collect(session, hosts, lost, deadline=timeout)
 
 
 def _show_status_once(console: Console, session: Session, options: Options, page: Path | None) -> int:
-    status = collect_status(
-        session.context, session.hosts, session.unreachable, missing=_unknown_password_names(session)
-    )
+    status = _collect(session, session.hosts, session.unreachable)
     inventory = session.context.inventory
     if status.health.verdict is ClusterVerdict.UNKNOWN and not all(
         map(inventory.has_explicit_connect_timeout, inventory.hosts)
@@ -252,9 +238,7 @@ def _watch_status(
     with _reconnecting_hosts(session, options) as links, _open_status_printer(console, options) as show:
         for _ in periodically(lambda: every):
             connected, lost = links.connected_and_lost_hosts()
-            status = collect_status(
-                session.context, connected, lost, missing=_unknown_password_names(session)
-            )
+            status = _collect(session, connected, lost)
             _write_html_page(page, status, options, every)
             show(status)
 
@@ -277,8 +261,13 @@ def _open_status_printer(console: Console, options: Options) -> Iterator[StatusP
         yield lambda status: console.print_result([*format_status_screen(status), Line()])
 
 
-def _unknown_password_names(session: Session) -> Collection[str]:
-    """Return the names of the passwords that were just generated in memory and so are not the cluster's."""
-    if session.unknown is not None:
-        return session.unknown
-    return session.found.missing_names if session.found else PASSWORDS.keys()
+def _collect(
+    session: Session,
+    hosts: Mapping[str, Reader],
+    lost: Mapping[str, HostError],
+    deadline: float | None = None,
+) -> ClusterStatus:
+    """Skip the queries whose passwords were just generated in memory, and so are not the cluster's."""
+    not_in_file = session.found.missing_names if session.found else PASSWORDS.keys()
+    missing = not_in_file if session.unknown is None else session.unknown
+    return collect_status(session.context, hosts, lost, missing=missing, deadline=deadline)

@@ -184,12 +184,10 @@ def _format_pool_totals(proxy: ProxyStatus) -> tuple[str, str, str]:
         return "-", "-", "-"
     active = sum(pool.clients_active for pool in proxy.pools)
     waiting = sum(pool.clients_waiting for pool in proxy.pools)
-    used, idle = (sum(getattr(pool, name) for pool in proxy.pools) for name in _SERVER_COUNT_FIELDS)
+    used = sum(pool.servers_active for pool in proxy.pools)
+    idle = sum(pool.servers_idle for pool in proxy.pools)
     wait = f"{waiting}, {proxy.longest_client_wait:.1f} s" if waiting else "0"
     return f"{active} active", wait, f"{used} active, {idle} idle"
-
-
-_SERVER_COUNT_FIELDS = ("servers_active", "servers_idle")
 
 
 def labelled_summary_lines(status: ClusterStatus) -> Iterable[tuple[str, str]]:

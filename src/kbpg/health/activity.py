@@ -133,7 +133,7 @@ class StatementStats:
 
 
 def list_top_statements(site: Site, order: str, limit: int, *, internal: bool) -> list[StatementStats]:
-    """Return the primary's top statements by `order`, a key of `ORDERS`. Raises `Refused`, `HostError`.
+    """`order` is a key of `STATEMENT_SORT_ORDERS`. Raises `Refused`, `HostError`.
 
     The cluster's own statements are included only with `internal`.
     """

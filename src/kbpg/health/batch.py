@@ -114,7 +114,14 @@ def query_hosts(
         again = QueryBatch()
         again.start_queries(readers, retries)
         newer = again.collect_results(time.monotonic() + RETRY_TIMEOUT, RETRY_TIMEOUT)
-        _keep_earlier_patroni_status(newer, retries)
+        for (
+            name,
+            facts,
+        ) in retries.items():  # the retry was not meant for Patroni, so keep its earlier response
+            nodes = [fact for fact in facts if isinstance(fact, NodeFact)]
+            newer.invalidate_keys(
+                name, {f.key for f in nodes if not _has_result(Facts(newer, name), f, name)}
+            )
         knowledge.update_from(newer)
     return seen
 
@@ -192,15 +199,6 @@ def _queries_to_retry(
 
 def _has_result(seen: Facts, fact: Fact[object], host: str) -> bool:
     return not isinstance(_result_or_error(seen.for_place(host), fact), NotKnown)
-
-
-def _keep_earlier_patroni_status(newer: FactStore, asked: FactsByHost) -> None:
-    """Keep Patroni's earlier status if it did not respond to the retry, which was not meant for it."""
-    later = Facts(newer, CLUSTER)
-    for name, facts in asked.items():
-        newer.invalidate_keys(
-            name, {f.key for f in facts if isinstance(f, NodeFact) and not _has_result(later, f, name)}
-        )
 
 
 class _QueryThread(threading.Thread):

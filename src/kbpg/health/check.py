@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 
-from kbpg.cluster.assessment.problem import Problem, ProblemKind
+from kbpg.cluster.assessment.problem import ProblemKind
+from kbpg.cluster.assessment.rules import NOT_STREAMING
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Impact
 from kbpg.health.finding import Action, Finding, Repair, Severity
@@ -26,22 +27,20 @@ CONTAINER_FAULT = (
     "certificate-expires",
 )
 """Findings that explain why a service on the host is not responding."""
-NODE_FAULT = (
+REPLICA_HOST_FAULT = (
     *CONTAINER_FAULT,
     "patroni-silent",
     "data-permissions",
     "data-foreign",
     "data-unreadable",
     "data-shared",
+)
+"""Findings that explain why a node is not even trying to stream."""
+NODE_FAULT = (
+    *REPLICA_HOST_FAULT,
     "identity-differs",
     "raft-password",
-    "replica-no-checkpoint",
-    "replica-diverged",
-    "replica-foreign",
-    "replica-password",
-    "replica-slot-missing",
-    "replica-wal-removed",
-    "replica-not-streaming",
+    *NOT_STREAMING.findings,
     "postgres-down",
 )
 """Findings that explain why a db host is not working."""
@@ -124,7 +123,7 @@ class Check:
         """Run the check. Unexpected input produces a `check-failed` finding instead of an exception."""
         found: list[Finding] = []
         try:
-            found += (self._build_finding(snapshot, seen) for seen in self.examine(snapshot))
+            found += (self.build_finding(snapshot, seen) for seen in self.examine(snapshot))
         except NotKnown:
             # Other checks report what could not be read; `run_checks` does not count this one as passed
             pass
@@ -132,10 +131,7 @@ class Check:
             found.append(self._check_failed_finding(error))
         return found
 
-    def finding_for(self, snapshot: Snapshot, problem: Problem) -> Finding:
-        return self._build_finding(snapshot, Observation(problem.host, str(problem)))
-
-    def _build_finding(self, snapshot: Snapshot, seen: Observation) -> Finding:
+    def build_finding(self, snapshot: Snapshot, seen: Observation) -> Finding:
         remedy = seen.remedy or self.remedy.replace("{host}", seen.host)
         return Finding(
             id=self.id,

@@ -7,16 +7,17 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.problem import Advice, ProblemKind
+from kbpg.engine.context import Context
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import CLUSTER
-from kbpg.errors import Exit
+from kbpg.errors import Exit, HostError
 from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch
-from kbpg.health.check import CONTAINER_FAULT, Check, observe_problems
+from kbpg.health.check import CONTAINER_FAULT, Check, Observation, observe_problems
 from kbpg.health.checks import (
     clients,
     containers,
@@ -33,14 +34,9 @@ from kbpg.health.checks import (
 )
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot, take_snapshot
+from kbpg.hosts.host import Reader
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.services.layout import PATRONI
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.errors import HostError
-    from kbpg.hosts.host import Reader
-
 
 # --- All checks, causes before their effects; docs/findings.md is generated from this list ---
 
@@ -112,7 +108,6 @@ class Diagnosis:
 
     @property
     def worst_severity(self) -> Severity:
-        """Return the highest severity among the findings, or OK if there are none."""
         return max((finding.severity for finding in self.findings), default=Severity.OK)
 
     @property
@@ -195,7 +190,8 @@ def run_checks(snapshot: Snapshot, checks: Sequence[Check] = ALL_CHECKS) -> Diag
             conclusive.pop(finding.id, None)
     mask, passed = Redactor.from_context(snapshot.context).mask, sum(conclusive.values())
     roots = _reduce_to_root_causes([_mask_secrets(finding, mask) for finding in found], chosen)
-    return Diagnosis(tuple(_sort_by_severity(roots)), passed, len(conclusive) - passed, snapshot=snapshot)
+    roots.sort(key=lambda finding: -finding.severity)  # those of equal severity stay in catalog order
+    return Diagnosis(tuple(roots), passed, len(conclusive) - passed, snapshot=snapshot)
 
 
 def _unreported_problems(
@@ -207,10 +203,8 @@ def _unreported_problems(
         check = next((by_id[each] for each in problem.kind.findings if each in by_id), None)
         if check is None:
             continue
-        finding, faults = (
-            check.finding_for(snapshot, problem),
-            [f for f in found if f.severity > Severity.NOTICE],
-        )
+        finding = check.build_finding(snapshot, Observation(problem.host, str(problem)))
+        faults = [f for f in found if f.severity > Severity.NOTICE]
         places = [f.host for f in faults if f.id in problem.kind.findings]
         reported = places and (CLUSTER in places or problem.involves(CLUSTER, *places))
         if not reported and not _find_direct_causes(finding, faults, check.explained_by):
@@ -284,8 +278,3 @@ def _mask_secrets(finding: Finding, mask: Any) -> Finding:
     return dataclasses.replace(
         finding, seen=mask(finding.seen), evidence=tuple(mask(line) for line in finding.evidence)
     )
-
-
-def _sort_by_severity(findings: Iterable[Finding]) -> list[Finding]:
-    """Sort most severe first. The sort is stable, so findings of equal severity stay in catalog order."""
-    return sorted(findings, key=lambda finding: -finding.severity)

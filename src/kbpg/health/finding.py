@@ -72,13 +72,11 @@ class Repair:
     parameters: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}))
 
     def to_json(self) -> dict[str, Any]:
-        return {
-            "action": self.action.value,
-            "host": self.host,
-            "will": self.will,
-            "risk": self.risk,
-            "parameters": dict(self.parameters),
-        }
+        return {**vars(self), "action": self.action.value, "parameters": dict(self.parameters)}
+
+
+def step_repair(step: str, host: str, will: str, risk: str = "none") -> Repair:
+    return Repair(Action.APPLY_STEP, host, will, risk, {"step": step})
 
 
 @dataclass(frozen=True)

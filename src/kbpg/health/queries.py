@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresFact
@@ -15,6 +14,7 @@ from kbpg.engine.facts import Condition, Fact, Facts, FactsByHost, FactStore, No
 from kbpg.engine.model import Placed, Step
 from kbpg.health.status_hooks import status_hooks
 from kbpg.hosts.host import Output
+from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
 from kbpg.resources import container
 from kbpg.resources.adoption import AdoptionCheck
@@ -40,7 +40,6 @@ from kbpg.services.layout import (
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
-from kbpg.services.quorum import MemberFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.services.virtual_ip import ReachableFact, virtual_ip_queries
@@ -53,8 +52,6 @@ alternates between two methods (crash recovery, then a normal start), of which o
 _LOG_MARKER = "kbpg-log-of"
 DOCKER_ROOT, CONTAINERD_ROOT = "/var/lib/docker", "/var/lib/containerd"
 """The default directories for Docker's images and logs, and for containerd's images."""
-
-Row = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
@@ -103,11 +100,7 @@ class NeighboursFact(ShellFact[tuple[OtherContainer, ...]]):
 
     ours: tuple[str, ...]
     asks_docker = True
-
-    @property
-    def script(self) -> str:
-        """Return a script that prints one tab-separated line per container."""
-        return "docker ps --no-trunc --format '{{.Names}}\\t{{.Image}}\\t{{.Mounts}}' 2>/dev/null"
+    script = "docker ps --no-trunc --format '{{.Names}}\\t{{.Image}}\\t{{.Mounts}}' 2>/dev/null"
 
     def parse(self, output: Output) -> tuple[OtherContainer, ...]:
         if not output.ok:
@@ -292,48 +285,48 @@ select a.pid, a.usename::text, a.application_name, h.what
 """Advisory locks and temporary tables that idle sessions hold in this database. N in pg_temp_N is the backend id."""
 
 
-@dataclass(frozen=True)
 class SqlQueries:
-    """The SQL queries that run on the db hosts and through the proxies."""
+    """The SQL queries of the checks. Each is also listed in `on_db_hosts` or `on_proxies`."""
 
-    identifier: RowsFact
-    slots: RowsFact
-    plugins: RowsFact
-    settings: RowsFact
-    overridden: RowsFact
-    rules: RowsFact
-    available: RowsFact
-    connections: RowsFact
-    versions: RowsFact
-    indexes: tuple[RowsFact, ...]
-    held: tuple[RowsFact, ...]
-    unlogged: tuple[RowsFact, ...]
-    collations: tuple[RowsFact, ...]
-    primary: RowsFact
-    replicas: RowsFact
-    pooled: RowsFact
-    reads: RowsFact
-    vector: RowsFact
+    def __init__(self, context: Context) -> None:
+        self._context, ports = context, context.inventory.ports
+        superuser, app = context.superuser_login(), context.application_login(ports.pgbouncer)
+        self.versions = versions_fact(context)
+        self.on_db_hosts, self.on_proxies = [self.versions], list[RowsFact]()
 
-    def db_host_queries(self) -> Sequence[Fact[object]]:
-        return (
-            self.identifier,
-            self.slots,
-            self.plugins,
-            self.settings,
-            self.overridden,
-            self.rules,
-            self.available,
-            self.connections,
-            self.versions,
-            *self.indexes,
-            *self.held,
-            *self.unlogged,
-            *self.collations,
-        )
+        self.identifier = self._on_nodes("identifier", _IDENTIFIER_SQL)
+        self.slots = self._on_nodes("slots", _SLOTS_SQL)
+        self.plugins = self._on_nodes("plugins", _OUTPUT_PLUGINS_SQL)
+        self.settings = self._on_nodes("settings", _SETTINGS_SQL)
+        self.overridden = self._on_nodes("overridden", _ALTER_SYSTEM_SETTINGS_SQL)
+        self.rules = self._on_nodes("rules", _HBA_RULES_SQL)
+        self.available = self._on_nodes("available", _PGVECTOR_VERSIONS_SQL)
+        self.connections = self._on_nodes("connections", _CONNECTION_COUNT_SQL)
+        self.indexes = self._in_each_database("indexes", _AFFECTED_INDEXES_SQL)
+        self.held = self._in_each_database("held", _IDLE_SESSION_STATE_SQL)
+        self.unlogged = self._in_each_database("unlogged", UNLOGGED_QUERY)
+        self.collations = self._in_each_database("collations", COLLATIONS_QUERY)
 
-    def proxy_queries(self) -> Sequence[RowsFact]:
-        return self.primary, self.replicas, self.pooled, self.reads, self.vector
+        self.primary = self._through_proxies(replace(superuser, port=ports.primary))
+        self.replicas = self._through_proxies(replace(superuser, port=ports.replicas))
+        self.pooled = self._through_proxies(app)
+        self.reads = self._through_proxies(replace(app, database=read_only_database_name(app.database)))
+        self.vector = self._through_proxies(app, "vector", VECTOR_DISTANCE_QUERY)
+
+    def _on_nodes(self, name: str, query: str, database: str = "postgres") -> RowsFact:
+        fact = RowsFact(self._context.superuser_login(database), f"health {name}", query, live=True)
+        self.on_db_hosts.append(without_extra_logins(self._context, fact))
+        return fact
+
+    def _in_each_database(self, name: str, query: str) -> list[RowsFact]:
+        databases = dict.fromkeys(("postgres", *self._context.inventory.database_names))
+        return [self._on_nodes(name, query, database) for database in databases]
+
+    def _through_proxies(self, login: Login, name: str = "route", query: str = _ROUTE_SQL) -> RowsFact:
+        pooled = login.port == self._context.inventory.ports.pgbouncer
+        fact = RowsFact(login, f"health {name}", query, pooled=pooled, live=True)
+        self.on_proxies.append(fact)
+        return fact
 
 
 def without_extra_logins(context: Context, fact: RowsFact) -> RowsFact:
@@ -345,89 +338,27 @@ def without_extra_logins(context: Context, fact: RowsFact) -> RowsFact:
     )
 
 
-def build_sql_queries(context: Context) -> SqlQueries:
-    own, ports = context.superuser_login(), context.inventory.ports
-    app = context.application_login(ports.pgbouncer)
-    reader = replace(app, database=read_only_database_name(app.database))
-
-    def superuser_query(name: str, query: str) -> RowsFact:
-        return RowsFact(own, f"health {name}", query, live=True)
-
-    def queries_for_each_database(name: str, query: str) -> tuple[RowsFact, ...]:
-        databases = dict.fromkeys(("postgres", *context.inventory.database_names))
-        return tuple(
-            without_extra_logins(
-                context, RowsFact(context.superuser_login(d), f"health {name}", query, live=True)
-            )
-            for d in databases
-        )
-
-    def route_query(port: int) -> RowsFact:
-        login = context.make_login(own.user, "superuser_password", "postgres", port)
-        return RowsFact(login, "health route", _ROUTE_SQL, live=True)
-
-    return SqlQueries(
-        identifier=superuser_query("identifier", _IDENTIFIER_SQL),
-        slots=superuser_query("slots", _SLOTS_SQL),
-        plugins=superuser_query("plugins", _OUTPUT_PLUGINS_SQL),
-        settings=superuser_query("settings", _SETTINGS_SQL),
-        overridden=superuser_query("overridden", _ALTER_SYSTEM_SETTINGS_SQL),
-        rules=superuser_query("rules", _HBA_RULES_SQL),
-        available=superuser_query("available", _PGVECTOR_VERSIONS_SQL),
-        connections=superuser_query("connections", _CONNECTION_COUNT_SQL),
-        versions=versions_fact(context),
-        indexes=queries_for_each_database("indexes", _AFFECTED_INDEXES_SQL),
-        held=queries_for_each_database("held", _IDLE_SESSION_STATE_SQL),
-        unlogged=queries_for_each_database("unlogged", UNLOGGED_QUERY),
-        collations=queries_for_each_database("collations", COLLATIONS_QUERY),
-        primary=route_query(ports.primary),
-        replicas=route_query(ports.replicas),
-        pooled=RowsFact(app, "health route", _ROUTE_SQL, pooled=True, live=True),
-        reads=RowsFact(reader, "health route", _ROUTE_SQL, pooled=True, live=True),
-        vector=RowsFact(app, "health vector", VECTOR_DISTANCE_QUERY, pooled=True, live=True),
-    )
-
-
 # --- All queries of a diagnosis ---
 
 
-@dataclass(frozen=True)
 class HealthQueries:
     """The facts that the checks use. The same objects serve to run the queries and to look up their results."""
 
-    node: NodeFact
-    cluster: ClusterFact
-    postgres: PostgresFact
-    config: ConfigFact
-    member: MemberFact
-    haproxy: HaproxyFact
-    pooler: PoolerFact
-    roles: RolesFact
-    extensions: Fact[tuple[tuple[Any, ...], ...]]
-    views: SqlQueries
-    usage: UsageFact
-    usage_on_db: UsageFact
-    clock: ClockFact
-
-    @classmethod
-    def from_context(cls, context: Context) -> HealthQueries:
-        """Build the queries for this inventory and these credentials."""
+    def __init__(self, context: Context) -> None:
         ports, base = context.inventory.ports, context.inventory.cluster.base_dir
-        return cls(
-            NodeFact(ports.patroni),
-            ClusterFact(ports.patroni),
-            PostgresFact(context.superuser_login()),
-            ConfigFact(ports.patroni),
-            member_status_fact(context),
-            HaproxyFact(ports.stats),
-            PoolerFact(pgbouncer.console_login(context)),
-            RolesFact(context.superuser_login()),
-            extensions_fact(context, context.inventory.cluster.database),
-            build_sql_queries(context),
-            UsageFact((base,)),
-            UsageFact((base, *context.inventory.postgresql.mounts)),
-            ClockFact(context.inventory.prepare.max_clock_skew),
-        )
+        self.node = NodeFact(ports.patroni)
+        self.cluster = ClusterFact(ports.patroni)
+        self.config = ConfigFact(ports.patroni)
+        self.postgres = PostgresFact(context.superuser_login())
+        self.member = member_status_fact(context)
+        self.haproxy = HaproxyFact(ports.stats)
+        self.pooler = PoolerFact(pgbouncer.console_login(context))
+        self.roles = RolesFact(context.superuser_login())
+        self.extensions = extensions_fact(context, context.inventory.cluster.database)
+        self.views = SqlQueries(context)
+        self.usage = UsageFact((base,))
+        self.usage_on_db = UsageFact((base, *context.inventory.postgresql.mounts))
+        self.clock = ClockFact(context.inventory.prepare.max_clock_skew)
 
     def disk_usage_query(self, context: Context, host: str) -> UsageFact:
         """Return a host's disk usage query. On a db host it includes the `postgresql.mounts` directories."""
@@ -453,7 +384,7 @@ def list_step_resources(context: Context) -> StepResources:
 
 def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHost:
     """Return all queries of a diagnosis by host: those of the resources in `items`, the capabilities' and its own."""
-    ask = HealthQueries.from_context(context)
+    ask = HealthQueries(context)
     found: dict[str, list[Fact[object]]] = {}
     for _, item in items:
         for name, fact in item.resource.required_facts(item.place, context):
@@ -465,10 +396,10 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [RAFT_REBUILD_STATE.fact(context), ask.config, ask.roles, ask.extensions]
         found[name].append(BranchFact(context.superuser_login()))
-        found[name] += [SwappedFact(), *ask.views.db_host_queries()]
+        found[name] += [SwappedFact(), *ask.views.on_db_hosts]
         found[name] += _queries_for_any_host(context, name, ask)
     for name in context.proxy_names:
-        found[name] += [*ask.views.proxy_queries(), *_queries_for_any_host(context, name, ask)]
+        found[name] += [*ask.views.on_proxies, *_queries_for_any_host(context, name, ask)]
     added = [hooks.facts(context) for each in CAPABILITIES if (hooks := each.diagnosis())]
     return merge_facts(AssessmentQueries.for_cluster(context).by_host(context), *added, found)
 

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.consensus_members import remove_member
 from kbpg.cluster.patroni_change import request_patroni_change
+from kbpg.cluster.replicas import find_primary
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ProgressListener
 from kbpg.engine.facts import NotKnown
@@ -20,7 +21,7 @@ from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.health.check import HOST_FAULT
 from kbpg.health.diagnose import Diagnosis
-from kbpg.health.finding import Action, Finding, Repair, Severity
+from kbpg.health.finding import Action, Finding, Repair, Severity, step_repair
 from kbpg.hosts import sql
 from kbpg.hosts.host import Writer
 from kbpg.operations.patroni_pause import resume
@@ -30,7 +31,7 @@ from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import PATRONI
-from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.services.patroni import NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.raft import require_no_unfinished_rebuild
 from kbpg.services.templates import sql_identifier
@@ -139,10 +140,8 @@ def _start_container(bench: RepairContext, repair: Repair) -> str:
 
 def wait_until_streaming_or_primary(site: Site, host: str) -> None:
     """Wait until the node is the primary or is streaming. A failure is only logged: the next diagnosis reports it."""
-    node = NodeFact(site.context.inventory.ports.patroni)
     try:
-        facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (node,)))
-        if primary_from_facts(facts, node, site.context.db_names) != host:
+        if find_primary(site) != host:
             await_streaming(site, host, seconds=RESUME_STREAMING_TIMEOUT)
     except (KbpgError, NotKnown) as error:
         site.say(f"{host}: {error}")
@@ -152,7 +151,7 @@ def _fix_data_directory_ownership(bench: RepairContext, repair: Repair) -> str:
     """Run step 01 to set owner and mode, then start Patroni if it has exited."""
     site, host = bench.site, repair.host
     require_no_unfinished_rebuild(site, host)
-    given = Repair(Action.APPLY_STEP, host, repair.will, parameters={"step": "01"})
+    given = step_repair("01", host, repair.will)
     said = _apply_step(bench, given)
     found = site.refresh_facts({host: (DB_CONTAINERS,)}).get(DB_CONTAINERS, host).get(PATRONI)
     if found is not None and found["State"]["Status"] != "running":
@@ -178,7 +177,7 @@ def _restart_patroni(bench: RepairContext, repair: Repair) -> str:
 
 def _restart_postgresql(bench: RepairContext, repair: Repair) -> str:
     """Run step 02, which applies pending restarts one node at a time: the primary last, after a switchover."""
-    given = Repair(Action.APPLY_STEP, repair.host, repair.will, parameters={"step": "02"})
+    given = step_repair("02", repair.host, repair.will)
     return _apply_step(bench, given)
 
 
@@ -244,10 +243,7 @@ def _create_replication_slot(bench: RepairContext, repair: Repair) -> str:
     from psycopg.sql import SQL, Literal
 
     site, leader, slot = bench.site, repair.parameters["leader"], repair.parameters["slot"]
-    node = NodeFact(site.context.inventory.ports.patroni)
-    now = primary_from_facts(
-        site.refresh_facts(dict.fromkeys(site.context.db_names, (node,))), node, site.context.db_names
-    )
+    now = find_primary(site)
     if now != leader:
         raise Refused(f"could not create the replication slot: the primary is now {now}, not {leader}")
     statement = SQL(

@@ -5,28 +5,30 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
 from datetime import UTC, datetime
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeVar
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import Assessment, assess
 from kbpg.engine.compare import Comparison, compare
+from kbpg.engine.context import Context
 from kbpg.engine.facts import CountedFacts, Fact, Facts, FactsByHost, NotKnown, merge_facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
+from kbpg.errors import HostError
 from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch, query_hosts
 from kbpg.health.queries import (
     HealthQueries,
     LogsFact,
+    SqlQueries,
     StepResources,
     build_diagnosis_queries,
-    build_sql_queries,
     checked_containers,
     list_step_resources,
 )
 from kbpg.health.status_hooks import with_capability_problems
 from kbpg.hosts.host import Reader, format_ssh_command
+from kbpg.inventory.model import Host
 from kbpg.local import DEFAULT_INVENTORY
 from kbpg.services.docker import ContainersFact
 from kbpg.services.haproxy import Server
@@ -37,12 +39,7 @@ from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.serving import effective_context
 
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.errors import HostError
-    from kbpg.inventory.model import Host
-
-
+T = TypeVar("T")
 UNEXPECTED_RESPONSE = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 """What malformed output from a host can raise."""
 STARTUP_GRACE = 20.0
@@ -68,7 +65,7 @@ class Snapshot:
         self.facts = CountedFacts(facts)
         self.inventory = context.inventory
         self.unreachable: Mapping[str, HostError] = unreachable or {}
-        self.ask = HealthQueries.from_context(context)
+        self.ask = HealthQueries(context)
         self.paths = host_paths(context)
         self.unread: set[str] = set()
         """Hosts whose logs a check requested but which have not been read."""
@@ -111,7 +108,6 @@ class Snapshot:
 
     @property
     def kbpg_command(self) -> str:
-        """Return the kbpg command line for this inventory."""
         path = self.inventory.path
         return "kbpg" if path == DEFAULT_INVENTORY else shlex.join(("kbpg", "-i", str(path)))
 
@@ -125,6 +121,14 @@ class Snapshot:
         return format_ssh_command(name, str(host.address), self.inventory.ssh_settings_for(host), command)
 
     # --- Query results ---
+
+    def on_primary(self, fact: Fact[T]) -> T | None:
+        return self.facts.get_or_none(fact, self.primary)
+
+    def on_nodes(self, fact: Fact[T]) -> dict[str, T]:
+        """Return the fact's value on each db host where it is known."""
+        found = {name: self.facts.get_or_none(fact, name) for name in self.connected_db_hosts}
+        return {name: value for name, value in found.items() if value is not None}
 
     def query_error(self, fact: Fact[Any], host: str) -> str:
         """Return why a fact is unknown on a host, or "" if it is known."""
@@ -148,11 +152,9 @@ class Snapshot:
         return self.facts.get_or_none(self.ask.haproxy, proxy)
 
     def pgbouncer_status(self, proxy: str) -> PgBouncerStatus | None:
-        """Return the output of PgBouncer's admin console on this proxy."""
         return self.facts.get_or_none(self.ask.pooler, proxy)
 
     def containers_fact(self, host: str) -> ContainersFact:
-        """Return the query for kbpg's containers on the host."""
         return checked_containers(self.context, host)
 
     def containers(self, host: str) -> Mapping[str, Mapping[str, Any]] | None:
@@ -204,11 +206,7 @@ class Snapshot:
     @property
     def primaries(self) -> list[str]:
         """Return the hosts whose Patroni reports them as the primary."""
-        return [
-            name
-            for name in self.connected_db_hosts
-            if (node := self.patroni_status(name)) and node.is_primary
-        ]
+        return [name for name, node in self.on_nodes(self.ask.node).items() if node.is_primary]
 
     @property
     def primary(self) -> str | None:
@@ -223,7 +221,7 @@ class Snapshot:
     @property
     def system_identifier(self) -> str:
         """Return the system identifier that the primary reports, or "" if it is unknown."""
-        node = self.patroni_status(self.primary) if self.primary else None
+        node = self.on_primary(self.ask.node)
         return node.system_identifier if node else ""
 
     def drifted_resources(self, *kinds: type[Resource]) -> Iterable[tuple[Step, Comparison]]:
@@ -287,8 +285,8 @@ def take_snapshot(
 def _skipped_collation_queries(context: Context, facts: Facts) -> FactsByHost:
     """A replica's own collation versions matter only in the databases where the primary has found some in use."""
     wanted: dict[str, list[Fact[object]]] = {}
-    for fact in build_sql_queries(context).collations:
+    for fact in SqlQueries(context).collations:
         if any(facts.get_or_none(fact, name) for name in context.db_names):
             for name in (each for each in context.db_names if not facts.was_queried(fact, each)):
-                wanted.setdefault(name, []).append(replace(fact, only_if=None))
+                wanted.setdefault(name, []).append(fact)
     return wanted

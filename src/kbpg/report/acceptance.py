@@ -7,13 +7,14 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from itertools import groupby
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 from xml.etree import ElementTree as Tree
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from kbpg import __version__
 from kbpg.cluster.assessment.state import MemberStatus
+from kbpg.engine.journal import Redactor
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.acceptance.subject import HaproxyVersionFact
 from kbpg.health.diagnose import run_checks
@@ -116,7 +117,7 @@ def build_report(
         "connection_strings": _list_connection_strings(subject),
         "versions": _list_component_versions(subject),
     }
-    told: Document = mask_json_strings(document, validation.secret_masker)
+    told: Document = mask_json_strings(document, Redactor.from_context(subject.context).mask)
     return told
 
 
@@ -150,18 +151,14 @@ def _build_fault_entry(recovery: RecoveryPrediction, drilled: DrillMeasurement |
 
 def _list_connection_strings(subject: AcceptanceSubject) -> list[Document]:
     context = subject.context
-    found: list[Document] = []
-    for kind in UriKind:
-        line = format_libpq_uri(Endpoint.from_inventory(context.inventory, context.credentials, kind))
-        found.append({"user": context.credentials.app_user, "kind": kind.value, "uri": line})
-    for kind in (UriKind.POOLED, UriKind.DIRECT):
-        if kind is UriKind.POOLED and not context.inventory.pgbouncer.superuser_access:
-            continue
-        line = format_libpq_uri(
-            Endpoint.from_inventory(context.inventory, context.credentials, kind, user="superuser")
-        )
-        found.append({"user": context.credentials.superuser, "kind": kind.value, "uri": line})
-    return found
+    users = {"app": context.credentials.app_user, "superuser": context.credentials.superuser}
+
+    def entry(user: Literal["app", "superuser"], kind: UriKind) -> Document:
+        endpoint = Endpoint.from_inventory(context.inventory, context.credentials, kind, user=user)
+        return {"user": users[user], "kind": kind.value, "uri": format_libpq_uri(endpoint)}
+
+    pooled = [entry("superuser", UriKind.POOLED)] if context.inventory.pgbouncer.superuser_access else []
+    return [*(entry("app", kind) for kind in UriKind), *pooled, entry("superuser", UriKind.DIRECT)]
 
 
 def _list_component_versions(subject: AcceptanceSubject) -> list[Document]:
@@ -207,29 +204,25 @@ def render_junit(document: Document) -> str:
     suites = Tree.Element("testsuites", {"name": "kbpg validate", **_junit_count_attributes(checks)})
     for group in dict.fromkeys(check["group"] for check in checks):
         mine = [check for check in checks if check["group"] == group]
-        about = {"name": _sanitize_xml_text(group), "timestamp": document["started"].rstrip("Z")}
+        about = {"name": group, "timestamp": document["started"].rstrip("Z")}
         suite = Tree.SubElement(suites, "testsuite", {**about, **_junit_count_attributes(mine)})
         for check in mine:
-            name = f"kbpg.validate.{_sanitize_xml_text(document['cluster'])}.{_sanitize_xml_text(group)}"
+            name = f"kbpg.validate.{document['cluster']}.{group}"
             case = Tree.SubElement(
                 suite,
                 "testcase",
                 classname=name,
-                name=_sanitize_xml_text(check["title"]),
+                name=check["title"],
                 time=f"{check['seconds']:.3f}",
             )
-            evidence = _sanitize_xml_text("\n".join(check["evidence"]))
+            evidence = "\n".join(check["evidence"])
             if check["outcome"] == "failed":
-                failure = Tree.SubElement(
-                    case, "failure", message=_sanitize_xml_text(check["summary"]), type="NotAccepted"
-                )
+                failure = Tree.SubElement(case, "failure", message=check["summary"], type="NotAccepted")
                 failure.text = evidence
             elif check["outcome"] == "skipped":
-                Tree.SubElement(case, "skipped", message=_sanitize_xml_text(check["summary"]))
+                Tree.SubElement(case, "skipped", message=check["summary"])
             else:
-                Tree.SubElement(case, "system-out").text = _sanitize_xml_text(
-                    f"{check['summary']}\n{evidence}"
-                )
+                Tree.SubElement(case, "system-out").text = f"{check['summary']}\n{evidence}"
     return _serialize_xml(suites)
 
 
@@ -240,31 +233,27 @@ def render_drill_junit(document: Document) -> str:
     for name in dict.fromkeys(each["name"] for each in cases):
         mine = [each for each in cases if each["name"] == name]
         about = {
-            "name": _sanitize_xml_text(name),
-            "timestamp": _sanitize_xml_text(str(mine[0]["started"] or "")).rstrip("Z"),
+            "name": name,
+            "timestamp": str(mine[0]["started"] or "").rstrip("Z"),
         }
         suite = Tree.SubElement(suites, "testsuite", {**about, **_junit_count_attributes(mine)})
         for drill in mine:
             _add_drill_testcase(
                 suite,
-                f"kbpg.drill.{_sanitize_xml_text(document['cluster'])}.{_sanitize_xml_text(name)}",
+                f"kbpg.drill.{document['cluster']}.{name}",
                 drill,
             )
     return _serialize_xml(suites)
 
 
 def _add_drill_testcase(suite: Tree.Element, classname: str, drill: Document) -> None:
-    name = _sanitize_xml_text(f"{drill['title']}, run {drill['run']} of {drill['of']}")
+    name = f"{drill['title']}, run {drill['run']} of {drill['of']}"
     case = Tree.SubElement(
         suite, "testcase", classname=classname, name=name, time=f"{drill['seconds'] or 0:.3f}"
     )
-    happened = _sanitize_xml_text(
-        "\n".join(f"{event['at']:.1f} s {event['text']}" for event in drill["events"])
-    )
+    happened = "\n".join(f"{event['at']:.1f} s {event['text']}" for event in drill["events"])
     if not drill["passed"]:
-        problems = [_sanitize_xml_text(problem) for problem in drill["problems"]] or [
-            "the drill did not pass"
-        ]
+        problems = drill["problems"] or ["the drill did not pass"]
         failure = Tree.SubElement(case, "failure", message=problems[0], type="DrillFailed")
         failure.text = "\n".join(problems)
     Tree.SubElement(case, "system-out").text = happened
@@ -272,7 +261,8 @@ def _add_drill_testcase(suite: Tree.Element, classname: str, drill: Document) ->
 
 def _serialize_xml(suites: Tree.Element) -> str:
     Tree.indent(suites)
-    return f'<?xml version="1.0" encoding="UTF-8"?>\n{Tree.tostring(suites, encoding="unicode")}\n'
+    text = _INVALID_XML_CHARACTERS.sub("\ufffd", Tree.tostring(suites, encoding="unicode"))
+    return f'<?xml version="1.0" encoding="UTF-8"?>\n{text}\n'
 
 
 def _junit_count_attributes(checks: list[Document]) -> dict[str, str]:
@@ -284,10 +274,6 @@ def _junit_count_attributes(checks: list[Document]) -> dict[str, str]:
         "skipped": str(outcomes.count("skipped")),
         "time": f"{sum(check['seconds'] or 0 for check in checks):.3f}",
     }
-
-
-def _sanitize_xml_text(text: str) -> str:
-    return _INVALID_XML_CHARACTERS.sub("\ufffd", text)
 
 
 # --- Jinja environment for all reports ---
@@ -352,7 +338,6 @@ def _template_variables(document: Document) -> dict[str, Any]:
 
 
 def summarize_results(document: Document) -> str:
-    """Return a one-line summary of the results."""
     counts, total = document["counts"], len(document["checks"])
     if document["passed"]:
         return f"all {total} checks passed"
@@ -368,7 +353,6 @@ def seconds(value: float) -> str:
 
 
 def format_measured_time(value: float | None) -> str:
-    """Format a measured recovery time, which may be missing."""
     return NOT_MEASURED if value is None else f"{value:.1f} s"
 
 
@@ -432,7 +416,6 @@ def block(lines: Sequence[str]) -> str:
 
 
 def _longest_backtick_run(text: str) -> int:
-    """Return the length of the longest run of backticks."""
     return max(map(len, re.findall("`+", text)), default=0)
 
 

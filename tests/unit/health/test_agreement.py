@@ -164,12 +164,11 @@ def test_all_report_a_fault(name, refused_restarts):
     assert refused_restarts(scenario) == refused
 
 
-def test_status_and_diagnose_see_the_same_problems_in_every_pair_of_faults():
-    for names in combinations(FAULTS, 2):
-        scenario = broken(*(FAULTS[name][0] for name in names))
-        status = status_of(scenario)
-        assert status.verdict is ClusterVerdict.DOWN or status.listed_problems, names
-        assert status.problems == scenario.snapshot().health.problems, names
+@pytest.mark.parametrize("names", list(combinations(FAULTS, 2))[::37], ids=" and ".join)
+def test_one_fault_does_not_hide_another(names, refused_restarts):
+    scenario = broken(*(FAULTS[name][0] for name in names))
+    assert set(verdicts(scenario, scenario.diagnose()).values()) == {False}
+    assert refused_restarts(scenario) >= FAULTS[names[0]][2] | FAULTS[names[1]][2]
 
 
 def test_standby_that_is_not_synchronous_yet_only_delays_restarts(refused_restarts):

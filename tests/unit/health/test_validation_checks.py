@@ -20,7 +20,7 @@ from kbpg.health.acceptance.attempts import AttemptFailed
 from kbpg.health.acceptance.check import AcceptanceCheck, CheckOutcome, CheckVerdict, verdict_from_problems
 from kbpg.health.acceptance.run import ALL_CHECKS, ValidationResult, run_checks, validate
 from kbpg.health.acceptance.subject import make_pgbouncer_config_fact
-from kbpg.health.queries import build_sql_queries
+from kbpg.health.queries import SqlQueries
 
 CHECKLIST = (
     "3 PostgreSQL nodes configured",
@@ -208,7 +208,7 @@ def test_a_weak_rule_is_named(method: str) -> None:
     from kbpg.health.acceptance.access import check_scram_only
 
     broken = scenario()
-    rules = build_sql_queries(broken.context).rules
+    rules = SqlQueries(broken.context).rules
     broken.say("db-2", rules, (("host", "all", "kb_app", "192.0.2.11", method, ""),))
     verdict = check_scram_only(subject(broken))
     lines = (verdict.summary, *verdict.evidence)

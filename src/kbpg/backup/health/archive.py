@@ -26,10 +26,8 @@ def check_archive_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
 def check_archiving_stuck(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes whose archive_command fails or hangs."""
     for host in snapshot.connected_db_hosts:
-        archiver, state = (
-            snapshot.facts.get_or_none(ArchiverFact(snapshot.context.superuser_login()), host),
-            backup_state(snapshot, host),
-        )
+        archiver = snapshot.facts.get_or_none(ArchiverFact(snapshot.context.superuser_login()), host)
+        state = backup_state(snapshot, host)
         if archiver is None:
             continue
         is_primary = host == snapshot.primary

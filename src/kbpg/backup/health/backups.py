@@ -27,7 +27,6 @@ MIN_FREE = 32 * MB
 
 
 def check_backups_configured(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the cluster if backups are not configured."""
     if (
         snapshot.inventory.backup is None
         and "archive_command" not in snapshot.inventory.postgresql.parameters
@@ -48,9 +47,7 @@ def check_wal_stream(snapshot: Snapshot) -> Iterable[Observation]:
     if drift := list(observe_container_drift(snapshot, "07", WAL_STREAM)):
         yield from drift
         return
-    safe = (
-        snapshot.facts.get_or_none(SafeFact(snapshot.context.superuser_login()), leader) if leader else None
-    )
+    safe = snapshot.on_primary(SafeFact(snapshot.context.superuser_login()))
     if safe and safe.streamed is None:
         yield Observation(keeper.name, f"{leader} is not streaming WAL to this host")
     elif safe and safe.streamed and safe.streamed > wal_stream.MAX_STREAM_LOSS:
@@ -69,7 +66,6 @@ def check_repositories_available(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_first_backup_exists(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the repositories that have no backup yet."""
     for name, ended in _newest_backup_times(snapshot):
         if ended is None:
             yield Observation(CLUSTER, f"{name} has no backup of this cluster", subject=name)
@@ -136,7 +132,6 @@ def check_page_checksum_errors(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_last_backup_failed(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the primary if its last scheduled backup failed."""
     found = backup_state(snapshot, snapshot.primary)
     if found and found.backup_error:
         yield Observation(snapshot.primary or CLUSTER, found.backup_error)

@@ -84,7 +84,7 @@ def check_unmanaged_slots(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_replica_identities(snapshot: Snapshot) -> Iterable[Observation]:
     for fact in no_identity_facts(snapshot.context) if snapshot.primary else ():
-        if rows := snapshot.facts.get_or_none(fact, snapshot.primary):
+        if rows := snapshot.on_primary(fact):
             tables = list(dict.fromkeys(str(table) for _, table in rows))
             yield Observation(
                 CLUSTER,

@@ -30,7 +30,7 @@ class PortFact(CallFact[bool]):
     live = True
 
     def fetch(self, reader: Reader) -> bool:
-        """Connect and disconnect. Raises `Late` if the connection is neither accepted nor refused in time."""
+        """Connect and disconnect. Raises `FactTimeout` if the connection is neither accepted nor refused in time."""
         try:
             reader.open_tcp(self.port, timeout=PORT_CONNECT_TIMEOUT).close()
         except ConnectionRefusedError:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import Any, cast
 
 import psycopg
 
@@ -24,6 +24,7 @@ from kbpg.health.acceptance.check import (
     failed_verdict,
     verdict_from_problems,
 )
+from kbpg.health.acceptance.subject import AcceptanceSubject, Place
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import AUTHENTICATION_FAILED, Login
@@ -33,10 +34,6 @@ from kbpg.secret import Secret
 from kbpg.services import pgbouncer
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.wait import Poll
-
-if TYPE_CHECKING:
-    from kbpg.health.acceptance.subject import AcceptanceSubject
-
 
 # --- PostgreSQL startup handshake ---
 # Implemented here because libpq hides which authentication method the server requests. The messages are those of the
@@ -79,7 +76,7 @@ class AuthRequest:
 
 
 def probe_auth_method(reader: Reader, port: int, user: str, database: str) -> AuthRequest:
-    """Start a connection through the host and return the auth request. Raises `NoResult`, OSError, HostError."""
+    """Start a connection through the host and return the auth request. Raises `AttemptFailed`, OSError, HostError."""
     with reader.open_tcp(port, timeout=HANDSHAKE_TIMEOUT) as plain:
         plain.settimeout(HANDSHAKE_TIMEOUT)
         trust = reader.trust
@@ -112,7 +109,7 @@ def _send_startup_message(stream: socket.socket, user: str, database: str) -> tu
 
 
 def probe_postgresql_without_tls(reader: Reader, port: int, user: str, database: str) -> str:
-    """Return the error for a connection without TLS, "" if it is accepted. Raises OSError, HostError, `NoResult`."""
+    """Return the error, or "" if the connection is accepted. Raises OSError, HostError, `AttemptFailed`."""
     with reader.open_tcp(port, timeout=HANDSHAKE_TIMEOUT) as stream:
         stream.settimeout(HANDSHAKE_TIMEOUT)
         try:
@@ -123,7 +120,7 @@ def probe_postgresql_without_tls(reader: Reader, port: int, user: str, database:
 
 
 def negotiate_tls(stream: socket.socket, context: ssl.SSLContext, name: str) -> socket.socket:
-    """Send an SSLRequest and return the TLS stream. Raises `NoResult` if the server declines, `ssl.SSLError`."""
+    """Send an SSLRequest and return the TLS stream. Raises `AttemptFailed` if the server declines, `ssl.SSLError`."""
     stream.sendall(struct.pack("!ii", 8, SSL_REQUEST_CODE))
     if _read_exactly(stream, 1) != b"S":
         raise AttemptFailed("the server does not support TLS")
@@ -189,7 +186,9 @@ def make_login_check(kind: UriKind, *, admin: bool) -> Callable[[AcceptanceSubje
         inventory = subject.context.inventory
         evidence = [
             format_libpq_uri(
-                Endpoint.from_inventory(inventory, subject.context.credentials, kind, user=_user_kind(admin))
+                Endpoint.from_inventory(
+                    inventory, subject.context.credentials, kind, user="superuser" if admin else "app"
+                )
             )
         ]
         if inventory.cluster.load_balancer:
@@ -204,10 +203,6 @@ def make_login_check(kind: UriKind, *, admin: bool) -> Callable[[AcceptanceSubje
     return check_login
 
 
-def _user_kind(admin: bool) -> Literal["app", "superuser"]:
-    return "superuser" if admin else "app"
-
-
 def _log_in_through_proxies(
     subject: AcceptanceSubject, login: Login
 ) -> tuple[dict[str, tuple[str, bool]], list[str]]:
@@ -218,12 +213,7 @@ def _log_in_through_proxies(
             who, replica = sql.fetch_rows(connection, "select current_user::text, pg_is_in_recovery()")[0]
         return str(who), bool(replica)
 
-    names = subject.context.proxy_names
-    lost = subject.unreachable_among(names)
-    found, reasons = run_concurrently(
-        [name for name in names if name not in lost], query_user_and_recovery_state
-    )
-    return found, [f"{proxy}: {reason}" for proxy, reason in {**lost, **reasons}.items()]
+    return subject.try_on_hosts(subject.context.proxy_names, query_user_and_recovery_state)
 
 
 def _check_superuser_rejected(subject: AcceptanceSubject, login: Login) -> CheckVerdict:
@@ -259,30 +249,29 @@ def check_wrong_password_refused(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that a wrong password is refused on the direct and pooled ports, for both users."""
     ports = subject.context.inventory.ports
     wrong = Secret(secrets.token_urlsafe(24))
-    attempts = {
-        (proxy, port, admin): replace(subject.login_for_port(port, admin=admin), password=wrong, former=None)
-        for proxy in subject.context.proxy_names
+    logins = [
+        subject.login_for_port(port, admin=admin)
         for port in (ports.primary, ports.pgbouncer)
         for admin in (False, True)
+    ]
+    attempts = {
+        Place(proxy, each.port, each.user): each for proxy in subject.context.proxy_names for each in logins
     }
-    lost = subject.unreachable_among(subject.context.proxy_names)
 
-    def try_login(key: tuple[str, int, bool]) -> str:
+    def try_login(place: Place) -> str:
+        login = replace(attempts[place], password=wrong, former=None)
         try:
-            with sql.connect(subject.hosts[key[0]], attempts[key], pooled=True):
+            with sql.connect(subject.hosts[place.host], login, pooled=True):
                 return ""
         except psycopg.OperationalError as error:
             return sql.short_error_message(error)
 
-    said, reasons = run_concurrently([key for key in attempts if key[0] not in lost], try_login)
-    problems = [f"{proxy}: {reason}" for proxy, reason in lost.items()]
-    where = {key: f"{key[0]} port {key[1]}, {login.user}" for key, login in attempts.items()}
-    problems += [f"{where[key]}: {reason}" for key, reason in reasons.items()]
-    problems += [f"{where[key]}: a wrong password was accepted" for key, text in said.items() if not text]
+    said, problems = subject.try_on_ports(list(attempts), try_login)
+    problems += [f"{place}: a wrong password was accepted" for place, text in said.items() if not text]
     problems += [
-        f"{where[key]}: {text}" for key, text in said.items() if text and AUTHENTICATION_FAILED not in text
+        f"{place}: {text}" for place, text in said.items() if text and AUTHENTICATION_FAILED not in text
     ]
-    evidence = [f"{where[key]}: {text}" for key, text in said.items() if AUTHENTICATION_FAILED in text]
+    evidence = [f"{place}: {text}" for place, text in said.items() if AUTHENTICATION_FAILED in text]
     return verdict_from_problems(
         problems, f"refused in {len(evidence)} of {len(attempts)} attempts", evidence
     )
@@ -331,19 +320,13 @@ def _check_offered_auth_methods(subject: AcceptanceSubject) -> tuple[list[str], 
     ports, names = subject.context.inventory.ports, subject.context.proxy_names
     database, user = subject.context.inventory.cluster.database, subject.context.credentials.app_user
     admin = subject.context.credentials.superuser
-    places = [(name, port, user) for name in names for port in (ports.primary, ports.pgbouncer)]
-    places += [(name, ports.postgresql, admin) for name in subject.context.db_names]
-    lost = subject.unreachable_among([*names, *subject.context.db_names])
-
-    def probe_port(place: tuple[str, int, str]) -> AuthRequest:
-        name, port, who = place
-        return probe_auth_method(subject.hosts[name], port, who, database)
-
-    offers, reasons = run_concurrently([place for place in places if place[0] not in lost], probe_port)
-    problems = [f"{name}: {reason}" for name, reason in lost.items()]
-    problems += [f"{place[0]} port {place[1]}: {reason}" for place, reason in reasons.items()]
-    problems += [f"{p[0]} port {p[1]} offers {o}" for p, o in offers.items() if not o.is_scram_only]
-    return problems, [f"{p[0]} port {p[1]} offers {o}" for p, o in offers.items() if o.is_scram_only]
+    places = [Place(name, port, user) for name in names for port in (ports.primary, ports.pgbouncer)]
+    places += [Place(name, ports.postgresql, admin) for name in subject.context.db_names]
+    offers, problems = subject.try_on_ports(
+        places, lambda place: probe_auth_method(subject.hosts[place.host], place.port, place.user, database)
+    )
+    problems += [f"{p} offers {o}" for p, o in offers.items() if not o.is_scram_only]
+    return problems, [f"{p} offers {o}" for p, o in offers.items() if o.is_scram_only]
 
 
 def _check_password_verifiers(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
@@ -492,7 +475,7 @@ def _measure_query_cancellation(
 
 
 def _run_pg_sleep_until_cancelled(connection: psycopg.Connection[Any], mark: str) -> float:
-    """Run pg_sleep and return the time at which it was cancelled. Raises `NoResult` if it was not."""
+    """Run pg_sleep and return the time at which it was cancelled. Raises `AttemptFailed` if it was not."""
     try:
         connection.execute(f"select pg_sleep({QUERY_SLEEP_SECONDS}) /* {mark} */".encode())
     except psycopg.errors.QueryCanceled:
@@ -538,14 +521,11 @@ CANCELLATION_CHECKS = (
 # --- TLS ---
 
 
-HostPort = tuple[str, int]
-"""A host and one of its ports."""
 SSL_SESSIONS_QUERY = (
     "select a.backend_type, coalesce(a.usename, ''), s.ssl, coalesce(s.version, '')"
     " from pg_catalog.pg_stat_ssl s join pg_catalog.pg_stat_activity a using (pid) where a.client_addr is not null"
 )
 PGBOUNCER_CONNECTION_LABELS = {"CLIENTS": "PgBouncer client", "SERVERS": "PgBouncer server connection"}
-TLS_PROBE_TIMEOUT = HANDSHAKE_TIMEOUT
 
 
 def _pass_if_tls_off(
@@ -564,55 +544,41 @@ def _pass_if_tls_off(
     return check_unless_tls_off
 
 
-def _postgresql_protocol_ports(subject: AcceptanceSubject) -> list[HostPort]:
+def _postgresql_protocol_ports(subject: AcceptanceSubject) -> list[Place]:
     context = subject.context
     ports = context.inventory.ports
     proxies = [
-        (name, port)
+        Place(name, port)
         for name in context.proxy_names
         for port in (ports.primary, ports.replicas, ports.pgbouncer)
     ]
-    return [*proxies, *((name, ports.postgresql) for name in context.db_names)]
+    return [*proxies, *(Place(name, ports.postgresql) for name in context.db_names)]
 
 
-def _http_ports(subject: AcceptanceSubject) -> list[HostPort]:
+def _http_ports(subject: AcceptanceSubject) -> list[Place]:
     context = subject.context
     ports = context.inventory.ports
     return [
-        *((name, ports.patroni) for name in context.db_names),
-        *((name, ports.stats) for name in context.proxy_names),
+        *(Place(name, ports.patroni) for name in context.db_names),
+        *(Place(name, ports.stats) for name in context.proxy_names),
     ]
-
-
-def _format_host_port(place: HostPort) -> str:
-    return f"{place[0]} port {place[1]}"
 
 
 def check_non_tls_refused(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check that every port refuses a client that does not use TLS."""
-    lost = subject.unreachable_among(subject.context.host_names)
     user, database = subject.context.credentials.app_user, subject.context.inventory.cluster.database
     doors, webs = _postgresql_protocol_ports(subject), _http_ports(subject)
 
-    def connect_without_tls(place: HostPort) -> str:
-        host = subject.hosts[place[0]]
+    def connect_without_tls(place: Place) -> str:
+        host = subject.hosts[place.host]
         return (
-            probe_postgresql_without_tls(host, place[1], user, database)
+            probe_postgresql_without_tls(host, place.port, user, database)
             if place in doors
-            else _probe_http_without_tls(host, place[1])
+            else _probe_http_without_tls(host, place.port)
         )
 
-    said, reasons = run_concurrently(
-        [place for place in (*doors, *webs) if place[0] not in lost], connect_without_tls
-    )
-    problems = [f"{name}: {reason}" for name, reason in lost.items()]
-    problems += [f"{_format_host_port(place)}: {reason}" for place, reason in reasons.items()]
-    problems += [
-        f"{_format_host_port(place)} accepts connections without TLS"
-        for place, text in said.items()
-        if not text
-    ]
-    evidence = [f"{_format_host_port(place)}: {text}" for place, text in said.items() if text]
+    said, problems = subject.try_on_ports((*doors, *webs), connect_without_tls)
+    problems += [f"{place} accepts connections without TLS" for place, text in said.items() if not text]
+    evidence = [f"{place}: {text}" for place, text in said.items() if text]
     return verdict_from_problems(
         problems, f"refused on {len(evidence)} of {len(doors) + len(webs)} ports", evidence
     )
@@ -620,8 +586,8 @@ def check_non_tls_refused(subject: AcceptanceSubject) -> CheckVerdict:
 
 def _probe_http_without_tls(host: Reader, port: int) -> str:
     """Return how a plain HTTP request is refused, "" if it is served. Raises OSError, HostError."""
-    with host.open_tcp(port, timeout=TLS_PROBE_TIMEOUT) as stream:
-        stream.settimeout(TLS_PROBE_TIMEOUT)
+    with host.open_tcp(port, timeout=HANDSHAKE_TIMEOUT) as stream:
+        stream.settimeout(HANDSHAKE_TIMEOUT)
         try:
             stream.sendall(b"GET / HTTP/1.0\r\n\r\n")
             answer = stream.recv(64)
@@ -634,12 +600,11 @@ def _probe_http_without_tls(host: Reader, port: int) -> str:
 
 def check_server_certificates(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every server certificate verifies with the cluster's CA, and not with the system's CAs."""
-    lost = subject.unreachable_among(subject.context.host_names)
     doors = _postgresql_protocol_ports(subject)
     stranger = ssl.create_default_context()
 
-    def verify_certificate(place: HostPort) -> str:
-        host = subject.hosts[place[0]]
+    def verify_certificate(place: Place) -> str:
+        host = subject.hosts[place.host]
         trust = host.trust
         if trust is None:
             return "no CA is configured"
@@ -650,21 +615,17 @@ def check_server_certificates(subject: AcceptanceSubject) -> CheckVerdict:
             return f"verified with the cluster's CA; without it: {error.verify_message}"
         raise ssl.SSLError("the certificate is trusted without the cluster's CA")
 
-    said, reasons = run_concurrently(
-        [place for place in (*doors, *_http_ports(subject)) if place[0] not in lost], verify_certificate
-    )
-    problems = [f"{name}: {reason}" for name, reason in lost.items()]
-    problems += [f"{_format_host_port(place)}: {reason}" for place, reason in reasons.items()]
-    evidence = [f"{_format_host_port(place)}: {text}" for place, text in said.items()]
+    said, problems = subject.try_on_ports((*doors, *_http_ports(subject)), verify_certificate)
+    evidence = [f"{place}: {text}" for place, text in said.items()]
     return verdict_from_problems(
         problems, f"{len(said)} ports have a certificate signed by the cluster's CA", evidence
     )
 
 
-def _do_tls_handshake(host: Reader, place: HostPort, context: ssl.SSLContext, postgresql: bool) -> None:
-    """Complete a TLS handshake and disconnect. Raises `ssl.SSLError`, OSError, HostError, `NoResult`."""
-    with host.open_tcp(place[1], timeout=TLS_PROBE_TIMEOUT) as stream:
-        stream.settimeout(TLS_PROBE_TIMEOUT)
+def _do_tls_handshake(host: Reader, place: Place, context: ssl.SSLContext, postgresql: bool) -> None:
+    """Complete a TLS handshake and disconnect. Raises `ssl.SSLError`, OSError, HostError, `AttemptFailed`."""
+    with host.open_tcp(place.port, timeout=HANDSHAKE_TIMEOUT) as stream:
+        stream.settimeout(HANDSHAKE_TIMEOUT)
         how = negotiate_tls if postgresql else wrap_with_tls
         how(stream, context, host.address)
 
@@ -673,16 +634,12 @@ def check_connections_encrypted(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every current connection is encrypted, according to PostgreSQL and PgBouncer."""
     context = subject.context
     login = subject.login_for_port(context.inventory.ports.postgresql, admin=True)
-    lost = subject.unreachable_among(context.host_names)
 
     def list_connections(name: str) -> list[tuple[str, str, bool, str]]:
         found = []
         if name in context.db_names:
             with sql.connect(subject.hosts[name], login) as connection:
-                found += [
-                    (str(a), str(b), bool(c), str(d))
-                    for a, b, c, d in sql.fetch_rows(connection, SSL_SESSIONS_QUERY)
-                ]
+                found += sql.fetch_rows(connection, SSL_SESSIONS_QUERY)
         if name in context.proxy_names:
             with sql.connect(
                 subject.hosts[name], pgbouncer.console_login(context), pooled=True
@@ -694,9 +651,7 @@ def check_connections_encrypted(subject: AcceptanceSubject) -> CheckVerdict:
                 ]
         return found
 
-    names = [name for name in context.host_names if name not in lost]
-    said, reasons = run_concurrently(names, list_connections)
-    problems = [f"{name}: {reason}" for name, reason in {**lost, **reasons}.items()]
+    said, problems = subject.try_on_hosts(context.host_names, list_connections)
     evidence = []
     for name, rows in said.items():
         problems += [

@@ -56,13 +56,13 @@ def run_concurrently(
         if attempt.result:
             results[key] = attempt.result[0]
         else:
-            reasons[key] = _describe_failure(attempt.error, deadline)
+            reasons[key] = (
+                describe_failure(attempt.error) if attempt.error else f"no response within {deadline:g} s"
+            )
     return results, reasons
 
 
-def _describe_failure(error: BaseException | None, deadline: float) -> str:
-    if error is None:
-        return f"no response within {deadline:g} s"
+def describe_failure(error: BaseException) -> str:
     if isinstance(error, HostError):
         return error.reason
     if isinstance(error, AttemptFailed):

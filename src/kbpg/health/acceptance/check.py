@@ -6,10 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from kbpg.health.acceptance.subject import AcceptanceSubject
+from kbpg.health.acceptance.subject import AcceptanceSubject
 
 
 class CheckOutcome(StrEnum):

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.verdict import ClusterVerdict
-from kbpg.health.acceptance.attempts import ATTEMPT_TIMEOUT, run_concurrently
 from kbpg.health.acceptance.check import (
     NO_REPLICA,
     AcceptanceCheck,
@@ -15,15 +14,13 @@ from kbpg.health.acceptance.check import (
     failed_verdict,
     verdict_from_problems,
 )
+from kbpg.health.acceptance.subject import AcceptanceSubject
 from kbpg.hosts import sql
 from kbpg.services.consensus import consensus_store
+from kbpg.services.haproxy import Server
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.patroni import hosts_by_member
 from kbpg.wait import Poll
-
-if TYPE_CHECKING:
-    from kbpg.health.acceptance.subject import AcceptanceSubject
-    from kbpg.services.haproxy import Server
 
 REPLICA_CATCH_UP_TIMEOUT = 5.0
 """Seconds for a replica to replay up to the primary's WAL position at the start; measured: milliseconds."""
@@ -85,9 +82,7 @@ def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
     if problems := subject.problems(*rules.REPLICA_KINDS):
         return verdict_from_problems(problems, "", _describe_node_states(subject))
     name = str(subject.snapshot.primary)
-    login = subject.login_for_port(
-        subject.context.inventory.ports.postgresql, admin=True, database="postgres"
-    )
+    login = subject.context.superuser_login()
     with sql.connect(subject.hosts[name], login) as connection:
         position = str(sql.fetch_rows(connection, "select pg_current_wal_lsn()")[0][0])
         for _ in Poll(REPLICA_CATCH_UP_TIMEOUT, 0.05):
@@ -166,9 +161,7 @@ def check_health(subject: AcceptanceSubject) -> CheckVerdict:
 def check_application_database(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that the application's database exists, with UTF-8 encoding, on the primary and the replicas."""
     name = subject.context.inventory.cluster.database
-    login = subject.login_for_port(
-        subject.context.inventory.ports.postgresql, admin=True, database="postgres"
-    )
+    login = subject.context.superuser_login()
     query = "select pg_encoding_to_char(encoding), datcollate, pg_database_size(oid) from pg_database"
 
     def describe_database(host: str) -> str:
@@ -176,11 +169,7 @@ def check_application_database(subject: AcceptanceSubject) -> CheckVerdict:
             row = connection.execute(f"{query} where datname = %s".encode(), (name,)).fetchone()
         return f"{row[0]}, {row[1]}, {row[2] / 1e6:.1f} MB" if row else ""
 
-    lost = subject.unreachable_among(subject.context.db_names)
-    found, reasons = run_concurrently(
-        [n for n in subject.context.db_names if n not in lost], describe_database, deadline=ATTEMPT_TIMEOUT
-    )
-    problems = [f"{host}: {reason}" for host, reason in {**lost, **reasons}.items()]
+    found, problems = subject.try_on_hosts(subject.context.db_names, describe_database)
     problems += [f"{host}: database {name} does not exist" for host, text in found.items() if not text]
     problems += [
         f"{host}: encoding {t.split(',')[0]}" for host, t in found.items() if t and not t.startswith("UTF8")
@@ -272,7 +261,6 @@ def check_haproxy_running(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_haproxy_port(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check that a query succeeds through HAProxy's port for the primary."""
     port = subject.context.inventory.ports.primary
 
     def check_proxy(name: str) -> tuple[list[str], str]:
@@ -283,7 +271,6 @@ def check_haproxy_port(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_haproxy_routes_to_primary(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check that HAProxy's write port routes to the primary."""
     snapshot = subject.snapshot
 
     def check_proxy(name: str) -> tuple[list[str], str]:
@@ -350,7 +337,6 @@ def check_pgbouncer_running(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_pgbouncer_scram(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check that PgBouncer authenticates clients only with SCRAM."""
 
     def check_config(name: str, config: Any) -> tuple[list[str], str]:
         kind = config.get("auth_type")
@@ -378,7 +364,6 @@ def check_pgbouncer_pool_sizes(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_pgbouncer_transaction_mode(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check that every pool uses transaction pooling."""
 
     def check_config(name: str, config: Any) -> tuple[list[str], str]:
         mode = config.get("pool_mode")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 from psycopg.sql import SQL, Identifier, Literal
@@ -18,15 +18,12 @@ from kbpg.health.acceptance.check import (
     skipped_verdict,
     verdict_from_problems,
 )
+from kbpg.health.acceptance.subject import AcceptanceSubject
 from kbpg.health.acceptance.trial_table import VECTOR_DIMENSIONS
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
 from kbpg.wait import Poll
-
-if TYPE_CHECKING:
-    from kbpg.health.acceptance.subject import AcceptanceSubject
-
 
 # --- Writes, replication and vector search ---
 
@@ -63,10 +60,7 @@ def check_write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
             raise AttemptFailed("could not read back the inserted row")
         return 1000 * took
 
-    names = subject.context.proxy_names
-    lost = subject.unreachable_among(names)
-    took, reasons = run_concurrently([name for name in names if name not in lost], write_and_read_back)
-    problems = [f"{proxy}: {reason}" for proxy, reason in {**lost, **reasons}.items()]
+    took, problems = subject.try_on_hosts(subject.context.proxy_names, write_and_read_back)
     evidence = [
         f"{proxy}: one row written and read back, committed in {ms:.1f} ms" for proxy, ms in took.items()
     ]
@@ -76,17 +70,14 @@ def check_write(subject: AcceptanceSubject, port: int) -> CheckVerdict:
 
 
 def check_pooled_write(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check writes through PgBouncer."""
     return check_write(subject, subject.context.inventory.ports.pgbouncer)
 
 
 def check_direct_write(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check writes through HAProxy."""
     return check_write(subject, subject.context.inventory.ports.primary)
 
 
 def build_insert_statement(subject: AcceptanceSubject, through: str) -> Any:
-    """Return an INSERT of one row into the test table."""
     return SQL("insert into {} (through) values ({})").format(subject.trial.qualified_name, Literal(through))
 
 
@@ -259,13 +250,11 @@ READ_ONLY_SQLSTATE = "25006"
 
 
 def check_direct_reads(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check reads through HAProxy."""
     port = subject.context.inventory.ports.replicas
     return check_read_only_endpoint(subject, subject.login_for_port(port), str(port))
 
 
 def check_pooled_reads(subject: AcceptanceSubject) -> CheckVerdict:
-    """Check reads through PgBouncer."""
     inventory = subject.context.inventory
     name = read_only_database_name(inventory.cluster.database)
     return check_read_only_endpoint(
@@ -295,10 +284,7 @@ def check_read_only_endpoint(subject: AcceptanceSubject, login: Login, way: str)
                 )
         raise AttemptFailed(f"{host} accepted a write")
 
-    names = subject.context.proxy_names
-    lost = subject.unreachable_among(names)
-    said, reasons = run_concurrently([name for name in names if name not in lost], try_write_on_replica)
-    problems = [f"{proxy}: {reason}" for proxy, reason in {**lost, **reasons}.items()]
+    said, problems = subject.try_on_hosts(subject.context.proxy_names, try_write_on_replica)
     problems += [f"{proxy}: {text}" for proxy, text in said.items() if f"({READ_ONLY_SQLSTATE}:" not in text]
     summary = f"{way} reads from a replica and refuses writes ({READ_ONLY_SQLSTATE})"
     return verdict_from_problems(problems, summary, [f"{proxy}: {text}" for proxy, text in said.items()])

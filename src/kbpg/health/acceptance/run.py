@@ -44,10 +44,6 @@ ALL_CHECKS: tuple[AcceptanceCheck, ...] = (
 ProgressCallback = Callable[[str], None]
 
 
-def _ignore_progress(_: str) -> None:
-    """Discard a progress message."""
-
-
 @dataclass(frozen=True)
 class ValidationResult:
     """The results of all checks. `looking` is the time taken by the snapshot, `seconds` the total."""
@@ -59,7 +55,6 @@ class ValidationResult:
     seconds: float
 
     def count_checks(self, outcome: CheckOutcome) -> int:
-        """Return the number of checks with this outcome."""
         return sum(result.outcome is outcome for result in self.results)
 
     @property
@@ -73,18 +68,13 @@ class ValidationResult:
     def exit_code(self) -> Exit:
         return Exit.OK if self.all_passed else Exit.FAILED
 
-    @property
-    def secret_masker(self) -> Callable[[str], str]:
-        """Return a function that masks every secret in a text."""
-        return Redactor.from_context(self.subject.context).mask
-
 
 def validate(
     context: Context,
     found: ParsedCredentialsFile | None,
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError],
-    say: ProgressCallback = _ignore_progress,
+    say: ProgressCallback = lambda text: None,
 ) -> ValidationResult:
     """Run all checks on the connected `hosts` and return the results; `say` receives progress messages.
 
@@ -111,7 +101,7 @@ def _checks_for(context: Context) -> list[AcceptanceCheck]:
 
 
 def run_checks(
-    subject: AcceptanceSubject, checks: Sequence[AcceptanceCheck], say: ProgressCallback = _ignore_progress
+    subject: AcceptanceSubject, checks: Sequence[AcceptanceCheck], say: ProgressCallback = lambda text: None
 ) -> list[CheckResult]:
     """Run the checks in order and return their results, with secrets masked."""
     mask = Redactor.from_context(subject.context).mask

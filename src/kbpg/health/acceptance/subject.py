@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, TypeVar
 
-import psycopg
-
 from kbpg.cluster.assessment.problem import ProblemKind
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
-from kbpg.engine.facts import CallFact, Fact, NotKnown, ShellFact
+from kbpg.engine.facts import Fact, NotKnown, ShellFact, SqlFact
 from kbpg.errors import HostError
-from kbpg.health.acceptance.attempts import AttemptFailed
+from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.trial_table import TrialTable
 from kbpg.health.diagnose import run_checks_with_logs
 from kbpg.health.snapshot import Snapshot, take_snapshot
-from kbpg.hosts import sql
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
@@ -30,18 +27,14 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class PoolerConfigFact(CallFact[Mapping[str, str]]):
-    """PgBouncer's current settings (`SHOW CONFIG`)."""
+class PoolerConfigFact(SqlFact[Mapping[str, str]]):
+    """PgBouncer's current settings."""
 
     login: Login
+    pooled = True
+    query = "SHOW CONFIG"
 
-    def fetch(self, reader: Reader) -> Mapping[str, str]:
-        """Query the admin console. Raises `NotKnown`."""
-        try:
-            with sql.connect(reader, self.login, pooled=True) as connection:
-                rows = sql.fetch_rows(connection, "SHOW CONFIG")
-        except (OSError, psycopg.Error) as error:
-            raise NotKnown(f"port {self.login.port}: {sql.short_error_message(error)}") from None
+    def parse(self, rows: Sequence[tuple[Any, ...]]) -> Mapping[str, str]:
         return {str(row[0]): str(row[1]) for row in rows}
 
 
@@ -49,9 +42,7 @@ class PoolerConfigFact(CallFact[Mapping[str, str]]):
 class HaproxyVersionFact(ShellFact[str]):
     """HAProxy's version, from the binary because its statistics do not include it."""
 
-    @property
-    def script(self) -> str:
-        return f"docker exec {HAPROXY} haproxy -v 2>/dev/null"
+    script = f"docker exec {HAPROXY} haproxy -v 2>/dev/null"
 
     def parse(self, output: Output) -> str:
         """Return the third word of `HAProxy version 3.0.11-1 2025/…`."""
@@ -59,6 +50,18 @@ class HaproxyVersionFact(ShellFact[str]):
         if not output.ok or len(words) < 3:
             raise NotKnown("could not determine the HAProxy version")
         return words[2]
+
+
+@dataclass(frozen=True)
+class Place:
+    """A port of a host, and the user to connect as."""
+
+    host: str
+    port: int
+    user: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.host} port {self.port}" + (f", {self.user}" if self.user else "")
 
 
 @dataclass
@@ -76,7 +79,6 @@ class AcceptanceSubject:
 
     @cached_property
     def title_variables(self) -> dict[str, Any]:
-        """Return the values that check titles may refer to."""
         inventory = self.context.inventory
         return {
             "nodes": len(self.context.db_names),
@@ -96,14 +98,13 @@ class AcceptanceSubject:
 
     @property
     def first_connected_proxy(self) -> str:
-        """Return the first connected proxy, for tests that use only one. Raises `NoResult`."""
+        """Return the first connected proxy, for tests that use only one. Raises `AttemptFailed`."""
         for name in self.context.proxy_names:
             if name in self.hosts:
                 return name
         raise AttemptFailed("no proxy is reachable")
 
     def problems(self, *kinds: ProblemKind) -> list[str]:
-        """Return the assessment's problems of these kinds."""
         return [str(problem) for problem in self.snapshot.health.of_kind(*kinds)]
 
     def get_fact_or_error(self, fact: Fact[T], host: str) -> tuple[T | None, str]:
@@ -121,6 +122,19 @@ class AcceptanceSubject:
         if admin:
             return self.context.make_login(own.superuser, "superuser_password", name, port)
         return self.context.make_login(own.app_user, "app_password", name, port)
+
+    def try_on_hosts(self, names: Sequence[str], work: Callable[[str], T]) -> tuple[dict[str, T], list[str]]:
+        """Run `work` for each host at once. Return the results by host, and a problem for each host without one."""
+        found, reasons = run_concurrently([name for name in names if name in self.hosts], work)
+        return found, [f"{name}: {why}" for name, why in (self.unreachable_among(names) | reasons).items()]
+
+    def try_on_ports(
+        self, places: Sequence[Place], work: Callable[[Place], T]
+    ) -> tuple[dict[Place, T], list[str]]:
+        """Like `try_on_hosts`."""
+        found, reasons = run_concurrently([place for place in places if place.host in self.hosts], work)
+        lost = self.unreachable_among(place.host for place in places)
+        return found, [f"{where}: {why}" for where, why in (*lost.items(), *reasons.items())]
 
     def unreachable_among(self, names: Iterable[str]) -> dict[str, str]:
         """Return those of `names` that are not connected, with the reason."""

@@ -5,20 +5,16 @@ from __future__ import annotations
 import secrets
 import threading
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier, Literal
 
+from kbpg.engine.context import Context
 from kbpg.errors import HostError
-from kbpg.health.acceptance.attempts import AttemptFailed
+from kbpg.health.acceptance.attempts import AttemptFailed, describe_failure
 from kbpg.hosts import sql
-from kbpg.hosts.sql import Login
-
-if TYPE_CHECKING:
-    from kbpg.engine.context import Context
-    from kbpg.hosts.host import Reader
-
+from kbpg.hosts.host import Reader
 
 TABLE_PREFIX = "kbpg_validate_"
 VECTOR_DIMENSIONS = 16
@@ -55,12 +51,11 @@ class TrialTable:
         self._context, self._hosts = context, hosts
         self.schema = self._vector = ""
         self.name = f"{TABLE_PREFIX}{secrets.token_hex(6)}"
-        self._exists = False
+        self.may_exist = False
         self._lock = threading.Lock()
 
     @property
     def qualified_name(self) -> Identifier:
-        """Return the table's quoted, schema-qualified name."""
         return Identifier(self.schema, self.name)
 
     def pgvector_identifier(self, name: str) -> Identifier:
@@ -72,26 +67,22 @@ class TrialTable:
         """Return pgvector's L2 distance operator, in the form that OPERATOR() takes."""
         return SQL("{}.<->").format(Identifier(self._vector))
 
-    @property
-    def may_exist(self) -> bool:
-        return self._exists
-
     def ensure_created(self) -> None:
-        """Create the table if it does not exist yet. Raises `NoResult` if no proxy routes to the primary."""
+        """Create the table if it does not exist yet. Raises `AttemptFailed` if no proxy routes to the primary."""
         with self._lock:
-            if not self._exists:
+            if not self.may_exist:
                 self._run_through_any_proxy(self._create)
 
     def drop(self) -> str:
         """Drop the table and verify that it is gone; return "" or the error. Never raises."""
         with self._lock:
-            if not self._exists:
+            if not self.may_exist:
                 return ""
             try:
                 self._run_through_any_proxy(self._drop)
             except AttemptFailed as reason:
                 return str(reason)
-            self._exists = False
+            self.may_exist = False
             return ""
 
     def _create(self, connection: psycopg.Connection[Any]) -> None:
@@ -111,7 +102,7 @@ class TrialTable:
             for (name,) in connection.execute(abandoned).fetchall():
                 connection.execute(self._drop_table_sql(name))
         # From here on the table may exist, even if the connection is lost
-        self._exists = True
+        self.may_exist = True
         with connection.transaction():
             create = SQL(_CREATE_TABLE_SQL).format(
                 table=self.qualified_name,
@@ -143,20 +134,13 @@ class TrialTable:
                     continue
                 try:
                     with sql.connect(
-                        self._hosts[proxy], self._application_login(port), pooled=True
+                        self._hosts[proxy], self._context.application_login(port), pooled=True
                     ) as connection:
                         work(connection)
                 except psycopg.errors.DuplicateTable:
                     return
                 except (OSError, psycopg.Error, HostError) as error:
-                    reason = f"{proxy} port {port}: {_describe_error(error)}"
+                    reason = f"{proxy} port {port}: {describe_failure(error)}"
                 else:
                     return
         raise AttemptFailed(reason)
-
-    def _application_login(self, port: int) -> Login:
-        return self._context.application_login(port)
-
-
-def _describe_error(error: Exception) -> str:
-    return error.reason if isinstance(error, HostError) else sql.short_error_message(error)

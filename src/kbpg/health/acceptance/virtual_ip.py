@@ -9,10 +9,8 @@ from kbpg.services.virtual_ip import client_errors
 
 
 def check_clients_reach_virtual_ip(subject: AcceptanceSubject) -> CheckVerdict:
-    address, errors = (
-        subject.context.inventory.cluster.virtual_ip,
-        client_errors(subject.context, subject.snapshot.facts),
-    )
+    address = subject.context.inventory.cluster.virtual_ip
+    errors = client_errors(subject.context, subject.snapshot.facts)
     problems = [each.seen for each in check_virtual_ip(subject.snapshot)]
     problems += [f"a query from {name} through {address} fails: {why}" for name, why in errors.items()]
     return verdict_from_problems(problems, f"the application's queries work through {address}", [])

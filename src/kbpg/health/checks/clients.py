@@ -21,7 +21,7 @@ def check_leaked_session_state(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the PgBouncers with an idle connection to the primary that still holds a client's lock or temp table."""
     held: dict[tuple[str, int], list[str]] = {}
     for fact in snapshot.ask.views.held:
-        for pid, user, application, what in snapshot.facts.get_or_none(fact, snapshot.primary or "") or ():
+        for pid, user, application, what in snapshot.on_primary(fact) or ():
             database = fact.login.database
             line = f"{user} in {database}{f' ({application})' if application else ''}: {what}"
             held.setdefault((str(user), int(pid)), []).append(line)

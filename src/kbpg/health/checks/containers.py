@@ -7,12 +7,13 @@ from typing import Any
 
 from kbpg.engine.compare import Comparison
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Change, Resource, Step
+from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, UNFINISHED_OPERATION, Check, Observation
-from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.queries import NeighboursFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import paths_overlap
+from kbpg.inventory.model import Host
 from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.container import Container, LoadedConfiguration
 from kbpg.resources.databases import Database, Extension, Role
@@ -68,12 +69,19 @@ def last_log_lines(snapshot: Snapshot, host: str, container: str) -> tuple[str, 
     return tuple(line for line in snapshot.container_log(host, container) if line.strip())[-EVIDENCE_LINES:]
 
 
+def observe_unresponsive(snapshot: Snapshot, host: str, seen: str) -> Observation:
+    """Report a service in Patroni's container, with its log; only as a warning if it has just started."""
+    remedy = snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}")
+    severity = Severity.WARNING if snapshot.is_recently_started(host, PATRONI) else None
+    return Observation(host, seen, last_log_lines(snapshot, host, PATRONI), remedy, severity=severity)
+
+
 def apply_step_remedy(host: str, container: str, will: str, risk: str = "none") -> dict[str, Any]:
     """Return the remedy and repair that apply the container's step to one host."""
     step = STEP_BY_CONTAINER[container]
     return {
         "remedy": f"{{kbpg}} step {step} --limit {host}",
-        "repair": Repair(Action.APPLY_STEP, host, will, risk, {"step": step}),
+        "repair": step_repair(step, host, will, risk),
         "part": container,
     }
 
@@ -90,7 +98,7 @@ def observe_container_drift(snapshot: Snapshot, step: str, *names: str) -> Itera
                 f"the container {name} is not in the expected state: {lines[0]}",
                 lines,
                 f"{{kbpg}} step {step} --limit {host}",
-                repair=Repair(Action.APPLY_STEP, host, will, parameters={"step": step}),
+                repair=step_repair(step, host, will),
                 subject=name if len(names) > 1 else "",
             )
 
@@ -166,12 +174,11 @@ def check_unmanaged_containers(snapshot: Snapshot) -> Iterable[Observation]:
                 host,
                 f"container {name} was not started by kbpg",
                 remedy="{kbpg} apply-all",
-                repair=Repair(
-                    Action.APPLY_STEP,
+                repair=step_repair(
+                    STEP_BY_CONTAINER[name],
                     host,
                     f"replace {name} on {host} with a kbpg-managed container that uses the same data",
                     "the service restarts; a primary is switched over first",
-                    {"step": STEP_BY_CONTAINER[name]},
                 ),
                 part=name,
             )
@@ -192,7 +199,7 @@ def check_outdated_containers(snapshot: Snapshot) -> Iterable[Observation]:
             continue
         if LABEL_SPEC not in _container_labels(snapshot, host, name):
             continue
-        lines = _diff_lines_without_status(change)
+        lines = tuple(line for line in change.diff_lines() if not line.startswith("status:"))
         yield Observation(
             host,
             f"container {name} differs from the inventory: {lines[0]}",
@@ -205,12 +212,7 @@ def check_outdated_containers(snapshot: Snapshot) -> Iterable[Observation]:
         )
 
 
-def _diff_lines_without_status(change: Change) -> tuple[str, ...]:
-    return tuple(line for line in change.diff_lines() if not line.startswith("status:"))
-
-
 def check_config_not_loaded(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the services that have not loaded the configuration on disk."""
     for _, found in snapshot.drifted_resources(LoadedConfiguration):
         host, name = found.placed.place, found.placed.resource.id.removeprefix("loaded:")
         if name in STEP_BY_CONTAINER and snapshot.container_state(host, name) == "running":
@@ -353,6 +355,7 @@ def check_config_drift(snapshot: Snapshot) -> Iterable[Observation]:
         place = found.placed.place
         number = f"{step.number:02d}"
         limit = f" --limit {place}" if place not in (CLUSTER, CONTROLLER) else ""
+        will = f"apply step {step.label} so that {found.placed.resource.id} matches the inventory"
         lines = found.lines[:MAX_DIFF_LINES]
         more = (
             (f"… {len(found.lines) - MAX_DIFF_LINES} more lines",)
@@ -364,15 +367,9 @@ def check_config_drift(snapshot: Snapshot) -> Iterable[Observation]:
             f"{found.placed.resource.id}: {lines[0] if lines else 'differs'}",
             (*lines, *more),
             f"{{kbpg}} step {number}{limit}",
-            repair=_drift_repair(step, found),
+            repair=step_repair(number, place, will),
             subject=found.placed.resource.id,
         )
-
-
-def _drift_repair(step: Step, found: Comparison) -> Repair:
-    resource, place = found.placed.resource, found.placed.place
-    will = f"apply step {step.label} so that {resource.id} matches the inventory"
-    return Repair(Action.APPLY_STEP, place, will, parameters={"step": f"{step.number:02d}"})
 
 
 def _is_reported_elsewhere(snapshot: Snapshot, found: Comparison) -> bool:
@@ -455,7 +452,6 @@ IMAGE_CHECKS = (
 
 
 def check_unfinished_raft_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report a Raft rebuild whose state file is still on the hosts."""
     found = {
         host: rebuild_start_time(note) or "an unknown time"
         for host in snapshot.connected_db_hosts
@@ -477,7 +473,7 @@ def check_unmanaged_cluster(snapshot: Snapshot) -> Iterable[Observation]:
     if half := [
         name
         for name in snapshot.connected_db_hosts
-        if is_partly_adopted(_build_preflight_subject(snapshot, name))
+        if is_partly_adopted(build_preflight_subject(snapshot, snapshot.inventory.host(name)))
     ]:
         yield Observation(
             CLUSTER, f"the cluster is only partly adopted (state file on {', '.join(half)})", remedy=adopt
@@ -498,16 +494,15 @@ def check_unmanaged_cluster(snapshot: Snapshot) -> Iterable[Observation]:
     )
 
 
-def _build_preflight_subject(snapshot: Snapshot, name: str) -> PreflightSubject:
-    host, context = snapshot.inventory.host(name), snapshot.context
+def build_preflight_subject(snapshot: Snapshot, host: Host) -> PreflightSubject:
     return PreflightSubject(
-        snapshot.inventory, host, host_requirements(context, host), snapshot.facts, context
+        snapshot.inventory, host, host_requirements(snapshot.context, host), snapshot.facts, snapshot.context
     )
 
 
 def _has_unmanaged_data(snapshot: Snapshot, name: str) -> bool:
     try:
-        return has_unrecorded_data(_build_preflight_subject(snapshot, name))
+        return has_unrecorded_data(build_preflight_subject(snapshot, snapshot.inventory.host(name)))
     except NotKnown:
         return False
 
@@ -529,6 +524,5 @@ UNFINISHED_CHECKS = (
         "it was set up manually, or its state files are gone; kbpg does not change it until you adopt it",
         "{kbpg} apply-all --adopt",
         check_unmanaged_cluster,
-        explained_by=HOST_FAULT,
     ),
 )

@@ -10,7 +10,7 @@ from kbpg.credentials.certificate_store import WARN_BEFORE
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import HOST_FAULT, Check, Observation, observe_problems
 from kbpg.health.checks import raft
-from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.finding import Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources.etcd import EtcdContainer
 from kbpg.resources.first_primary import StoreInspector
@@ -43,7 +43,7 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
     for host in snapshot.connected_db_hosts:
         error, lines = snapshot.query_error(snapshot.ask.member, host), drifted.get(host, ())
         will = f"start {ETCD} on {host} as configured, and add it to the other members if necessary"
-        repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "02"}) if lines else None
+        repair = step_repair("02", host, will) if lines else None
         if error or lines:
             remedy = "" if lines else f"{{kbpg}} logs {host} {ETCD}"
             seen = error or f"the container {ETCD} is not in the expected state: {lines[0]}"
@@ -161,7 +161,6 @@ EXTERNAL_CHECKS = (
         "a node that cannot use it cannot be promoted, and stays the primary only with failsafe_mode",
         "{kbpg} consensus status; check etcd's quorum and alarms, the network, and the login in external_etcd",
         check_external_access,
-        explained_by=HOST_FAULT,
     ),
     Check(
         "external-etcd-endpoint",

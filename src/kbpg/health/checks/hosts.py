@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kbpg.credentials.certificate_store import WARN_BEFORE, certificate_file_name, describe_insecure_mode
@@ -12,13 +13,13 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CONTROLLER
 from kbpg.errors import AccessDenied, HostKeyError
 from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
-from kbpg.health.checks.containers import last_log_lines
+from kbpg.health.checks.containers import build_preflight_subject, last_log_lines
 from kbpg.health.checks.remedies import (
     alter_system_settings,
     reinit_replica_repair,
     reset_parameter_remedy,
 )
-from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.queries import SwappedFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import format_exact_size
@@ -31,7 +32,6 @@ from kbpg.resources.live_restore import LiveRestore, describe_daemon_json_proble
 from kbpg.resources.ownership import ServiceFilesOwner
 from kbpg.resources.preflight import (
     PortsInUse,
-    PreflightSubject,
     check_majority_has_data,
     cluster_record_fact,
     data_directory_fact,
@@ -245,17 +245,15 @@ def check_service_file_owners(snapshot: Snapshot) -> Iterable[Observation]:
     for _, found in snapshot.drifted_resources(ServiceFilesOwner):
         host = found.placed.place
         will = f"restore the owner of the files that the services on {host} write"
-        repair = Repair(Action.APPLY_STEP, host, will, parameters={"step": "01"})
+        repair = step_repair("01", host, will)
         yield Observation(host, found.lines[0].removesuffix(" → none"), repair=repair)
 
 
 def check_corrupt_replica_data(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the replicas whose data belongs to this cluster but is unreadable, if the primary can replace it."""
     for host in snapshot.connected_db_hosts:
-        leader, data = (
-            find_reinit_source(snapshot, host),
-            snapshot.facts.get_or_none(data_directory_fact(snapshot.inventory), host),
-        )
+        leader = find_reinit_source(snapshot, host)
+        data = snapshot.facts.get_or_none(data_directory_fact(snapshot.inventory), host)
         if not leader or data is None:
             continue
         streams = host in snapshot.streaming_replicas
@@ -300,10 +298,8 @@ def find_reinit_source(snapshot: Snapshot, host: str) -> str:
         return ""
     if node is not None and node.state == CLONING_STATE:  # a base backup writes pg_control last
         return ""
-    postgres, member = (
-        snapshot.facts.get_or_none(snapshot.ask.postgres, leader),
-        snapshot.member_status(leader),
-    )
+    postgres = snapshot.facts.get_or_none(snapshot.ask.postgres, leader)
+    member = snapshot.member_status(leader)
     if not postgres or postgres.read_only or not member or not member.has_quorum:
         return ""
     rows = snapshot.facts.get_or_none(snapshot.ask.views.identifier, leader)
@@ -357,12 +353,7 @@ MOUNT_FULL_WHY = "WAL that cannot be archived there accumulates on the primary's
 
 def check_host_unreachable(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts that are unreachable or unresponsive, except for authentication and host key errors."""
-    for name, error in snapshot.unreachable.items():
-        if not isinstance(error, AccessDenied | HostKeyError):
-            hint = (f"hint: {error.hint}",) if error.hint else ()
-            yield Observation(
-                name, error.reason, (*error.detail, *hint), snapshot.format_ssh_command(name, "true")
-            )
+    yield from _connection_failures(snapshot, refused=False)
     for host in snapshot.connected_hosts:
         if silent := snapshot.unresponsive_reason(host.name):
             yield Observation(
@@ -372,10 +363,10 @@ def check_host_unreachable(snapshot: Snapshot) -> Iterable[Observation]:
             )
 
 
-def check_ssh_login(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts that reject kbpg's login, or whose host key kbpg does not trust."""
+def _connection_failures(snapshot: Snapshot, *, refused: bool) -> Iterable[Observation]:
+    """`refused` selects the hosts that reject kbpg's login, or whose host key kbpg does not trust."""
     for name, error in snapshot.unreachable.items():
-        if isinstance(error, AccessDenied | HostKeyError):
+        if isinstance(error, AccessDenied | HostKeyError) is refused:
             hint = (f"hint: {error.hint}",) if error.hint else ()
             yield Observation(
                 name, error.reason, (*error.detail, *hint), snapshot.format_ssh_command(name, "true")
@@ -383,7 +374,6 @@ def check_ssh_login(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_docker_daemon(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts on which Docker is not installed or not responding."""
     for host in snapshot.connected_hosts:
         why = snapshot.query_error(snapshot.containers_fact(host.name), host.name)
         system = snapshot.facts.get_or_none(SystemFact(), host.name)
@@ -394,7 +384,7 @@ def check_docker_daemon(snapshot: Snapshot) -> Iterable[Observation]:
                 host.name,
                 why,
                 remedy=f"{{kbpg}} step 01 --limit {host.name}",
-                repair=_install_docker_repair(host),
+                repair=step_repair("01", host.name, f"install Docker on {host.name}"),
             )
             continue
         said = (system.docker_error,) if system and system.docker_error else ()
@@ -409,10 +399,6 @@ def check_docker_daemon(snapshot: Snapshot) -> Iterable[Observation]:
                 f"start the Docker daemon on {host.name}, which also starts its containers",
             ),
         )
-
-
-def _install_docker_repair(host: Host) -> Repair:
-    return Repair(Action.APPLY_STEP, host.name, f"install Docker on {host.name}", parameters={"step": "01"})
 
 
 def check_cluster_not_installed(snapshot: Snapshot) -> Iterable[Observation]:
@@ -455,7 +441,7 @@ def check_docker_live_restore(snapshot: Snapshot) -> Iterable[Observation]:
                 "live-restore is off"
                 if not system.daemon.live_restore
                 else "live-restore is on, but not set in daemon.json: it will be off after Docker's next restart",
-                repair=Repair(Action.APPLY_STEP, place, will, parameters={"step": "01"}),
+                repair=step_repair("01", place, will),
             )
 
 
@@ -466,12 +452,6 @@ def check_docker_config_valid(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 host.name, why, remedy=snapshot.format_ssh_command(host.name, "dockerd --validate")
             )
-
-
-def build_preflight_subject(snapshot: Snapshot, host: Host) -> PreflightSubject:
-    return PreflightSubject(
-        snapshot.inventory, host, host_requirements(snapshot.context, host), snapshot.facts, snapshot.context
-    )
 
 
 def wrap_preflight_check(name: str) -> Callable[[Snapshot], Iterable[Observation]]:
@@ -506,7 +486,6 @@ def check_other_cluster_data(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_port_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield, for each container, the ports that another process is using."""
     for host in snapshot.connected_hosts:
         need = host_requirements(snapshot.context, host)
         listeners = snapshot.facts.get_or_none(preflight.ports_fact(need), host.name)
@@ -540,7 +519,6 @@ def check_disk_space(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_shared_buffers_size(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the db hosts whose shared_buffers is too large for their memory."""
     name = "shared_buffers"
     for host in snapshot.connected_db_hosts:
         hardware = snapshot.facts.get_or_none(HardwareFact(), host)
@@ -564,10 +542,8 @@ def check_shared_buffers_size(snapshot: Snapshot) -> Iterable[Observation]:
 def check_swap_usage(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the db hosts where more than a small part of PostgreSQL's memory is in swap."""
     for host in snapshot.connected_db_hosts:
-        hardware, used = (
-            snapshot.facts.get_or_none(HardwareFact(), host),
-            snapshot.facts.get_or_none(SwappedFact(), host),
-        )
+        hardware = snapshot.facts.get_or_none(HardwareFact(), host)
+        used = snapshot.facts.get_or_none(SwappedFact(), host)
         if hardware and used and used > hardware.memory * MAX_SWAP_FRACTION:
             yield Observation(
                 host,
@@ -591,7 +567,7 @@ HOST_CHECKS = (
         Severity.CRITICAL,
         "the host is up, but kbpg cannot check or repair it",
         "ssh {host}",
-        check_ssh_login,
+        partial(_connection_failures, refused=True),
         explained_by=(),
     ),
     Check(
@@ -740,12 +716,7 @@ def check_secret_file_permissions(snapshot: Snapshot) -> Iterable[Observation]:
             item.place,
             f"{resource.path} has mode {found.mode:04o}, not {resource.mode:04o}",
             remedy=f"{{kbpg}} step {step.number:02d} --limit {item.place}",
-            repair=Repair(
-                Action.APPLY_STEP,
-                item.place,
-                f"set owner and mode of {resource.path}",
-                parameters={"step": f"{step.number:02d}"},
-            ),
+            repair=step_repair(f"{step.number:02d}", item.place, f"set owner and mode of {resource.path}"),
             subject=resource.path,
         )
     path = snapshot.inventory.credentials_path
@@ -756,7 +727,7 @@ def check_secret_file_permissions(snapshot: Snapshot) -> Iterable[Observation]:
             CONTROLLER,
             f"{path} has mode {own.mode:04o}, not 0600",
             remedy=shlex.join(["chmod", "600", str(path)]),
-            repair=Repair(Action.APPLY_STEP, CONTROLLER, will, parameters={"step": "00"}),
+            repair=step_repair("00", CONTROLLER, will),
             subject=str(path),
         )
     yield from _check_private_key_permissions(snapshot)
@@ -790,6 +761,5 @@ SECURITY_CHECKS = (
         "other users of the machine can read the cluster's passwords",
         "chmod 600 FILE",
         check_secret_file_permissions,
-        explained_by=HOST_FAULT,
     ),
 )

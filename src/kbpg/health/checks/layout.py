@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable
 
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation
+from kbpg.health.check import CONTAINER_FAULT, Check, Observation
 from kbpg.health.checks.containers import observe_container_drift
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
@@ -123,7 +123,6 @@ CHECKS = (
         "this proxy cannot take over the virtual IP address",
         "{kbpg} step 04 --limit {host}",
         check_keepalived,
-        explained_by=HOST_FAULT,
         part=KEEPALIVED,
     ),
     Check(

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kbpg.health.check import CONTAINER_FAULT, Check, Observation
-from kbpg.health.checks.hosts import build_preflight_subject
+from kbpg.health.checks.containers import build_preflight_subject
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources import preflight
 
 
 def check_blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the hosts with ports that other hosts cannot reach."""
     for host in snapshot.connected_hosts:
         if problem := preflight.check_blocked_ports(build_preflight_subject(snapshot, host)):
             yield Observation(host.name, problem.text, problem.detail, problem.hint)

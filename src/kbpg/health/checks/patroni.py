@@ -16,7 +16,7 @@ from kbpg.health.check import (
     Observation,
     observe_problems,
 )
-from kbpg.health.checks.containers import last_log_lines
+from kbpg.health.checks.containers import last_log_lines, observe_unresponsive
 from kbpg.health.checks.remedies import alter_system_settings, reset_parameter_remedy
 from kbpg.health.checks.startup import observe_start_failure
 from kbpg.health.finding import Action, Repair, Severity
@@ -35,17 +35,11 @@ def check_patroni_responding(snapshot: Snapshot) -> Iterable[Observation]:
         host, why = problem.host, problem.detail
         if snapshot.container_state(host, PATRONI) == "running":
             fresh = snapshot.is_recently_started(host, PATRONI)
-            yield Observation(
-                host,
-                f"Patroni is not responding{', but has only just started' if fresh else ''}: {why}",
-                last_log_lines(snapshot, host, PATRONI),
-                snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}"),
-                severity=Severity.WARNING if fresh else None,
-            )
+            seen = f"Patroni is not responding{', but has only just started' if fresh else ''}: {why}"
+            yield observe_unresponsive(snapshot, host, seen)
 
 
 def check_no_primary(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report that no reachable node is the primary."""
     health = snapshot.health
     yield from observe_problems(rules.PRIMARY_READ_ONLY)(snapshot)
     if not health.of_kind(rules.NO_PRIMARY):
@@ -66,12 +60,7 @@ def check_no_primary(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def paused_nodes(snapshot: Snapshot) -> list[str]:
-    """Return the nodes that report that Patroni is in maintenance mode."""
-    return [
-        host
-        for host in snapshot.connected_db_hosts
-        if (node := snapshot.patroni_status(host)) and node.paused
-    ]
+    return [host for host, node in snapshot.on_nodes(snapshot.ask.node).items() if node.paused]
 
 
 def _describe_node(snapshot: Snapshot, host: str) -> str:
@@ -82,7 +71,6 @@ def _describe_node(snapshot: Snapshot, host: str) -> str:
 
 
 def check_split_brain(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report that more than one node is a primary or accepts writes."""
     if not snapshot.health.of_kind(rules.SPLIT_BRAIN):
         return
     leaders = snapshot.health.state.acting_primaries
@@ -113,7 +101,6 @@ def check_split_brain(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose view of the cluster does not show the actual primary."""
     leader = snapshot.primary
     for problem in snapshot.health.of_kind(rules.PRIMARY_DISPUTED):
         host, seen = problem.host, snapshot.health.state.primary_seen_by[problem.host]
@@ -139,9 +126,8 @@ def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes on which Patroni responds but PostgreSQL is not running."""
-    for host in snapshot.connected_db_hosts:
-        node = snapshot.patroni_status(host)
-        if not node or node.is_running or node.state == CLONING_STATE:
+    for host, node in snapshot.on_nodes(snapshot.ask.node).items():
+        if node.is_running or node.state == CLONING_STATE:
             continue
         data = snapshot.facts.get_or_none(DataFact(host_paths(snapshot.context).data_mount), host)
         if data and data.is_placeholder:
@@ -176,20 +162,12 @@ def check_postgres_responding(snapshot: Snapshot) -> Iterable[Observation]:
         host = problem.host
         node, why = snapshot.patroni_status(host), snapshot.query_error(snapshot.ask.postgres, host)
         if node and node.is_running and AUTHENTICATION_FAILED not in why:
-            yield Observation(
-                host,
-                f"Patroni reports `{node.state}`, but PostgreSQL is not responding to kbpg: {why}",
-                last_log_lines(snapshot, host, PATRONI),
-                snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}"),
-                severity=Severity.WARNING if snapshot.is_recently_started(host, PATRONI) else None,
-            )
+            seen = f"Patroni reports `{node.state}`, but PostgreSQL is not responding to kbpg: {why}"
+            yield observe_unresponsive(snapshot, host, seen)
 
 
 def check_patroni_versions(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report that the nodes run different Patroni versions."""
-    found = {
-        host: node.version for host in snapshot.connected_db_hosts if (node := snapshot.patroni_status(host))
-    }
+    found = {host: node.version for host, node in snapshot.on_nodes(snapshot.ask.node).items()}
     if len(set(found.values())) > 1:
         yield Observation(CLUSTER, ", ".join(f"{host} {version}" for host, version in found.items()))
 
@@ -292,9 +270,7 @@ def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
     if not snapshot.health.of_kind(rules.PATRONI_PAUSED):
         return
     nodes, two = paused_nodes(snapshot), snapshot.health.of_kind(rules.SPLIT_BRAIN)
-    configs = [
-        snapshot.facts.get_or_none(snapshot.ask.config, host) or {} for host in snapshot.connected_db_hosts
-    ]
+    configs = snapshot.on_nodes(snapshot.ask.config).values()
     asked = next((found for each in configs if (found := each.get(UNCONFIRMED_PAUSE_KEY))), "")
     unconfirmed = (
         f"requested at {asked} by a `kbpg pause` that failed or was interrupted, so it may be unintended"
@@ -317,12 +293,10 @@ def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_pending_restart(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes on which a parameter change needs a restart."""
     # A restart would apply manual changes, so `drift` has to revert them first
     drifted = any(True for _ in snapshot.drifted_resources(DynamicConfig))
-    for host in snapshot.connected_db_hosts:
-        node = snapshot.patroni_status(host)
-        if not node or not node.pending_restart:
+    for host, node in snapshot.on_nodes(snapshot.ask.node).items():
+        if not node.pending_restart:
             continue
         waiting = [name for name, (_, _, pending) in snapshot.postgres_settings(host).items() if pending]
         leads = host == snapshot.primary
@@ -356,8 +330,7 @@ def check_unsafe_settings(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_alter_system_overrides(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the parameters that kbpg sets through Patroni and that ALTER SYSTEM overrides on a node."""
-    for host in snapshot.connected_db_hosts:
-        config = snapshot.facts.get_or_none(snapshot.ask.config, host) or {}
+    for host, config in snapshot.on_nodes(snapshot.ask.config).items():
         ours = config.get("postgresql", {}).get("parameters", {})
         for name, (value, _) in alter_system_settings(snapshot, host).items():
             if name in ours and str(ours[name]) != value:

@@ -6,13 +6,12 @@ import re
 import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import partial
 
-from kbpg.engine.facts import Fact
-from kbpg.engine.model import ABSENT, CLUSTER, Resource
+from kbpg.engine.model import ABSENT, CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
 from kbpg.health.checks.remedies import alter_system_settings, quote_for_shell, reset_parameter_remedy
-from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.finding import Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.document import version_tuple
@@ -27,37 +26,28 @@ CONNECTION_WARNING_FRACTION = 0.9
 """Fraction of max_connections in use above which a warning is reported."""
 
 
-def apply_step_repair(number: str, will: str, risk: str = "none") -> Repair:
-    return Repair(Action.APPLY_STEP, CLUSTER, will, risk, {"step": number})
-
-
 def check_missing_databases(snapshot: Snapshot) -> Iterable[Observation]:
     for step, found in snapshot.drifted_resources(Database):
         name = found.placed.resource.id.removeprefix("database:")
-        if found.change and found.change.have is ABSENT:
-            others = (
-                snapshot.facts.get_or_none(
-                    _database_list_query(found.placed.resource), snapshot.primary or ""
-                )
-                or ()
-            )
+        if (
+            isinstance(resource := found.placed.resource, Database)
+            and found.change
+            and found.change.have is ABSENT
+        ):
+            others = snapshot.on_primary(resource.databases) or ()
             yield Observation(
                 CLUSTER,
                 f"database {name} does not exist on {snapshot.primary}",
                 tuple(f"existing database: {row[0]}" for row in others),
-                repair=apply_step_repair(
+                repair=step_repair(
                     f"{step.number:02d}",
+                    CLUSTER,
                     f"create an empty database {name}",
                     "applications will write to the empty database; the old data exists only in a backup, or in a "
                     "database with another name",
                 ),
                 subject="" if name == snapshot.inventory.cluster.database else name,
             )
-
-
-def _database_list_query(resource: Resource) -> Fact[Any]:
-    assert isinstance(resource, Database)  # noqa: S101 (the caller selects only databases)
-    return resource.databases
 
 
 def report_role_differences(snapshot: Snapshot, *, absent: bool) -> Iterable[Observation]:
@@ -80,13 +70,9 @@ def report_role_differences(snapshot: Snapshot, *, absent: bool) -> Iterable[Obs
             CLUSTER,
             seen,
             remedy=f"{{kbpg}} step {number}",
-            repair=apply_step_repair(number, will, risk),
+            repair=step_repair(number, CLUSTER, will, risk),
             subject=name,
         )
-
-
-def check_missing_roles(snapshot: Snapshot) -> Iterable[Observation]:
-    return report_role_differences(snapshot, absent=True)
 
 
 def check_role_passwords(snapshot: Snapshot) -> Iterable[Observation]:
@@ -114,7 +100,6 @@ def check_role_passwords(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_unmanaged_databases_and_roles(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the databases and roles that are not in the inventory."""
     names, roles = UnmanagedObjects(snapshot.context).list_databases_and_roles(snapshot.facts)
     for kind, found in (("database", names), ("role", roles)):
         for name in found:
@@ -123,8 +108,7 @@ def check_unmanaged_databases_and_roles(snapshot: Snapshot) -> Iterable[Observat
 
 def check_scram_authentication(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the roles whose password is not stored as SCRAM, and the pg_hba rules that allow logins without SCRAM."""
-    leader = snapshot.primary
-    found = snapshot.facts.get_or_none(snapshot.ask.roles, leader) if leader else None
+    found = snapshot.on_primary(snapshot.ask.roles)
     ours = {
         differing.placed.resource.id.removeprefix("role:"): step.number
         for step, differing in snapshot.drifted_resources(Role, ManagedRole)
@@ -139,8 +123,7 @@ def check_scram_authentication(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 CLUSTER, f"the password of {name} is stored as MD5", remedy=remedy, subject=name
             )
-    for host in snapshot.connected_db_hosts:
-        rules = snapshot.facts.get_or_none(snapshot.ask.views.rules, host) or ()
+    for host, rules in snapshot.on_nodes(snapshot.ask.views.rules).items():
         weak = [r for r in rules if r[4] in ("trust", "md5", "password") and r[0] != "local"]
         for kind, databases, users, address, method, _ in weak:
             line = f"{kind} {databases} {users} {address} {method}"
@@ -154,7 +137,6 @@ def check_scram_authentication(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_passwords_in_pg_stat_statements(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes whose pg_stat_statements shows statements that set a password."""
     for step, found in snapshot.drifted_resources(NoPasswordsInStatStatements):
         host, have = found.placed.place, found.change.have if found.change else None
         count = have["statements with a password"] if isinstance(have, Mapping) else "some"
@@ -164,7 +146,7 @@ def check_passwords_in_pg_stat_statements(snapshot: Snapshot) -> Iterable[Observ
             host,
             f"pg_stat_statements shows statements that set a password: {count}",
             remedy=f"{{kbpg}} step {number} --limit {host}",
-            repair=Repair(Action.APPLY_STEP, host, will, parameters={"step": number}),
+            repair=step_repair(number, host, will),
         )
 
 
@@ -177,9 +159,7 @@ def _format_password_prompt_command(name: str) -> str:
 
 
 def check_connection_usage(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the nodes that are close to max_connections."""
-    for host in snapshot.connected_db_hosts:
-        rows = snapshot.facts.get_or_none(snapshot.ask.views.connections, host)
+    for host, rows in snapshot.on_nodes(snapshot.ask.views.connections).items():
         most = snapshot.postgres_settings(host).get("max_connections", ("", "", False))[0]
         if rows and most.isdigit() and int(rows[0][0]) > CONNECTION_WARNING_FRACTION * int(most):
             yield Observation(host, f"{rows[0][0]} of {most} connections are in use")
@@ -192,7 +172,7 @@ POSTGRES_CHECKS = (
         Severity.CRITICAL,
         "logins as this role fail",
         "{kbpg} apply-all",
-        check_missing_roles,
+        partial(report_role_differences, absent=True),
         explained_by=NO_SINGLE_PRIMARY,
     ),
     Check(
@@ -343,7 +323,7 @@ def list_indexes_by_database(snapshot: Snapshot, kind: str) -> dict[str, list[tu
     """Return the primary's indexes of one kind by database: schema, name, and the transaction that built each."""
     found: dict[str, list[tuple[str, str, int]]] = {}
     for fact in snapshot.ask.views.indexes:
-        rows = snapshot.facts.get_or_none(fact, snapshot.primary or "") or ()
+        rows = snapshot.on_primary(fact) or ()
         if mine := [(str(row[0]), str(row[1]), int(row[3])) for row in rows if row[2] == kind]:
             found[fact.login.database] = mine
     return found
@@ -351,7 +331,7 @@ def list_indexes_by_database(snapshot: Snapshot, kind: str) -> dict[str, list[tu
 
 def check_indexes_needing_rebuild(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the indexes built by a version with a known bug, which need a rebuild now or after the next update."""
-    rows = snapshot.facts.get_or_none(snapshot.ask.views.versions, snapshot.primary or "")
+    rows = snapshot.on_primary(snapshot.ask.views.versions)
     if not rows:
         return
     versions = parse_versions(rows)
@@ -413,14 +393,13 @@ def _report_affected_indexes(
 
 
 def _quote_identifier_if_needed(name: str) -> str:
-    """Quote an SQL identifier, unless quotes are unnecessary."""
     return name if re.fullmatch(r"[a-z_][a-z0-9_]*", name) else sql_identifier(name)
 
 
 def check_output_plugins_allowed(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the logical slots whose output plugin PostgreSQL does not allow, or will not allow after an update."""
     leader = snapshot.primary
-    slots = snapshot.facts.get_or_none(snapshot.ask.views.plugins, leader) if leader else None
+    slots = snapshot.on_primary(snapshot.ask.views.plugins)
     plugins = {str(slot): str(plugin) for slot, plugin in slots or ()}
     setting = snapshot.postgres_settings(leader or "").get(PLUGINS_SETTING)
     allowed = re.findall(r"[^\s,'\"]+", setting[0]) if setting else list(DEFAULT_OUTPUT_PLUGINS)
@@ -482,7 +461,7 @@ def check_pgvector_installed(snapshot: Snapshot) -> Iterable[Observation]:
     found, leader = _installed_pgvector_versions(snapshot), snapshot.primary
     name = snapshot.inventory.cluster.database
     if leader and leader in found and found[leader] is None:
-        repair = apply_step_repair("05", f"create the extension vector in {name}")
+        repair = step_repair("05", CLUSTER, f"create the extension vector in {name}")
         yield Observation(CLUSTER, f"extension vector is not installed in database {name}", repair=repair)
         return
     for host, version in found.items():
@@ -496,19 +475,13 @@ def check_pgvector_installed(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _installed_pgvector_versions(snapshot: Snapshot) -> dict[str, str | None]:
     """Return the pgvector version in the database for each node that responded."""
-    known = {
-        host: snapshot.facts.get_or_none(snapshot.ask.extensions, host)
-        for host in snapshot.connected_db_hosts
-    }
-    return {host: dict(rows).get("vector") for host, rows in known.items() if rows is not None}
+    known = snapshot.on_nodes(snapshot.ask.extensions)
+    return {host: dict(rows).get("vector") for host, rows in known.items()}
 
 
 def _pgvector_versions_on_disk(snapshot: Snapshot) -> dict[str, set[str]]:
-    known = {
-        host: snapshot.facts.get_or_none(snapshot.ask.views.available, host)
-        for host in snapshot.connected_db_hosts
-    }
-    return {host: {str(row[1]) for row in rows} for host, rows in known.items() if rows is not None}
+    known = snapshot.on_nodes(snapshot.ask.views.available)
+    return {host: {str(row[1]) for row in rows} for host, rows in known.items()}
 
 
 def check_pgvector_version(snapshot: Snapshot) -> Iterable[Observation]:
@@ -529,8 +502,9 @@ def check_pgvector_version(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 host,
                 f"pgvector in the database is {version}, but the inventory specifies {wanted}",
-                repair=apply_step_repair(
+                repair=step_repair(
                     "05",
+                    CLUSTER,
                     f"run ALTER EXTENSION vector UPDATE TO '{wanted}'",
                     "pgvector cannot be downgraded",
                 ),
@@ -547,7 +521,6 @@ def format_recreate_container_command(snapshot: Snapshot, host: str) -> str:
 
 
 def check_pgvector_version_mismatch(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report that the nodes have different pgvector versions on disk."""
     disk = {
         host: max(found, key=version_tuple)
         for host, found in _pgvector_versions_on_disk(snapshot).items()
@@ -585,8 +558,9 @@ def check_pgvector_known_bugs(snapshot: Snapshot) -> Iterable[Observation]:
         ]
         usual = {
             "remedy": "{kbpg} step 02",
-            "repair": apply_step_repair(
+            "repair": step_repair(
                 "02",
+                CLUSTER,
                 f"set {PARALLEL_WORKERS_SETTING} = 0 and reload the configuration",
                 "index builds take longer",
             ),

@@ -17,8 +17,8 @@ from kbpg.health.check import (
     Observation,
 )
 from kbpg.health.checks.containers import apply_step_remedy, last_log_lines
-from kbpg.health.finding import Action, Repair, Severity
-from kbpg.health.queries import OutdatedPgbouncerFact, Row
+from kbpg.health.finding import Action, Repair, Severity, step_repair
+from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
@@ -46,7 +46,6 @@ def _is_haproxy_running(snapshot: Snapshot, proxy: str) -> bool:
 
 
 def check_haproxy_responding(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies whose HAProxy is running but not responding."""
     for problem in snapshot.health.of_kind(rules.HAPROXY_UNRESPONSIVE):
         proxy, why = problem.host, problem.detail
         if _is_haproxy_running(snapshot, proxy):
@@ -64,7 +63,6 @@ def _format_server_states(servers: Iterable[Server]) -> tuple[str, ...]:
 
 
 def check_haproxy_has_primary(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies that have no server up for the read-write port."""
     for proxy in (problem.host for problem in snapshot.health.of_kind(rules.NO_WRITE_ROUTE)):
         servers = [each for each in snapshot.haproxy_servers(proxy) or () if each.proxy == "primary"]
         leader = snapshot.primary
@@ -131,7 +129,6 @@ def check_read_write_routing(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_query_through_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies on which a query through the read-write port fails."""
     port = snapshot.inventory.ports.primary
     for proxy in snapshot.connected_proxies:
         why = snapshot.query_error(snapshot.ask.views.primary, proxy)
@@ -143,7 +140,6 @@ def check_query_through_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_replicas_marked_down(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the replicas that each proxy has marked down for the read-only port."""
     by_leader = snapshot.inventory.haproxy.read_fallback == "primary"
     instead = "the primary serves reads" if by_leader else "no node serves reads"
     for problem in snapshot.health.of_kind(rules.REPLICA_MARKED_DOWN):
@@ -236,13 +232,12 @@ def check_interrupted_pgbouncer_pause(snapshot: Snapshot) -> Iterable[Observatio
             place,
             f"a kbpg command paused PgBouncer and did not resume it; {ended}",
             left.lines,
-            repair=Repair(
-                Action.APPLY_STEP,
+            repair=step_repair(
+                "04",
                 place,
                 "remove the pause's state file"
                 if left.was_resumed
                 else "resume PgBouncer and remove the pause's state file",
-                parameters={"step": "04"},
             ),
         )
 
@@ -269,7 +264,6 @@ HAPROXY_FAULT = ("haproxy-silent", "haproxy-no-leader", "haproxy-route-wrong", "
 
 
 def check_pgbouncer_responding(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies whose PgBouncer is running but whose admin console is not responding."""
     for problem in snapshot.health.of_kind(rules.PGBOUNCER_UNRESPONSIVE):
         proxy, why = problem.host, problem.detail
         if snapshot.container_state(proxy, PGBOUNCER) == "running":
@@ -280,12 +274,6 @@ def check_pgbouncer_responding(snapshot: Snapshot) -> Iterable[Observation]:
                 last_log_lines(snapshot, proxy, PGBOUNCER),
                 **apply_step_remedy(proxy, PGBOUNCER, will, "connected clients must reconnect"),
             )
-
-
-def _pgbouncer_databases(snapshot: Snapshot, proxy: str) -> list[Row]:
-    """Return the databases that PgBouncer serves, excluding its admin console."""
-    rows = pooler.databases if (pooler := snapshot.pgbouncer_status(proxy)) else ()
-    return [row for row in rows if row.get("name") != "pgbouncer"]
 
 
 def check_pgbouncer_paused(snapshot: Snapshot) -> Iterable[Observation]:
@@ -306,12 +294,12 @@ def check_pgbouncer_paused(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_pgbouncer_points_to_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the PgBouncers whose databases do not point to HAProxy."""
     inventory = snapshot.inventory
     proxies = {"127.0.0.1", *(str(host.address) for host in inventory.proxies)}
     reads = {read_only_database_name(name) for name in ("postgres", *inventory.database_names)}
     for proxy in snapshot.connected_proxies:
-        for row in _pgbouncer_databases(snapshot, proxy):
+        rows = pooler.databases if (pooler := snapshot.pgbouncer_status(proxy)) else ()
+        for row in (each for each in rows if each.get("name") != "pgbouncer"):
             hosts = [host for host in str(row.get("host") or "").split(",") if host]
             strange = [host for host in hosts if host not in proxies]
             port = inventory.ports.replicas if row["name"] in reads else inventory.ports.primary
@@ -341,13 +329,12 @@ def check_pgbouncer_uses_local_haproxy(snapshot: Snapshot) -> Iterable[Observati
 
 def check_auth_query(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that auth_query does not work: its function is missing or modified, or the login is rejected."""
+    repair = step_repair("04", CLUSTER, "recreate pgbouncer.user_lookup with its owner and privileges")
     for _, found in snapshot.drifted_resources(AuthQuery):
         missing = found.change is not None and found.change.have is ABSENT
         seen = "function pgbouncer.{} does not exist" if missing else "function pgbouncer.{} was modified"
         evidence = () if missing else found.lines
-        yield Observation(
-            CLUSTER, seen.format("user_lookup"), evidence, repair=_recreate_auth_function_repair()
-        )
+        yield Observation(CLUSTER, seen.format("user_lookup"), evidence, repair=repair)
         return
     for proxy in snapshot.connected_proxies:
         why = snapshot.query_error(snapshot.ask.views.pooled, proxy)
@@ -358,13 +345,14 @@ def check_auth_query(snapshot: Snapshot) -> Iterable[Observation]:
             proxy,
             f"could not log in as {user} through port {snapshot.inventory.ports.pgbouncer}: {why}",
             last_log_lines(snapshot, proxy, PGBOUNCER),
-            repair=_recreate_auth_function_repair(),
+            repair=repair,
         )
 
 
-def _recreate_auth_function_repair() -> Repair:
-    will = "recreate pgbouncer.user_lookup with its owner and privileges"
-    return Repair(Action.APPLY_STEP, CLUSTER, will, parameters={"step": "04"})
+def _reconnect_repair(proxy: str) -> Repair:
+    return Repair(
+        Action.RECONNECT_POOLER, proxy, f"run RECONNECT on {proxy} to open new connections to HAProxy"
+    )
 
 
 def _is_authentication_error(why: str) -> bool:
@@ -387,9 +375,7 @@ def check_query_through_pgbouncer(snapshot: Snapshot) -> Iterable[Observation]:
             seen = f"port {port} routes to {where}, which is read-only"
         else:
             continue
-        repair = Repair(
-            Action.RECONNECT_POOLER, proxy, f"run RECONNECT on {proxy} to open new connections to HAProxy"
-        )
+        repair = _reconnect_repair(proxy)
         yield Observation(proxy, seen, last_log_lines(snapshot, proxy, PGBOUNCER), repair=repair)
 
 
@@ -405,7 +391,6 @@ def check_vector_queries(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_waiting_clients(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the pools whose clients are waiting for a server connection."""
     for proxy in snapshot.health.state.proxies:
         for pool in rules.saturated_pools(proxy):
             name = f"{pool.user}@{pool.database}"
@@ -555,14 +540,16 @@ def _read_only_routes(snapshot: Snapshot) -> tuple[tuple[str, RowsFact, str], ..
 
 
 def check_read_only_routes(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the proxies on which a query through a read-only route fails."""
     for proxy in snapshot.connected_proxies:
         for way, view, part in _read_only_routes(snapshot):
             why = snapshot.query_error(view, proxy)
             if not why or AUTHENTICATION_FAILED in why or snapshot.container_state(proxy, part) != "running":
                 continue
             # `haproxy-replica-down` reports the case in which no node is available for reads
-            if not _has_no_server_for_reads(snapshot, proxy):
+            if (
+                snapshot.inventory.haproxy.read_fallback != "none"
+                or _has_replica_up(snapshot, proxy) is not False
+            ):
                 yield Observation(proxy, f"a query through {way} fails: {why}", subject=way, part=part)
 
 
@@ -572,10 +559,6 @@ def _has_replica_up(snapshot: Snapshot, proxy: str) -> bool | None:
     if servers is None:
         return None
     return any(each.is_up or each.is_coming_up for each in servers if each.proxy == "replicas")
-
-
-def _has_no_server_for_reads(snapshot: Snapshot, proxy: str) -> bool:
-    return snapshot.inventory.haproxy.read_fallback == "none" and _has_replica_up(snapshot, proxy) is False
 
 
 def check_reads_on_primary(snapshot: Snapshot) -> Iterable[Observation]:
@@ -588,13 +571,7 @@ def check_reads_on_primary(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 proxy,
                 f"{way} routes to the primary, although a replica is up",
-                repair=Repair(
-                    Action.RECONNECT_POOLER,
-                    proxy,
-                    f"run RECONNECT on {proxy} to open new connections to HAProxy",
-                )
-                if part == PGBOUNCER
-                else None,
+                repair=_reconnect_repair(proxy) if part == PGBOUNCER else None,
                 subject=way,
                 part=part,
             )

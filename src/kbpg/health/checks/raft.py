@@ -9,7 +9,7 @@ from kbpg.cluster.assessment import rules
 from kbpg.cluster.replicas import why_not_stop_patroni
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import CONTAINER_FAULT, HOST_FAULT, Check, Observation, observe_problems
-from kbpg.health.checks.containers import last_log_lines
+from kbpg.health.checks.containers import last_log_lines, observe_unresponsive
 from kbpg.health.checks.remedies import find_raft_log_error
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
@@ -22,7 +22,6 @@ MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "r
 
 
 def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members whose Raft password differs from the credentials file."""
     whys = {host: snapshot.query_error(snapshot.ask.member, host) for host in snapshot.connected_db_hosts}
     odd = [host for host, why in whys.items() if _has_wrong_password(snapshot, host, why)]
     if odd and len(odd) == len(snapshot.context.db_names):
@@ -104,13 +103,10 @@ def check_raft_responding(snapshot: Snapshot) -> Iterable[Observation]:
     for problem in snapshot.health.of_kind(rules.MEMBER_UNRESPONSIVE):
         host, why = problem.host, problem.detail
         if not _has_wrong_password(snapshot, host, why) and _is_patroni_container_running(snapshot, host):
-            remedy = snapshot.format_ssh_command(host, f"docker logs --tail 50 {PATRONI}")
-            severity = Severity.WARNING if snapshot.is_recently_started(host, PATRONI) else None
-            yield Observation(host, why, last_log_lines(snapshot, host, PATRONI), remedy, severity=severity)
+            yield observe_unresponsive(snapshot, host, why)
 
 
 def check_quorum(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report that no reachable member is connected to a majority."""
     found = snapshot.health.state.store.responding_members
     if not found or not snapshot.health.of_kind(rules.NO_QUORUM):
         return
@@ -171,7 +167,6 @@ def check_unreachable_members(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the members that are not in the inventory."""
     store = snapshot.health.state.store
     names, ghosts = store.members, store.members_not_in_inventory
     for problem in snapshot.health.of_kind(rules.MEMBER_NOT_IN_INVENTORY):
@@ -196,16 +191,13 @@ def check_members_not_in_inventory(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_raft_patch(snapshot: Snapshot) -> Iterable[Observation]:
-    hosts = [
-        h for h in snapshot.connected_db_hosts if snapshot.facts.get_or_none(RaftPatchFact(), h) is False
-    ]
+    hosts = [host for host, patched in snapshot.on_nodes(RaftPatchFact()).items() if not patched]
     if hosts and snapshot.inventory.has_failover:
         remedy = "{kbpg} apply-all" if snapshot.inventory.build.patch_patroni else ""
         yield Observation(CLUSTER, f"Patroni on {', '.join(hosts)} lacks {RAFT_PATCH}", remedy=remedy)
 
 
 def report_raft_deprecation(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report that Patroni's authors have deprecated its Raft support."""
     yield Observation(
         CLUSTER, f"Patroni {snapshot.inventory.versions.patroni} with Raft as its consensus store"
     )
@@ -219,7 +211,6 @@ CHECKS = (
         "members with different passwords cannot communicate, so this node does not count toward the quorum",
         "{kbpg} diagnose --repair --host {host}",
         check_raft_password,
-        explained_by=HOST_FAULT,
     ),
     Check(
         "raft-log-damaged",

@@ -16,33 +16,15 @@ from kbpg.services.templates import sql_identifier
 EVIDENCE_LINES = 6
 
 
-@dataclass(frozen=True)
-class LogSignature:
-    """A finding id and the log messages that indicate it.
-
-    The messages come from PostgreSQL 16 to 18 (xlogrecovery.c, walreceiver.c, walsender.c, slot.c, auth.c,
-    miscinit.c) and Patroni (postgresql/rewind.py, ha.py).
-    """
-
-    id: str
-    pattern: re.Pattern[str]
-
-
-def _log_signature(id_: str, *texts: str) -> LogSignature:
-    return LogSignature(id_, re.compile("|".join(texts)))
-
-
-REPLICA_FAILURE_SIGNATURES = (
-    _log_signature("replica-no-checkpoint", r"could not locate (a valid|required) checkpoint record"),
-    _log_signature(
-        "replica-wal-removed",
+REPLICA_FAILURE_SIGNATURES = {
+    "replica-no-checkpoint": [r"could not locate (a valid|required) checkpoint record"],
+    "replica-wal-removed": [
         r"requested WAL segment \w+ has already been removed",
         r"can no longer (get changes from|access) replication slot",
         r"could not (receive data|start).*has been invalidated",
         r"This (replication )?slot has been invalidated",
-    ),
-    _log_signature(
-        "replica-diverged",
+    ],
+    "replica-diverged": [
         r"requested timeline \d+ is not (a child of|in) this server's history",
         r"new timeline \d+ forked off current database system timeline",
         r"highest timeline \d+ of the primary is behind recovery timeline",
@@ -51,22 +33,19 @@ REPLICA_FAILURE_SIGNATURES = (
         r"pg_rewind (failed|exited|return)",
         r"[Uu]nable to run pg_rewind",
         r"source and target cluster are (from different systems|on the same timeline)",
-    ),
-    _log_signature(
-        "replica-foreign",
+    ],
+    "replica-foreign": [
         r"database system identifier differs between the primary and standby",
         r"[Ss]ystem ID mismatch",
         r"belongs to a different cluster",
-    ),
-    _log_signature(
-        "replica-password",
-        r'password authentication failed for user "\w+"',
-        r"no password supplied",
-    ),
-    _log_signature("replica-slot-missing", r'replication slot "[^"]+" does not exist'),
-    _log_signature("data-permissions", r"has (invalid permissions|wrong ownership)", r"[Pp]ermission denied"),
-    _log_signature("disk-full", r"No space left on device"),
-)
+    ],
+    "replica-password": [r'password authentication failed for user "\w+"', r"no password supplied"],
+    "replica-slot-missing": [r'replication slot "[^"]+" does not exist'],
+    "data-permissions": [r"has (invalid permissions|wrong ownership)", r"[Pp]ermission denied"],
+    "disk-full": [r"No space left on device"],
+}
+"""The log messages that indicate each finding. They come from PostgreSQL 16 to 18 (xlogrecovery.c, walreceiver.c,
+walsender.c, slot.c, auth.c, miscinit.c) and Patroni (postgresql/rewind.py, ha.py)."""
 
 
 WAL_MISMATCH_PATTERN = re.compile(
@@ -121,10 +100,10 @@ def diagnose_replica(snapshot: Snapshot, host: str) -> BrokenReplica | None:
         return None
     log = [line for line in snapshot.container_log(host, PATRONI) if line.strip()]
     for index in range(len(log) - 1, len(log) - 1 - len(_lines_since_streaming_started(log)), -1):
-        for cause in REPLICA_FAILURE_SIGNATURES:
-            if cause.pattern.search(log[index]):
+        for cause, patterns in REPLICA_FAILURE_SIGNATURES.items():
+            if re.search("|".join(patterns), log[index]):
                 lines = log[max(0, index - 1) : index + EVIDENCE_LINES - 1]
-                return BrokenReplica(host, cause.id, strip_log_prefix(log[index]), tuple(lines))
+                return BrokenReplica(host, cause, strip_log_prefix(log[index]), tuple(lines))
     return _infer_replica_failure(snapshot, host, leader, log)
 
 
@@ -267,7 +246,6 @@ def reset_parameter_remedy(snapshot: Snapshot, host: str, name: str) -> dict[str
 
 
 def _quote_parameter_name(name: str) -> str:
-    """Quote a parameter name for SQL, unless quotes are unnecessary."""
     return name if re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)?", name) else sql_identifier(name)
 
 

@@ -9,9 +9,9 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.assessment import rules
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import (
-    CONTAINER_FAULT,
     HOST_FAULT,
     NO_SINGLE_PRIMARY,
+    REPLICA_HOST_FAULT,
     Check,
     Observation,
     observe_problems,
@@ -22,7 +22,7 @@ from kbpg.health.checks.remedies import (
     format_psql_command,
     reinit_replica_repair,
 )
-from kbpg.health.finding import Action, Repair, Severity
+from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.document import format_exact_size
@@ -54,7 +54,6 @@ def drop_slot_sql(slot: str) -> str:
 
 
 def check_synchronous_standby(snapshot: Snapshot) -> Iterable[Observation]:
-    """Report that there is no synchronous standby although the inventory requires one."""
     leader, wanted = snapshot.primary, snapshot.inventory.cluster.synchronous
     node = snapshot.patroni_status(leader) if leader else None
     problems = snapshot.health.of_kind(rules.NO_SYNCHRONOUS_STANDBY, rules.COMMITS_DO_NOT_WAIT)
@@ -85,8 +84,8 @@ def check_unused_slots(snapshot: Snapshot) -> Iterable[Observation]:
     """
     leader = snapshot.primary
     ours = {member_slot_name(name) for name in snapshot.context.db_names}
-    rows = snapshot.facts.get_or_none(snapshot.ask.views.slots, leader) if leader else None
-    config = (snapshot.facts.get_or_none(snapshot.ask.config, leader) if leader else None) or {}
+    rows = snapshot.on_primary(snapshot.ask.views.slots)
+    config = (snapshot.on_primary(snapshot.ask.config)) or {}
     ours |= set(config.get("slots") or ())
     lasts = int(config.get("member_slots_ttl") or 0)
     for name, kind, active, status, kept in rows or ():
@@ -165,18 +164,9 @@ REPLICATION_CHECKS = (
 
 CAUSES_NEEDING_REINIT = frozenset({"replica-no-checkpoint", "replica-wal-removed", "replica-diverged"})
 """Causes that only reinitializing the replica can fix."""
-REPLICA_HOST_FAULT = (
-    *CONTAINER_FAULT,
-    "patroni-silent",
-    "data-permissions",
-    "data-foreign",
-    "data-unreadable",
-    "data-shared",
-)
 
 
 def streaming_check_for_cause(cause: str) -> Callable[[Snapshot], Iterable[Observation]]:
-    """Return a check for replicas that are not streaming for this cause."""
 
     def check_replicas(snapshot: Snapshot) -> Iterable[Observation]:
         for host in snapshot.connected_db_hosts:
@@ -204,7 +194,6 @@ def _is_catching_up_from_archive(snapshot: Snapshot, host: str) -> bool:
 
 
 def check_required_wal_removed(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the replicas that need WAL which the primary has removed."""
     yield from streaming_check_for_cause("replica-wal-removed")(snapshot)
     for host in snapshot.connected_db_hosts:
         found = diagnose_replica(snapshot, host)
@@ -248,7 +237,7 @@ def _choose_replica_repair(snapshot: Snapshot, found: BrokenReplica, leader: str
         return Repair(Action.CREATE_SLOT, host, will, risk, {"leader": leader, "slot": slot})
     if found.cause == "replica-password":
         will = f"set Patroni's passwords on {host}, and those of its roles, from the credentials file"
-        return Repair(Action.APPLY_STEP, CLUSTER, will, parameters={"step": "02"})
+        return step_repair("02", CLUSTER, will)
     return None
 
 

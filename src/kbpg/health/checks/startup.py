@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from kbpg.engine.model import CLUSTER, Change
 from kbpg.health.check import Observation
-from kbpg.health.finding import Action, Repair
+from kbpg.health.finding import step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
 from kbpg.services.layout import PATRONI
@@ -22,7 +22,6 @@ _PARAMETERS_BY_TOPIC = {
 
 
 def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
-    """Return the observation for a stopped PostgreSQL whose log shows a failed start."""
     error = startup_error(snapshot.container_log(host, PATRONI))
     if not error:
         return None
@@ -32,7 +31,7 @@ def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
     if any(not names or {*names} & {*change.changed_keys()} or _removes_any(change) for change in changes):
         remedy = "{kbpg} apply-all"
         will, risk = "set the inventory's parameters", "the other nodes may be restarted, one at a time"
-        repair = Repair(Action.APPLY_STEP, CLUSTER, will, risk, {"step": "02"})
+        repair = step_repair("02", CLUSTER, will, risk)
     elif names:
         remedy = "{kbpg} config set " + " ".join(f"--unset {shlex.quote(name)}" for name in names)
     return Observation(host, f"PostgreSQL does not start: {error[0]}", tuple(error), remedy, repair=repair)

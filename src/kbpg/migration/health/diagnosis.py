@@ -26,11 +26,7 @@ def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
     state = find_upgrade(snapshot.context, snapshot.facts)
     if state is None:
         return
-    slots = (
-        snapshot.facts.get_or_none(SlotsFact(snapshot.context.superuser_login()), snapshot.primary)
-        if snapshot.primary
-        else None
-    )
+    slots = snapshot.on_primary(SlotsFact(snapshot.context.superuser_login()))
     seen, start = describe_upgrade(state, slots), f"{{kbpg}} upgrade --to {state.new.major}"
     if state.phase == RUNNING:
         yield Observation(
