@@ -11,6 +11,7 @@ from kbpg.engine.gather import gather
 from kbpg.engine.model import CLUSTER, CONTROLLER
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
+from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.patroni import NodeFact
 from kbpg.services.quorum import ConsensusMember, MemberFact
 from kbpg.wait import Poll
@@ -83,13 +84,14 @@ def query_hosts(
     *,
     deadline: float = QUERY_TIMEOUT,
     begun: QueryBatch | None = None,
-    retry_sql: bool = True,
+    patient: bool = True,
 ) -> Facts:
     """Run the queries in parallel, reusing recent ones from `begun`, and wait up to `deadline` seconds for results.
 
     Within that time, the members are polled again if an election is in progress. Afterwards, where Patroni
     responded, PostgreSQL and the member are retried, as is a member that is disconnected from a live one. That adds
-    up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds.
+    up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds. Only if `patient` is PostgreSQL retried, and an HAProxy that is
+    about to route to a new primary.
     Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
     """
@@ -107,17 +109,21 @@ def query_hosts(
     retries = {
         name: found
         for name, facts in wanted.items()
-        if (found := [*_queries_to_retry(seen, name, facts, sql=retry_sql), *cut_off.get(name, ())])
+        if (found := [*_queries_to_retry(seen, name, facts, sql=patient), *cut_off.get(name, ())])
     }
+    for name, facts in wanted.items() if patient else ():
+        for fact in facts:
+            if isinstance(fact, HaproxyFact) and any(
+                each.proxy == "primary" and each.is_coming_up for each in seen.get_or_none(fact, name) or ()
+            ):
+                retries.setdefault(name, []).append(fact)
     if retries:
         time.sleep(RETRY_DELAY)
         again = QueryBatch()
         again.start_queries(readers, retries)
         newer = again.collect_results(time.monotonic() + RETRY_TIMEOUT, RETRY_TIMEOUT)
-        for (
-            name,
-            facts,
-        ) in retries.items():  # the retry was not meant for Patroni, so keep its earlier response
+        for name, facts in retries.items():
+            # The retry was not meant for Patroni, so keep its earlier response
             nodes = [fact for fact in facts if isinstance(fact, NodeFact)]
             newer.invalidate_keys(
                 name, {f.key for f in nodes if not _has_result(Facts(newer, name), f, name)}

@@ -154,7 +154,7 @@ def collect_status(
         for h in inventory.hosts
         if inventory.has_explicit_connect_timeout(h)
     ]
-    facts = query_hosts(hosts, wanted, deadline=deadline or max([QUERY_DEADLINE, *timeouts]), retry_sql=False)
+    facts = query_hosts(hosts, wanted, deadline=deadline or max([QUERY_DEADLINE, *timeouts]), patient=False)
     if (in_use := effective_context(context, facts)) is not context:
         return collect_status(in_use, hosts, lost, missing=missing, deadline=deadline)
     details = [fact for hooks in status_hooks() for fact in hooks.details(context, facts)]

@@ -183,9 +183,7 @@ def _list_component_versions(subject: AcceptanceSubject) -> list[Document]:
             "pgvector", wanted.pgvector, ask.extensions, db, lambda rows: dict(rows).get("vector")
         ),
         build_version_entry("HAProxy", "", HaproxyVersionFact(), proxies, str),
-        build_version_entry(
-            "PgBouncer", "", ask.pooler, proxies, lambda p: p.version.removeprefix("PgBouncer ") or None
-        ),
+        build_version_entry("PgBouncer", "", ask.pooler, proxies, lambda p: p.version or None),
         build_version_entry("Docker", "", SystemFact(), hosts, lambda s: s.docker),
         build_version_entry("system", "", SystemFact(), hosts, lambda s: s.name),
     ]

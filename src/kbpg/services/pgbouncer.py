@@ -83,7 +83,6 @@ class PgBouncerStatus:
 
     pools: tuple[Mapping[str, Any], ...] = ()
     databases: tuple[Mapping[str, Any], ...] = ()
-    stats: tuple[Mapping[str, Any], ...] = ()
     servers: tuple[Mapping[str, Any], ...] = ()
     state: Mapping[str, str] = field(default_factory=dict)
     version: str = ""
@@ -101,17 +100,11 @@ class PoolerFact(CallFact[PgBouncerStatus]):
 
         try:
             with sql.connect(reader, self.login, pooled=True) as connection:
-                wanted = ("POOLS", "DATABASES", "STATS", "SERVERS")
-                shown = {what: tuple(fetch_show_rows(connection, what)) for what in wanted}
+                pools, databases, servers = (
+                    tuple(fetch_show_rows(connection, what)) for what in ("POOLS", "DATABASES", "SERVERS")
+                )
                 state = {str(row["key"]): str(row["value"]) for row in fetch_show_rows(connection, "STATE")}
-                version = next(iter(fetch_show_rows(connection, "VERSION")), {"version": ""})
+                version = connection.info.parameter_status("server_version") or ""
         except (OSError, psycopg.Error) as error:
             raise NotKnown(f"port {self.login.port}: {sql.short_error_message(error)}") from None
-        return PgBouncerStatus(
-            shown["POOLS"],
-            shown["DATABASES"],
-            shown["STATS"],
-            shown["SERVERS"],
-            state,
-            str(version.get("version", "")),
-        )
+        return PgBouncerStatus(pools, databases, servers, state, version.removesuffix("/bouncer"))

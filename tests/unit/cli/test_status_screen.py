@@ -321,7 +321,7 @@ def test_the_document_is_plain_json_with_the_documented_keys() -> None:
     assert found["problems"] == [
         {
             "title": "PgBouncer on haproxy-01 is paused",
-            "detail": "clients wait until RESUME is run on its admin console",
+            "detail": "clients wait until RESUME or ENABLE is run on its admin console",
         }
     ]
     assert found["members"][1]["lag_seconds"] == 0.0

@@ -21,6 +21,7 @@ from kbpg.hosts.host import Output, Reader, ShellQuery
 from kbpg.hosts.sql import Login
 from kbpg.secret import Secret
 from kbpg.services.docker import ContainersFact
+from kbpg.services.haproxy import HaproxyFact, Server
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RECONNECT_GRACE, RaftFact
@@ -417,3 +418,16 @@ def test_queries_can_be_started_from_concurrent_threads() -> None:
     facts = query_hosts(hosts, {name: [USAGE] for name in hosts}, begun=begun)
     assert all(facts.get(CONTAINERS, name) == {} for name in hosts)
     assert all(facts.get(USAGE, name) == (DiskUsage("/", 409600, 102400),) for name in hosts)
+
+
+@pytest.mark.parametrize(("first", "result"), [("DOWN 1/2", "UP"), ("DOWN", "DOWN")])
+def test_haproxy_is_queried_again_while_a_new_primary_comes_up(
+    monkeypatch: pytest.MonkeyPatch, first: str, result: str
+) -> None:
+    fact, states = HaproxyFact(8404), iter([first, "UP"])
+
+    def gather(readers: object, store: FactStore, wanted: object) -> None:
+        store.put("proxy-1", {fact.key: (Server("primary", "db-1", next(states), ""),)})
+
+    monkeypatch.setattr(batch, "gather", gather)
+    assert query_hosts({}, {"proxy-1": [fact]}).get(fact, "proxy-1")[0].status == result

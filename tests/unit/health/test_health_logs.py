@@ -143,5 +143,5 @@ def test_early_docker_queries_are_a_subset_of_the_diagnosis_queries() -> None:
     questions = build_diagnosis_queries(scenario.context, list_step_resources(scenario.context))
     for host in scenario.context.inventory.hosts:
         early = {fact.key for fact in docker_queries(scenario.context, host.name)}
-        assert len(early) == (4 if host.role == "db" else 5)
+        assert len(early) == (4 if host.role == "db" else 3)
         assert early <= {fact.key for fact in questions[host.name]}

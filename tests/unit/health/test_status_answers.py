@@ -72,7 +72,7 @@ POOLER = PgBouncerStatus(
     ),
     databases=({"name": "keybuzz", "paused": 0},),
     state={"active": "yes", "paused": "no"},
-    version="PgBouncer 1.24.1",
+    version="1.24.1",
 )
 SERVERS = (
     Server("primary", "db-1", "UP", "L7OK"),

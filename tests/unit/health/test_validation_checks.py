@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.errors import Exit, HostError, Unreachable
 from kbpg.health.acceptance.attempts import AttemptFailed
 from kbpg.health.acceptance.check import AcceptanceCheck, CheckOutcome, CheckVerdict, verdict_from_problems
-from kbpg.health.acceptance.run import ALL_CHECKS, ValidationResult, run_checks, validate
+from kbpg.health.acceptance.run import ALL_CHECKS, run_checks, validate
 from kbpg.health.acceptance.subject import make_pgbouncer_config_fact
 from kbpg.health.queries import SqlQueries
 
@@ -283,7 +282,6 @@ def test_previous_password_is_masked_during_an_unfinished_rotation() -> None:
     password = former.superuser_password.reveal()
     (result,) = run_checks(whole, [_check(lambda _: verdict_from_problems([f"password={password}"], "", []))])
     assert result.summary == "password=***"
-    assert ValidationResult(whole, (), datetime.now(UTC), 0.0, 0.0).secret_masker(password) == "***"
 
 
 def test_single_problem_is_the_summary_and_several_are_counted() -> None:

@@ -194,7 +194,7 @@ class StateReader:
             _servers_up(servers, "replicas"),
             console.state.get("paused") == "yes" or bool(held_databases(console)) if console else None,
             _parse_pools(console) if console else None,
-            console.version.removeprefix("PgBouncer ") if console else None,
+            console.version if console else None,
             self._reason(ask.haproxy, name),
             self._reason(ask.pooler, name),
         )

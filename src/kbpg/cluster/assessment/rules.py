@@ -94,6 +94,8 @@ STREAMING_FAILURES = (
 NOT_STREAMING = ProblemKind(("replica-not-streaming", *STREAMING_FAILURES), Blocks.OTHER_NODES)
 REPLAY_PAUSED = ProblemKind(("replica-replay-paused",), Blocks.CURRENT_REPLICAS)
 LAGGING = ProblemKind(("replica-lag",), Blocks.CURRENT_REPLICAS, CATCH_UP_DEADLINE)
+DELAYED = ProblemKind(("replica-lag",), Blocks.CURRENT_REPLICAS, CATCH_UP_DEADLINE)
+"""Lag within `max_lag`. Load or a long query on the replica can cause it, so it does not fail an installation."""
 WRONG_TIMELINE = ProblemKind(
     ("replica-timeline",),
     advice=Advice(
@@ -126,7 +128,8 @@ def _replica_problems(member: MemberStatus, state: ClusterState) -> Iterable[Pro
     elif _is_lagging(member, limit):
         limits = f"limits {format_exact_size(limit)}, {MAX_REPLAY_LAG_SECONDS:g} s"
         detail = f"{format_replication_lag(member)} behind the primary; {limits}"
-        yield Problem(LAGGING, name, f"{name} is lagging", detail, implied=member.replay_paused)
+        kind = LAGGING if (member.lag_bytes or 0) > state.max_lag else DELAYED
+        yield Problem(kind, name, f"{name} is lagging", detail, implied=member.replay_paused)
     elif member.timeline and leader.timeline and member.timeline != leader.timeline:
         detail = f"the primary is on timeline {leader.timeline}"
         yield Problem(WRONG_TIMELINE, name, f"{name} is on timeline {member.timeline}", detail)
@@ -300,7 +303,7 @@ def _pgbouncer_problems(proxy: ProxyStatus) -> Iterable[Problem]:
         detail = proxy.pgbouncer_problem or _PORT_TIMED_OUT
         yield Problem(PGBOUNCER_UNRESPONSIVE, name, f"{subject} is not responding", detail)
     elif proxy.paused:
-        detail = "clients wait until RESUME is run on its admin console"
+        detail = "clients wait until RESUME or ENABLE is run on its admin console"
         yield Problem(PGBOUNCER_PAUSED, name, f"{subject} is paused", detail)
     elif saturated_pools(proxy):
         waiting = sum(pool.clients_waiting for pool in proxy.pools or ())

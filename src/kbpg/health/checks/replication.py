@@ -128,7 +128,7 @@ REPLICATION_CHECKS = (
         "the proxies remove it from the read-only port, and after a failover it must replay this much WAL; a query "
         "on the replica can delay replay for up to max_standby_streaming_delay (30 s)",
         "{kbpg} status --watch",
-        observe_problems(rules.LAGGING),
+        observe_problems(rules.LAGGING, rules.DELAYED),
         explained_by=(*HOST_FAULT, "replica-replay-paused"),
     ),
     Check(
