@@ -279,6 +279,20 @@ def parallel_map(work: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         return list(pool.map(work, given))
 
 
+def run_in_background(work: Callable[..., T], *arguments: object) -> Future[T]:
+    """Run `work` in a daemon thread, which does not delay the exit of the process."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work(*arguments))
+        except BaseException as error:  # noqa: BLE001 (raised again by Future.result)
+            future.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return future
+
+
 YesNoPrompt = Callable[[str], bool]
 """Asks the user a yes/no question; the argument is the full prompt."""
 Job = Callable[[YesNoPrompt | None], T]

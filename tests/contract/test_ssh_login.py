@@ -22,11 +22,11 @@ from tests.fakes.ports import reserved_port
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import AccessDenied, HostKeyError, Unreachable
-from kbpg.hosts.settings import HostSshSettings
 from kbpg.hosts.ssh import SshHost, connect
+from kbpg.inventory.model import Ssh
 
 
-def reach(settings: HostSshSettings, **options: object) -> SshHost:
+def reach(settings: Ssh, **options: object) -> SshHost:
     return connect("db-1", "127.0.0.1", settings, **options)  # type: ignore[arg-type]
 
 

@@ -14,7 +14,6 @@ from concurrent.futures import TimeoutError as NotInTime
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.engine.context import Context
@@ -22,7 +21,7 @@ from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts import sql
 from kbpg.hosts.host import BackgroundProcess, Writer
-from kbpg.local import detached_script, load_host_script, parallel_map
+from kbpg.local import detached_script, load_host_script, parallel_map, run_in_background
 from kbpg.phases import Begins, Phase
 from kbpg.services import pgbouncer
 from kbpg.services.docker import (
@@ -185,7 +184,6 @@ class LeftoverPause:
 
     @property
     def was_resumed(self) -> bool:
-        """Return whether the guard resumed PgBouncer."""
         return any("the guard let " in line for line in self.lines)
 
     def may_still_be_active(self, now: float) -> bool:
@@ -285,7 +283,7 @@ class PgBouncerControl:
         await_no_server_login(self._for_pause)
         with self._lock:
             if not self.over:  # after Ctrl-C, another thread may have stopped the guard
-                self._paused = _run_in_background(
+                self._paused = run_in_background(
                     lambda: pgbouncer.execute_on_console(self._host, self._for_pause, "PAUSE")
                 )
 
@@ -478,27 +476,11 @@ class PoolerPause:
 
     def _run_per_proxy_in_parallel(self, work: Callable[[PgBouncerControl], Result]) -> dict[str, Result]:
         """Run `work` for each PgBouncer in parallel. Raises the first `KbpgError` after all have finished."""
-        running = {
-            name: _run_in_background(partial(work, clients)) for name, clients in list(self.each.items())
-        }
+        running = {name: run_in_background(work, clients) for name, clients in list(self.each.items())}
         errors = [error for future in running.values() if (error := future.exception())]
         if errors:
             raise next((error for error in errors if isinstance(error, KbpgError)), errors[0])
         return {name: future.result() for name, future in running.items()}
-
-
-def _run_in_background(work: Callable[[], Any]) -> Future[Any]:
-    """Run `work` in a daemon thread, which does not delay the exit of the process."""
-    future: Future[Any] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(work())
-        except BaseException as error:  # noqa: BLE001 (raised again by Future.result)
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future
 
 
 # --- Pausing between long transactions ---

@@ -214,7 +214,6 @@ class SwitchoverResult:
     written: dict[str, float] = field(default_factory=dict)
 
     def format_phase_times(self) -> str:
-        """Return one line with the time at which each phase ended."""
         phases = {"clients paused": self.asked, f"{self.leader} promoted": self.led}
         phases |= {f"first write through {name}": seconds for name, seconds in self.written.items()}
         return "seconds after PAUSE: " + ", ".join(f"{what} {when:.1f}" for what, when in phases.items())

@@ -9,16 +9,15 @@ import contextlib
 import math
 import shlex
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import paramiko
 
 from kbpg.errors import HostError
-from kbpg.hosts.command import encode_for_any_shell
-from kbpg.secret import Secret
-
-if TYPE_CHECKING:
-    from kbpg.hosts.command import Terminal
-    from kbpg.hosts.ssh import SshHost
+from kbpg.hosts.command import Terminal, encode_for_any_shell
+from kbpg.hosts.ssh import SshHost
 from kbpg.hosts.sudo import ECHO_OFF_MARKER, INPUT_MARKER, sudo_command_for_terminal
+from kbpg.secret import Secret
 
 START_TIMEOUT = 30.0
 """Seconds to wait for the command to start."""
@@ -47,7 +46,7 @@ def run_attached(
         link.open_command_session(argv, START_TIMEOUT, lambda: shlex.join(shown)) as session,
     ):
         record.session = session
-        session.set_deadline(math.inf)
+        session.deadline = math.inf
         if stdin is not None:
             session.send_stdin_and_eof(stdin)
         running = AttachedCommand(iter(()))
@@ -65,8 +64,6 @@ def run_in_terminal(host: SshHost, argv: Sequence[str], *, shown: Sequence[str],
 
     Raises `ConnectionLost` if the connection closes before the command exits, and `HostError`.
     """
-    import paramiko
-
     link = host._link
     password = link.sudo.password
     line = encode_for_any_shell(

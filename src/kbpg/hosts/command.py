@@ -21,6 +21,7 @@ import threading
 import time
 import tty
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Any
 
@@ -214,15 +215,15 @@ class _StatusEvent(threading.Event):
         self._wake.set()
 
 
-class CommandSession:
-    """A running command. `sent` and `received` count bytes. Close it, or use it as a context manager."""
+class CommandSession(AbstractContextManager["CommandSession"]):
+    """A running command. `sent` and `received` count bytes; `deadline` is monotonic, and may be infinite."""
 
     def __init__(self, transport: SshTransport, argv: Sequence[str], *, timeout: float, sudo: Sudo) -> None:
         """Start `argv` as root. Raises `paramiko.SSHException` when no channel can be opened."""
         self.sent = 0
         self.received = 0
         self._transport = transport
-        self._deadline = time.monotonic() + timeout
+        self.deadline = time.monotonic() + timeout
         self._wake = _WakeEvent()
         self._feeder: threading.Thread | None = None
         self._broken_input: BaseException | None = None
@@ -239,9 +240,6 @@ class CommandSession:
         if sudo.password:
             self._send_uncounted_line(f"{sudo.password.reveal()}\n")
             self._waiting = []
-
-    def __enter__(self) -> CommandSession:
-        return self
 
     def __exit__(self, *exc: object) -> None:
         self.close()
@@ -277,7 +275,7 @@ class CommandSession:
             return
         if isinstance(data, bytes):
             if len(data) <= self._channel.out_window_size:
-                self._send(data)
+                self.send(data)
                 self._channel.shutdown_write()
                 return
             data = (data,)
@@ -289,7 +287,7 @@ class CommandSession:
     def _send_stdin_chunks(self, chunks: Iterable[bytes]) -> None:
         try:
             for chunk in chunks:
-                if not self._send(chunk):
+                if not self.send(chunk):
                     return
             self._channel.shutdown_write()
         except BaseException as exc:  # noqa: BLE001
@@ -297,7 +295,7 @@ class CommandSession:
             self._broken_input = exc
             self._channel.close()
 
-    def _send(self, data: bytes) -> bool:
+    def send(self, data: bytes) -> bool:
         """Send all of `data`. Return False if the command exited first; its exit status gives the reason."""
         view = memoryview(data)
         while view:
@@ -311,14 +309,10 @@ class CommandSession:
             view = view[count:]
         return True
 
-    def write(self, data: bytes) -> None:
-        """Send a piece of standard input and keep it open."""
-        self._send(data)
-
     def _send_uncounted_line(self, line: str) -> None:
         """Send a line that is not command input, and is not counted in `sent`."""
         before = self.sent
-        self._send(line.encode())
+        self.send(line.encode())
         self.sent = before
 
     def _send_queued_input_once_started(self) -> None:
@@ -355,7 +349,7 @@ class CommandSession:
                 if now - quiet_since > _TRAILING_OUTPUT_TIMEOUT:
                     break
             self._enforce_timeouts()
-            self._wake.wait(max(0.0, min(0.5, self._deadline - time.monotonic())))
+            self._wake.wait(max(0.0, min(0.5, self.deadline - time.monotonic())))
         for stream, marked in self._marked.items():
             if rest := marked.flush_remaining():
                 yield stream, rest
@@ -376,7 +370,7 @@ class CommandSession:
     def _enforce_timeouts(self) -> None:
         if self._transport.unresponsive_seconds() > DEAD_PEER_TIMEOUT:
             self._transport.close()
-        if time.monotonic() >= self._deadline:
+        if time.monotonic() >= self.deadline:
             self._channel.close()
             raise DeadlinePassed
 
@@ -393,7 +387,6 @@ class CommandSession:
         return int(channel.exit_status)
 
     def describe_exit(self) -> str:
-        """Describe how the command exited, for an error message."""
         channel = self._channel
         channel.status_event.wait(0.5)  # the status may arrive after the end of the output
         if channel.status_event.is_set() and channel.exit_status >= 0:
@@ -405,10 +398,6 @@ class CommandSession:
         """Return whether the command is still running, as far as the controller knows."""
         channel = self._channel
         return bool(self._transport.is_active() and not (channel.closed or channel.eof_received))
-
-    def set_deadline(self, deadline: float) -> None:
-        """Set the deadline as a `time.monotonic` value. Infinity disables it."""
-        self._deadline = deadline
 
     def close_stdin(self) -> None:
         if not self._channel.closed:
@@ -439,7 +428,7 @@ class SshBackgroundProcess:
     def send(self, data: bytes) -> bool:
         """Write to its standard input without closing it, and return whether it still appears to be running."""
         with contextlib.suppress(Exception):
-            self._session.write(data)
+            self._session.send(data)
         return self.alive
 
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
@@ -447,7 +436,7 @@ class SshBackgroundProcess:
         deadline, said = time.monotonic() + seconds, b""
         # If the connection has failed, the command exits on the host anyway.
         with contextlib.suppress(Exception):
-            self._session.set_deadline(deadline)
+            self._session.deadline = deadline
             self._session.close_stdin()
             for stream, data in self._output:
                 said += data if stream == STDOUT else b""
@@ -483,7 +472,7 @@ class SshConnection:
         self.name = name
         self.journal = journal
         self._transports = transports
-        self._transport = self.transport = transports[-1]
+        self.transport = transports[-1]
         self._slots = threading.BoundedSemaphore(MAX_SESSIONS)
         self.sudo = Sudo()
         """How commands are run as root."""
@@ -491,7 +480,7 @@ class SshConnection:
     @property
     def alive(self) -> bool:
         """Return whether the connection is up, as far as the controller knows."""
-        return self._transport.alive
+        return self.transport.alive
 
     def close(self) -> None:
         """End the connection; commands that still run lose their input and output."""
@@ -508,7 +497,7 @@ class SshConnection:
         with (
             self._slots,
             self._translate_ssh_errors(running, timeout),
-            CommandSession(self._transport, argv, timeout=timeout + NETWORK_GRACE, sudo=self.sudo) as session,
+            CommandSession(self.transport, argv, timeout=timeout + NETWORK_GRACE, sudo=self.sudo) as session,
         ):
             yield session
 
@@ -521,7 +510,7 @@ class SshConnection:
         """
         with self._translate_ssh_errors(lambda: shown, timeout), contextlib.ExitStack() as stack:
             session = stack.enter_context(
-                CommandSession(self._transport, argv, timeout=timeout, sudo=self.sudo)
+                CommandSession(self.transport, argv, timeout=timeout, sudo=self.sudo)
             )
             output = session.iter_output()
             said = {STDOUT: b"", STDERR: b""}
@@ -529,7 +518,7 @@ class SshConnection:
                 said[stream] += data
                 _, found, answer = said[STDOUT].partition(marker.encode())
                 if found and b"\n" in answer:
-                    session.set_deadline(math.inf)
+                    session.deadline = math.inf
                     stack.pop_all()
                     return SshBackgroundProcess(
                         session, output, answer.decode(errors="replace").partition("\n")[0]
@@ -548,7 +537,7 @@ class SshConnection:
         """
         where = f"{peer[0]}:{peer[1]}"
         try:
-            channel = self._transport.open_channel("direct-tcpip", peer, ("127.0.0.1", 0), timeout=timeout)
+            channel = self.transport.open_channel("direct-tcpip", peer, ("127.0.0.1", 0), timeout=timeout)
         except (paramiko.SSHException, EOFError, OSError) as exc:
             if not self.alive:
                 raise self.connection_lost_error() from exc
@@ -611,7 +600,7 @@ class SshConnection:
 
     def connection_lost_error(self, command: str | None = None) -> ConnectionLost:
         """Return the error for a lost connection. `command` is what was running at the time."""
-        why = f" ({self._transport.gave_up})" if self._transport.gave_up else ""
+        why = f" ({self.transport.gave_up})" if self.transport.gave_up else ""
         during = f" while running `{command}`" if command else ""
         return ConnectionLost(
             self.name,
@@ -638,8 +627,7 @@ class Terminal:
     @staticmethod
     def size() -> tuple[int, int]:
         """Return columns and rows."""
-        columns, rows = shutil.get_terminal_size()
-        return columns, rows
+        return shutil.get_terminal_size()
 
     def relay_to_channel(self, channel: Any, link: SshConnection) -> None:
         """Relay keystrokes to the channel and its output to the screen, until the channel or the connection closes.
@@ -684,7 +672,6 @@ class Terminal:
 
     @contextlib.contextmanager
     def _forward_window_resizes(self, channel: Any) -> Iterator[None]:
-        """Notify the remote program when the window is resized."""
         if threading.current_thread() is not threading.main_thread():
             yield
             return

@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING
 
 from kbpg.errors import HostError, KbpgError
 from kbpg.hosts.options import ConnectOptions
-from kbpg.hosts.settings import HostSshSettings, Recorder
+from kbpg.hosts.settings import Recorder
 from kbpg.hosts.trust import Trust, ca_certificate_file, certificate_directory
-from kbpg.inventory.model import Inventory
+from kbpg.inventory.model import Inventory, Ssh
 from kbpg.local import YesNoPrompt, run_parallel_jobs
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
 
 
-def _ssh_settings_for_host(inventory: Inventory, name: str, patience: float | None) -> HostSshSettings:
+def _ssh_settings_for_host(inventory: Inventory, name: str, patience: float | None) -> Ssh:
     """Return the inventory's SSH settings for a host. Unset values are left to `~/.ssh/config`."""
     host = inventory.host(name)
     ssh = inventory.ssh_settings_for(host)
@@ -42,9 +42,8 @@ def connect_all(
     Prompts run in the caller's thread, where Ctrl-C does not wait for any host. `connected` is called with each
     connected host in the thread that connected it, and its exceptions are raised here.
     """
-    from kbpg.hosts.ssh import (
-        connect,
-    )  # importing paramiko takes 0.1 s, so wait until the inventory is validated
+    # Importing paramiko takes 0.1 s, so wait until the inventory is validated
+    from kbpg.hosts.ssh import connect
 
     trust = Trust(
         certificate_directory(inventory), inventory.tls.mode, authority=ca_certificate_file(inventory)

@@ -15,10 +15,11 @@ import paramiko
 from paramiko.packet import Packetizer
 from paramiko.ssh_exception import IncompatiblePeer
 
-from kbpg.errors import ConnectionLost, HostError, HostKeyError, Unreachable
+from kbpg.errors import ConnectionLost, HostError, Unreachable
 from kbpg.hosts.known_hosts import HostKey, known_keys, known_keys_without_port, verify_host_key
 from kbpg.hosts.login import log_in
-from kbpg.hosts.settings import HostSshSettings, Target, resolve_jump_hosts
+from kbpg.hosts.settings import Target, resolve_jump_hosts
+from kbpg.inventory.model import Ssh
 from kbpg.local import YesNoPrompt
 
 # paramiko's log repeats, with tracebacks, what kbpg reports in one line
@@ -107,30 +108,20 @@ def connect_tcp(target: Target) -> socket.socket:
 
 def _unreachable_error(target: Target, exc: OSError | UnicodeError) -> Unreachable:
     if isinstance(exc, (socket.gaierror, UnicodeError)):
-        return Unreachable(
-            target.name,
-            f"could not resolve host name {target.host}",
-            hint="check `ssh.host` in the inventory and HostName in ~/.ssh/config",
-        )
-    if isinstance(exc, ConnectionRefusedError):
-        return Unreachable(
-            target.name,
-            f"{target.host_and_port} refused the connection",
-            hint="check that sshd is running on that port",
-        )
-    if isinstance(exc, TimeoutError):
-        return Unreachable(
-            target.name,
-            f"connection to {target.host_and_port} timed out after {target.connect_timeout:g} s",
-            hint="check that the host is up and that no firewall blocks the controller",
-        )
-    if exc.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
-        return Unreachable(
-            target.name,
-            f"no route to {target.host_and_port}",
-            hint="check that the controller can reach that network, or set `ssh.jump` to use a jump host",
-        )
-    return Unreachable(target.name, f"could not connect to {target.host_and_port}: {exc.strerror or exc}")
+        message = f"could not resolve host name {target.host}"
+        hint = "check `ssh.host` in the inventory and HostName in ~/.ssh/config"
+    elif isinstance(exc, ConnectionRefusedError):
+        message = f"{target.host_and_port} refused the connection"
+        hint = "check that sshd is running on that port"
+    elif isinstance(exc, TimeoutError):
+        message = f"connection to {target.host_and_port} timed out after {target.connect_timeout:g} s"
+        hint = "check that the host is up and that no firewall blocks the controller"
+    elif exc.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH):
+        message = f"no route to {target.host_and_port}"
+        hint = "check that the controller can reach that network, or set `ssh.jump` to use a jump host"
+    else:
+        message, hint = f"could not connect to {target.host_and_port}: {exc.strerror or exc}", None
+    return Unreachable(target.name, message, hint=hint)
 
 
 # --- SSH connection ---
@@ -274,7 +265,7 @@ def _on_channel_request(channel: Any, message: Any) -> None:
 
 
 def open_connection(
-    target: Target, settings: HostSshSettings, *, ask: YesNoPrompt | None, accept_new: bool
+    target: Target, settings: Ssh, *, ask: YesNoPrompt | None, accept_new: bool
 ) -> list[SshTransport]:
     """Connect and log in. Return the transports of the jump hosts in order, followed by the host's own.
 
@@ -293,7 +284,6 @@ def open_connection(
 
 
 def close_all(transports: list[SshTransport]) -> None:
-    """Close the transports, last first."""
     for transport in reversed(transports):
         # Wakes the transport's thread, which otherwise checks only every 0.1 s whether it should exit.
         with contextlib.suppress(OSError):
@@ -373,21 +363,7 @@ def _check_host_key(
     shown = transport.get_remote_server_key()
     certificate = shown.public_blob.key_blob if shown.public_blob else None
     key = HostKey(shown.get_name(), shown.asbytes(), certificate)
-    try:
-        return verify_host_key(
-            key,
-            host=target.name,
-            where=target.host_and_port,
-            name=target.key_name,
-            old_name=target.old_key_name,
-            paths=target.known_hosts,
-            pinned=target.pinned,
-            ask=ask,
-            accept_new=accept_new,
-        )
-    except HostKeyError:
-        close_all([transport])
-        raise
+    return verify_host_key(key, target, ask=ask, accept_new=accept_new)
 
 
 def _connect_via_jump_host(target: Target, through: SshTransport) -> Any:

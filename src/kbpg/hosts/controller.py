@@ -19,6 +19,7 @@ from kbpg.errors import CommandFailed, CommandTimeout, HostError
 from kbpg.hosts import host
 from kbpg.hosts.host import DEFAULT_TIMEOUT, BackgroundProcess, Output, ShellQuery, Writer
 from kbpg.hosts.settings import NullRecorder, Recorder
+from kbpg.local import run_in_background
 
 _READ_SIZE = 1 << 18
 """Bytes read at once from a streamed command."""
@@ -70,19 +71,15 @@ class LocalHost(Writer):
         """Run one command and yield its standard output. Raises the same errors as `run`, after the output."""
         started = time.monotonic()
         process = self._start_process(argv)
-        errors = bytearray()
-        reader = threading.Thread(
-            target=lambda: errors.extend(_require_pipe(process.stderr).read()), daemon=True
-        )
         late = threading.Timer(timeout, _kill_process_group, (process,))
         try:
             _require_pipe(process.stdin).close()
-            reader.start()
+            reader = run_in_background(_require_pipe(process.stderr).read)
             late.start()
             while chunk := os.read(_require_pipe(process.stdout).fileno(), _READ_SIZE):
                 yield chunk
             process.wait()
-            reader.join()
+            errors = reader.result()
         finally:
             late.cancel()
             _kill_and_close_pipes(process)
@@ -92,7 +89,7 @@ class LocalHost(Writer):
         if seconds >= timeout:
             raise self._command_timeout_error(argv, timeout)
         if status != 0:
-            raise self._command_failed_error(argv, status, _decode_output(bytes(errors)))
+            raise self._command_failed_error(argv, status, _decode_output(errors))
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
         argv = host.atomic_write_command(path, size=len(content), owner=owner, mode=mode)
@@ -130,10 +127,11 @@ class LocalHost(Writer):
         status: int | str = "failed"
         process = self._start_process(argv)
         try:
-            feeder = _StdinWriter(process, stdin)
+            feeder = run_in_background(_write_stdin, process.stdin, stdin)
+            process.stdin = None  # otherwise communicate() closes it at once
             stdout, stderr = process.communicate(timeout=timeout)
             status = _shell_exit_status(process.returncode)
-            feeder.join()
+            feeder.result()
         except subprocess.TimeoutExpired as exc:
             status = "timeout"
             raise self._command_timeout_error(shown, timeout) from exc
@@ -164,32 +162,11 @@ class LocalHost(Writer):
         return CommandTimeout(self.name, f"`{command}` timed out after {timeout:g} s")
 
 
-class _StdinWriter(threading.Thread):
-    """Writes a process's standard input in chunks, because an image may not fit into memory twice."""
-
-    def __init__(self, process: subprocess.Popen[bytes], stdin: bytes | Iterator[bytes]) -> None:
-        super().__init__(daemon=True)
-        self._pipe = _require_pipe(process.stdin)
-        self._chunks = iter((stdin,)) if isinstance(stdin, bytes) else stdin
-        self._error: BaseException | None = None
-        # Otherwise communicate() closes it at once
-        process.stdin = None
-        self.start()
-
-    def run(self) -> None:
-        """Write until the input is exhausted or the process closes the pipe."""
-        try:
-            with contextlib.suppress(BrokenPipeError), self._pipe:
-                for chunk in self._chunks:
-                    self._pipe.write(chunk)
-        except BaseException as error:  # noqa: BLE001 (raised again by `join`)
-            self._error = error
-
-    def join(self, timeout: float | None = None) -> None:
-        """Wait for the thread, and raise any exception from the input iterator."""
-        super().join(timeout)
-        if self._error:
-            raise self._error
+def _write_stdin(pipe: IO[bytes], stdin: bytes | Iterator[bytes]) -> None:
+    """Write in chunks, because an image may not fit into memory twice, until the process closes the pipe."""
+    with contextlib.suppress(BrokenPipeError), pipe:
+        for chunk in (stdin,) if isinstance(stdin, bytes) else stdin:
+            pipe.write(chunk)
 
 
 def _shell_exit_status(code: int) -> int:

@@ -15,16 +15,15 @@ import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, cast
 
-from kbpg.errors import KbpgError, LockLost
-from kbpg.hosts.settings import DEFAULT_KEYS, HostSshSettings, Target, resolve_jump_host, resolve_ssh_target
+from kbpg.errors import HostError, KbpgError, LockLost
+from kbpg.hosts.settings import DEFAULT_KEYS, Target, resolve_jump_host, resolve_ssh_target
+from kbpg.inventory.model import Ssh
 from kbpg.local import current_username, home_directory, load_host_script
 
 if TYPE_CHECKING:
-    from pathlib import Path
-
-    from kbpg.errors import HostError
     from kbpg.hosts.trust import Trust
 
 
@@ -46,7 +45,7 @@ def atomic_write_command(path: str, *, size: int, owner: str, mode: int) -> tupl
 # --- Equivalent ssh command lines ---
 
 
-def format_ssh_command(name: str, address: str, settings: HostSshSettings, command: str) -> str:
+def format_ssh_command(name: str, address: str, settings: Ssh, command: str) -> str:
     """Return an `ssh` command line that runs the shell command `command` as root on the host `name`.
 
     Like kbpg's own connection, it takes settings that the inventory omits from ~/.ssh/config. The host may be listed
@@ -112,7 +111,6 @@ class Output:
 
     @property
     def ok(self) -> bool:
-        """Return whether the exit status is 0."""
         return self.status == 0
 
 
@@ -149,7 +147,6 @@ class BatchableQuery(ShellQuery, Protocol):
     @staticmethod
     def together(questions: Sequence[Any]) -> CombinedQueries:
         """Return the batched form of two or more queries."""
-        ...
 
 
 class Reader(Protocol):
@@ -170,7 +167,6 @@ class Reader(Protocol):
 
         The script is sent on standard input, so it may contain a hash key. Raises `HostError`.
         """
-        ...
 
     def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         """Open a TCP connection from the host to `address` (default: its own cluster address) and `port`.
@@ -178,11 +174,9 @@ class Reader(Protocol):
         The result behaves like a connected socket. Raises `ConnectionRefusedError` or `TimeoutError` if the port does
         not respond, and `HostError` if the connection to the host is lost.
         """
-        ...
 
     def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
         """Listen on a free port on the controller's 127.0.0.1, and forward its connections as `open_tcp` does."""
-        ...
 
     def record_in_journal(self, command: Sequence[str], *, status: int | str, seconds: float) -> None:
         """Record in the journal a change that was sent to one of the host's services over such a connection.
@@ -215,15 +209,12 @@ class BackgroundProcess(Protocol):
     @property
     def alive(self) -> bool:
         """Return whether it is still running, as far as the controller knows."""
-        ...
 
     def send(self, data: bytes) -> bool:
         """Write to its standard input without closing it, and return whether that succeeded."""
-        ...
 
     def release(self, seconds: float = RELEASE_TIMEOUT) -> str:
         """Close its standard input, wait up to `seconds` for it to exit, and return its remaining output."""
-        ...
 
 
 class Writer(Reader, Protocol):
@@ -241,18 +232,15 @@ class Writer(Reader, Protocol):
 
         Raises `CommandFailed` on a non-zero exit status if `check` is set, `CommandTimeout` and `ConnectionLost`.
         """
-        ...
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
         """Run one command as root and yield its standard output. Raises the same errors as `run`."""
-        ...
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
         """Write `content` to `path` atomically (temporary file in the same directory, fsync, rename).
 
         `owner` is numeric, "uid:gid"; the file never exists with a wider mode than `mode`.
         """
-        ...
 
     def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
@@ -262,7 +250,6 @@ class Writer(Reader, Protocol):
         Waits up to `timeout` seconds for a line that starts with `marker`. `shown` names the command in errors. A
         `guarded` command prevents others from taking the lock while it runs. Raises `HostError`.
         """
-        ...
 
 
 # --- Changes sent to a service ---

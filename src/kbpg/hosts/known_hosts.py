@@ -8,9 +8,7 @@ The file format is that of sshd(8), "SSH_KNOWN_HOSTS FILE FORMAT".
 from __future__ import annotations
 
 import base64
-import binascii
 import fcntl
-import fnmatch
 import hashlib
 import hmac
 import os
@@ -24,6 +22,8 @@ import paramiko
 from paramiko.pkey import UnknownKeyType
 
 from kbpg.errors import HostKeyError
+from kbpg.hosts.settings import Target
+from kbpg.hosts.ssh_config import matches_patterns
 from kbpg.local import YesNoPrompt
 
 # --- Host certificates (PROTOCOL.certkeys in the OpenSSH sources) ---
@@ -118,7 +118,6 @@ class HostKey:
 
     @property
     def fingerprint(self) -> str:
-        """Return `SHA256:…`, as `ssh-keygen -l` prints it."""
         return fingerprint_of(self.blob)
 
     @property
@@ -152,7 +151,7 @@ class KnownHostsLine:
         """Return `SHA256:…`, or an empty string if the line has no valid key."""
         try:
             return fingerprint_of(base64.b64decode(self.encoded, validate=True))
-        except (binascii.Error, ValueError):
+        except ValueError:
             return ""
 
 
@@ -185,7 +184,6 @@ def known_keys_without_port(paths: Sequence[Path], name: str, *, host: str = "")
 
 
 def strip_port(name: str) -> str:
-    """Return the `host` part of `host` or `[host]:port`."""
     return name[1:].partition("]")[0] if name.startswith("[") else name
 
 
@@ -208,46 +206,28 @@ def _read_matching_entries(path: Path, names: Sequence[str]) -> Iterator[KnownHo
 def _matches_host_patterns(patterns: str, name: str) -> bool:
     if patterns.startswith("|1|"):
         return _hash_matches(patterns, name)
-    matched = False
-    for pattern in patterns.lower().split(","):
-        # Brackets are literal in known_hosts, but a character class to fnmatch.
-        glob = pattern.lstrip("!").replace("[", "[[]")
-        if fnmatch.fnmatchcase(name, glob):
-            if pattern.startswith("!"):
-                return False
-            matched = True
-    return matched
+    return matches_patterns(name, patterns.lower().split(","))
 
 
 def _hash_matches(hashed: str, name: str) -> bool:
     try:
         salt, digest = (base64.b64decode(part) for part in hashed.split("|")[2:4])
-    except (binascii.Error, ValueError):
+    except ValueError:
         return False
     return hmac.compare_digest(hmac.new(salt, name.encode(), hashlib.sha1).digest(), digest)
 
 
-def verify_host_key(
-    key: HostKey,
-    *,
-    host: str,
-    where: str,
-    name: str,
-    paths: Sequence[Path],
-    ask: YesNoPrompt | None,
-    accept_new: bool,
-    pinned: Sequence[str] = (),
-    old_name: str | None = None,
-) -> bool:
-    """Verify the key that `host` presented. Return whether the user was prompted, which takes time.
+def verify_host_key(key: HostKey, target: Target, *, ask: YesNoPrompt | None, accept_new: bool) -> bool:
+    """Verify the key that the target presented. Return whether the user was prompted, which takes time.
 
-    If there are `pinned` fingerprints, the key must match one, and needs no known_hosts entry. Otherwise a newly
-    accepted key is appended to `paths[0]`. Raises `HostKeyError` if the key is unknown and not accepted, not pinned,
+    If there are pinned fingerprints, the key must match one, and needs no known_hosts entry. Otherwise a newly
+    accepted key is saved in the first file. Raises `HostKeyError` if the key is unknown and not accepted, not pinned,
     changed or revoked.
     """
-    known = known_keys(paths, name, host=host, old_name=old_name)
-    if pinned:
-        _check_pinned_fingerprint(key, host, where, pinned, known)
+    host, where, name, paths = target.name, target.host_and_port, target.key_name, target.known_hosts
+    known = known_keys(paths, name, host=host, old_name=target.old_key_name)
+    if target.pinned:
+        _check_pinned_fingerprint(key, host, where, target.pinned, known)
         return False
     besides = known_keys_without_port(paths, name, host=host)
     if _is_signed_by_known_ca(key, host, name, [*known, *besides]) or _is_known(key, host, where, known):
@@ -256,7 +236,7 @@ def verify_host_key(
         return False
     with _prompt_lock:
         # The key may have been accepted while this thread waited for the lock.
-        if _is_known(key, host, where, known_keys(paths, name, host=host, old_name=old_name)):
+        if _is_known(key, host, where, known_keys(paths, name, host=host, old_name=target.old_key_name)):
             return False
         if not accept_new:
             _confirm_unknown_key(key, host, where, ask)
@@ -291,26 +271,21 @@ def _is_signed_by_known_ca(key: HostKey, host: str, name: str, known: Sequence[K
     except ValueError:
         return False  # the key itself may be known
     signers = [entry for entry in known if entry.encoded == base64.b64encode(certificate.authority).decode()]
-    for entry in known:
-        if entry.is_revoked and (entry in signers or entry.encoded == key.base64_key):
-            raise HostKeyError(
-                host,
-                f"its host key is revoked in {entry.path}, line {entry.line}",
-                hint="generate a new host key",
-            )
+    _reject_revoked(host, [entry for entry in known if entry in signers or entry.encoded == key.base64_key])
     return any(entry.is_cert_authority for entry in signers) and certificate.is_valid_for_host(
         strip_port(name)
     )
 
 
+def _reject_revoked(host: str, entries: Sequence[KnownHostsLine]) -> None:
+    for entry in entries:
+        if entry.is_revoked:
+            message = f"its host key is revoked in {entry.path}, line {entry.line}"
+            raise HostKeyError(host, message, hint="generate a new host key")
+
+
 def _is_known(key: HostKey, host: str, where: str, known: Sequence[KnownHostsLine]) -> bool:
-    for entry in known:
-        if entry.is_revoked and entry.encoded == key.base64_key:
-            raise HostKeyError(
-                host,
-                f"its host key is revoked in {entry.path}, line {entry.line}",
-                hint="generate a new host key",
-            )
+    _reject_revoked(host, [entry for entry in known if entry.encoded == key.base64_key])
     valid = [entry for entry in known if not entry.marker]
     if any(entry.encoded == key.base64_key for entry in valid):
         return True

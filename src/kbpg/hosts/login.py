@@ -10,17 +10,16 @@ import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import paramiko
+from cryptography.hazmat.primitives import serialization as as_text
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from paramiko.pkey import UnknownKeyType
 
 from kbpg.errors import AccessDenied, ConnectionLost
+from kbpg.hosts.settings import Target
 from kbpg.local import EncodingError, decode_text, expand_tilde
-
-if TYPE_CHECKING:
-    from kbpg.hosts.settings import Target
-
 
 # --- ssh-agent ---
 
@@ -183,9 +182,6 @@ def _normalize_key_text(saved: bytes) -> bytes:
 
 def _convert_private_key(path: Path, content: bytes) -> paramiko.PKey:
     """Load a key that paramiko cannot read directly, because of its encoding or because it is in openssl's format."""
-    from cryptography.hazmat.primitives import serialization as as_text
-    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
-
     by_ssh = b"BEGIN OPENSSH" in content
     loaded = (as_text.load_ssh_private_key if by_ssh else as_text.load_pem_private_key)(content, None)
     if not isinstance(loaded, (ec.EllipticCurvePrivateKey, ed25519.Ed25519PrivateKey, rsa.RSAPrivateKey)):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, TypeVar
 
 from kbpg.errors import HostError, Unreachable
@@ -34,7 +34,7 @@ def connect_one(inventory: Inventory, options: ConnectOptions, journal: Recorder
         return hosts[name]
 
 
-class ReconnectingHosts:
+class ReconnectingHosts(AbstractContextManager["ReconnectingHosts"]):
     """A connection to every host. As a context manager, it closes the connections that it opened itself.
 
     `connect` connects to a host by name, or raises `HostError`. `lost` has the errors of the hosts that are not
@@ -50,9 +50,6 @@ class ReconnectingHosts:
         self._connect, self._hosts, self._lost = connect, dict(hosts), dict(lost or {})
         self._locks: dict[str, threading.Lock] = {}
         self._stack, self._closing, self._closed = ExitStack(), threading.Lock(), False
-
-    def __enter__(self) -> ReconnectingHosts:
-        return self
 
     def __exit__(self, *exc: object) -> None:
         with self._closing:

@@ -138,9 +138,8 @@ def _send_request(
         """Return whether this request must not be sent without TLS."""
         return bool(login and trust and trust.mode == "require" and not in_clear())
 
-    if (
-        trust and not secure and requires_tls()
-    ):  # the earlier plain-text reply may have come from another process
+    # An earlier plain-text reply may have come from another process
+    if trust and not secure and requires_tls():
         if not trust.ca_file.exists():
             raise TlsRequired(f"{trust.ca_file} is missing")
         secure = True

@@ -7,56 +7,15 @@ import os
 import shlex
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
 from kbpg.errors import Unreachable
 from kbpg.hosts import ssh_config
 from kbpg.hosts.ssh_config import ConfigError, ConfigFiles, SshOptions, expand_path
+from kbpg.inventory.model import Ssh
 from kbpg.local import current_username, home_directory
-
-
-class HostSshSettings(Protocol):
-    """The inventory's SSH settings for one host. None falls back to `~/.ssh/config`, then to a default."""
-
-    @property
-    def host(self) -> str | None: ...
-
-    @property
-    def port(self) -> int | None: ...
-
-    @property
-    def user(self) -> str | None: ...
-
-    @property
-    def key(self) -> Path | None: ...
-
-    @property
-    def jump(self) -> str | None:
-        """Return the jump host as `[user@]host[:port]`."""
-        ...
-
-    @property
-    def known_hosts(self) -> Path | None: ...
-
-    @property
-    def connect_timeout(self) -> float:
-        """Return the timeout in seconds for each phase of the login."""
-        ...
-
-    @property
-    def sudo(self) -> bool: ...
-
-    @property
-    def fingerprints(self) -> tuple[str, ...]:
-        """Return the pinned host keys, as `SHA256:…`. If there are none, known_hosts is used."""
-        ...
-
-    @property
-    def jump_fingerprints(self) -> tuple[str, ...]:
-        """Return the pinned host keys of the jump host. With several jump hosts, they apply to each."""
-        ...
 
 
 class HeldLock(Protocol):
@@ -65,12 +24,10 @@ class HeldLock(Protocol):
     @property
     def path(self) -> str:
         """Return the file on which running commands hold a shared lock."""
-        ...
 
     @property
     def alive(self) -> bool:
         """Return whether the lock is still held."""
-        ...
 
 
 class Recorder(Protocol):
@@ -87,26 +44,15 @@ class Recorder(Protocol):
         received: int = 0,
     ) -> None:
         """Record one command: its exit status (or why it has none), duration and bytes transferred."""
-        ...
 
     def mask(self, text: str) -> str:
         """Return `text` with every known secret masked."""
-        ...
 
 
 class NullRecorder:
     """A recorder that records nothing and masks nothing."""
 
-    def record(
-        self,
-        host: str,
-        command: Sequence[str],
-        *,
-        status: int | str,
-        seconds: float,
-        sent: int = 0,
-        received: int = 0,
-    ) -> None:
+    def record(self, host: str, command: Sequence[str], **details: object) -> None:
         pass
 
     def mask(self, text: str) -> str:
@@ -172,7 +118,7 @@ class Target:
         return f"{host}:{self.port}"
 
 
-def resolve_ssh_target(name: str, address: str, settings: HostSshSettings) -> Target:
+def resolve_ssh_target(name: str, address: str, settings: Ssh) -> Target:
     """Return the connection target for the host `name`.
 
     Settings that the inventory omits come from OpenSSH's configuration, looked up under `ssh.host` if that is set,
@@ -184,7 +130,7 @@ def resolve_ssh_target(name: str, address: str, settings: HostSshSettings) -> Ta
     )
 
 
-def resolve_jump_hosts(target: Target, settings: HostSshSettings) -> list[Target]:
+def resolve_jump_hosts(target: Target, settings: Ssh) -> list[Target]:
     """Return the jump hosts for `target`, in order. They use the target's key, files and timeout.
 
     As in ssh, the first jump host may have jump hosts of its own. Raises `Unreachable`.
@@ -202,39 +148,23 @@ def resolve_jump_hosts(target: Target, settings: HostSshSettings) -> list[Target
     return found
 
 
-def resolve_jump_host(target: Target, jump: str, settings: HostSshSettings) -> Target:
+def resolve_jump_host(target: Target, jump: str, settings: Ssh) -> Target:
     """Resolve the jump host `[user@]host[:port]` of `target`. It uses the target's key, files and timeout."""
     login, _, place = jump.rpartition("@")
     host, port = _split_host_and_port(target.name, place)
-    own = _JumpSettings(
+    own = replace(
+        settings,
         host=host,
         port=port,
         user=login or None,
-        key=settings.key,
-        known_hosts=settings.known_hosts,
-        connect_timeout=settings.connect_timeout,
+        jump=None,
+        sudo=False,
         fingerprints=settings.jump_fingerprints,
     )
     # The default user is root for a jump host from the inventory, and the local user for one from ssh's configuration
     return _resolve_ssh_alias(
         f"{target.name}: jump host {host}", host, None, own, as_root=bool(settings.jump)
     )
-
-
-@dataclass(frozen=True)
-class _JumpSettings:
-    """The settings of a jump host: its own address and user, and the target's key, files and timeout."""
-
-    host: str
-    port: int | None
-    user: str | None
-    key: Path | None
-    known_hosts: Path | None
-    connect_timeout: float
-    fingerprints: tuple[str, ...]
-    jump: str | None = None
-    sudo: bool = False
-    jump_fingerprints: tuple[str, ...] = ()
 
 
 def _split_host_and_port(name: str, place: str) -> tuple[str, int | None]:
@@ -254,9 +184,7 @@ def _parse_port(name: str, text: str) -> int:
     return int(text)
 
 
-def _resolve_ssh_alias(
-    name: str, alias: str, address: str | None, settings: HostSshSettings, *, as_root: bool
-) -> Target:
+def _resolve_ssh_alias(name: str, alias: str, address: str | None, settings: Ssh, *, as_root: bool) -> Target:
     """Return the target that the configuration calls `alias`. `address` is the fallback if it sets no host name.
 
     If no user is configured, the user is root with `as_root`, else the user who runs kbpg.
@@ -385,7 +313,7 @@ def _split_known_hosts_paths(
     return read if " ".join(read) == text else text.split()
 
 
-def _build_target(name: str, alias: str, settings: HostSshSettings, said: SshOptions) -> Target:
+def _build_target(name: str, alias: str, settings: Ssh, said: SshOptions) -> Target:
     host = _first_option_value(said, "hostname") or alias
     port = settings.port or _parse_port(name, _first_option_value(said, "port") or "22")
     login = settings.user or _first_option_value(said, "user") or current_username()
@@ -440,7 +368,7 @@ def _agent_socket_path(stated: str | None) -> str | None:
 
 
 def _configured_jump_hosts(
-    name: str, settings: HostSshSettings, said: SshOptions, values: Mapping[str, str]
+    name: str, settings: Ssh, said: SshOptions, values: Mapping[str, str]
 ) -> tuple[str, ...]:
     if settings.jump:
         return (settings.jump,)
@@ -478,7 +406,7 @@ def _jump_host_from_proxy_command(command: str) -> str | None:
     return f"{login}{rest[0]}" + (f":{options['-p']}" if "-p" in options else "")
 
 
-def _known_hosts_files(settings: HostSshSettings, said: SshOptions) -> tuple[Path, ...]:
+def _known_hosts_files(settings: Ssh, said: SshOptions) -> tuple[Path, ...]:
     if settings.known_hosts:
         return (settings.known_hosts,)
     found = []

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from kbpg.errors import HostError
@@ -96,10 +97,17 @@ def connect(
     tried. The connection is closed after `seconds`, whatever it is waiting for, so that a frozen server cannot block
     kbpg. Raises `psycopg.Error` or `HostError`.
     """
+    import psycopg
+
+    options = _startup_options(pooled=pooled, unlogged=unlogged, catalog=catalog)
     with reader.forward_port(login.port) as port:
-        connection = _connect_with_password_fallback(
-            reader, port, login, _startup_options(pooled=pooled, unlogged=unlogged, catalog=catalog)
-        )
+        log_in = partial(connect_via_local_port, reader, application_name="kbpg", options=options)
+        try:
+            connection = log_in(login, port)
+        except psycopg.OperationalError as error:
+            if login.former is None or AUTHENTICATION_FAILED not in str(error):
+                raise
+            connection = log_in(replace(login, password=login.former), port)
         with connection, disconnect_after(connection, seconds):
             yield connection
 
@@ -114,22 +122,6 @@ def _startup_options(*, pooled: bool, unlogged: bool = False, catalog: bool = Fa
         **(SAFE_SEARCH_PATH if catalog else {}),
     }
     return " ".join(f"-c {name}={value}" for name, value in settings.items())
-
-
-def _connect_with_password_fallback(
-    reader: Reader, port: int, login: Login, options: str | None
-) -> psycopg.Connection[Any]:
-    """Connect, and retry with the old password if the current one is rejected. Raises `psycopg.Error`."""
-    import psycopg
-
-    try:
-        return connect_via_local_port(reader, login, port, application_name="kbpg", options=options)
-    except psycopg.OperationalError as error:
-        if login.former is None or AUTHENTICATION_FAILED not in str(error):
-            raise
-        return connect_via_local_port(
-            reader, replace(login, password=login.former), port, application_name="kbpg", options=options
-        )
 
 
 def connect_via_local_port(
@@ -236,7 +228,6 @@ def _shut_down_socket(stream: socket.socket) -> None:
 
 
 def fetch_rows(connection: psycopg.Connection[Any], query: str) -> list[tuple[Any, ...]]:
-    """Run one read-only query and return its rows."""
     return cast(list[tuple[Any, ...]], connection.execute(query.encode()).fetchall())
 
 

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import secrets
 import shlex
+import socket
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, cast
+from contextlib import AbstractContextManager, contextmanager
+from typing import cast
 
 from kbpg.errors import CommandFailed, HostError, LockLost
 from kbpg.hosts import host
@@ -14,6 +16,7 @@ from kbpg.hosts.command import (
     STDERR,
     STDOUT,
     TIMEOUT_EXIT_CODES,
+    CommandSession,
     SshBackgroundProcess,
     SshConnection,
     wrap_with_shared_lock,
@@ -21,20 +24,12 @@ from kbpg.hosts.command import (
 )
 from kbpg.hosts.connection import close_all, open_connection
 from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, ShellQuery, Writer
-from kbpg.hosts.settings import HeldLock, HostSshSettings, NullRecorder, Recorder, resolve_ssh_target
+from kbpg.hosts.settings import HeldLock, NullRecorder, Recorder, resolve_ssh_target
 from kbpg.hosts.sudo import detect_sudo_method
 from kbpg.hosts.tunnel import PortForward
+from kbpg.inventory.model import Ssh
 from kbpg.local import YesNoPrompt
-from kbpg.prompts import Prompter
-
-if TYPE_CHECKING:
-    import socket
-    from contextlib import AbstractContextManager
-
-    from kbpg.hosts.command import CommandSession
-    from kbpg.hosts.trust import Trust
-    from kbpg.prompts import SudoPasswords
-
+from kbpg.prompts import Prompter, SudoPasswords
 
 _MAX_STDERR_BYTES = 1 << 16  # bytes of a streamed command's standard error, for its error message
 
@@ -42,7 +37,7 @@ _MAX_STDERR_BYTES = 1 << 16  # bytes of a streamed command's standard error, for
 def connect(
     name: str,
     address: str,
-    settings: HostSshSettings,
+    settings: Ssh,
     *,
     journal: Recorder | None = None,
     ask: YesNoPrompt | None = None,
@@ -78,7 +73,6 @@ class SshHost(Writer):
         self.name = name
         self.address = address
         self.guard: HeldLock | None = None
-        self.trust: Trust | None = None
         self._link = link
 
     def __enter__(self) -> SshHost:
@@ -139,12 +133,7 @@ class SshHost(Writer):
         )
 
     def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
-        """Open a TCP connection from the host to `address` (default: its own cluster address) and `port`.
-
-        `timeout` also applies to reads and writes, until `settimeout` is called. Raises `TimeoutError` or
-        `ConnectionRefusedError` if the port does not respond, and `HostError` if the connection to the host is lost
-        or sshd does not allow forwarding.
-        """
+        """`timeout` also applies to reads and writes. Raises `HostError` if sshd does not allow forwarding."""
         return cast("socket.socket", self._link.open_tcp((address or self.address, port), timeout))
 
     def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
@@ -192,22 +181,14 @@ class SshHost(Writer):
         check: bool,
     ) -> Output:
         """Run `argv`. `shown` is the command as it appears in errors and in the journal."""
-        outputs = {STDOUT: bytearray(), STDERR: bytearray()}
-        command = self._link.journal.mask(shlex.join(shown))
-        started = time.monotonic()
-        for stream, data in self._run_and_yield_output(
-            argv, shown, stdin, timeout, outcome := _ExitStatusHolder()
-        ):
-            outputs[stream] += data
-        output = Output(
-            outcome.status,
-            outputs[STDOUT].decode(errors="replace"),
-            outputs[STDERR].decode(errors="replace"),
-            time.monotonic() - started,
-        )
+        outputs, started = {STDOUT: bytearray(), STDERR: bytearray()}, time.monotonic()
+        with self._running(argv, shown, stdin, timeout) as session:
+            for stream, data in session.iter_output():
+                outputs[stream] += data
+        stdout, stderr = (data.decode(errors="replace") for data in outputs.values())
+        output = Output(session.wait_for_exit_status(), stdout, stderr, time.monotonic() - started)
         if check and not output.ok:
-            said = self._link.journal.mask(output.stderr or output.stdout)
-            raise CommandFailed(self.name, command, output.status, said)
+            raise self._command_failed_error(shown, output.status, stderr or stdout)
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
@@ -216,18 +197,15 @@ class SshHost(Writer):
         A consumer that stops early closes the command's output, which terminates most commands.
         """
         errors = bytearray()
-        for stream, data in self._run_and_yield_output(
-            argv, argv, b"", timeout, outcome := _ExitStatusHolder()
-        ):
-            if stream == STDOUT:
-                yield data
-            else:
-                errors += data
-                del errors[:-_MAX_STDERR_BYTES]
-        if outcome.status != 0:
-            mask = self._link.journal.mask
-            said = mask(errors.decode(errors="replace"))
-            raise CommandFailed(self.name, mask(shlex.join(argv)), outcome.status, said)
+        with self._running(argv, argv, b"", timeout) as session:
+            for stream, data in session.iter_output():
+                if stream == STDOUT:
+                    yield data
+                else:
+                    errors += data
+                    del errors[:-_MAX_STDERR_BYTES]
+        if status := session.wait_for_exit_status():
+            raise self._command_failed_error(argv, status, errors.decode(errors="replace"))
 
     def write(self, path: str, content: bytes, *, owner: str, mode: int) -> None:
         """Write `content` to `path` atomically. A lost connection leaves the old file in place."""
@@ -238,27 +216,21 @@ class SshHost(Writer):
     def start_background(
         self, argv: Sequence[str], *, shown: str, marker: str, timeout: float, guarded: bool = False
     ) -> SshBackgroundProcess:
-        """Start a command as root that runs until its standard input closes, at the latest with this connection.
-
-        Waits up to `timeout` seconds for a line that starts with `marker`, and returns a handle with the rest of that
-        line. `shown` names the command in errors. A `guarded` command prevents others from taking the lock while it
-        runs. Raises `CommandTimeout`, `ConnectionLost`, and `HostError` if it exits without printing the line.
-        """
         command = wrap_with_shared_lock(argv, self.guard if guarded else None)
         with self._link.record_in_journal((shown,)) as record:
             held = self._link.start_background(command, shown, marker=marker, timeout=timeout)
             record.status = 0
             return held
 
-    def _run_and_yield_output(
-        self,
-        argv: Sequence[str],
-        shown: Sequence[str],
-        stdin: bytes | Iterator[bytes],
-        timeout: float,
-        outcome: _ExitStatusHolder,
-    ) -> Iterator[tuple[int, bytes]]:
-        """Run `argv`, yield its output as it arrives, and store its exit status in `outcome`."""
+    def _command_failed_error(self, argv: Sequence[str], status: int, output: str) -> CommandFailed:
+        mask = self._link.journal.mask
+        return CommandFailed(self.name, mask(shlex.join(argv)), status, mask(output))
+
+    @contextmanager
+    def _running(
+        self, argv: Sequence[str], shown: Sequence[str], stdin: bytes | Iterator[bytes], timeout: float
+    ) -> Iterator[CommandSession]:
+        """Start `argv`. The block reads its output, and afterwards the command has exited."""
         command = self._link.journal.mask(shlex.join(shown))
         if self.has_lost_lock():
             raise LockLost(self.name, command)
@@ -268,13 +240,7 @@ class SshHost(Writer):
             with self._link.open_command_session(words, timeout, lambda: command) as session:
                 record.session = session
                 session.send_stdin_and_eof(stdin)
-                yield from session.iter_output()
-                outcome.status = record.status = session.wait_for_exit_status()
-            if outcome.status in TIMEOUT_EXIT_CODES and time.monotonic() - started >= timeout:
+                yield session
+                record.status = session.wait_for_exit_status()
+            if record.status in TIMEOUT_EXIT_CODES and time.monotonic() - started >= timeout:
                 raise self._link.command_timeout_error(command, timeout)
-
-
-class _ExitStatusHolder:
-    """Receives the exit status from a generator that yields only output."""
-
-    status: int = -1

@@ -101,7 +101,6 @@ class ConfigFiles:
             return ""
 
     def include_directives(self) -> Iterator[str]:
-        """Yield an Include line for each file."""
         for path in (self.own, self.system):
             if path:
                 yield f"Include {quote_word(glob.escape(str(path)))}"
@@ -115,7 +114,6 @@ def quote_word(text: str) -> str:
 
 
 def format_config_lines(said: SshOptions) -> Iterator[str]:
-    """Yield the options as configuration lines."""
     for option, values in said.items():
         if option in _CUMULATIVE_OPTIONS:
             yield from (f"{option} {quote_word(value)}" for value in values)
@@ -165,7 +163,6 @@ class _ConfigParser:
     """The real host name during that pass."""
 
     def parse_all_files(self, sources: ConfigFiles, defaults: SshOptions) -> None:
-        """Parse the user's file, the system's file and the defaults."""
         for path, directory in ((sources.own, None), (sources.system, sources.system.parent)):
             if path:
                 self.parse_file(path, directory or path.parent)

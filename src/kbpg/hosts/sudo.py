@@ -77,7 +77,6 @@ def detect_sudo_method(
 def _find_sudo_password(
     link: SshConnection, target: Target, passwords: SudoPasswords, asking: Prompter | None, said: list[str]
 ) -> Secret:
-    """Return a password that sudo accepts."""
     tried = passwords.accepted_password(target.user)
     if tried and _sudo_accepts_password(link, target, tried):
         return tried
@@ -139,7 +138,6 @@ def _sudo_accepts_password(link: SshConnection, target: Target, password: Secret
 
 
 def _run_for_output_lines(link: SshConnection, line: str, stdin: bytes, timeout: float) -> list[str]:
-    """Return the lines that the sh command `line` prints."""
     output = bytearray()
     with link.open_command_session(("sh", "-c", line), timeout, lambda: line) as session:
         session.send_stdin_and_eof(stdin)

@@ -10,7 +10,8 @@ import struct
 import threading
 import time
 from collections.abc import Callable
-from typing import Any
+from contextlib import AbstractContextManager
+from typing import Any, cast
 
 from kbpg.errors import KbpgError
 
@@ -37,7 +38,6 @@ class PortForward:
         self._open: set[socket.socket] = set()
         self._near: set[socket.socket] = set()
         self._threads: list[threading.Thread] = []
-        self._listener: socket.socket | None = None
 
     def __enter__(self) -> int:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -46,7 +46,6 @@ class PortForward:
         return port
 
     def __exit__(self, *exc: object) -> None:
-        assert self._listener is not None  # noqa: S101
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes accept() on Linux
         self._listener.close()
@@ -65,13 +64,12 @@ class PortForward:
         for thread in threads:
             thread.join(timeout=max(0.0, until - time.monotonic()))
 
-    def _start_thread(self, work: Callable[..., None], *args: socket.socket) -> threading.Thread:
+    def _start_thread(self, work: Callable[..., None], *args: socket.socket) -> None:
         thread = threading.Thread(target=work, args=args, name="forward", daemon=True)
         with self._lock:
             self._threads = [other for other in self._threads if other.is_alive() or other.ident is None]
             self._threads.append(thread)
         thread.start()
-        return thread
 
     def _accept_connections(self, listener: socket.socket) -> None:
         while True:
@@ -120,7 +118,7 @@ def _copy_until_eof(source: socket.socket, sink: socket.socket) -> None:
 # --- Socket wrapper ---
 
 
-class ChannelSocket:
+class ChannelSocket(AbstractContextManager["ChannelSocket"]):
     """The socket methods that http.client and kbpg's own protocols need, on top of a paramiko channel.
 
     As with a socket, a file from `makefile` keeps the stream open after `close` until the file is closed too. A real
@@ -133,15 +131,17 @@ class ChannelSocket:
         self._files = 0
         self._closed = False
 
-    def __enter__(self) -> ChannelSocket:
-        return self
-
     def __exit__(self, *exc: object) -> None:
         self.close()
 
     def recv(self, size: int) -> bytes:
         """Return up to `size` bytes, or b"" at EOF. Raises `TimeoutError`."""
         return bytes(self._channel.recv(size))
+
+    def recv_into(self, buffer: Any) -> int:
+        data = self.recv(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
 
     def send(self, data: Any) -> int:
         """Send some of `data` and return the number of bytes sent. Raises `BrokenPipeError`, `TimeoutError`."""
@@ -163,7 +163,8 @@ class ChannelSocket:
 
     def makefile(self, mode: str) -> io.BufferedReader:
         """Return a binary file that reads from the stream. Only `mode` "rb" is supported."""
-        return io.BufferedReader(_RawStream(self))
+        self._files += 1
+        return io.BufferedReader(socket.SocketIO(cast("socket.socket", self), "rb"))
 
     def settimeout(self, seconds: float | None) -> None:
         """Make reads and writes raise `TimeoutError` after `seconds`. None disables the timeout."""
@@ -178,35 +179,11 @@ class ChannelSocket:
         if self._files == 0:
             self._channel.close()
 
-    def _file_opened(self) -> None:
-        self._files += 1
-
-    def _file_closed(self) -> None:
+    def _decref_socketios(self) -> None:
+        """`socket.SocketIO` calls this when it is closed."""
         self._files -= 1
         if self._closed:
             self.close()
-
-
-class _RawStream(io.RawIOBase):
-    """The unbuffered file under `makefile`."""
-
-    def __init__(self, stream: ChannelSocket) -> None:
-        super().__init__()
-        self._stream = stream
-        stream._file_opened()
-
-    def readable(self) -> bool:
-        return True
-
-    def readinto(self, buffer: Any) -> int:
-        data = self._stream.recv(len(buffer))
-        buffer[: len(data)] = data
-        return len(data)
-
-    def close(self) -> None:
-        if not self.closed:
-            super().close()
-            self._stream._file_closed()
 
 
 # --- TLS over a forwarded stream (Python's `ssl` can wrap only real sockets) ---
@@ -221,18 +198,14 @@ def wrap_with_tls(stream: Any, context: ssl.SSLContext, name: str) -> ChannelSoc
 
     Raises `ssl.SSLCertVerificationError` on a mismatch, `ssl.SSLError` if the server does not use TLS, and `OSError`.
     """
-    channel = _TlsChannel(stream, context, name)
-    channel.handshake()
-    return ChannelSocket(channel)
+    return ChannelSocket(_TlsChannel(stream, context, name))
 
 
 def fetch_peer_certificate(stream: Any, context: ssl.SSLContext, name: str) -> str:
     """Return the server's verified certificate in PEM, and disconnect. Raises the same errors as `wrap_with_tls`."""
     channel = _TlsChannel(stream, context, name)
-    channel.handshake()
-    shown = channel.peer_certificate
     channel.close()
-    return ssl.DER_cert_to_PEM_cert(shown)
+    return ssl.DER_cert_to_PEM_cert(channel.peer_certificate)
 
 
 class _TlsChannel:
@@ -242,13 +215,8 @@ class _TlsChannel:
         self._stream = stream
         self._received, self._to_send = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._received, self._to_send, server_hostname=name)
-
-    def handshake(self) -> None:
         self._run_tls_operation(self._tls.do_handshake)
-
-    @property
-    def peer_certificate(self) -> bytes:
-        return self._tls.getpeercert(binary_form=True) or b""
+        self.peer_certificate = self._tls.getpeercert(binary_form=True) or b""
 
     def recv(self, size: int) -> bytes:
         try:

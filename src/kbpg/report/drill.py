@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from kbpg.report.acceptance import cell, jinja_environment
+from kbpg.report.acceptance import Document, cell, jinja_environment
 from kbpg.report.drill_chart import (
     NO_VALUE,
     build_charts,
@@ -20,9 +20,6 @@ from kbpg.report.drill_chart import (
     timelines,
     without_none,
 )
-
-if TYPE_CHECKING:
-    from kbpg.report.acceptance import Document
 
 WRITE_PATHS = ("pooled", "direct")
 CONNECTION_PATHS = (*WRITE_PATHS, "reads")
@@ -67,7 +64,6 @@ class DrillRuns:
 
     @property
     def time_until_redundant(self) -> MedianAndWorst:
-        """Return the time until the cluster was redundant again."""
         return _median_and_worst(run["figures"]["redundant_after"] for run in self.runs)
 
     @property
@@ -80,12 +76,10 @@ class DrillRuns:
 
     @property
     def lost_rows(self) -> int | None:
-        """Return the acknowledged rows lost in all runs."""
         return sum_ignoring_none(run["figures"]["lost"] for run in self.runs)
 
     @property
     def duplicated_rows(self) -> int | None:
-        """Return the duplicated rows in all runs."""
         return sum_ignoring_none(run["figures"]["duplicated"] for run in self.runs)
 
     @property
@@ -138,7 +132,6 @@ def group_runs_by_drill(document: Document) -> tuple[DrillRuns, ...]:
 
 
 def summarize_drills(document: Document) -> str:
-    """Return a one-line summary of all drills."""
     drills = fill_missing_measurements(document)["drills"]
     if not drills:
         return "no drill was run"
@@ -148,8 +141,8 @@ def summarize_drills(document: Document) -> str:
     parts += [_describe_row_count(drills, "lost", "no acknowledged row lost", "{} acknowledged {} lost")]
     if sum_ignoring_none(drill["figures"]["duplicated"] for drill in drills):
         parts.append(_describe_row_count(drills, "duplicated", "", "{} {} duplicated"))
-    waits = [without_none(drill["figures"][path]["rto"] for drill in drills) for path in WRITE_PATHS]
-    longest = max((value for each in waits for value in each), default=None)
+    waits = without_none(drill["figures"][path]["rto"] for drill in drills for path in WRITE_PATHS)
+    longest = max(waits, default=None)
     parts.append("longest wait not measured" if longest is None else f"longest wait {format_wait(longest)}")
     return ", ".join(parts)
 

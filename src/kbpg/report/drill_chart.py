@@ -124,8 +124,11 @@ class TimeBin:
     worst: float | None
 
     @property
+    def middle(self) -> float:
+        return (self.begin + self.end) / 2
+
+    @property
     def acknowledged_per_second(self) -> float:
-        """Return the acknowledged operations per second."""
         return self.acknowledged / (self.end - self.begin)
 
 
@@ -294,7 +297,7 @@ def _draw_failure_bars(panel: Panel, found: Sequence[TimeBin], most: float) -> N
     for each in found:
         if each.failed > 0:
             tall = max(6.0, most * math.sqrt(each.failed / worst))
-            path += f"M{panel.axis.x_for_time((each.begin + each.end) / 2):.1f} {panel.bottom:g}v{-tall:.1f}"
+            path += f"M{panel.axis.x_for_time(each.middle):.1f} {panel.bottom:g}v{-tall:.1f}"
     if path:
         panel.shapes.append(Shape(path, "failed"))
 
@@ -308,12 +311,8 @@ def draw_latency(panel: Panel, found: Sequence[TimeBin], gutter: bool) -> None:
     decades = max(2, math.ceil(math.log10(max(slowest, 100.0) / LATENCY_AXIS_MIN_MS) - 1e-9))
 
     def y_for_latency(milliseconds: float) -> float:
-        return (
-            panel.bottom
-            - panel.height
-            * math.log10(max(milliseconds, LATENCY_AXIS_MIN_MS) / LATENCY_AXIS_MIN_MS)
-            / decades
-        )
+        power = math.log10(max(milliseconds, LATENCY_AXIS_MIN_MS) / LATENCY_AXIS_MIN_MS)
+        return panel.bottom - panel.height * power / decades
 
     axis = panel.axis
     for power, text in ((1, "10 ms"), (3, "1 s"), (5, "100 s")):
@@ -324,7 +323,7 @@ def draw_latency(panel: Panel, found: Sequence[TimeBin], gutter: bool) -> None:
                 _draw_scale_label(panel, at, text, gutter)
     panel.shapes.append(Shape(f"M{axis.left:g} {panel.bottom:g}H{axis.right:g}", "foot"))
     reach = [
-        f"M{axis.x_for_time((each.begin + each.end) / 2):.1f} "
+        f"M{axis.x_for_time(each.middle):.1f} "
         f"{y_for_latency(each.median):.1f}V{y_for_latency(each.worst):.1f}"
         for each in found
         if each.median is not None and each.worst is not None
@@ -332,24 +331,15 @@ def draw_latency(panel: Panel, found: Sequence[TimeBin], gutter: bool) -> None:
     panel.shapes.append(Shape("".join(reach), "reach"))
     peak = max(found, key=lambda each: each.worst or each.median or 0.0)
     panel.shapes.append(
-        Shape(
-            f"M{axis.x_for_time((peak.begin + peak.end) / 2):.1f} {y_for_latency(slowest):.1f}h0", "slowest"
-        )
+        Shape(f"M{axis.x_for_time(peak.middle):.1f} {y_for_latency(slowest):.1f}h0", "slowest")
     )
     panel.shapes.append(Shape(_median_line_svg_path(axis, found, y_for_latency), "median"))
 
 
 def _median_line_svg_path(axis: TimeAxis, found: Sequence[TimeBin], y: Callable[[float], float]) -> str:
     """Return the path through all medians, with gaps where a bin has none."""
-    known: list[list[TimeBin]] = [[]]
-    for each in found:
-        if each.median is not None:
-            known[-1].append(each)
-        elif known[-1]:
-            known.append([])
-    return "".join(
-        _step_svg_path(axis, group, lambda each: y(each.median or 0.0)) for group in known if group
-    )
+    runs = (list(run) for missing, run in groupby(found, lambda each: each.median is None) if not missing)
+    return "".join(_step_svg_path(axis, run, lambda each: y(each.median or 0.0)) for run in runs)
 
 
 def describe_write_latency(found: Sequence[TimeBin]) -> list[tuple[str, str]]:
@@ -361,7 +351,6 @@ def describe_write_latency(found: Sequence[TimeBin]) -> list[tuple[str, str]]:
 
 
 def _step_svg_path(axis: TimeAxis, found: Sequence[TimeBin], y: Callable[[TimeBin], float]) -> str:
-    """Return a step path through the bins."""
     steps = "".join(f"V{y(each):.1f}H{axis.x_for_time(each.end):.1f}" for each in found)
     return f"M{axis.x_for_time(found[0].begin):.1f} {y(found[0]):.1f}{steps}"
 
@@ -408,7 +397,6 @@ def number(value: int | None) -> str:
 
 
 def errors(value: int | None) -> str:
-    """Format an error count."""
     if value is None:
         return f"errors {NO_VALUE}"
     return {0: "no errors", 1: "1 error"}.get(value, f"{value:,} errors")
@@ -462,7 +450,6 @@ def chart_title(drill: dict[str, Any]) -> str:
 
 
 def timelines(values: list[int] | None) -> str:
-    """Format the timelines that the cluster went through."""
     return NO_VALUE if not values else " → ".join(str(value) for value in values)
 
 
@@ -551,11 +538,7 @@ MAIN_PANEL_HEIGHT, LATENCY_PANEL_HEIGHT, SMALL_PANEL_HEIGHT = 92, 42, 24
 """Heights of the panels."""
 TOP_MARGIN, RIGHT_MARGIN = 4, 6
 """Margins above the first row of labels and right of the panels."""
-CONNECTION_PATH_TITLES = (
-    ("pooled", "Writes, pooled"),
-    ("direct", "Writes, direct"),
-    ("reads", "Reads"),
-)
+CONNECTION_PATH_TITLES = {"pooled": "Writes, pooled", "direct": "Writes, direct", "reads": "Reads"}
 
 
 @dataclass(frozen=True)
@@ -568,7 +551,6 @@ class ChartLayout:
 
     @property
     def panel_title_height(self) -> float:
-        """Return the height needed above each panel for its title."""
         return 0 if self.gutter else TEXT_LINE_HEIGHT + 3
 
 
@@ -591,14 +573,14 @@ class Chart:
 def build_charts(drill: dict[str, Any]) -> tuple[Chart, ...]:
     """Return the drill's charts for a wide and a narrow screen; empty if there is nothing to draw."""
     if not drill["events"] and not any(
-        parse_time_bins(drill["series"], name) for name, _ in CONNECTION_PATH_TITLES
+        parse_time_bins(drill["series"], name) for name in CONNECTION_PATH_TITLES
     ):
         return ()
     return build_chart(drill, WIDE_LAYOUT), build_chart(drill, NARROW_LAYOUT)
 
 
 def build_chart(drill: dict[str, Any], frame: ChartLayout) -> Chart:
-    found = {name: parse_time_bins(drill["series"], name) for name, _ in CONNECTION_PATH_TITLES}
+    found = {name: parse_time_bins(drill["series"], name) for name in CONNECTION_PATH_TITLES}
     axis = TimeAxis(
         *_time_range(drill, found), frame.gutter + 4 if frame.gutter else 1, frame.width - RIGHT_MARGIN
     )
@@ -616,7 +598,6 @@ def build_chart(drill: dict[str, Any], frame: ChartLayout) -> Chart:
 
 
 def _time_range(drill: dict[str, Any], found: dict[str, tuple[TimeBin, ...]]) -> Span:
-    """Return the first and the last second of the chart."""
     edges = [0.0, drill["fault_at"] or 0.0, *(event["at"] for event in drill["events"])]
     measured = [edge for each in found.values() if each for edge in (each[0].begin, each[-1].end)]
     edges += measured or [drill["seconds"] or 0.0]
@@ -672,7 +653,7 @@ def _draw_connection_panel(
         else f"{'longest wait' if main else 'waited'} {format_wait(longest)}"
     )
     about = [(said, "quiet"), (errors(broke), "bad" if broke else "quiet")]
-    _draw_panel_title(panel, frame, dict(CONNECTION_PATH_TITLES)[name], about, aside=not main)
+    _draw_panel_title(panel, frame, CONNECTION_PATH_TITLES[name], about, aside=not main)
     if not fine:
         panel.texts.append(Text(panel.axis.left + 4, panel.bottom - 7, "not measured", "quiet"))
         return
@@ -749,20 +730,14 @@ def _draw_time_axis(drawn: Chart, axis: TimeAxis, drill: dict[str, Any], bottom:
         x = axis.x_for_time(zero + index * step)
         place_of = " end" if x > axis.right - 12 else " middle" if x > axis.left + 12 else ""
         drawn.shapes.append(Shape(f"M{x:.1f} {bottom:g}v4", "axis"))
-        drawn.texts.append(
-            Text(
-                x,
-                bottom + 15,
-                format_axis_tick(index * step, drill["fault_at"] is not None),
-                f"tick{place_of}",
-            )
-        )
+        text = format_axis_tick(index * step, drill["fault_at"] is not None)
+        drawn.texts.append(Text(x, bottom + 15, text, f"tick{place_of}"))
 
 
 def describe_chart(drill: dict[str, Any]) -> str:
     """Return a text description of the chart, for screen readers."""
     parts = []
-    for name, title in CONNECTION_PATH_TITLES:
+    for name, title in CONNECTION_PATH_TITLES.items():
         figures = drill["figures"][name]
         parts.append(f"{title}: longest wait {format_wait(figures['rto'])}, {errors(figures['errors'])}.")
     parts += [f"{event['when']} {event['what']}: {event['text']}." for event in label_events(drill)]

@@ -7,15 +7,11 @@ import os
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from kbpg.errors import KbpgError, UsageError
-from kbpg.report.acceptance import render_drill_junit, render_html, render_junit, render_markdown
+from kbpg.report.acceptance import Document, render_drill_junit, render_html, render_junit, render_markdown
 from kbpg.report.drill import render_html as drill_html
 from kbpg.report.drill import render_markdown as drill_markdown
-
-if TYPE_CHECKING:
-    from kbpg.report.acceptance import Document
 
 FILE_MODE = 0o644
 

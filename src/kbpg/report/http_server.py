@@ -31,8 +31,6 @@ def _script_hash() -> str:
 
 
 class _Server(ThreadingHTTPServer):
-    daemon_threads = True
-
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Do not print a traceback when a browser disconnects."""
 
@@ -49,24 +47,19 @@ class _Handler(BaseHTTPRequestHandler):
         """Respond with the page, or with an error in plain text."""
         names = [value.rpartition(":")[0] or value for value in self.headers.get_all("Host", ())]
         if len(names) != 1 or names[0].lower() not in ALLOWED_HOST_NAMES:
-            self._send_text_response(
-                HTTPStatus.MISDIRECTED_REQUEST, "text/plain", f"invalid Host header: use {LOOPBACK}\n"
-            )
+            self._respond(HTTPStatus.MISDIRECTED_REQUEST, f"invalid Host header: use {LOOPBACK}\n")
         elif self.path != "/":
-            self._send_text_response(
-                HTTPStatus.NOT_FOUND, "text/plain", "not found: the status page is at /\n"
-            )
+            self._respond(HTTPStatus.NOT_FOUND, "not found: the status page is at /\n")
         else:
             try:
                 text = self._page()
             except KbpgError as error:
-                self._send_text_response(
-                    HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", "\n".join(error.lines()) + "\n"
-                )
+                self._respond(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join(error.lines()) + "\n")
             else:
-                self._send_text_response(HTTPStatus.OK, "text/html", text)
+                self._respond(HTTPStatus.OK, text)
 
-    def _send_text_response(self, status: HTTPStatus, kind: str, text: str) -> None:
+    def _respond(self, status: HTTPStatus, text: str) -> None:
+        kind = "text/html" if status is HTTPStatus.OK else "text/plain"
         body = text.encode("utf-8", "replace")
         self.send_response(status)
         self.send_header("Content-Type", f"{kind}; charset=utf-8")

@@ -40,7 +40,6 @@ class HostCard:
 
     @property
     def truncated_name(self) -> str:
-        """Return the name, truncated to fit the card."""
         return self.name if len(self.name) <= MAX_NAME_LENGTH else f"{self.name[: MAX_NAME_LENGTH - 1]}…"
 
 

@@ -91,11 +91,11 @@ class SwitchoverSimulation(Simulation):
 @pytest.fixture
 def cluster(monkeypatch):
     # Threads that outlive a simulated kill must neither send heartbeats nor deliver a PAUSE later
-    def run_at_once(work):
+    def run_at_once(*work):
         with ThreadPoolExecutor(1) as pool:
-            return pool.submit(work)
+            return pool.submit(*work)
 
-    monkeypatch.setattr(pooler_pause, "_run_in_background", run_at_once)
+    monkeypatch.setattr(pooler_pause, "run_in_background", run_at_once)
     monkeypatch.setattr(pooler_pause.PoolerPause, "_send_heartbeats", lambda self: None)
     return SwitchoverSimulation(monkeypatch)
 

@@ -6,6 +6,7 @@ import base64
 import hashlib
 import hmac
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -75,13 +76,7 @@ def test_fingerprint_format_matches_ssh_keygen() -> None:
 def test_unwritable_known_hosts_is_an_error(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.touch()
+    names = {"name": "db-1", "key_name": "db-1", "old_key_name": None, "host_and_port": "127.0.0.5:22"}
+    target = SimpleNamespace(**names, known_hosts=[blocked / "known_hosts"], pinned=())
     with pytest.raises(HostKeyError, match="db-1: could not save the host key in"):
-        verify_host_key(
-            KEY,
-            host="db-1",
-            where="127.0.0.5:22",
-            name="db-1",
-            paths=[blocked / "known_hosts"],
-            ask=None,
-            accept_new=True,
-        )
+        verify_host_key(KEY, target, ask=None, accept_new=True)

@@ -47,7 +47,6 @@ def libpq_environment() -> dict[str, str]:
 
 
 def conninfo(**values: object) -> str:
-    """Return a libpq connection string."""
     escaped = {name: str(value).replace("\\", "\\\\").replace("'", "\\'") for name, value in values.items()}
     return " ".join(f"{name}='{value}'" for name, value in escaped.items())
 

@@ -53,7 +53,6 @@ def _has_primary(directory: Path) -> bool:
 
 
 def force_delete_copy(directory: Path) -> None:
-    """Delete a copy unconditionally."""
     if not directory.name.startswith(PREFIX):
         raise AgentError(f"{directory} is not a copy")
     copy = Instance(directory)

@@ -59,7 +59,6 @@ def settings() -> AgentSettings:
 
 
 def log(text: str) -> None:
-    """Write a line to the container's log."""
     print(f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S} {text}", file=sys.stderr, flush=True)
 
 
@@ -87,7 +86,6 @@ def write_state(name: str, content: dict[str, Any]) -> None:
 
 
 def fsync(path: Path) -> None:
-    """Flush a file or directory to disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
@@ -128,7 +126,6 @@ def own_stanza() -> str:
 
 
 def system_identifier_of(stanza: str) -> str:
-    """Return the system identifier in a stanza's name."""
     return stanza.rpartition("-")[2]
 
 

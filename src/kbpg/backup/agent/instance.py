@@ -55,12 +55,10 @@ _OPTIONS = {
 
 
 def quote_literal(text: str) -> str:
-    """Return an SQL string constant."""
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
 def quote_ident(text: str) -> str:
-    """Return a quoted SQL identifier."""
     return '"' + text.replace('"', '""') + '"'
 
 

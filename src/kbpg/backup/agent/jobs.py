@@ -43,7 +43,6 @@ class Job:
         return state
 
     def update(self, **values: Any) -> None:
-        """Add to its state."""
         host.write_state(self._state, host.read_state(self._state) | values)
 
     def report(self, phase: str, percent: float) -> None:
@@ -91,7 +90,6 @@ class Job:
 
 
 def describe_error(error: Exception) -> str:
-    """Return an error as one line."""
     if isinstance(error, OSError) and error.strerror:
         return f'could not access "{error.filename}": {error.strerror}' if error.filename else error.strerror
     text = str(error) if isinstance(error, (AgentError, OSError)) else f"{type(error).__name__}: {error}"

@@ -142,7 +142,6 @@ class Repo:
         return host.CONFIG / f"repo{self.number}.conf"
 
     def argv(self, action: str, *options: str, level: str = "warn") -> list[str]:
-        """Return a pgBackRest command line."""
         argv = ["pgbackrest", f"--config={self._config_path}", f"--log-level-console={level}"]
         if self.stanza:
             argv.append(f"--stanza={self.stanza}")
@@ -183,7 +182,6 @@ class Repo:
         raise AgentError(f"repository {self.number} has no backup {label}")
 
     def is_reachable(self) -> bool:
-        """Return whether the repository can be read now."""
         with suppress(AgentError):
             self.info()
             return True
@@ -223,7 +221,6 @@ class Repo:
         return found
 
     def list_wal_archive(self) -> dict[str, ArchivedFile]:
-        """List the whole WAL archive."""
         return self.list_files(f"archive/{self.stanza}", recurse=True)
 
     def find_archived_files(self, names: Iterable[str]) -> dict[str, ArchivedFile]:
@@ -321,7 +318,6 @@ def combined_info() -> list[dict[str, Any]]:
 
 
 def unreachable_repositories(info: Sequence[Mapping[str, Any]]) -> set[int]:
-    """Return the repositories that `combined_info` could not read."""
     return {repo["key"] for each in info for repo in each["repo"] if repo["status"]["code"] == UNREADABLE}
 
 

@@ -91,7 +91,6 @@ class RepoSchedule:
         self.suspects = suspects
 
     def expire_and_back_up_if_due(self, repo: Repo, taken: Sequence[SeenBackup], history: History) -> None:
-        """Expire and back up, if either is due."""
         abandoned = bool(taken) and not history.contains(taken[-1].timeline, taken[-1].stop_lsn)
         urgent = abandoned or any(not gap["covered"] for gap in self.gaps)
         kind = backup_due(taken, host.settings(), datetime.now(UTC), urgent=urgent)

@@ -93,5 +93,4 @@ class Spool:
         return (self.root / "stored" / f"{name}.{repository}").exists()
 
     def mark_stored(self, name: str, repository: int) -> None:
-        """Record that a waiting file is in a repository."""
         self.path("stored", f"{name}.{repository}").touch()

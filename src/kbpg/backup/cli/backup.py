@@ -164,7 +164,6 @@ def show_backup_list(options: Options) -> int:
 
 
 def backup_to_json(each: SeenBackup) -> dict[str, Any]:
-    """Return a backup for `--json`."""
     return {
         "backup": each.label,
         "type": each.kind,

@@ -40,13 +40,11 @@ class RepositoryContents:
     surviving: datetime | None = None
 
     def repository_type(self, backup: SeenBackup) -> str:
-        """Return the type of the repository that has a backup."""
         number = backup.repository
         return self.repositories[number - 1] if number <= len(self.repositories) else str(number)
 
 
 def require_backups(site: Site) -> None:
-    """Raise `Refused` if the inventory has no `backup:`."""
     if site.context.inventory.backup is None:
         raise Refused(
             "this cluster has no backups",

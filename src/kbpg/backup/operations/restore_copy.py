@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import UTC
+from functools import partial
 from typing import Any
 
 from kbpg.backup.agent.planner import MISSING_WAL, Target
@@ -301,22 +302,13 @@ def discard_pending_copy(site: Site) -> str:
 
 def discard_copy(site: Site, host: str) -> None:
     """Remove the copy. A host whose data was removed for it becomes a replica again. Raises `HostError`."""
-    removed = _remove_copy(site, host)
+    removed = False
+    remove = partial(agent.call_agent, site.hosts[host], "remove", COPY, timeout=agent.LONG_COMMAND_TIMEOUT)
+    # The agent refuses until there is a primary, because the copy might be the only data left
+    with suppress(HostError):
+        site.poll(ELECTION_TIMEOUT, each=[host]).retry(remove, HostError)
+        removed = True
     if has_placeholder(site, host):
         remove_placeholder(site, host)
     if removed:
         remove_state_files(site, host)
-
-
-def _remove_copy(site: Site, name: str) -> bool:
-    """Remove the copy on a host as soon as there is a primary; until then it might be the only data left.
-
-    Return whether it was removed, which is false if there is no primary for `ELECTION_TIMEOUT` seconds.
-    """
-    with suppress(HostError):
-        site.poll(ELECTION_TIMEOUT, each=[name]).retry(
-            lambda: agent.call_agent(site.hosts[name], "remove", COPY, timeout=agent.LONG_COMMAND_TIMEOUT),
-            HostError,
-        )
-        return True
-    return False

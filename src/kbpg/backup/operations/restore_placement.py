@@ -148,15 +148,12 @@ def run_agent_with_patroni_stopped(site: Site, host: str, *words: str) -> None:
 
 def has_placeholder(site: Site, host: str) -> bool:
     """Return whether `host` has a placeholder instead of data. Raises `HostError`."""
-    return host in _filter_hosts_with_placeholder(site, [host])
+    return host in hosts_with_placeholder(site, [host])
 
 
-def hosts_with_placeholder(site: Site) -> list[str]:
-    """Return the connected db hosts that have a placeholder. Raises `HostError`."""
-    return _filter_hosts_with_placeholder(site, connected_db_hosts(site))
-
-
-def _filter_hosts_with_placeholder(site: Site, names: Sequence[str]) -> list[str]:
+def hosts_with_placeholder(site: Site, among: Sequence[str] = ()) -> list[str]:
+    """Check the hosts in `among`, or else all connected db hosts. Raises `HostError`."""
+    names = among or connected_db_hosts(site)
     fact = DataFact(host_paths(site.context).data_mount)
     facts, found = site.refresh_facts(dict.fromkeys(names, (fact,))), list[str]()
     for name in names:
