@@ -98,6 +98,18 @@ def test_killed_undo_keeps_both_histories(cluster, phase):
     assert_keeps_only(cluster, histories[-2])
 
 
+def test_abandoned_restore_ends_only_its_own_pause_while_the_host_of_the_copy_is_down(cluster):
+    cluster.failing = FAILURES[RestorePhase.ABANDON]
+    with cluster.killed_at(RestorePhase.ABANDON):
+        run_restore(cluster)
+    del cluster.hosts["db-3"]
+    resolve_interrupted_restore(cluster.site())
+    assert not cluster.paused
+    cluster.paused = True
+    resolve_interrupted_restore(cluster.site())
+    assert cluster.paused
+
+
 RELEASED_FILES = {
     "1d8b9d5": '{"leaving": "db-1", "to": "db-3", "name": "restored", "stamp": "STAMP", "timeline": 1, '
     '"stage": "STAGE"}\n',

@@ -389,4 +389,4 @@ def test_patroni_is_resumed_without_the_copys_host_unless_it_has_unique_data(
         restore_resume._finish_or_roll_back(
             looking(hosts, context(), lambda _: answers), replace(CHANGE, name=name)
         )
-    assert resumed == [dict.fromkeys(hosts, "abandoned")] * resumes
+    assert resumed == [dict.fromkeys(hosts, "abandoning")] * resumes

@@ -15,6 +15,7 @@ from kbpg.backup.operations.restore_placement import (
 )
 from kbpg.backup.operations.restore_replicas import await_replicas
 from kbpg.backup.operations.restore_rollback import (
+    abandon_copy,
     read_copy_location,
     resumed_if_rollback_fails,
     roll_back_cutover,
@@ -25,6 +26,7 @@ from kbpg.backup.operations.restore_stop import (
 from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent
 from kbpg.backup.services.restore_state import (
     ABANDONED,
+    ABANDONING,
     COPY,
     COPYING,
     Cutover,
@@ -39,7 +41,6 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.operations import patroni_pause
 from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
@@ -78,8 +79,10 @@ def _finish_or_roll_back(site: Site, change: Cutover) -> None:
     for name in connected_db_hosts(site, first=change.to):
         with suppress(HostError):
             site.hosts[name].run(["docker", "start", PGBACKREST], check=False)
-    if change.stage == ABANDONED:
+    if change.stage in (ABANDONING, ABANDONED):
         with reported_only(site):
+            if change.stage == ABANDONING:
+                abandon_copy(site, change)
             _clean_up_abandoned_copy(site, change)
         return
     with resumed_if_rollback_fails(site, change):
@@ -149,11 +152,10 @@ def _clean_up_abandoned_copy(site: Site, change: Cutover) -> None:
                 host.run(["docker", "stop", "--time", "5", PATRONI], check=False)
             run_agent_with_patroni_stopped(site, change.to, "give-back", change.name, change.stamp)
         host.run(["docker", "start", PATRONI])
+        if change.name == COPY:
+            discard_copy(site, change.to)
     elif change.to in site.context.db_names:
         return
-    patroni_pause.resume(site)  # kbpg may have been killed right after it abandoned the copy
-    if host and change.name == COPY:
-        discard_copy(site, change.to)
     remove_state_files(site, change.to)
     site.say(ROLLED_BACK)
     await_replicas(site)

@@ -18,6 +18,7 @@ from kbpg.backup.operations.restore_stop import (
 )
 from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent
 from kbpg.backup.services.restore_state import (
+    ABANDONED,
     COPY,
     SERVING,
     Cutover,
@@ -126,14 +127,21 @@ def resumed_if_rollback_fails(site: Site, change: Cutover) -> Iterator[None]:
         yield
     except KbpgError as error:
         if _old_primary_serves_paused(site, change) and _isolate_copy(site, change):
-            restore_progress(site, change).begin(RestorePhase.ABANDON)
-            patroni_pause.resume(site)
+            abandon_copy(site, change)
             error.detail = (
                 *error.detail,
                 "nothing was restored: the original data is live, and Patroni was resumed",
             )
             error.hint = f"repair {change.to}, then run kbpg apply-all"
         raise
+
+
+def abandon_copy(site: Site, change: Cutover) -> None:
+    """Resume Patroni, and record that: any later pause is the user's."""
+    progress = restore_progress(site, change)
+    progress.begin(RestorePhase.ABANDON)
+    patroni_pause.resume(site)
+    progress.record(stage=ABANDONED)
 
 
 def _isolate_copy(site: Site, change: Cutover) -> bool:

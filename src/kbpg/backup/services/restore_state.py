@@ -22,8 +22,9 @@ COPY = "restored"
 """The name of the copy; there is only one at a time."""
 COPYING, CUTTING_OVER, SERVING = "copying", "changing", "serving"
 """The stages of a restore: copying next to the live data; the cutover; the restored data has become the primary."""
-ABANDONED = "abandoned"
-"""Patroni was resumed with the original data, although the copy's host could not be given its own data back."""
+ABANDONING, ABANDONED = "abandoning", "abandoned"
+"""Before and after Patroni is resumed with the original data, although the copy's host still has the copy."""
+_STAGE_RANKS = {COPYING: 0, CUTTING_OVER: 1, ABANDONING: 2, ABANDONED: 3, SERVING: 3}
 
 
 class RestorePhase(Phase):
@@ -45,7 +46,7 @@ class RestorePhase(Phase):
     CLEAN_UP = Begins()
     # After a failure
     ROLL_BACK = Begins()
-    ABANDON = Begins(recorded=ABANDONED)
+    ABANDON = Begins(recorded=ABANDONING)
 
 
 @dataclass(frozen=True)
@@ -96,9 +97,7 @@ def find_unfinished_restore(noted: dict[str, Cutover | None]) -> Cutover | None:
     for change in filter(None, noted.values()):
         same = {name: each for name, each in noted.items() if each and _is_same_restore(each, change)}
         if len(same) == len(noted) or change.to in same:
-            return max(
-                same.values(), key=lambda each: (each.stage in (SERVING, ABANDONED), each.stage != COPYING)
-            )
+            return max(same.values(), key=lambda each: _STAGE_RANKS.get(each.stage, 1))
     return None
 
 
@@ -115,7 +114,7 @@ def connected_db_hosts(site: Site, first: str = "") -> list[str]:
 def restore_progress(site: Site, change: Cutover) -> Progress[Cutover]:
     def save(state: Cutover) -> Cutover:
         names = connected_db_hosts(site, first=state.to)
-        if live := {SERVING: state.to, ABANDONED: state.leaving}.get(state.stage):
+        if live := {SERVING: state.to, ABANDONING: state.leaving, ABANDONED: state.leaving}.get(state.stage):
             # Patroni is paused, and must not stay so because of a host that does not have the live data
             RESTORE_STATE.save(site, names, asdict(state), optional=set(names) - {live})
         else:  # last on the copy's host, whose file decides
@@ -138,7 +137,7 @@ def read_state_files(site: Site) -> dict[str, Cutover | None]:
 def pending_restore(site: Site) -> Cutover | None:
     """Return the restore that has begun and not finished, if any. Raises `Refused` if its record must be kept."""
     change = find_unfinished_restore(read_state_files(site))
-    if change and change.stage == ABANDONED:
+    if change and change.stage in (ABANDONING, ABANDONED):
         raise Refused(
             f"{change.to} still has the copy of a failed restore",
             hint="repair that host or remove it from the inventory, then run kbpg apply-all",
