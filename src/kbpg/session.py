@@ -14,7 +14,7 @@ import signal
 import socket
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
@@ -32,7 +32,7 @@ from kbpg.engine.context import Context, Scope
 from kbpg.engine.facts import Facts, FactsByHost, FactStore, merge_facts
 from kbpg.engine.gather import gather
 from kbpg.engine.journal import Journal, Redactor, run_metadata
-from kbpg.engine.lock import underlying_connection_error
+from kbpg.engine.lock import HostLocks, underlying_connection_error
 from kbpg.engine.model import CONTROLLER
 from kbpg.errors import CredentialsError, HostError, KbpgError, Refused
 from kbpg.hosts.connect import connect_all, raise_if_unreachable
@@ -293,14 +293,6 @@ OtherProblemsCallback = Callable[[Context, Mapping[str, Writer], Writer], Sequen
 """Returns further problems of these hosts and the controller, as lines of text."""
 
 
-class Closable(Protocol):
-    """A connection that can be closed from another thread."""
-
-    def close(self) -> None:
-        """Close it, waking any thread that is waiting on it."""
-        ...
-
-
 class CommandWatcher(Protocol):
     """Receives each command that ran on a host, with secrets masked."""
 
@@ -475,7 +467,8 @@ def open_session(
         opening, interrupted, known = replace(opening, hosts=hosts), list[Workflow](), FactStore()
         state = merge_facts(dict.fromkeys(context.db_names, record_facts(context)), applied_facts(context))
         if needs.lock:
-            stack.enter_context(_acquire_cluster_lock(hosts.values(), doing))
+            who = f"{current_username()}@{socket.gethostname()}"
+            stack.enter_context(HostLocks.acquire(hosts.values(), who=who, doing=doing))
             interrupted = find_interrupted_on_hosts(
                 opening, known, merge_facts(first(context), state), pauses=needs.pauses
             )
@@ -563,14 +556,8 @@ def _start_preload_thread(ahead: Callable[[], object]) -> threading.Thread:
     return thread
 
 
-def _acquire_cluster_lock(hosts: Iterable[SshHost], doing: str) -> AbstractContextManager[None]:
-    from kbpg.engine.lock import HostLocks
-
-    return HostLocks.acquire(hosts, who=f"{current_username()}@{socket.gethostname()}", doing=doing)
-
-
 @contextlib.contextmanager
-def close_on_interrupt(hosts: Sequence[Closable]) -> Iterator[None]:
+def close_on_interrupt(hosts: Sequence[SshHost]) -> Iterator[None]:
     """Close the connections on Ctrl-C, so that threads waiting for a host finish and kbpg can exit."""
 
     def close_connections() -> None:

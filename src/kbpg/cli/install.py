@@ -20,7 +20,7 @@ from kbpg.cli.output import Progress
 from kbpg.cli.records import plan_outcomes, run_and_record
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
 from kbpg.credentials.certificate_store import require_saved_to_disk
-from kbpg.engine.compare import ProgressListener, Report, ResourceOutcome
+from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
 from kbpg.engine.gather import gather, make_cluster_site
@@ -31,6 +31,7 @@ from kbpg.errors import Exit, Refused, UsageError
 from kbpg.hosts.address_book import update_address_book
 from kbpg.hosts.host import Writer
 from kbpg.secret import Secret
+from kbpg.services import tls_change
 from kbpg.services.consensus_record import find_record, is_migration_due
 from kbpg.services.layout import PATRONI
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
@@ -49,7 +50,6 @@ class _CommandWithStepList(typer.core.TyperCommand):
 
 
 def _complete_step_name(incomplete: str) -> list[tuple[str, str]]:
-    """Return the shell completions for a step name."""
     return [(step.name, step.summary) for step in catalogue.ALL if step.name.startswith(incomplete)]
 
 
@@ -175,9 +175,10 @@ class PrecomputedStages:
     def compute(self, context: Context) -> None:
         self._found = context, {step: step.stages(context) for step in self._steps}
 
-    def for_context(self, context: Context) -> Mapping[Step, Sequence[Stage]]:
-        """Return the stages computed for this context. The context changes if a host supplies a password."""
-        return self._found[1] if self._found and self._found[0] is context else {}
+    def create_run(self, session: Session, progress: Progress | None = None, **options: Any) -> Run:
+        """The stages are used only if the context is the same. It changes if a host supplies a password."""
+        known = self._found[1] if self._found and self._found[0] is session.context else {}
+        return Run(session.context, session.hosts, session.controller, progress, known, **options)
 
 
 NO_PRECOMPUTED_STAGES = PrecomputedStages(())
@@ -253,7 +254,6 @@ def apply_steps(
 
 
 def _first_queries(context: Context, *, membership: bool) -> FactsByHost:
-    from kbpg.services import tls_change  # plan does not need it
 
     return merge_facts(tls_change.tls_mode_facts(context), membership_facts(context) if membership else {})
 
@@ -264,10 +264,9 @@ def _remove_unlisted_hosts(
     """Nothing is removed if a requirement is not met, which the run then reports."""
     update_address_book(options.state_directory, session.context.inventory)
     unlisted_hosts = _find_unlisted_hosts(session)
-    if not unlisted_hosts or _create_run(session, None, ahead).unmet_requirements(steps):
+    if not unlisted_hosts or ahead.create_run(session).unmet_requirements(steps):
         return []
     from kbpg.cli.host_removal import remove_hosts  # seldom needed
-    from kbpg.services import tls_change
 
     tls_change.is_tls_mode_changing(session.context, session.hosts, session.known)  # allows both modes
     return remove_hosts(options, console, session, unlisted_hosts)
@@ -296,9 +295,9 @@ def apply_with_tls_transition(
     `part` names a partial run, such as "--limit", in the errors for changes that need a full run; "" is a full run.
     """
     from kbpg.resources import certificate_names
-    from kbpg.services import tls_change
 
-    run = _create_run(session, progress, ahead, before_switchover, adopting)
+    create_run = partial(ahead.create_run, before_switchover=before_switchover, adopting=adopting)
+    run = create_run(session, progress)
     if part:
         certificate_names.refuse_partial_run_during_rename(session.context, session.hosts, part)
     if tls_change.is_tls_mode_changing(session.context, session.hosts, session.known, adopting=adopting):
@@ -310,7 +309,7 @@ def apply_with_tls_transition(
             CONTROLLER, f"tls: changing to {mode}; first configuring all services to accept both modes"
         )
         between = replace(session, context=replace(session.context, accepts_both_tls_modes=True))
-        first = _create_run(between, progress, before_switchover=before_switchover, adopting=adopting).apply(
+        first = create_run(between, progress).apply(
             [step for step in steps if step.number <= LAST_SERVICE_STEP]
         )
         if first.has_failures:
@@ -353,7 +352,7 @@ def show_plan(options: Options, steps: Sequence[Step], *, removes_hosts: bool = 
 
 
 def _plan_steps_and_migration(session: Session, steps: Sequence[Step], ahead: PrecomputedStages) -> Report:
-    run = _create_run(session, None, ahead)
+    run = ahead.create_run(session)
     if not is_migration_due(session.context, Facts(session.known, CONTROLLER)):
         return run.plan(steps)
     from kbpg.cli.consensus_migration import migration_outcome, session_record  # seldom needed
@@ -396,23 +395,3 @@ def _unreachable_details_callback(steps: Sequence[Step]) -> OtherProblemsCallbac
         return ["also, on the reachable hosts:", *problems, *hint] if problems else hint
 
     return describe_other_problems
-
-
-def _create_run(
-    session: Session,
-    listener: ProgressListener | None,
-    ahead: PrecomputedStages = NO_PRECOMPUTED_STAGES,
-    before_switchover: Callable[[Site], None] = lambda site: None,
-    adopting: bool = False,
-) -> Run:
-    context = session.context
-    stages = ahead.for_context(context)
-    return Run(
-        context,
-        session.hosts,
-        session.controller,
-        listener,
-        stages,
-        before_switchover=before_switchover,
-        adopting=adopting,
-    )

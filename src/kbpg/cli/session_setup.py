@@ -35,7 +35,6 @@ class SessionKwargs(TypedDict, total=False):
 
 
 def warning_printer(console: Console) -> Callable[[str], None]:
-    """Return a callback for `open_session` that prints a warning."""
     return lambda text: console.log([Line(text, Style.WARNING)])
 
 

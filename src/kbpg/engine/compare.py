@@ -121,34 +121,24 @@ class Report:
 class ProgressListener(Protocol):
     """Receives progress events during a run."""
 
-    def step_started(self, step: Step) -> None: ...
+    def step_started(self, step: Step) -> None:
+        return
 
-    def stage_started(self, step: Step, stage: Stage) -> None: ...
+    def stage_started(self, step: Step, stage: Stage) -> None:
+        return
 
     def resource_done(self, outcome: ResourceOutcome) -> None:
         """Called when a resource has reached its final status in this run."""
+        return
 
     def step_finished(self, step: Step, seconds: float, outcomes: Sequence[ResourceOutcome]) -> None:
         """Called when a step has finished, successfully or not."""
+        return
 
     def report_progress(self, place: str, text: str) -> None:
         """Report activity at a place, such as an image transfer."""
+        return
 
 
-class NullListener:
+class NullListener(ProgressListener):
     """A listener that ignores all events."""
-
-    def step_started(self, step: Step) -> None:
-        pass
-
-    def stage_started(self, step: Step, stage: Stage) -> None:
-        pass
-
-    def resource_done(self, outcome: ResourceOutcome) -> None:
-        pass
-
-    def step_finished(self, step: Step, seconds: float, outcomes: Sequence[ResourceOutcome]) -> None:
-        pass
-
-    def report_progress(self, place: str, text: str) -> None:
-        pass

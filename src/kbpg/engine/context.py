@@ -93,7 +93,6 @@ class Context:
         return Login(user, password, database, port, former if former != password else None)
 
     def superuser_login(self, database: str = "postgres") -> Login:
-        """Return the superuser's login for PostgreSQL on a db host."""
         port = self.inventory.ports.postgresql
         return self.make_login(self.credentials.superuser, "superuser_password", database, port)
 

@@ -33,8 +33,8 @@ from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
 from kbpg.local import parallel_map
 
-MAX_WORKERS = 32
-"""Maximum number of threads for each host. They wait for I/O and use almost no CPU."""
+MAX_WORKERS = 16
+"""Maximum number of threads for each host. Each may hold a connection to PostgreSQL."""
 READ_TIMEOUT = 60.0
 """Seconds for one host's whole shell script."""
 POOLED_TIMEOUT = 10.0
@@ -226,6 +226,8 @@ def _run_fact_queries_at_once(connection: Any, facts: Sequence[SqlFact[object]])
     except psycopg.Error:
         if connection.closed:
             raise
+        return None
+    if len(results) != len(facts):  # a query has several statements
         return None
     return {
         fact.key: _result_or_not_known(partial(fact.parse, rows))

@@ -177,11 +177,9 @@ def _apply_line_to_record(record: RunRecord, line: Any, entries: list[JournalEnt
             inventory=_parse_string(line["inventory"]),
         )
     if event == "end":
-        seconds, code, ending = (
-            _parse_seconds(line["seconds"]),
-            _parse_int(line["exit"]),
-            _parse_string(line["ending"]),
-        )
+        seconds = _parse_seconds(line["seconds"])
+        code = _parse_int(line["exit"])
+        ending = _parse_string(line["ending"])
         return replace(record, seconds=seconds, code=code, ending=ending)
     # an event from a newer kbpg
     raise ValueError(event)
@@ -422,7 +420,6 @@ class Journal:
         self.close()
 
     def mask(self, text: str) -> str:
-        """Return `text` with every known secret masked."""
         return self._redactor.mask(text)
 
     def record(
@@ -532,11 +529,8 @@ def _timestamp_seconds_ago(seconds: float) -> str:
 
 
 def _truncate_argument(word: str) -> str:
-    return (
-        word
-        if len(word) <= MAX_ARGUMENT_LENGTH
-        else f"{word[:MAX_ARGUMENT_LENGTH]}… {len(word) - MAX_ARGUMENT_LENGTH} more characters"
-    )
+    excess = len(word) - MAX_ARGUMENT_LENGTH
+    return f"{word[:MAX_ARGUMENT_LENGTH]}… {excess} more characters" if excess > 0 else word
 
 
 # --- Reading the journal directory ---
@@ -606,10 +600,10 @@ class _Pipe:
 
     def __init__(self) -> None:
         self._chunks: queue.Queue[bytes | None] = queue.Queue(QUEUE_DEPTH)
-        self._left = False
+        self.is_reader_closed = False
 
     def put(self, chunk: bytes | None) -> None:
-        while not self._left:
+        while not self.is_reader_closed:
             try:
                 self._chunks.put(chunk, timeout=0.5)
             except queue.Full:
@@ -619,13 +613,6 @@ class _Pipe:
     def __iter__(self) -> Iterator[bytes]:
         while (chunk := self._chunks.get()) is not None:
             yield chunk
-
-    def close_reader(self) -> None:
-        self._left = True
-
-    @property
-    def is_reader_closed(self) -> bool:
-        return self._left
 
 
 def tee(chunks: Iterable[bytes], consumers: Sequence[Consumer]) -> None:
@@ -637,15 +624,14 @@ def tee(chunks: Iterable[bytes], consumers: Sequence[Consumer]) -> None:
     """
     pipes = [_Pipe() for _ in consumers]
 
-    def consume(pair: tuple[Consumer, _Pipe]) -> object:
-        consumer, pipe = pair
+    def consume(consumer: Consumer, pipe: _Pipe) -> object:
         try:
             return consumer(iter(pipe))
         finally:
-            pipe.close_reader()
+            pipe.is_reader_closed = True
 
     with ThreadPoolExecutor(max(1, len(consumers))) as pool:
-        running = [pool.submit(consume, pair) for pair in zip(consumers, pipes, strict=True)]
+        running = [pool.submit(consume, *pair) for pair in zip(consumers, pipes, strict=True)]
         try:
             for chunk in chunks:
                 for pipe in pipes:

@@ -162,7 +162,6 @@ class Site:
                 raise reason
 
     def for_place(self, place: str) -> Site:
-        """Return a copy of this site for another place."""
         return replace(self, place=place, facts=self.facts.for_place(place))
 
 
@@ -240,6 +239,10 @@ class Change:
         want = self.want if isinstance(self.want, Mapping) else {}
         names = [*want, *(name for name in have if name not in want)]
         return [name for name in names if have.get(name) != want.get(name)]
+
+    def found(self, name: str) -> Value | None:
+        """Return a value of the actual state; None if the resource is absent or unknown."""
+        return self.have.get(name) if isinstance(self.have, Mapping) else None
 
     def affects_only(self, *names: str) -> bool:
         """Return whether the resource exists in both states and only these keys differ."""
@@ -351,6 +354,11 @@ class Placed:
 
     place: str
     resource: Resource
+
+
+def on_each(hosts: Iterable[str], resource: Resource) -> tuple[Placed, ...]:
+    """Place one resource on several hosts, so it must keep no state of its own."""
+    return tuple(Placed(host, resource) for host in hosts)
 
 
 @dataclass(frozen=True)

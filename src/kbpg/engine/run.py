@@ -8,7 +8,7 @@ no longer matches its loaded marker) is found by the next comparison, so there a
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from kbpg.engine.canary import RecordedChange, RollbackLog, WriteCanary
@@ -102,9 +102,8 @@ def apply_fixes(
 ) -> Outcomes:
     """Fix `todo` batch by batch, and return an outcome for each item. Stops after a batch with a failure."""
     rollout: Rollout = stage.rollout or ParallelRollout()
-    impacts = {
-        place: max(c.impact for c in todo if c.placed.place == place) for place in _distinct_places(todo)
-    }
+    places = dict.fromkeys(c.placed.place for c in todo)
+    impacts = {place: max(c.impact for c in todo if c.placed.place == place) for place in places}
     reading.gather_missing(dict.fromkeys(reading.context.db_names, rollout.facts))
     outcomes: Outcomes = {}
     for wave in rollout.plan_batches(impacts, reading.facts_for_place(CLUSTER)):
@@ -209,10 +208,6 @@ def _fix_resource(
     )
 
 
-def _distinct_places(todo: Iterable[Comparison]) -> list[str]:
-    return list(dict.fromkeys(c.placed.place for c in todo))
-
-
 # --- Runs ---
 
 
@@ -304,22 +299,19 @@ class Run:
         """
         there = {*self.reading.hosts, CONTROLLER}
         required = [
-            (
-                step,
-                Stage(
-                    stage.title,
-                    tuple(i for i in self._items_within_limit(stage) if i.place in there),
-                    requirement=True,
-                ),
-            )
+            (step, item)
             for step, stage in self.stages(steps)
             if stage.requirement
+            for item in self._items_within_limit(stage)
+            if item.place in there
         ]
-        self.reading.gather(item for _, stage in required for item in stage.items)
+        self.reading.gather(item for _, item in required)
+        compared = (
+            (step, compare(item, self.reading.facts_for_place(item.place))) for step, item in required
+        )
         return [
             ResourceOutcome.from_comparison(step, found, Status.FAILED)
-            for step, stage in required
-            for found in self._compare_stage(stage)
+            for step, found in compared
             if found.change and not found.is_unknown
         ]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeVar
 
 from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
@@ -47,49 +47,21 @@ _HBA_RULES_QUERY = (
 T = TypeVar("T")
 
 
-@dataclass(frozen=True)
 class AdoptionCheck:
     """Decides from facts that were already gathered whether a cluster can be adopted. Does no I/O."""
 
-    context: Context
-    facts: Facts
-
-    @property
-    def _node_fact(self) -> NodeFact:
-        return NodeFact(self.context.inventory.ports.patroni)
-
-    @property
-    def _raft_fact(self) -> RaftFact:
-        return RaftFact(self.context.inventory.ports.raft, self.context.credentials.raft_password)
-
-    @property
-    def _roles_fact(self) -> RolesFact:
-        return RolesFact(self.context.superuser_login())
-
-    @property
-    def _hba_rules_fact(self) -> RowsFact:
-        return RowsFact(self.context.superuser_login(), "pg_hba.conf rules", _HBA_RULES_QUERY)
-
-    @property
-    def _data_directory_setting_fact(self) -> RowsFact:
+    def __init__(self, context: Context, facts: Facts) -> None:
+        self.context, self.facts = context, facts
+        paths, ports, login = host_paths(context), context.inventory.ports, context.superuser_login()
+        self._data_mount_path, self._pgdata = paths.data_mount, paths.pgdata
+        self._node_fact = NodeFact(ports.patroni)
+        self._raft_fact = RaftFact(ports.raft, context.credentials.raft_password)
+        self._roles_fact = RolesFact(login)
+        self._hba_rules_fact = RowsFact(login, "pg_hba.conf rules", _HBA_RULES_QUERY)
         query = "select setting from pg_catalog.pg_settings where name = 'data_directory'"
-        return RowsFact(self.context.superuser_login(), "data directory", query)
-
-    @property
-    def _raft_files_fact(self) -> ListingFact:
-        return ListingFact(host_paths(self.context).raft_dir)
-
-    @property
-    def _data_owner_fact(self) -> DataDirectoryFact:
-        return DataDirectoryFact(self._pgdata, CONTAINER_UID)
-
-    @property
-    def _data_mount_path(self) -> str:
-        return host_paths(self.context).data_mount
-
-    @property
-    def _pgdata(self) -> str:
-        return host_paths(self.context).pgdata
+        self._data_directory_setting_fact = RowsFact(login, "data directory", query)
+        self._raft_files_fact = ListingFact(paths.raft_dir)
+        self._data_owner_fact = DataDirectoryFact(paths.pgdata, CONTAINER_UID)
 
     def required_facts(self) -> Sequence[Fact[object]]:
         """Return the facts to gather from every db host."""
@@ -128,7 +100,7 @@ class AdoptionCheck:
         try:
             return self.facts.get(fact, host), ""
         except NotKnown as reason:
-            return None, "" if reason.reason == "was not asked" else reason.reason
+            return None, reason.reason if self.facts.was_queried(fact, host) else ""
 
     def _check_host(self, host: str, leader: str) -> Iterator[str]:
         yield from self._check_data_directory(host, leader)
@@ -378,11 +350,9 @@ class SavedOriginalConfiguration(Resource):
         self._kept = f"{host_paths(context).state_dir}/before-adoption"
         self._container, self._directory = container, directory
         self._last = f"{container}.json"  # written last: if it is missing, the copy may be incomplete
-        self._containers, self._there, self._files = (
-            ContainersFact((container,)),
-            ListingFact(self._kept),
-            ListingFact(directory),
-        )
+        self._containers = ContainersFact((container,))
+        self._there = ListingFact(self._kept)
+        self._files = ListingFact(directory)
         self.facts = (self._containers, self._there, self._files)
 
     def _is_missing_or_managed(self, facts: Facts) -> bool:
@@ -395,13 +365,11 @@ class SavedOriginalConfiguration(Resource):
     def have(self, facts: Facts) -> Want:
         if self._is_missing_or_managed(facts):
             return self.want(facts)
-        others = {
-            name for name in facts.get(self._files) if name.endswith((".yml", ".yaml"))
-        } - KBPG_CONFIG_FILES
-        return {
-            "saved": self._last in facts.get(self._there),
-            "other files": ", ".join(sorted(others)) or "none",
-        }
+        others = ", ".join(self._other_files(facts))
+        return {"saved": self._last in facts.get(self._there), "other files": others or "none"}
+
+    def _other_files(self, facts: Facts) -> list[str]:
+        return sorted(n for n in facts.get(self._files) - KBPG_CONFIG_FILES if n.endswith((".yml", ".yaml")))
 
     def plan_warnings(self, site: Site) -> list[str]:
         return [
@@ -419,9 +387,8 @@ class SavedOriginalConfiguration(Resource):
                 host.run(["cp", "-a", self._directory, f"{self._kept}/"])
             host.write(f"{self._kept}/{self._last}", shown.encode(), owner="0:0", mode=0o600)
             site.say(f"saved the original configuration of {self._container} in {self._kept}")
-        others = {n for n in site.facts.get(self._files) if n.endswith((".yml", ".yaml"))} - KBPG_CONFIG_FILES
-        if others:
-            host.run(["rm", "-f", *(f"{self._directory}/{name}" for name in sorted(others))])
+        if others := self._other_files(site.facts):
+            host.run(["rm", "-f", *(f"{self._directory}/{name}" for name in others)])
 
 
 class SwitchoverPrerequisites(Resource):
@@ -467,15 +434,11 @@ class SwitchoverPrerequisites(Resource):
         previous = site.facts.get_or_none(self._config, leader)
         patch_dynamic_config(site, leader, body)
         await_config_refresh(site, leader, previous)
-        if not self._synchronous:
-            return
-        if site.poll(SYNCHRONOUS_DEADLINE, each=[leader]).until(
-            lambda: self._has_synchronous_standby(site, leader)
-        ):
-            return
-        raise NotConverged(
-            f"timed out after {SYNCHRONOUS_DEADLINE:g} s waiting for a synchronous standby of {leader}"
-        )
+        has_standby = partial(self._has_synchronous_standby, site, leader)
+        if self._synchronous and not site.poll(SYNCHRONOUS_DEADLINE, each=[leader]).until(has_standby):
+            raise NotConverged(
+                f"timed out after {SYNCHRONOUS_DEADLINE:g} s waiting for a synchronous standby of {leader}"
+            )
 
     def _has_synchronous_standby(self, site: Site, leader: str) -> bool:
         found = streaming_replicas(

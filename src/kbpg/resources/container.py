@@ -119,41 +119,23 @@ class DockerHealthCheck:
             f"--health-start-period={self.start_period}s",
         ]
 
-    def describe(self) -> str:
-        """Return a one-line description in the format of `describe_health_check`."""
-        return _format_health_check(
-            self.command, self.interval, self.timeout, self.retries, self.start_period
+    def __str__(self) -> str:
+        return (
+            f"{self.command} (every {self.interval} s, timeout {self.timeout} s, {self.retries} retries, "
+            f"start period {self.start_period} s)"
         )
 
 
-def health_check_options(config: Mapping[str, Any]) -> list[str]:
-    """Return the `docker run` options that reproduce the health check in `Config` of `docker inspect`."""
-    check = config.get("Healthcheck") or {}
-    kind, *words = check.get("Test") or ["NONE"]
-    if kind != "CMD-SHELL":
-        return []
-    times = [
-        (check.get(name) or 0) // _NANOSECONDS_PER_SECOND for name in ("Interval", "Timeout", "StartPeriod")
-    ]
-    return DockerHealthCheck(
-        " ".join(words), times[0], times[1], check.get("Retries") or 0, times[2]
-    ).docker_run_options()
-
-
-def describe_health_check(config: Mapping[str, Any]) -> str:
-    """Describe the health check in `Config` of `docker inspect`, in the format of `DockerHealthCheck.describe`."""
+def parse_health_check(config: Mapping[str, Any]) -> DockerHealthCheck | None:
+    """Return the health check in `Config` of `docker inspect`."""
     check = config.get("Healthcheck") or {}
     kind, *words = check.get("Test") or ["NONE"]
     if kind == "NONE":
-        return NO_HEALTH_CHECK
-    times = [
+        return None
+    interval, timeout, start = (
         (check.get(name) or 0) // _NANOSECONDS_PER_SECOND for name in ("Interval", "Timeout", "StartPeriod")
-    ]
-    return _format_health_check(" ".join(words), times[0], times[1], check.get("Retries") or 0, times[2])
-
-
-def _format_health_check(command: str, interval: int, timeout: int, retries: int, start: int) -> str:
-    return f"{command} (every {interval} s, timeout {timeout} s, {retries} retries, start period {start} s)"
+    )
+    return DockerHealthCheck(" ".join(words), interval, timeout, check.get("Retries") or 0, start)
 
 
 def format_security_options(host: Mapping[str, Any]) -> str:
@@ -307,7 +289,7 @@ class ContainerSpec:
             "cap_add": " ".join(sorted(self.cap_add)),
             "security_opt": NO_NEW_PRIVILEGES,
             "pids_limit": self.pids_limit,
-            "health": self.health.describe() if self.health else NO_HEALTH_CHECK,
+            "health": str(self.health or NO_HEALTH_CHECK),
         }
 
     def actual_state(self, container: Mapping[str, Any]) -> State:
@@ -359,7 +341,7 @@ def parse_container_state(container: Mapping[str, Any]) -> State:
         "cap_add": " ".join(sorted(name.removeprefix("CAP_") for name in host.get("CapAdd") or [])),
         "security_opt": format_security_options(host),
         "pids_limit": max(host.get("PidsLimit") or 0, 0),
-        "health": describe_health_check(config),
+        "health": str(parse_health_check(config) or NO_HEALTH_CHECK),
     }
 
 
@@ -384,6 +366,7 @@ def run_command_from_inspect(container: Mapping[str, Any]) -> list[str]:
         "log-driver": (host.get("LogConfig") or {}).get("Type") or LOG_DRIVER,
         "userns": host.get("UsernsMode") or "",
     }
+    health = parse_health_check(config)
     repeated = {
         "security-opt": host.get("SecurityOpt"),
         "log-opt": [f"{k}={v}" for k, v in ((host.get("LogConfig") or {}).get("Config") or {}).items()],
@@ -399,10 +382,18 @@ def run_command_from_inspect(container: Mapping[str, Any]) -> list[str]:
         *(["--read-only"] if host.get("ReadonlyRootfs") else []),
         *(f"--{name}={value}" for name, value in options.items() if value),
         *(f"--{name}={value}" for name, values in repeated.items() for value in values or ()),
-        *health_check_options(config),
+        *(health.docker_run_options() if health and config["Healthcheck"]["Test"][0] == "CMD-SHELL" else ()),
         container["Image"],
         *(config.get("Cmd") or ()),
     ]
+
+
+def recreate_container(site: Site, name: str, argv: Sequence[str], marker: str, stop_timeout: int) -> None:
+    """Replace a container with an earlier one, from `run_command_from_inspect`."""
+    with remove_container_keeping_log(site, name, stop_timeout):
+        started = site.host.run(argv).stdout.strip()[:12]
+    # The marker's digest is the old one again, but the container id is new
+    site.host.run(["sed", "-i", f"s/container=.*/container={started}/", marker], check=False)
 
 
 class Container(Resource):
@@ -437,7 +428,7 @@ class Container(Resource):
     def fix(self, site: Site, change: Change) -> None:
         host, name = site.host, self.spec.name
         if change.affects_only("status"):
-            verb = {"paused": "unpause", "restarting": "restart"}.get(_current_status(change), "start")
+            verb = {"paused": "unpause", "restarting": "restart"}.get(str(change.found("status")), "start")
             host.run(["docker", verb, name], timeout=self.spec.stop_timeout + 60)
             if verb == "unpause":
                 return  # it has not reread its configuration
@@ -463,15 +454,7 @@ class Container(Resource):
         if before is None or change.affects_only("status"):
             return None
         argv = run_command_from_inspect(before)
-
-        def recreate_previous_container(site: Site) -> None:
-            with remove_container_keeping_log(site, self.spec.name, 0):
-                started = site.host.run(argv).stdout.strip()[:12]
-            # The marker's digest is the old one again, but the container id is new
-            name = ["sed", "-i", f"s/container=.*/container={started}/", self.config.marker]
-            site.host.run(name, check=False)
-
-        return recreate_previous_container
+        return lambda site: recreate_container(site, self.spec.name, argv, self.config.marker, 0)
 
     def failure_details(self, site: Site) -> list[str]:
         return read_log_tail(site, self.spec.name)
@@ -516,10 +499,6 @@ class RemovedContainers(Resource):
         site.host.run(["rm", "-f", *(marker.path for marker in self._markers.values())])
 
 
-def _current_status(change: Change) -> str:
-    return str(change.have["status"]) if isinstance(change.have, Mapping) else ""
-
-
 def read_log_tail(site: Site, name: str, host: str | None = None) -> list[str]:
     """Return a heading and the log tail of a container on `host` (default: this one), without connection messages."""
     where = site.hosts.get(host or site.place)
@@ -540,6 +519,12 @@ def read_log_tail(site: Site, name: str, host: str | None = None) -> list[str]:
 
 
 Reload = Callable[[Site], None]
+
+
+def restart_container(spec: ContainerSpec, site: Site) -> None:
+    """The reload of a service that reads its files only at startup."""
+    seconds = spec.stop_timeout
+    site.host.run(["docker", "restart", "--time", str(seconds), spec.name], timeout=seconds + 30)
 
 
 class LoadedConfiguration(Resource):

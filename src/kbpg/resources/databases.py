@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from kbpg.credentials import scram
 from kbpg.engine.context import Context
@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 # Cluster-wide objects are queried on every db host, and the primary's answer is used; changes go to the primary.
 # Passwords are compared by recomputing the stored SCRAM verifier, and set as verifiers, so that no plaintext
 # reaches the server, its log or `pg_stat_statements`.
+
+
+T = TypeVar("T")
 
 
 def _is_primary(node: NodeStatus) -> bool:
@@ -65,10 +68,16 @@ class PrimaryResource(Resource):
         """Return the name of the primary. Raises `NotKnown`."""
         return self._future_primary or primary_from_facts(facts, self._node, self._hosts)
 
+    def on_primary(self, facts: Facts, fact: Fact[T]) -> T:
+        return facts.get(fact, self.find_primary(facts))
+
     def query_primary(self, site: Site, fact: RowsFact) -> Sequence[tuple[Any, ...]]:
         """Query the primary now, for data that only `fix` needs. Raises `NotKnown`."""
         leader = self.find_primary(site.facts)
         return site.refresh_facts({leader: (fact,)}).get(fact, leader)
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        return [*change.diff_lines(), *self.plan_notes(facts)]
 
     def execute(self, site: Site, *statements: SQL | Composed, login: Login | None = None) -> None:
         """Run statements on the primary, by default in the resource's database. Raises `HostError`."""
@@ -102,7 +111,7 @@ class Role(PrimaryResource):
         return {"login": True, "valid": True, **self._attributes, "password": "matches"}
 
     def have(self, facts: Facts) -> Want:
-        found = facts.get(self._fact, self.find_primary(facts)).get(self._name)
+        found = self.on_primary(facts, self._fact).get(self._name)
         if found is None:
             return ABSENT
         same = scram.verifier_matches(found["verifier"] or "", self._password)
@@ -155,24 +164,19 @@ class Database(PrimaryResource):
         return self._build_state("UTF8", True, [self._owner], self._owner)
 
     def have(self, facts: Facts) -> Want:
-        for name, encoding, allowed, connect, owner, _ in facts.get(self._fact, self.find_primary(facts)):
+        for name, encoding, allowed, connect, owner, _ in self.on_primary(facts, self._fact):
             if name == self._name:
                 return self._build_state(encoding, allowed, connect, owner)
         return ABSENT
 
     def plan_notes(self, facts: Facts) -> list[str]:
-        found = next(
-            (r[5] for r in facts.get(self._fact, self.find_primary(facts)) if r[0] == self._name), None
-        )
+        found = next((r[5] for r in self.on_primary(facts, self._fact) if r[0] == self._name), None)
         if not self._names_locale or found is None or is_same_locale(found, self._locale):
             return []
         return [
             f"database {self._name} keeps its locale {found}, although the inventory has {self._locale}: a "
             "locale can only be set when a database is created"
         ]
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*change.diff_lines(), *self.plan_notes(facts)]
 
     def _build_state(self, encoding: str, allowed: bool, connect: Sequence[str], owner: str) -> State:
         return {
@@ -199,9 +203,7 @@ class Database(PrimaryResource):
                 hint="the encoding cannot be changed in place: dump the database, recreate it and restore the dump",
             )
         elif "owner" in change.changed_keys():
-            self._change_owner(
-                site, str(dict(change.have).get("owner")) if isinstance(change.have, Mapping) else ""
-            )
+            self._change_owner(site, str(change.found("owner")))
         if change.have is ABSENT or not change.affects_only("owner"):
             self.execute(
                 site,
@@ -248,7 +250,7 @@ class Schema(PrimaryResource):
         return {"owner": self._owner}
 
     def have(self, facts: Facts) -> Want:
-        found = dict(facts.get(self._fact, self.find_primary(facts)))
+        found = dict(self.on_primary(facts, self._fact))
         return {"owner": found[self._name]} if self._name in found else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
@@ -301,7 +303,7 @@ class Extension(PrimaryResource):
         return {"version": self._version or "any"}
 
     def have(self, facts: Facts) -> Want:
-        found = dict(facts.get(self._fact, self.find_primary(facts)))
+        found = dict(self.on_primary(facts, self._fact))
         if self._name not in found:
             return ABSENT
         return {"version": found[self._name] if self._version else "any"}
@@ -361,7 +363,7 @@ class PublicPrivileges(PrimaryResource):
         return self._build_state(temporary=False, tables=False, owner=True)
 
     def have(self, facts: Facts) -> Want:
-        ((temporary, tables, owner),) = facts.get(self._fact, self.find_primary(facts))
+        ((temporary, tables, owner),) = self.on_primary(facts, self._fact)
         return self._build_state(temporary=temporary, tables=tables, owner=owner)
 
     def _build_state(self, *, temporary: bool, tables: bool, owner: bool) -> State:

@@ -25,6 +25,7 @@ from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.model import Host, Inventory
 from kbpg.local import load_host_script
+from kbpg.services.files import content_digest
 from kbpg.services.layout import Layout
 from kbpg.services.templates import render
 
@@ -204,7 +205,6 @@ _RULE = re.compile(
 
 
 def expected_rule_lines(guarded: Sequence[PortRule]) -> tuple[str, ...]:
-    """Return the normalized rules for these ports."""
     lines = [CHAIN_LINE, ACCEPT_LOOPBACK, ACCEPT_NON_SYN]
     for each in guarded:
         if each.sources is not None:
@@ -613,13 +613,17 @@ class SystemdUnit(Resource):
     def want(self, facts: Facts) -> Want:
         if self._content is None or not facts.get(self._fact).systemd:
             return ABSENT
-        return {"content": _digest(self._content), "at boot": "enabled", "now": "active"}
+        return {"content": content_digest(self._content)[:12], "at boot": "enabled", "now": "active"}
 
     def have(self, facts: Facts) -> Want:
         found = facts.get(self._fact)
         if found.text is None:
             return ABSENT
-        return {"content": _digest(found.text.encode()), "at boot": found.enabled, "now": found.active}
+        return {
+            "content": content_digest(found.text.encode())[:12],
+            "at boot": found.enabled,
+            "now": found.active,
+        }
 
     def fix(self, site: Site, change: Change) -> None:
         """Write, enable and start the unit, or remove it. Starting the firewall unit reloads its rules atomically."""
@@ -630,14 +634,3 @@ class SystemdUnit(Resource):
         site.host.write(path, self._content or b"", owner="0:0", mode=0o644)
         site.host.run(["systemctl", "daemon-reload"])
         site.host.run(["systemctl", "enable", "--now", self._name])
-
-
-class FirewallUnit(SystemdUnit):
-    """The unit that loads the firewall rules at boot."""
-
-    def __init__(self, content: bytes | None = None) -> None:
-        super().__init__(FIREWALL_UNIT, content)
-
-
-def _digest(content: bytes) -> str:
-    return hashlib.sha256(content).hexdigest()[:12]

@@ -169,6 +169,9 @@ class DependentGrants:
                 found.setdefault(right, set()).add(name)
         return found
 
+    def without_retained(self, kind: str, rights: Iterable[str]) -> list[str]:
+        return [right for right in rights if right not in self.retained_privileges(kind)]
+
     def describe(self) -> list[str]:
         """Return one line per affected grantee and privilege, saying whether it is revoked or kept."""
         found: dict[tuple[str, str, str], list[str]] = {}
@@ -203,7 +206,7 @@ class DatabaseGrant(PrimaryResource):
         return {"privileges": _format_privileges(self._wanted)}
 
     def _current_privileges(self, facts: Facts) -> list[str]:
-        rows = facts.get(self._fact, self.find_primary(facts))
+        rows = self.on_primary(facts, self._fact)
         mine = {str(row[2]) for row in rows if row[:2] == (self._database, self._role)}
         return [right for right in ALL_PRIVILEGES["database"] if right in mine]
 
@@ -213,31 +216,19 @@ class DatabaseGrant(PrimaryResource):
 
     def have(self, facts: Facts) -> Want:
         """Return the privileges on the primary, except those that are kept because other grants depend on them."""
-        kept = self._dependent_grants(facts.get(self.given, self.find_primary(facts))).retained_privileges(
-            "database"
-        )
-        return {
-            "privileges": _format_privileges(
-                right for right in self._current_privileges(facts) if right not in kept
-            )
-        }
+        passed = self._dependent_grants(self.on_primary(facts, self.given))
+        held = passed.without_retained("database", self._current_privileges(facts))
+        return {"privileges": _format_privileges(held)}
 
     def plan_notes(self, facts: Facts) -> list[str]:
-        return self._dependent_grants(facts.get(self.given, self.find_primary(facts))).describe()
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*change.diff_lines(), *self.plan_notes(facts)]
+        return self._dependent_grants(self.on_primary(facts, self.given)).describe()
 
     def fix(self, site: Site, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
         given = [row for row in self.query_primary(site, self.given) if row[2] == self._database]
         passed = self._dependent_grants(given)
-        have = [
-            right
-            for right in self._current_privileges(site.facts)
-            if right not in passed.retained_privileges("database")
-        ]
+        have = passed.without_retained("database", self._current_privileges(site.facts))
         target = SQL("ON DATABASE {}").format(Identifier(self._database))
         statements = _grant_and_revoke_statements(
             self._wanted, have, target, Identifier(self._role), cascade=passed.cascade
@@ -278,13 +269,9 @@ class SchemaGrant(PrimaryResource):
 
     def have(self, facts: Facts) -> Want:
         """Return the privileges on the primary, except those that are kept because other grants depend on them."""
-        rows = facts.get(self._fact, self.find_primary(facts))
-        passed = self._dependent_grants(facts.get(self.given, self.find_primary(facts)))
-        on_schema = [
-            right
-            for right in self._current_privileges(rows, "schema")
-            if right not in passed.retained_privileges("schema")
-        ]
+        rows = self.on_primary(facts, self._fact)
+        passed = self._dependent_grants(self.on_primary(facts, self.given))
+        on_schema = passed.without_retained("schema", self._current_privileges(rows, "schema"))
         shown: dict[str, str] = {"schema": _format_privileges(on_schema)}
         for kind in ("tables", "sequences"):
             shown[kind] = self._describe_object_privileges(rows, kind, passed.retained_privileges(kind))
@@ -296,10 +283,7 @@ class SchemaGrant(PrimaryResource):
         return shown
 
     def plan_notes(self, facts: Facts) -> list[str]:
-        return self._dependent_grants(facts.get(self.given, self.find_primary(facts))).describe()
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*change.diff_lines(), *self.plan_notes(facts)]
+        return self._dependent_grants(self.on_primary(facts, self.given)).describe()
 
     def _count_objects_by_privilege(self, rows: Rows, kind: str, role: str) -> dict[str, int]:
         """Return, for each privilege of the role, the number of objects in the schema that it has it on."""
@@ -329,25 +313,21 @@ class SchemaGrant(PrimaryResource):
         """Grant missing privileges and revoke excess ones. Correct privileges are never revoked, even briefly."""
         from psycopg.sql import SQL, Identifier
 
-        rows = site.facts.get(self._fact, self.find_primary(site.facts))
+        rows = self.on_primary(site.facts, self._fact)
         schema, role = Identifier(self._schema), Identifier(self._role)
         given = [row for row in self.query_primary(site, self.given) if row[1] == self._schema]
         passed = self._dependent_grants(given)
         cascade, on_schema = passed.cascade, self._current_privileges(rows, "schema")
         statements = _grant_and_revoke_statements(
             self._wanted["schema"],
-            [right for right in on_schema if right not in passed.retained_privileges("schema")],
+            passed.without_retained("schema", on_schema),
             SQL("ON SCHEMA {}").format(schema),
             role,
             cascade=cascade,
         )
         for kind in ("tables", "sequences"):
             word, kept = SQL(kind.upper()), passed.retained_privileges(kind)
-            held = [
-                right
-                for right in self._count_objects_by_privilege(rows, kind, self._role)
-                if right not in kept
-            ]
+            held = passed.without_retained(kind, self._count_objects_by_privilege(rows, kind, self._role))
             target = SQL("ON ALL {} IN SCHEMA {}").format(word, schema)
             statements += _grant_and_revoke_statements(
                 self._wanted[kind], held, target, role, partly=True, cascade=cascade
@@ -435,7 +415,7 @@ class OwnerAccess(PrimaryResource):
 
     def _creator_schema_pairs(self, facts: Facts) -> list[tuple[str, str]]:
         """Return (creator, schema) pairs, omitting schema public if it was dropped."""
-        there = {row[0] for row in facts.get(self._schemas, self.find_primary(facts))}
+        there = {row[0] for row in self.on_primary(facts, self._schemas)}
         return [maker for maker in self._makers if maker[1] != "public" or "public" in there]
 
     def _object_kinds(self, schema: str) -> dict[str, str]:
@@ -454,7 +434,7 @@ class OwnerAccess(PrimaryResource):
         return f"future {kind} of {name}" + (f" in {schema}" if schema else "")
 
     def have(self, facts: Facts) -> Want:
-        rows = facts.get(self._fact, self.find_primary(facts))
+        rows = self.on_primary(facts, self._fact)
         shown = {}
         for name, schema in self._creator_schema_pairs(facts):
             for kind, rights in self._object_kinds(schema).items():

@@ -71,17 +71,9 @@ class ImageSpec:
 
     def build_command(self) -> list[str]:
         """Return the command that builds it from a context on standard input, with the classic builder."""
-        label = f"{LABEL_INPUTS}={self.inputs}"
         argv = ["env", "DOCKER_BUILDKIT=0", "docker", "build", "--force-rm", "--tag", self.name]
-        return [
-            *argv,
-            "--cpu-shares",
-            "64",
-            "--label",
-            label,
-            *self.options,
-            "-",
-        ]  # low CPU priority: the build may run next to a primary
+        low_priority = ["--cpu-shares", "64"]  # the build may run next to a primary
+        return [*argv, *low_priority, "--label", f"{LABEL_INPUTS}={self.inputs}", *self.options, "-"]
 
     def build_context_tar(self) -> bytes:
         """Return the build context as a reproducible tar archive."""

@@ -13,7 +13,7 @@ from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Site, Want
 from kbpg.errors import Refused
 from kbpg.resources.collations import ALLOW_COMMAND, require_same_collations
-from kbpg.resources.container import run_command_from_inspect
+from kbpg.resources.container import recreate_container, run_command_from_inspect
 from kbpg.resources.extensions import preloaded_libraries, require_extensions_in_image
 from kbpg.resources.image import ImageSpec
 from kbpg.resources.patroni import DynamicConfig
@@ -22,7 +22,6 @@ from kbpg.services.docker import DB_CONTAINERS, LABEL_INPUTS
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.postgres import PRELOAD_SETTING, preload_setting, split_libraries
-from kbpg.services.saved_logs import remove_container_keeping_log
 
 
 class ImageCheckedRollout(OneNodeAtATime):
@@ -55,10 +54,9 @@ class ImageCheckedRollout(OneNodeAtATime):
         context = self._context
         if not self._working or self._adopting or context.sibling:  # it would not fit the host's files
             return super()._roll_back(site, previous)
-        with remove_container_keeping_log(site, PATRONI, PATRONI_STOP_TIMEOUT):
-            started = site.host.run(run_command_from_inspect(self._working)).stdout.strip()[:12]
         marker = host_paths(context).loaded_config_marker(PATRONI)
-        site.host.run(["sed", "-i", f"s/container=.*/container={started}/", marker], check=False)
+        argv = run_command_from_inspect(self._working)
+        recreate_container(site, PATRONI, argv, marker, PATRONI_STOP_TIMEOUT)
         site.wait_for(self._node, site.place, JOIN_DEADLINE)
         return [f"the container on {site.place}", *super()._roll_back(site, previous)]
 

@@ -63,10 +63,6 @@ class LocalesFact(ShellFact[tuple[Mapping[str, str], Sequence[str]]]):
     live = True
 
     @property
-    def key(self) -> str:
-        return f"locales:{self.image}:{','.join(self.names)}"
-
-    @property
     def script(self) -> str:
         """Print one encoding per name, one per line, then all locales."""
         inside = 'all=$(locale -a); for l; do LC_ALL=$l locale charmap 2>/dev/null || echo; done; echo "$all"'

@@ -94,10 +94,8 @@ class StartupParameters(DynamicConfig):
         if not (suspects or everything or no_login):
             return {}
         try:
-            current, desired = (
-                _parameters(self._current_config(facts)),
-                _parameters(self._desired_config(facts)),
-            )
+            current = _parameters(self._current_config(facts))
+            desired = _parameters(self._desired_config(facts))
         except NotKnown:
             return {}
         if PRELOAD_SETTING in current:  # the image with a new library comes later

@@ -526,10 +526,8 @@ class PendingRestart(Resource):
 
     def failure_hint(self, facts: Facts) -> str | None:
         """Explain a replica's remaining pending restart: `--limit` may have excluded the primary."""
-        status, names = (
-            facts.get_or_none(self._node),
-            ", ".join(sorted(self._leader.pending_limit_changes(facts).shrinks)),
-        )
+        status = facts.get_or_none(self._node)
+        names = ", ".join(sorted(self._leader.pending_limit_changes(facts).shrinks))
         if not names or (status and status.is_primary):
             return None
         return (
@@ -544,7 +542,6 @@ class PendingRestart(Resource):
 
 
 def restart_impact(facts: Facts, node: NodeFact) -> Impact:
-    """Return the impact on clients of restarting this node."""
     status = facts.get_or_none(node)
     return Impact.SWITCHOVER if status and status.is_primary else Impact.RESTART
 

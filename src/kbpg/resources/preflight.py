@@ -318,10 +318,8 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
     inventory = subject.inventory
     if subject.is_excluded(subject.host.name):
         return None
-    seen, found = (
-        subject.get_fact(data_directory_fact(inventory)),
-        subject.get_fact(cluster_record_fact(inventory)),
-    )
+    seen = subject.get_fact(data_directory_fact(inventory))
+    found = subject.get_fact(cluster_record_fact(inventory))
     record = Ownership.from_record(found.text if found else None)
     why = check_data_ownership(seen, record, inventory.cluster.name, inventory.versions.postgresql)
     namespace = parse_json_object(found.text if found else None).get("namespace")
@@ -332,14 +330,10 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
             f"set cluster.namespace: {namespace or 'null'}",
         )
     if why is None:
-        half = is_partly_adopted(subject) and subject.context is not None and not subject.adopting
-        return (
-            PreflightProblem(
-                "the cluster is only partly adopted", f"run {ADOPT_COMMAND} to finish the adoption"
-            )
-            if half
-            else None
-        )
+        if is_partly_adopted(subject) and subject.context is not None and not subject.adopting:
+            hint = f"run {ADOPT_COMMAND} to finish the adoption"
+            return PreflightProblem("the cluster is only partly adopted", hint)
+        return None
     if seen.version.isdecimal() and not check_data_ownership(
         seen, record, inventory.cluster.name, int(seen.version)
     ):
@@ -354,12 +348,10 @@ def check_data_directory(subject: PreflightSubject) -> PreflightProblem | None:
         else ()
     )
     leave = "kbpg will not touch this data: move it elsewhere, or choose another cluster.base_dir"
-    proof = (
-        AdoptionCheck(subject.context, subject.facts)
-        if subject.context and has_unrecorded_data(subject)
-        else None
-    )
-    if proof is None or not (proof.has_primary or subject.adopting):
+    if not (subject.context and has_unrecorded_data(subject)):
+        return PreflightProblem(why, leave, detail)
+    proof = AdoptionCheck(subject.context, subject.facts)
+    if not (proof.has_primary or subject.adopting):
         return PreflightProblem(why, leave, detail)
     if doubts := proof.find_obstacles(subject.host.name):
         hint = f"{leave}; or fix what prevents its adoption (docs/adopting.md)"
@@ -381,10 +373,8 @@ def is_partly_adopted(subject: PreflightSubject) -> bool:
 def has_unrecorded_data(subject: PreflightSubject) -> bool:
     """Return whether the host has data whose only problem is that it has no cluster record."""
     inventory = subject.inventory
-    seen, found = (
-        subject.get_fact(data_directory_fact(inventory)),
-        subject.get_fact(cluster_record_fact(inventory)),
-    )
+    seen = subject.get_fact(data_directory_fact(inventory))
+    found = subject.get_fact(cluster_record_fact(inventory))
     if not seen.present or Ownership.from_record(found.text if found else None).cluster:
         return False
     ours = Ownership(inventory.cluster.name, "")
@@ -637,7 +627,6 @@ def check_time_service(subject: PreflightSubject) -> PreflightProblem | None:
 
 
 def check_clock_skew(subject: PreflightSubject) -> PreflightProblem | None:
-    """The hosts' clocks agree."""
     subject.get_fact(ClockFact())
     limit = subject.inventory.prepare.max_clock_skew
     away = excessive_clock_skew(subject.host.name, subject.get_fact_by_host(ClockFact()), limit)

@@ -53,12 +53,6 @@ class Probe(Resource):
     def plan_notes(self, facts: Facts) -> list[str]:
         return self._remarks_of(facts) if self._remarks_of else []
 
-    def _observe_state(self, facts: Facts) -> Have:
-        try:
-            return self._see(facts)
-        except NotKnown as reason:
-            return Unknown(reason.reason)
-
     def fix(self, site: Site, change: Change) -> None:
         self.wait_for_condition(site)
 
@@ -74,7 +68,10 @@ class Probe(Resource):
         have: Have = Unknown("not checked yet")
         for _ in site.poll(each=by_host, over=patience.has_expired):
             site.refresh_facts(by_host)
-            have = self._observe_state(site.facts)
+            try:
+                have = self._see(site.facts)
+            except NotKnown as reason:
+                have = Unknown(reason.reason)
             if have == self._wanted:
                 return
         seen = "; ".join(Change(have, self._wanted).diff_lines())

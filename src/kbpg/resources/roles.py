@@ -14,7 +14,8 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Site, State, Want
 from kbpg.errors import HostError, NotConverged
-from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.hosts import sql
+from kbpg.hosts.sql import AUTHENTICATION_FAILED, NO_LOGGING_SETTINGS
 from kbpg.inventory.document import SIZE_UNITS
 from kbpg.inventory.model import OwnRole, Setting
 from kbpg.inventory.types import METRICS_ROLE, normalize_parameter_units, parse_boolean
@@ -63,7 +64,7 @@ class AuthQuery(PrimaryResource):
         )
 
     def have(self, facts: Facts) -> Want:
-        rows = facts.get(self._fact, self.find_primary(facts))
+        rows = self.on_primary(facts, self._fact)
         return _auth_function_state(*rows[0]) if len(rows) == 1 else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
@@ -143,8 +144,6 @@ class NoPasswordsInStatStatements(Resource):
         """Reset the statistics of these statements only. Raises `HostError`."""
         from psycopg.sql import SQL, Identifier, Literal
 
-        from kbpg.hosts import sql
-
         database, schema, _ = max(self._count_by_database(site.facts), key=lambda found: found[2])
         forget = SQL(
             "SELECT {0}.pg_stat_statements_reset(userid, dbid, queryid)"
@@ -183,7 +182,7 @@ class RewindPrivileges(PrimaryResource):
         return {"pg_rewind functions granted": len(REWIND_FUNCTIONS)}
 
     def have(self, facts: Facts) -> Want:
-        (row,) = facts.get(self._fact, self.find_primary(facts))
+        (row,) = self.on_primary(facts, self._fact)
         return {"pg_rewind functions granted": sum(1 for allowed in row if allowed)}
 
     def fix(self, site: Site, change: Change) -> None:
@@ -264,7 +263,7 @@ class SessionDefaults(PrimaryResource):
     def have(self, facts: Facts) -> Want:
         """Return the primary's values, in the inventory's spelling where they are equivalent."""
         found: dict[str, str] = {}
-        for kind, name, entry in facts.get(self._fact, self.find_primary(facts)):
+        for kind, name, entry in self.on_primary(facts, self._fact):
             if (kind, name) == (self._kind, self._name):
                 setting, _, value = str(entry).partition("=")
                 found[setting.lower()] = value
@@ -421,7 +420,7 @@ class ManagedRole(PrimaryResource):
         """Create or alter the role. Raises `NotConverged` rather than replace a password that kbpg does not know."""
         from psycopg.sql import SQL, Identifier, Literal
 
-        if isinstance(change.have, dict) and change.have.get("password") == NOT_IN_CREDENTIALS_FILE:
+        if change.found("password") == NOT_IN_CREDENTIALS_FILE:
             raise NotConverged(_unknown_password_message(self.name), hint=_unknown_password_hint(self.name))
         limit = self._role.connection_limit
         options: list[SQL | Composed] = [
@@ -456,11 +455,7 @@ class NoMetricsRole(PrimaryResource):
         return ABSENT
 
     def have(self, facts: Facts) -> Want:
-        return (
-            {"role": METRICS_ROLE}
-            if METRICS_ROLE in facts.get(self._roles, self.find_primary(facts))
-            else ABSENT
-        )
+        return {"role": METRICS_ROLE} if METRICS_ROLE in self.on_primary(facts, self._roles) else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
         """Drop the role and its database privileges. Its sessions continue until the exporters are removed."""
@@ -503,7 +498,7 @@ class PasswordKnown(Requirement, PrimaryResource):
         if not self._made_up:
             return []
         try:
-            found = facts.get(self._roles, self.find_primary(facts)).get(self._name)
+            found = self.on_primary(facts, self._roles).get(self._name)
         except NotKnown:
             if not is_cluster_initialized(self._context, facts):
                 return []
@@ -540,11 +535,7 @@ class Membership(PrimaryResource):
 
     def have(self, facts: Facts) -> Want:
         """Return the memberships on the primary, except those that are kept because other grants depend on them."""
-        kept = (
-            {}
-            if self._cascade
-            else self._dependent_memberships(facts.get(self.given, self.find_primary(facts)))
-        )
+        kept = {} if self._cascade else self._dependent_memberships(self.on_primary(facts, self.given))
         return _membership_state([group for group in self._current_groups(facts) if group not in kept])
 
     def _dependent_memberships(self, given: Sequence[tuple[Any, ...]]) -> dict[str, list[str]]:
@@ -556,7 +547,7 @@ class Membership(PrimaryResource):
         return found
 
     def plan_notes(self, facts: Facts) -> list[str]:
-        found = self._dependent_memberships(facts.get(self.given, self.find_primary(facts)))
+        found = self._dependent_memberships(self.on_primary(facts, self.given))
         lines = [(group, ", ".join(members)) for group, members in found.items()]
         if self._cascade:
             return [
@@ -569,11 +560,8 @@ class Membership(PrimaryResource):
             for group, who in lines
         ]
 
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*change.diff_lines(), *self.plan_notes(facts)]
-
     def _current_groups(self, facts: Facts) -> list[str]:
-        for row in facts.get(self._fact, self.find_primary(facts)):
+        for row in self.on_primary(facts, self._fact):
             if row[0] == self._name:
                 return sorted(row[6])
         raise NotKnown(f"waiting for role {self._name} to be created")
@@ -637,8 +625,6 @@ class SuperuserAccess(PrimaryResource):
         The statement is not logged. It also works on data that was restored while an upgrade had made it read-only.
         """
         from psycopg.sql import SQL, Identifier, Literal
-
-        from kbpg.hosts.sql import NO_LOGGING_SETTINGS
 
         settings = {**NO_LOGGING_SETTINGS, "default_transaction_read_only": "off"}
         preamble = "".join(f"SET {name} = '{value}';\n" for name, value in settings.items())

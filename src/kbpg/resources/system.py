@@ -109,9 +109,7 @@ class Docker(Resource):
     """
 
     id = "package:docker"
-
-    def __init__(self) -> None:
-        self.facts = (SystemFact(),)
+    facts = (SystemFact(),)
 
     def want(self, facts: Facts) -> Want:
         return {"docker": "installed", "apparmor": True}
@@ -163,9 +161,7 @@ class TimeService(Resource):
     """A time service is running (`TIME_SERVICES`); if none is, chrony is installed."""
 
     id = "package:time-service"
-
-    def __init__(self) -> None:
-        self.facts = (SystemFact(),)
+    facts = (SystemFact(),)
 
     def want(self, facts: Facts) -> Want:
         return {"time service": "running"}
@@ -186,9 +182,7 @@ class Nftables(Resource):
     """`nft` is installed. Debian's package starts no service and adds no rules."""
 
     id = "package:nftables"
-
-    def __init__(self) -> None:
-        self.facts = (RulesFact(),)
+    facts = (RulesFact(),)
 
     def want(self, facts: Facts) -> Want:
         return {"nftables": "installed"}
@@ -288,15 +282,11 @@ class Sysctls(Resource):
 
     def want(self, facts: Facts) -> Want:
         return {
-            name: self._settings[name].desired_value(value)
-            for name, value in self._current_values(facts).items()
+            name: self._settings[name].desired_value(value) for name, value in facts.get(self._fact).items()
         }
 
     def have(self, facts: Facts) -> Want:
-        return dict(self._current_values(facts))
-
-    def _current_values(self, facts: Facts) -> Mapping[str, int]:
-        return facts.get(self._fact)
+        return dict(facts.get(self._fact))
 
     def fix(self, site: Site, change: Change) -> None:
         """Write directly to /proc/sys, since `sysctl` may not be installed."""

@@ -86,10 +86,8 @@ class AuthUserEntry(File):
     def __init__(self, context: Context) -> None:
         path = f"{host_paths(context).pgbouncer_dir}/{USERLIST}"
         self._context, self._hosts = context, context.db_names
-        self._node, self._roles = (
-            NodeFact(context.inventory.ports.patroni),
-            RolesFact(context.superuser_login()),
-        )
+        self._node = NodeFact(context.inventory.ports.patroni)
+        self._roles = RolesFact(context.superuser_login())
         super().__init__(
             path,
             self._render_file,

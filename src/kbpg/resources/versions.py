@@ -78,10 +78,10 @@ class RecordedVersions(PrimaryResource):
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:
-        return _versions_state(parse_versions(facts.get(self._fact, self.find_primary(facts))).now)
+        return _versions_state(parse_versions(self.on_primary(facts, self._fact)).now)
 
     def have(self, facts: Facts) -> Want:
-        noted = parse_versions(facts.get(self._fact, self.find_primary(facts))).noted
+        noted = parse_versions(self.on_primary(facts, self._fact)).noted
         return _versions_state(noted[-1]) if noted else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
@@ -102,10 +102,7 @@ class VersionsRecordedBeforeUpdate(RecordedVersions):
     """The same, before nodes are replaced and may change version. Skipped if the primary is unavailable."""
 
     id = "versions before"
-
-    def __init__(self, context: Context) -> None:
-        super().__init__(context)
-        self._given_up = False
+    _given_up = False
 
     def want(self, facts: Facts) -> Want:
         try:

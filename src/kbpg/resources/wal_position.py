@@ -14,7 +14,7 @@ from kbpg.local import load_host_script, parallel_map
 from kbpg.resources.container import ONE_OFF_OPTIONS
 from kbpg.services.data_directory import DataFact
 from kbpg.services.layout import OWNER, host_paths, patroni_image_name
-from kbpg.wal import parse_lsn
+from kbpg.wal import DEFAULT_SEGMENT_SIZE, format_lsn, parse_lsn, segment_number, timeline_of
 
 NO_DATA = "holds no data"
 """The result for a node that certainly has no data. Any other text means that its data may be the most advanced."""
@@ -35,7 +35,7 @@ class WalPosition:
     was_primary: bool = field(default=False, compare=False)
 
     def __str__(self) -> str:
-        return f"timeline {self.timeline}, {self.lsn >> 32:X}/{self.lsn & 0xFFFFFFFF:X}"
+        return f"timeline {self.timeline}, {format_lsn(self.lsn)}"
 
 
 def parse_wal_position(text: str) -> WalPosition:
@@ -53,19 +53,11 @@ def parse_wal_position(text: str) -> WalPosition:
         ),
     ]
     if segments[1] != "none":
-        found.append(
-            (
-                int(segments[1][:8], 16),
-                _end_of_valid_wal(text, segments[1], segments[2], _wal_segment_size(values)),
-            )
-        )
+        size = int(values.get("Bytes per WAL segment", DEFAULT_SEGMENT_SIZE))
+        found.append((timeline_of(segments[1]), _end_of_valid_wal(text, segments[1], segments[2], size)))
     timeline, lsn = max(found)
     was_primary = values.get("Database cluster state") in _PRIMARY_STATES
     return WalPosition(timeline, lsn, values["Database system identifier"], was_primary)
-
-
-def _wal_segment_size(values: Mapping[str, str]) -> int:
-    return int(values.get("Bytes per WAL segment", 16 << 20))
 
 
 def _end_of_valid_wal(text: str, first: str, last: str, size: int) -> int:
@@ -74,12 +66,8 @@ def _end_of_valid_wal(text: str, first: str, last: str, size: int) -> int:
     if stopped:
         return parse_lsn(stopped[1])
     if re.search(r"could not find a valid record", text):
-        return _segment_start_lsn(first, size)
-    return _segment_start_lsn(last, size) + size
-
-
-def _segment_start_lsn(segment: str, size: int) -> int:
-    return (int(segment[8:16], 16) << 32) + int(segment[16:], 16) * size
+        return segment_number(first, size) * size
+    return (segment_number(last, size) + 1) * size
 
 
 def read_wal_position(context: Context, host: Writer) -> WalPosition | str:

@@ -16,7 +16,6 @@ from kbpg.services.layout import Layout
 
 
 def ownership_record_path(base_dir: str) -> str:
-    """Return the path of the ownership record on a db host."""
     return f"{Layout(base_dir).state_dir}/cluster.json"
 
 

@@ -1,4 +1,4 @@
-"""Inspect the containers and images of a host, in a single Docker call if all of them exist."""
+"""Inspect the containers and images of a host, in a single Docker call."""
 
 from __future__ import annotations
 
@@ -71,14 +71,13 @@ def _inspect_script(kind: str, names: tuple[str, ...]) -> str:
 def _batch_inspect(questions: Sequence[ContainersFact | ImagesFact]) -> CombinedQueries:
     """Inspect containers and images in one call; each fact picks its own objects from the output.
 
-    An object is also missing if the daemon is down, so in that case a second call checks that it responds. Without a
+    The output is used only if every error says that an object does not exist: any other could hide one. Without a
     type, Docker looks for a container, then an image, then other objects, which the facts ignore.
     """
     asked = " ".join(dict.fromkeys(shlex.quote(name) for question in questions for name in question.names))
-    prepare = (
-        f"command -v docker >/dev/null && {{ found=$(docker inspect {asked} 2>/dev/null) || "
-        '{ [ "$found" ] && [ "$found" != "[]" ] && docker version >/dev/null 2>&1; }; }'
-    )
+    only_missing = "! printf '%s\\n' \"$errors\" | grep -qvi 'no such object'"
+    inspect = f"errors=$(docker inspect {asked} 2>&1 >&3) || {only_missing}"
+    prepare = f"command -v docker >/dev/null && found=$({{ {inspect}; }} 3>&1)"
     return CombinedQueries(prepare, ('printf %s "$found"; s=0',) * len(questions))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -48,139 +47,62 @@ USERLIST = "userlist.txt"
 """PgBouncer's auth file, in `Layout.pgbouncer_dir`."""
 
 
-@dataclass(frozen=True)
 class Layout:
     """Paths below the inventory's base_dir."""
 
-    base: str
-
-    @property
-    def state_dir(self) -> str:
+    def __init__(self, base: str) -> None:
+        self.base = base
+        self.state_dir = f"{base}/kbpg"
         """kbpg's own state on this host: records, state files and markers."""
-        return f"{self.base}/kbpg"
-
-    @property
-    def postgres_dir(self) -> str:
+        self.postgres_dir = f"{base}/postgres"
         """The parent of the data directories of PostgreSQL and the consensus store."""
-        return f"{self.base}/postgres"
-
-    @property
-    def data_mount(self) -> str:
+        self.data_mount = f"{base}/postgres/data"
         """The mount that holds the data directory. Patroni renames the data directory, so it is a subdirectory."""
-        return f"{self.base}/postgres/data"
-
-    @property
-    def pgdata(self) -> str:
-        """PostgreSQL's data directory."""
-        return f"{self.data_mount}/pgdata"
-
-    @property
-    def restored_copy_dir(self) -> str:
+        self.pgdata = f"{self.data_mount}/pgdata"
+        self.restored_copy_dir = f"{self.data_mount}/copy-restored"
         """The copy that a restore makes next to the data directory."""
-        return f"{self.data_mount}/copy-restored"
-
-    @property
-    def raft_dir(self) -> str:
+        self.raft_dir = f"{base}/postgres/raft"
         """Raft's log and snapshots."""
-        return f"{self.base}/postgres/raft"
-
-    @property
-    def first_primary_file(self) -> str:
+        self.first_primary_file = f"{self.raft_dir}/first-primary"
         """Lets this node take the leader lock in an empty consensus store (templates/patroni/guard.py)."""
-        return f"{self.raft_dir}/first-primary"
-
-    @property
-    def etcd_data_dir(self) -> str:
+        self.etcd_data_dir = f"{base}/postgres/etcd"
         """etcd's data, and its root password."""
-        return f"{self.base}/postgres/etcd"
-
-    @property
-    def etcd_client_dir(self) -> str:
-        """Patroni's certificates for an external etcd."""
-        return f"{self.patroni_dir}/etcd"
-
-    @property
-    def etcd_dir(self) -> str:
+        self.etcd_dir = f"{base}/etcd"
         """etcd's certificates and scripts."""
-        return f"{self.base}/etcd"
-
-    @property
-    def bridge_dir(self) -> str:
+        self.bridge_dir = f"{base}/consensus-bridge"
         """The script and the settings of `BRIDGE` and `RAFT_VOTER`."""
-        return f"{self.base}/consensus-bridge"
-
-    @property
-    def patroni_dir(self) -> str:
-        """Patroni's configuration files."""
-        return f"{self.base}/patroni"
-
-    @property
-    def haproxy_dir(self) -> str:
-        """HAProxy's configuration file."""
-        return f"{self.base}/haproxy"
-
-    @property
-    def pgbouncer_dir(self) -> str:
-        """PgBouncer's configuration files."""
-        return f"{self.base}/pgbouncer"
-
-    @property
-    def backup_config_dir(self) -> str:
+        self.patroni_dir = f"{base}/patroni"
+        self.etcd_client_dir = f"{self.patroni_dir}/etcd"
+        """Patroni's certificates for an external etcd."""
+        self.haproxy_dir = f"{base}/haproxy"
+        self.pgbouncer_dir = f"{base}/pgbouncer"
+        self.backup_config_dir = f"{base}/backup"
         """pgBackRest's configuration and, on the db hosts, the backup agent."""
-        return f"{self.base}/backup"
-
-    @property
-    def backup_server_dir(self) -> str:
+        self.backup_server_dir = f"{base}/backup-server"
         """The configuration of `PGBACKREST_SERVER`."""
-        return f"{self.base}/backup-server"
-
-    @property
-    def keepalived_dir(self) -> str:
+        self.keepalived_dir = f"{base}/keepalived"
         """keepalived's configuration and health check."""
-        return f"{self.base}/keepalived"
-
-    @property
-    def wal_receiver_dir(self) -> str:
+        self.wal_receiver_dir = f"{base}/wal-stream"
         """The WAL receiver on a proxy, and its certificate."""
-        return f"{self.base}/wal-stream"
-
-    @property
-    def monitoring_dir(self) -> str:
+        self.monitoring_dir = f"{base}/monitoring"
         """The monitoring files, in one directory per service."""
-        return f"{self.base}/monitoring"
+        self.textfile_metrics_dir = f"{self.monitoring_dir}/metrics"
+        """Metrics files (*.prom) that the node exporter publishes."""
+        self.markers_dir = f"{self.state_dir}/loaded"
+        """The directory of the markers, one for each container."""
+        self.saved_logs_dir = f"{self.state_dir}/logs"
+        """The saved logs of removed containers."""
+        self.shutdown_script = f"{self.state_dir}/end-containers.sh"
+        """The script that stops the containers when the host shuts down."""
+        self.live_restore_state_file = f"{self.state_dir}/live-restore.json"
+        """The state file that records Docker's daemon.json setting from before kbpg changed it."""
 
     def monitoring_service_dir(self, container: str) -> str:
-        """The directory of the monitoring service in `container`."""
         return f"{self.monitoring_dir}/{container.removeprefix('kbpg-')}"
-
-    @property
-    def textfile_metrics_dir(self) -> str:
-        """Metrics files (*.prom) that the node exporter publishes."""
-        return f"{self.monitoring_dir}/metrics"
-
-    @property
-    def markers_dir(self) -> str:
-        """The directory of the markers, one for each container."""
-        return f"{self.state_dir}/loaded"
 
     def loaded_config_marker(self, container: str) -> str:
         """The marker file that records which configuration `container` has loaded."""
         return f"{self.markers_dir}/{container}"
-
-    @property
-    def saved_logs_dir(self) -> str:
-        """The saved logs of removed containers."""
-        return f"{self.state_dir}/logs"
-
-    @property
-    def shutdown_script(self) -> str:
-        """The script that stops the containers when the host shuts down."""
-        return f"{self.state_dir}/end-containers.sh"
-
-    @property
-    def live_restore_state_file(self) -> str:
-        """The state file that records Docker's daemon.json setting from before kbpg changed it."""
-        return f"{self.state_dir}/live-restore.json"
 
 
 def host_paths(context: Context) -> Layout:

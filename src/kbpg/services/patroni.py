@@ -257,7 +257,6 @@ def member_name(facts: Facts, fact: NodeFact, host: str) -> str:
 
 
 def hosts_by_member(facts: Facts, fact: NodeFact, hosts: Iterable[str]) -> dict[str, str]:
-    """Return the host names by Patroni member name."""
     return {member_name(facts, fact, host): host for host in hosts}
 
 

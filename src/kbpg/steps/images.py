@@ -74,7 +74,6 @@ def _all_patches() -> Mapping[str, bytes]:
 
 
 def _patches_used_by(dockerfile: str) -> Mapping[str, bytes]:
-    """Return the patch files that a Dockerfile uses."""
     return _all_patches() if "COPY patches/" in dockerfile else {}
 
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Site, Stage, State
+from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Site, Stage, State, on_each
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
     Container,
@@ -41,9 +41,7 @@ def stages(context: Context) -> Sequence[Stage]:
     """Return the stages. Without `cluster.virtual_ip`, they remove what was installed earlier."""
     names, address = context.proxy_names, context.inventory.cluster.virtual_ip
     if address is None:
-        return (
-            Stage("remove keepalived", tuple(Placed(name, KeepalivedRemoved(context)) for name in names)),
-        )
+        return (Stage("remove keepalived", on_each(names, KeepalivedRemoved(context))),)
     each = [_resources(context, host, address) for host in context.inventory.proxies]
     probe = _one_holder_probe(context, address)
     return (

@@ -8,6 +8,7 @@ import shlex
 import ssl
 import time
 from collections.abc import Mapping
+from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 
@@ -33,7 +34,7 @@ from kbpg.resources.container import (
     read_log_tail,
     tmpfs_mount,
 )
-from kbpg.resources.files import File
+from kbpg.resources.files import ContentValidator, File
 from kbpg.resources.patroni import restart_impact
 from kbpg.resources.probe import Probe
 from kbpg.services import etcd, patroni
@@ -95,6 +96,50 @@ def tls_file_resources(
         )
         for name, content in tls_file_contents(context, host, bundle=bundle).items()
     ]
+
+
+@dataclass(frozen=True)
+class ConfigDirectory:
+    """The directory from which a container loads its configuration and the host's certificate."""
+
+    context: Context
+    host: Host
+    container: str
+    path: str
+    impact: Impact = Impact.NONE
+    owner: str = OWNER
+    mode: int = 0o600
+    bundle: bool = False
+
+    @property
+    def marker(self) -> str:
+        return host_paths(self.context).loaded_config_marker(self.container)
+
+    def file(
+        self, name: str, content: bytes, *, secret: bool = False, check: ContentValidator | None = None
+    ) -> File:
+        return File(
+            f"{self.path}/{name}",
+            content,
+            owner=self.owner,
+            mode=self.mode,
+            secret=secret,
+            check=check,
+            marker=self.marker,
+            impact=self.impact,
+        )
+
+    def tls_files(self) -> list[File]:
+        """These must be written first, because the other files refer to them."""
+        return tls_file_resources(
+            self.context, self.host, self.path, self.marker, bundle=self.bundle, owner=self.owner
+        )
+
+    def configuration(self, *contents: bytes, revision: str = "") -> ContainerConfiguration:
+        """Return the configuration that consists of these contents and the TLS files."""
+        tls = tls_file_contents(self.context, self.host, bundle=self.bundle)
+        digest = combined_digest([*contents, *tls.values()], revision=revision)
+        return ContainerConfiguration(self.container, self.marker, digest)
 
 
 # --- Waiting for a healthy cluster ---
@@ -209,13 +254,9 @@ class NodeContainer(Container):
 
 def patroni_file_resources(context: Context, host: Host) -> list[File]:
     """Return the files that Patroni on `host` reads when it starts and at every reload."""
-    marker = host_paths(context).loaded_config_marker(PATRONI)
-    own = [
-        _config_file_resource(context, name, text, marker)
-        for name, text in _config_file_contents(context, host).items()
-    ]
-    # Certificates first, because the other files refer to them
-    return [*tls_file_resources(context, host, host_paths(context).patroni_dir, marker), *own]
+    directory, contents = _config_directory(context, host), _config_file_contents(context, host)
+    own = (directory.file(name, text, secret=name == SECRETS_FILE) for name, text in contents.items())
+    return [*directory.tls_files(), *own]
 
 
 def patroni_container_resources(context: Context, host: Host) -> list[Placed]:
@@ -234,9 +275,7 @@ def early_reload_resource(context: Context, host: Host) -> Placed:
 
 
 def _container_and_reload(context: Context, host: Host) -> tuple[Container, LoadedConfiguration]:
-    marker = host_paths(context).loaded_config_marker(PATRONI)
-    contents = [*_config_file_contents(context, host).values(), *tls_file_contents(context, host).values()]
-    config = ContainerConfiguration(PATRONI, marker, combined_digest(contents))
+    config = _config_directory(context, host).configuration(*_config_file_contents(context, host).values())
     node = NodeFact(context.inventory.ports.patroni)
     container = NodeContainer(patroni_container_spec(context, host), config, node)
     reload, again = partial(_reload_patroni, context), partial(_reload_after_rollback, context)
@@ -287,7 +326,6 @@ def _receiver_common_name(context: Context) -> str:
 
 
 def render_patroni_secrets(context: Context, host: Host) -> str:
-    """Return Patroni's secrets file on `host`."""
     return render(
         "patroni/secrets.yml.j2",
         inventory=context.inventory,
@@ -299,16 +337,8 @@ def render_patroni_secrets(context: Context, host: Host) -> str:
     )
 
 
-def _config_file_resource(context: Context, name: str, content: bytes, marker: str) -> File:
-    return File(
-        f"{host_paths(context).patroni_dir}/{name}",
-        content,
-        owner=OWNER,
-        mode=0o600,
-        secret=name == SECRETS_FILE,
-        marker=marker,
-        impact=Impact.RELOAD,
-    )
+def _config_directory(context: Context, host: Host) -> ConfigDirectory:
+    return ConfigDirectory(context, host, PATRONI, host_paths(context).patroni_dir, Impact.RELOAD)
 
 
 def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:

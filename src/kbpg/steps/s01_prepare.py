@@ -12,7 +12,7 @@ from kbpg.inventory.model import Host
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources import firewall, system
 from kbpg.resources.files import DataDirectoryOwner, Directory, File
-from kbpg.resources.firewall import FirewallRules, FirewallUnit, SystemdUnit
+from kbpg.resources.firewall import FIREWALL_UNIT, FirewallRules, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
 from kbpg.resources.ownership import ServiceFilesOwner
 from kbpg.resources.preflight import HostRequirements, Preflight, RequiredPort
@@ -196,9 +196,9 @@ def _firewall_resources(context: Context, host: Host) -> list[Placed]:
         resources = [
             FirewallRules(firewall.port_rules(inventory, host), content),
             File(path, content, mode=0o600),
-            FirewallUnit(firewall.render_unit_file(inventory)),
+            SystemdUnit(FIREWALL_UNIT, firewall.render_unit_file(inventory)),
         ]
     else:
         # The unit first: stopping it would remove the rules, and starting it again would bring them back
-        resources = [FirewallUnit(), FirewallRules(), File(path, b"", absent=lambda _: True)]
+        resources = [SystemdUnit(FIREWALL_UNIT), FirewallRules(), File(path, b"", absent=lambda _: True)]
     return [Placed(host.name, resource) for resource in resources]

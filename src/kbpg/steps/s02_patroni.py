@@ -7,7 +7,7 @@ from functools import partial
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage, on_each
 from kbpg.inventory.model import Host
 from kbpg.resources.adoption import (
     AdoptedClusterRecord,
@@ -85,18 +85,10 @@ def stages(
     # The repository host needs the image in step 07, and it is cheaper to transfer it now
     keepers = [host.name] if (host := context.inventory.repository_host) and host.name not in names else []
     return (
-        Stage(NOT_PAUSED, tuple(Placed(name, NotPaused(context)) for name in names), requirement=True),
-        Stage(
-            NO_REBUILD_LEFT,
-            tuple(Placed(n, NoUnfinishedRaftRebuild(context)) for n in names),
-            requirement=True,
-        ),
-        Stage(
-            REPLICAS,
-            tuple(Placed(name, NotBlockedByPreRestoreData(context)) for name in names),
-            requirement=True,
-        ),
-        Stage(RAFT_PASSWORD, tuple(Placed(n, SameRaftPassword(context)) for n in names), requirement=True),
+        Stage(NOT_PAUSED, on_each(names, NotPaused(context)), requirement=True),
+        Stage(NO_REBUILD_LEFT, on_each(names, NoUnfinishedRaftRebuild(context)), requirement=True),
+        Stage(REPLICAS, on_each(names, NotBlockedByPreRestoreData(context)), requirement=True),
+        Stage(RAFT_PASSWORD, on_each(names, SameRaftPassword(context)), requirement=True),
         *(stage for hooks in install_hooks() for stage in hooks.node_requirements(context)),
         *([] if adopting else [Stage("startup parameters", (Placed(CLUSTER, StartupParameters(context)),))]),
         Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
@@ -109,7 +101,7 @@ def stages(
         *first_data,
         *(_adoption_stages(context, rollout) if adopting else _managed_node_stages(context, rollout)),
         Stage(CLUSTER_HEALTHY, (Placed(CLUSTER, cluster_healthy_probe(context)),)),
-        Stage("identity", tuple(Placed(name, RecordedSystemIdentifier(context, node)) for name in names)),
+        Stage("identity", on_each(names, RecordedSystemIdentifier(context, node))),
         Stage(
             "finish bootstrap",
             (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap_file(context).path)),),
@@ -120,7 +112,7 @@ def stages(
         Stage(CONFIGURATION, (Placed(CLUSTER, config),)),
         Stage(
             RESTARTS,
-            tuple(Placed(name, PendingRestart(context)) for name in names),
+            on_each(names, PendingRestart(context)),
             RestartOrder(context, config=config),
         ),
         Stage(ROLES, tuple(Placed(CLUSTER, role) for role in _patroni_roles(context))),
@@ -131,21 +123,12 @@ def stages(
 
 def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     """Return the stages that create or update the nodes of a cluster that kbpg manages."""
-    hosts = context.db_hosts
+    hosts, reload = context.db_hosts, partial(reload_haproxy, context)
     files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
     nodes = tuple(p for host in hosts for p in patroni_container_resources(context, host))
     return (
-        Stage(
-            "certificate names",
-            tuple(Placed(name, _certificate_names_resource(context)) for name in context.proxy_names),
-        ),
-        Stage(
-            "new servers",
-            tuple(
-                Placed(name, HaproxyNewServers(context, partial(reload_haproxy, context)))
-                for name in context.proxy_names
-            ),
-        ),
+        Stage("certificate names", on_each(context.proxy_names, HaproxyServerNames(context, reload))),
+        Stage("new servers", on_each(context.proxy_names, HaproxyNewServers(context, reload))),
         Stage("files", files),
         Stage("ownership record", tuple(Placed(host.name, HostClaim(context)) for host in hosts)),
         Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap_file(context)),)),
@@ -154,11 +137,6 @@ def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
         Stage("reload before restart", tuple(early_reload_resource(context, host) for host in hosts)),
         Stage(NODES, nodes, rollout),
     )
-
-
-def _certificate_names_resource(context: Context) -> HaproxyServerNames:
-    """Return the resource that makes HAProxy accept the new certificates of renamed db hosts."""
-    return HaproxyServerNames(context, partial(reload_haproxy, context))
 
 
 def _adoption_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:

@@ -17,11 +17,10 @@ from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory.model import Host
 from kbpg.inventory.rules import haproxy_memory_limit
 from kbpg.inventory.types import LOOPBACK
-from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE, haproxy_config_path
+from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE
 from kbpg.resources.container import (
     ONE_OFF_OPTIONS,
     Container,
-    ContainerConfiguration,
     ContainerSpec,
     DockerHealthCheck,
     LoadedConfiguration,
@@ -29,19 +28,17 @@ from kbpg.resources.container import (
     read_log_tail,
     tmpfs_mount,
 )
-from kbpg.resources.files import File
 from kbpg.resources.image import Images
 from kbpg.resources.probe import Probe
 from kbpg.resources.rolling import OneProxyAtATime
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
-from kbpg.services.files import combined_digest
 from kbpg.services.haproxy import ROUTING_MAP, CheckedFact, routing_map_entry
-from kbpg.services.layout import HAPROXY, OWNER, PGBOUNCER, host_paths
+from kbpg.services.layout import HAPROXY, PGBOUNCER, host_paths
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps.images import proxy_images
-from kbpg.steps.node import tls_file_contents, tls_file_resources
+from kbpg.steps.node import ConfigDirectory
 from kbpg.wait import Poll
 
 HEALTH_CHECKS_DONE = CheckedFact()
@@ -108,42 +105,20 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
         tls=context.tls,
         routing_map=ROUTING_MAP if context.sibling else "",
     ).encode()
-    marker = paths.loaded_config_marker(HAPROXY)
     scripts = {name: render(f"haproxy/{name}").encode() for name in SCRIPTS}
-    loaded_first = [
-        *tls_file_resources(context, host, paths.haproxy_dir, marker, bundle=True),
-        *(
-            File(
-                f"{paths.haproxy_dir}/{name}",
-                script,
-                owner=OWNER,
-                mode=HAPROXY_CONFIG_MODE,
-                marker=marker,
-                impact=Impact.RELOAD,
-            )
-            for name, script in (scripts | _routing_map(context)).items()
-        ),
+    directory = ConfigDirectory(
+        context, host, HAPROXY, paths.haproxy_dir, Impact.RELOAD, mode=HAPROXY_CONFIG_MODE, bundle=True
+    )
+    files = [
+        *directory.tls_files(),
+        *(directory.file(name, script) for name, script in (scripts | _routing_map(context)).items()),
+        directory.file("haproxy.cfg", text, check=partial(_validate_config, context)),
     ]
-    file = File(
-        haproxy_config_path(context),
-        text,
-        owner=OWNER,
-        mode=HAPROXY_CONFIG_MODE,
-        check=partial(_validate_config, context),
-        marker=marker,
-        impact=Impact.RELOAD,
-    )
-    config = ContainerConfiguration(
-        HAPROXY,
-        marker,
-        combined_digest([text, *scripts.values(), *tls_file_contents(context, host, bundle=True).values()]),
-    )
+    config = directory.configuration(text, *scripts.values())
     spec = _container_spec(context)
     container, limit = HaproxyContainer(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
-    loaded = LoadedConfiguration(
-        config, PROXY_CONTAINERS, partial(reload_haproxy_config, context), [*loaded_first, file]
-    )
-    return [Placed(host.name, resource) for resource in (*loaded_first, file, container, limit, loaded)]
+    loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(reload_haproxy_config, context), files)
+    return [Placed(host.name, resource) for resource in (*files, container, limit, loaded)]
 
 
 def _routing_map(context: Context) -> dict[str, bytes]:

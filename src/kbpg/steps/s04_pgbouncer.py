@@ -9,13 +9,12 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, StartFailed, State
+from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, StartFailed, State, on_each
 from kbpg.errors import HostError
 from kbpg.inventory.model import Host, Inventory
 from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
 from kbpg.resources.container import (
     Container,
-    ContainerConfiguration,
     ContainerSpec,
     DockerHealthCheck,
     LoadedConfiguration,
@@ -24,7 +23,6 @@ from kbpg.resources.container import (
     tmpfs_mount,
 )
 from kbpg.resources.databases import Role
-from kbpg.resources.files import File
 from kbpg.resources.image import Images
 from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.resources.probe import Probe
@@ -33,13 +31,12 @@ from kbpg.resources.rolling import OneProxyAtATime
 from kbpg.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
-from kbpg.services.files import combined_digest
-from kbpg.services.layout import OWNER, PGBOUNCER, POOLER_USER, host_paths
+from kbpg.services.layout import PGBOUNCER, POOLER_USER, host_paths
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps import keepalived
 from kbpg.steps.images import proxy_images
-from kbpg.steps.node import tls_file_contents, tls_file_resources
+from kbpg.steps.node import ConfigDirectory
 from kbpg.wait import Poll
 
 QUERY_DEADLINE = 30.0
@@ -83,12 +80,11 @@ def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
 
 def userlist_stage(context: Context) -> Stage:
     """Return the stage that gives PgBouncer the roles' verifiers. It must follow the stages that set passwords."""
-    return Stage(LOGINS, tuple(Placed(name, UserlistVerifiers(context)) for name in context.proxy_names))
+    return Stage(LOGINS, on_each(context.proxy_names, UserlistVerifiers(context)))
 
 
 def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[Placed]:
-    paths = host_paths(context)
-    marker = paths.loaded_config_marker(PGBOUNCER)
+    directory = ConfigDirectory(context, host, PGBOUNCER, host_paths(context).pgbouncer_dir, Impact.RELOAD)
     ini = render(
         "pgbouncer/pgbouncer.ini.j2",
         inventory=context.inventory,
@@ -96,22 +92,14 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
         tls=context.tls,
         tracks_search_path=_tracks_search_path(context),
     )
+    check = None if adopting else _validate_config  # it needs kbpg's own container
     files = [
-        *tls_file_resources(context, host, paths.pgbouncer_dir, marker),
-        File(
-            f"{paths.pgbouncer_dir}/pgbouncer.ini",
-            ini.encode(),
-            owner=OWNER,
-            mode=0o600,
-            check=None if adopting else _validate_config,  # it needs kbpg's own container
-            marker=marker,
-            impact=Impact.RELOAD,
-        ),
+        *directory.tls_files(),
+        directory.file("pgbouncer.ini", ini.encode(), check=check),
         AuthUserEntry(context),
     ]
     # The verifiers of other roles are tracked separately: see `userlist_stage`
-    read = [ini.encode(), render_auth_user_line(context), *tls_file_contents(context, host).values()]
-    config = ContainerConfiguration(PGBOUNCER, marker, combined_digest(read))
+    config = directory.configuration(ini.encode(), render_auth_user_line(context))
     spec = _container_spec(context, host)
     container, limit = Container(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
     loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(_reload_pgbouncer, context), files)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State
+from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, on_each
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.resources.databases import (
     VECTOR_DISTANCE_QUERY,
@@ -165,10 +165,7 @@ def stages(context: Context) -> Sequence[Stage]:
         userlist_stage(context),
         *database_stages(context),
         *(stage for hooks in install_hooks() for stage in hooks.database_stages(context)),
-        Stage(
-            "recorded passwords",
-            tuple(Placed(n, NoPasswordsInStatStatements(context)) for n in context.db_names),
-        ),
+        Stage("recorded passwords", on_each(context.db_names, NoPasswordsInStatStatements(context))),
         Stage(
             "every node",
             tuple(Placed(name, pgvector_version_probe(context, name)) for name in context.db_names),
@@ -181,7 +178,6 @@ def stages(context: Context) -> Sequence[Stage]:
 
 
 def pgvector_version_probe(context: Context, host: str) -> Probe:
-    """Return the probe that this node has the expected version of pgvector."""
     fact = extensions_fact(context, context.inventory.cluster.database)
     version = context.inventory.versions.pgvector
 

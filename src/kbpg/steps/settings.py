@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import Placed, Stage, Step
+from kbpg.engine.model import Stage, Step, on_each
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
 from kbpg.resources.patroni import ShortTtlSupported
 from kbpg.steps import s02_patroni
@@ -40,7 +40,7 @@ def settings_stages(context: Context) -> Sequence[Stage]:
     needed = select_stages(s02_patroni.stages(context), SETTINGS_STAGE_TITLES)
     if context.inventory.timers.ttl >= UNPATCHED_MIN_TTL:
         return needed
-    taken = tuple(Placed(name, ShortTtlSupported(context)) for name in context.db_names)
+    taken = on_each(context.db_names, ShortTtlSupported(context))
     return [Stage("timers", taken, requirement=True), *needed]
 
 

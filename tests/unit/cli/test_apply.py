@@ -268,7 +268,7 @@ def test_requirements_are_not_reported_during_an_interrupted_migration(
     scenario: Any, capsys: Capture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The migration's own Raft voter would be reported as a port conflict."""
-    monkeypatch.setattr("kbpg.services.layout.Layout.state_dir", str(tmp_path))
+    monkeypatch.setattr("kbpg.services.state_file.StateFile.path", lambda file, _: str(tmp_path / file.name))
     (tmp_path / "consensus.json").write_text(ConsensusRecord("etcd", "raft", 1).to_text())
     scenario.states["db-1", "require:disk"] = {"fit": False}
     scenario.unreachable["db-3"] = Unreachable("db-3", "no answer")

@@ -26,10 +26,11 @@ from kbpg.hosts.host import Output
 from kbpg.operations.uninstall import remove_firewall
 from kbpg.resources import firewall
 from kbpg.resources.firewall import (
+    FIREWALL_UNIT,
     FirewallRules,
-    FirewallUnit,
     LoadedRules,
     RulesFact,
+    SystemdUnit,
     UnitFact,
     UnitState,
     load_rules,
@@ -311,10 +312,10 @@ GOOD = UnitState(True, "text", "enabled", "active")
     ],
 )
 def test_drift_of_the_unit(found: UnitState, lines: list[str]) -> None:
-    resource, facts = FirewallUnit(b"text"), knowing(unit=found)
+    resource, facts = SystemdUnit(FIREWALL_UNIT, b"text"), knowing(unit=found)
     change = Change(resource.have(facts), resource.want(facts))
     assert (change.diff_lines() if change.have != change.want else []) == lines
-    gone = FirewallUnit()
+    gone = SystemdUnit(FIREWALL_UNIT)
     assert gone.want(facts) is ABSENT
     assert (gone.have(facts) is ABSENT) == (found.text is None)
 

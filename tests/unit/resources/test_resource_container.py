@@ -549,12 +549,13 @@ esac
     ("docker", "label"),
     [
         (DOCKER, {"app:latest": "abc"}),
-        (f"[ $1 = version ] && exit; {DOCKER} exit 1", {"app:latest": "abc"}),
+        (f"{DOCKER} echo Error: No such object: b:1 >&2; exit 1", {"app:latest": "abc"}),
+        (f"{DOCKER} echo Error: No such object: b:1 >&2; echo EOF >&2; exit 1", None),
         (f"{DOCKER} exit 1", None),
         (FOUND_APART, {}),
         ("exit 1", None),
     ],
-    ids=["all", "one is missing", "daemon exits", "no combined output", "no daemon"],
+    ids=["all", "one is missing", "another error", "silent failure", "no combined output", "no daemon"],
 )
 def test_containers_and_images_are_inspected_in_one_call(
     docker: str, label: dict[str, str] | None, tmp_path: Path

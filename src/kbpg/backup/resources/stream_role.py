@@ -32,7 +32,7 @@ class StreamRole(PrimaryResource):
         return _DESIRED_STATE if self._wanted else ABSENT
 
     def have(self, facts: Facts) -> Want:
-        found = facts.get(self._roles, self.find_primary(facts)).get(STREAM_ROLE)
+        found = self.on_primary(facts, self._roles).get(STREAM_ROLE)
         if found is None:
             return ABSENT
         shown = {name: bool(found[name]) for name in ("login", "valid", "superuser", "replication")}

@@ -41,7 +41,6 @@ class AgentFailed(HostError):
 
 
 def agent_command_line(*words: str, container: str = PGBACKREST) -> list[str]:
-    """Return the command line of an agent command."""
     return ["docker", "exec", "-i", container, "python3", f"{CONTAINER_CONFIG_DIR}/{AGENT_LAUNCHER}", *words]
 
 

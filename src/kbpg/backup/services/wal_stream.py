@@ -29,7 +29,6 @@ def is_streaming_enabled(context: Context) -> bool:
 
 
 def received_wal_path(context: Context) -> str:
-    """Return the directory of the received WAL."""
     return f"{repository_path(context)}/{DIRECTORY}"
 
 

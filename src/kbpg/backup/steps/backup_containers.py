@@ -51,7 +51,7 @@ from kbpg.services.layout import (
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.steps.images import patroni_image
-from kbpg.steps.node import tls_file_contents, tls_file_resources
+from kbpg.steps.node import ConfigDirectory, tls_file_contents
 
 STOP_TIMEOUT = 10
 """Seconds for a running backup to stop. The next host that is due takes it again."""
@@ -91,19 +91,11 @@ def repository_server_resources(context: Context, host: Host) -> list[Resource]:
     paths, image = host_paths(context), patroni_image(context)
     server = repository_server_name(context)
     directory = paths.backup_config_dir if server == PGBACKREST else paths.backup_server_dir
-    path, marker, fact = (
-        repository_path(context),
-        paths.loaded_config_marker(server),
-        ContainersFact((server,)),
-    )
+    path, fact = repository_path(context), ContainersFact((server,))
     contents = pgbackrest.render_backup_files(context, host)
-    files = [
-        *tls_file_resources(context, host, directory, marker),
-        *(_backup_file_resource(directory, name, content, marker) for name, content in contents.items()),
-    ]
-    config = ContainerConfiguration(
-        server, marker, combined_digest([*contents.values(), *tls_file_contents(context, host).values()])
-    )
+    settings = ConfigDirectory(context, host, server, directory)
+    files = settings.tls_files() + [settings.file(name, text, secret=True) for name, text in contents.items()]
+    config = settings.configuration(*contents.values())
     spec = ContainerSpec(
         name=server,
         image=image.name,
@@ -144,19 +136,15 @@ def agent_container_spec(context: Context, name: str, configuration: Sequence[st
     Backups need the live tablespaces at their real paths, and copies must not find them there. So with
     `postgresql.mounts`, backups get a container of their own.
     """
-    paths, image, tablespaces = (
-        host_paths(context),
-        patroni_image(context),
-        pgbackrest.tablespace_mounts(context),
-    )
+    paths = host_paths(context)
+    image = patroni_image(context)
+    tablespaces = pgbackrest.tablespace_mounts(context)
     tmpfs = [tmpfs_mount("/run/postgresql", 16, "0755"), tmpfs_mount("/tmp", 256, "1777")]  # noqa: S108
     if name == PGBACKREST_BACKUP:
         part, mounts = ["backups"], [f"{path}:{path}:ro" for path in tablespaces]
     else:
-        part, mounts = (
-            ["rest"] * bool(tablespaces),
-            [f"{path}:{LIVE_MOUNTS}{path}:rw" for path in tablespaces],
-        )
+        part = ["rest"] * bool(tablespaces)
+        mounts = [f"{path}:{LIVE_MOUNTS}{path}:rw" for path in tablespaces]
         tmpfs += [tmpfs_mount(path, 1) for path in tablespaces]
     return ContainerSpec(
         name=name,
@@ -177,7 +165,6 @@ def agent_container_spec(context: Context, name: str, configuration: Sequence[st
 
 
 def agent_resources(context: Context, host: Host) -> list[Resource]:
-    """Return the backup agent on a db host."""
     paths, contents = host_paths(context), pgbackrest.render_backup_files(context, host)
     mounts = (f"{paths.patroni_dir}:/etc/patroni:ro", *pgbackrest.repository_mounts(context))
     # The agent loads its code once; it reads all other files whenever it needs them
@@ -214,17 +201,15 @@ def _backup_container_removal(context: Context) -> Resource:
     return RemovedContainers(f"container:{PGBACKREST_BACKUP}", {PGBACKREST_BACKUP: marker}, ())
 
 
-def _backup_file_resource(directory: str, name: str, content: bytes, marker: str | None = None) -> File:
+def _backup_file_resource(directory: str, name: str, content: bytes) -> File:
     path, secret = f"{directory}/{name}", name not in pgbackrest.PUBLIC_FILES
-    return File(path, content, owner=OWNER, mode=0o600, secret=secret, marker=marker)
+    return File(path, content, owner=OWNER, mode=0o600, secret=secret)
 
 
 def repositories_reachable_probe(context: Context) -> Probe:
     """Return the probe that the primary's backup agent has read every repository."""
-    node, state = (
-        NodeFact(context.inventory.ports.patroni),
-        BackupStateFact(context.inventory.cluster.base_dir),
-    )
+    node = NodeFact(context.inventory.ports.patroni)
+    state = BackupStateFact(context.inventory.cluster.base_dir)
 
     configured = {
         host.name: pgbackrest.repository_config_digest(context, host) for host in context.inventory.db

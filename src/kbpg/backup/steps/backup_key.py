@@ -10,7 +10,7 @@ from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
-from kbpg.engine.model import CONTROLLER, Placed, Requirement, Stage
+from kbpg.engine.model import CONTROLLER, Requirement, Stage, on_each
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
 from kbpg.steps.s00_credentials import CredentialsFact
@@ -47,14 +47,10 @@ class SameBackupKey(Requirement):
     id = "backup key:another"
 
     def __init__(self, context: Context) -> None:
-        self._path, self._key = (
-            context.inventory.credentials_path,
-            context.credentials.external.get(BACKUP_KEY),
-        )
-        self._there, self._state = (
-            SecretsFact(host_paths(context).base),
-            BackupStateFact(host_paths(context).base),
-        )
+        self._path = context.inventory.credentials_path
+        self._key = context.credentials.external.get(BACKUP_KEY)
+        self._there = SecretsFact(host_paths(context).base)
+        self._state = BackupStateFact(host_paths(context).base)
         self.facts = (self._there, self._state)
 
     def problem(self, facts: Facts) -> list[str]:
@@ -73,5 +69,5 @@ def backup_key_requirement(context: Context) -> Iterator[Stage]:
     """Yield the check that must pass before a backup key is written, on the controller or on the hosts."""
     if BACKUP_KEY in ExtraSecrets.from_inventory(context.inventory).external:
         known = BackupKeyNotLost if BACKUP_KEY in context.credentials.generated else SameBackupKey
-        places = tuple(Placed(name, known(context)) for name in context.db_names)
+        places = on_each(context.db_names, known(context))
         yield Stage("check the backup key", places, requirement=True, unlimited=True)

@@ -26,6 +26,7 @@ from kbpg.engine.model import (
     Placed,
     Stage,
     Step,
+    on_each,
 )
 from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.resources.identity import NoExistingCluster
@@ -80,17 +81,17 @@ def _unused_combined_servers(context: Context) -> tuple[Placed, ...]:
         for name in context.proxy_names
         if inventory.is_db(name) and not inventory.is_repository_host(name)
     )
-    return tuple(Placed(name, combined_server_removal(context)) for name in names)
+    return on_each(names, combined_server_removal(context))
 
 
 def steps_with_initial_data(initial: InitialData) -> list[Step]:
     """Return all steps, for a cluster that starts from a backup. They also resume an interrupted restore."""
 
     def patroni_stages(context: Context) -> Sequence[Stage]:
-        checks = tuple(Placed(name, NoExistingCluster(context)) for name in context.db_names)
+        checks = on_each(context.db_names, NoExistingCluster(context))
         empty = Stage("db hosts are empty", checks, requirement=True)
         usual = s02_patroni.stages(context, first_data=_initial_restore_stages(context, initial))
-        return [empty if stage.title == NO_INTERRUPTED_RESTORE else stage for stage in usual]
+        return [empty, *(stage for stage in usual if stage.title != NO_INTERRUPTED_RESTORE)]
 
     return [replace(step, stages=patroni_stages) if step is PATRONI else step for step in ALL]
 

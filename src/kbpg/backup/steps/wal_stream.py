@@ -10,28 +10,27 @@ from kbpg.backup.services import pgbackrest, wal_stream
 from kbpg.backup.services.wal_stream import SafeFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, Placed, Resource, Site, Stage, State
+from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State
 from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.resources.container import (
     BackgroundContainer,
-    ContainerConfiguration,
     ContainerSpec,
     LoadedConfiguration,
     RemovedContainers,
     read_log_tail,
+    restart_container,
     tmpfs_mount,
 )
 from kbpg.resources.files import Directory, File
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import STREAM_CONTAINER
-from kbpg.services.files import combined_digest
 from kbpg.services.layout import OWNER, WAL_STREAM, host_paths, repository_path
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.services.scripts import WAL_RECEIVER
 from kbpg.steps.images import patroni_image
-from kbpg.steps.node import tls_file_contents, tls_file_resources
+from kbpg.steps.node import ConfigDirectory
 
 CONTAINER_CONFIG_DIR = "/etc/wal-stream"
 STOP_TIMEOUT = 10
@@ -71,18 +70,11 @@ def _receiver_removal(context: Context) -> RemovedContainers:
 
 
 def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
-    paths, image, marker = (
-        host_paths(context),
-        patroni_image(context),
-        host_paths(context).loaded_config_marker(WAL_STREAM),
-    )
+    paths, image = host_paths(context), patroni_image(context)
     received = wal_stream.received_wal_path(context)
-    files = tls_file_resources(context, keeper, paths.wal_receiver_dir, marker)
-    digest = combined_digest(tls_file_contents(context, keeper).values(), revision=WAL_RECEIVER.revision)
-    config = ContainerConfiguration(WAL_STREAM, marker, digest)
-    script = File(
-        f"{paths.wal_receiver_dir}/{WAL_RECEIVER.name}", WAL_RECEIVER.content, owner=OWNER, mode=0o600
-    )
+    directory = ConfigDirectory(context, keeper, WAL_STREAM, paths.wal_receiver_dir)
+    files, config = directory.tls_files(), directory.configuration(revision=WAL_RECEIVER.revision)
+    script = File(f"{directory.path}/{WAL_RECEIVER.name}", WAL_RECEIVER.content, owner=OWNER, mode=0o600)
     files.append(script)
     spec = ContainerSpec(
         name=WAL_STREAM,
@@ -109,17 +101,11 @@ def _receiver_resources(context: Context, keeper: Host) -> list[Resource]:
         Directory(f"{paths.wal_receiver_dir}/{TLS_DIRECTORY}", owner=OWNER, mode=0o700),
         *files,
         BackgroundContainer(spec, STREAM_CONTAINER, config),
-        LoadedConfiguration(config, STREAM_CONTAINER, _restart_receiver, files),
+        LoadedConfiguration(config, STREAM_CONTAINER, partial(restart_container, spec), files),
     ]
 
 
-def _restart_receiver(site: Site) -> None:
-    """Restart the receiver, so that it rereads its files."""
-    site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), WAL_STREAM], timeout=STOP_TIMEOUT + 30)
-
-
 def _streaming_probe(context: Context, keeper: Host) -> Probe:
-    """Return the probe that the primary streams to the receiver."""
     node, safe = NodeFact(context.inventory.ports.patroni), SafeFact(context.superuser_login())
 
     def read_state(facts: Facts) -> State:

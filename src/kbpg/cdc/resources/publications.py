@@ -66,7 +66,7 @@ class ManagedPublication(PrimaryResource):
 
     def _existing(self, facts: Facts) -> dict[Member, bool]:
         """Return whether each existing object is published."""
-        return {(kind, name): on for kind, name, on in facts.get(self._fact, self.find_primary(facts))}
+        return {(kind, name): on for kind, name, on in self.on_primary(facts, self._fact)}
 
     def _members(self, facts: Facts) -> tuple[list[Member], list[Member]]:
         """Return the published members, and the desired ones."""

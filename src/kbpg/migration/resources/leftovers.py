@@ -26,7 +26,7 @@ class NoUpgradeLeftovers(PrimaryResource):
         return ABSENT
 
     def have(self, facts: Facts) -> Want:
-        return {"leftovers": True} if facts.get(self._fact, self.find_primary(facts)) else ABSENT
+        return {"leftovers": True} if self.on_primary(facts, self._fact) else ABSENT
 
     def fix(self, site: Site, change: Change) -> None:
         # A restored copy has no replicas yet

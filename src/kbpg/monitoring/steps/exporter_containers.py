@@ -12,7 +12,6 @@ from kbpg.engine.facts import NotKnown, RestFact
 from kbpg.engine.model import (
     Placed,
     Resource,
-    Site,
 )
 from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.model import Host
@@ -21,18 +20,17 @@ from kbpg.monitoring.steps import prometheus
 from kbpg.resources.container import (
     RSLAVE_SUFFIX,
     BackgroundContainer,
-    ContainerConfiguration,
     ContainerSpec,
     LoadedConfiguration,
     RemovedContainers,
+    restart_container,
 )
-from kbpg.resources.files import Directory, File
+from kbpg.resources.files import Directory
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import exporter_containers
-from kbpg.services.files import combined_digest
 from kbpg.services.layout import HOST_METRICS, PGBOUNCER_METRICS, POSTGRESQL_METRICS, host_paths
 from kbpg.steps.images import exporters_image
-from kbpg.steps.node import tls_file_contents, tls_file_resources
+from kbpg.steps.node import ConfigDirectory
 
 HOST_USER, LOGIN_USER = "64200:64200", "64201:64201"
 """The users of the node exporter, and of the two exporters that log in to a service. The node exporter sees the
@@ -143,36 +141,21 @@ def exporter_directories(context: Context, host: Host) -> list[Placed]:
 
 def exporter_resources(context: Context, host: Host, exporter: Exporter) -> list[Resource]:
     """Return the resources for an exporter: its files, its container, and a restart when the files change."""
-    paths = host_paths(context)
-    path, marker = (
-        paths.monitoring_service_dir(exporter.container),
-        paths.loaded_config_marker(exporter.container),
-    )
+    path = host_paths(context).monitoring_service_dir(exporter.container)
+    directory = ConfigDirectory(context, host, exporter.container, path, owner=exporter.user)
     encrypted = context.inventory.tls.mode == "require"
     contents = {**exporter.files, WEB_CONFIG: _web_config(encrypted=encrypted)}
-    files = [
-        *tls_file_resources(context, host, path, marker, owner=exporter.user),
-        *(
-            File(
-                f"{path}/{name}",
-                content,
-                owner=exporter.user,
-                mode=0o600,
-                secret=name in ("password", "pgpass"),
-                marker=marker,
-            )
-            for name, content in contents.items()
-        ),
+    files = directory.tls_files()
+    files += [
+        directory.file(name, text, secret=name in ("password", "pgpass")) for name, text in contents.items()
     ]
-    read = combined_digest([*contents.values(), *tls_file_contents(context, host).values()])
-    config, fact = (
-        ContainerConfiguration(exporter.container, marker, read),
-        exporter_containers(context.inventory, host.name),
-    )
+    config = directory.configuration(*contents.values())
+    fact = exporter_containers(context.inventory, host.name)
+    spec = _container_spec(context, host, exporter)
     return [
         *files,
-        BackgroundContainer(_container_spec(context, host, exporter), fact, config),
-        LoadedConfiguration(config, fact, partial(_restart_exporter, exporter.container), files),
+        BackgroundContainer(spec, fact, config),
+        LoadedConfiguration(config, fact, partial(restart_container, spec), files),
     ]
 
 
@@ -209,11 +192,6 @@ def _web_config(*, encrypted: bool) -> bytes:
     return f"tls_server_config:\n{files}".encode()
 
 
-def _restart_exporter(container: str, site: Site) -> None:
-    """Restart an exporter, which reads most of its files only at startup."""
-    site.host.run(["docker", "restart", "--time", str(STOP_TIMEOUT), container], timeout=STOP_TIMEOUT + 30)
-
-
 @dataclass(frozen=True)
 class MetricsFact(RestFact[bool]):
     """Whether the metrics at `port` have a line that starts with `metric`."""
@@ -230,7 +208,6 @@ class MetricsFact(RestFact[bool]):
 
 
 def metrics_probe(host: Host, exporter: Exporter) -> Probe:
-    """Return the probe that an exporter serves the metrics of its service."""
     fact = MetricsFact(exporter.port, exporter.metric, exporter.probe_path)
     title = f"port {exporter.port} has metrics"
     return prometheus.container_probe(

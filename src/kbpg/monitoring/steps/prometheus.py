@@ -20,6 +20,7 @@ from kbpg.engine.model import (
     Site,
     Stage,
     State,
+    on_each,
 )
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Reader
@@ -85,12 +86,7 @@ def monitoring_server_stages(context: Context) -> Sequence[Stage]:
     """Return the stages that install the monitoring server, and remove it from the other proxies."""
     host = context.inventory.monitoring_host
     others = [each.name for each in context.inventory.proxies if each != host]
-    former = [
-        Stage(
-            "remove unused Prometheus",
-            tuple(Placed(name, MonitoringServerRemoved(context)) for name in others),
-        )
-    ]
+    former = [Stage("remove unused Prometheus", on_each(others, MonitoringServerRemoved(context)))]
     if host is None:
         return former
     image = Images("Prometheus", [prometheus_image(context)], [host.name])
@@ -164,10 +160,8 @@ class _BackgroundReload(LoadedConfiguration):
 
 def _service_resources(context: Context, program: MonitoringService) -> list[Resource]:
     paths, image = host_paths(context), prometheus_image(context)
-    directory, marker = (
-        paths.monitoring_service_dir(program.container),
-        paths.loaded_config_marker(program.container),
-    )
+    directory = paths.monitoring_service_dir(program.container)
+    marker = paths.loaded_config_marker(program.container)
     files = [
         File(
             f"{directory}/etc/{name}",
