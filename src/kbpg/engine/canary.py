@@ -119,15 +119,18 @@ class WriteCanary:
         if self._begun:
             return
         self._begun = True
-        found: list[Route] = []
+        candidates, found = self._candidate_routes(), list[Route]()
         ends = time.monotonic() + FIRST_WRITE_TIMEOUT
-        for thread in [
-            _start_thread(self._find_writable_route, ways, found) for ways in self._candidate_routes()
-        ]:
+        for thread in [_start_thread(self._find_writable_route, ways, found) for ways in candidates]:
             thread.join(max(0.0, ends - time.monotonic()))
         direct = {way.proxy.name for way in found if not way.pooled}
         pooled = {way.proxy.name for way in found if way.pooled}
-        self.ways = tuple(way for way in found if way.proxy.name in direct & pooled)
+        # With a password that only PgBouncer still accepts, writes end at its next reconnect, whatever is changed
+        tried = (way for ways in candidates for way in ways if not way.pooled)
+        rejected = {way.login.user for way in tried if sql.AUTHENTICATION_FAILED in way.seen}
+        self.ways = tuple(
+            way for way in found if way.proxy.name in direct & pooled and way.login.user not in rejected
+        )
         for way in self.ways:
             _start_thread(self._write_periodically, way)
 

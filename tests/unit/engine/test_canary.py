@@ -271,3 +271,19 @@ def test_proxy_with_a_closed_port_is_not_monitored(cluster: Cluster, monkeypatch
     found.start()
     found.stop()
     assert {way.name for way in found.ways} == {"px-2:5432", "px-2:6432"}
+
+
+@pytest.mark.parametrize(
+    ("error", "users"),
+    [("password authentication failed", {"kb_admin"}), ("too many connections", {"kb_admin", "kb_app"})],
+)
+def test_password_that_only_pgbouncer_accepts_is_not_monitored(cluster, monkeypatch, error, users):
+    def write(way):
+        way.seen = error if way.login.user == "kb_app" and not way.pooled else ""
+        return not way.seen
+
+    monkeypatch.setattr(Route, "try_test_write", write)
+    found = WriteCanary(context(), cluster.hosts)
+    found.start()
+    found.stop()
+    assert {way.login.user for way in found.ways} == users

@@ -90,9 +90,6 @@ class ManagedPublication(PrimaryResource):
             if (kind, name) not in existing
         ]
 
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        return [*change.diff_lines(), *self.plan_notes(facts)]
-
     def fix(self, site: Site, change: Change) -> None:
         """Change it in one transaction, which fails if the application could no longer update a table."""
         from psycopg.sql import SQL, Identifier, Literal
