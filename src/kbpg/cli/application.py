@@ -54,11 +54,7 @@ def add_app_command(
     After confirmation both are added to the inventory and created. Standard output is only the .env text,
     including the password, or another --format. Running it again changes nothing.
     """
-    raise typer.Exit(add_application(ctx.obj, name, form))
-
-
-def add_application(options: Options, name: str, form: str) -> int:
-    """Add the application, print its connection settings and return the exit code."""
+    options: Options = ctx.obj
     require_one_of("format", form, tuple(FORMATS))
     context, found = read_context(options)
     if found is None:
@@ -89,9 +85,21 @@ def add_application(options: Options, name: str, form: str) -> int:
             )
         elif left:
             console.log([_format_remaining_changes(context, left)])
-        return _print_connection_settings(
-            options, form, name, context, report, left, written=edit.has_changes
-        )
+    text = None if report.has_failures else _connection_settings(context, name, form)
+    if options.json:
+        document = {
+            "name": name,
+            "inventory": str(options.inventory_path),
+            "written": edit.has_changes,
+            "failed": report.has_failures,
+            "outcomes": output.outcomes_to_json(o for o in report.outcomes if o.status is not Status.OK),
+            "left": output.outcomes_to_json(left),
+        }
+        shown = mask_json_strings(document, options.mask) | {"format": form, "uri": text}
+        print_unmasked(json.dumps(shown, indent=2, ensure_ascii=False))
+    elif text is not None:
+        print_unmasked(text)
+    raise typer.Exit(int(Exit.FAILED if report.has_failures else Exit.OK))
 
 
 def inventory_edit_for_application(path: Path, name: str) -> Edit:
@@ -114,7 +122,6 @@ def inventory_edit_for_application(path: Path, name: str) -> Edit:
 
 
 def _require_name_available(inventory: Inventory, name: str) -> None:
-    """Raise `UsageError` if the name is already used for something else."""
     cluster = inventory.cluster
     shown = "kbpg uri --format env --show-password"
     if name in (cluster.database, cluster.app_user, cluster.superuser):
@@ -181,7 +188,6 @@ def _format_inventory_diff(edit: Edit) -> list[Line]:
 
 
 def _format_state_after_failure(edit: Edit, name: str, context: Context) -> list[Line]:
-    """Return the state after a failure, and how to continue."""
     return [
         Line(
             f"database and role {name} are in {edit.path}, but may not exist in the cluster yet",
@@ -200,36 +206,10 @@ def _format_remaining_changes(context: Context, left: list[ResourceOutcome]) -> 
     )
 
 
-def _print_connection_settings(
-    options: Options,
-    form: str,
-    name: str,
-    context: Context,
-    report: Report,
-    left: list[ResourceOutcome],
-    *,
-    written: bool,
-) -> int:
-    """Print the connection settings, unmasked, and return the exit code."""
-    text = None
-    if not report.has_failures:
-        endpoint = Endpoint.from_inventory(
-            context.inventory, context.credentials, role=name, database=name, show_password=True
-        )
-        text = FORMATS[form].write(endpoint)
-        if alone := FORMATS[form].single_address_warning(endpoint):
-            typer.echo(f"note: {alone}", err=True)
-    if options.json:
-        document = {
-            "name": name,
-            "inventory": str(options.inventory_path),
-            "written": written,
-            "failed": report.has_failures,
-            "outcomes": output.outcomes_to_json(o for o in report.outcomes if o.status is not Status.OK),
-            "left": output.outcomes_to_json(left),
-        }
-        shown = mask_json_strings(document, options.mask) | {"format": form, "uri": text}
-        print_unmasked(json.dumps(shown, indent=2, ensure_ascii=False))
-    elif text is not None:
-        print_unmasked(text)
-    return int(Exit.FAILED if report.has_failures else Exit.OK)
+def _connection_settings(context: Context, name: str, form: str) -> str:
+    endpoint = Endpoint.from_inventory(
+        context.inventory, context.credentials, role=name, database=name, show_password=True
+    )
+    if alone := FORMATS[form].single_address_warning(endpoint):
+        typer.echo(f"note: {alone}", err=True)
+    return FORMATS[form].write(endpoint)

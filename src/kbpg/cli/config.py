@@ -72,16 +72,9 @@ def set_(
     Values are validated first. The inventory keeps its comments and order. If the cluster rejects a change, both
     are rolled back.
     """
-
-    raise typer.Exit(change_settings(ctx.obj, settings or [], unset or []))
-
-
-# --- Implementation ---
-
-
-def change_settings(options: Options, words: Sequence[str], unset: Sequence[str]) -> int:
-    """Change settings and return the exit code. Invalid input raises `InputError` before any change."""
-    wanted = parse_assignments(words, unset)
+    options: Options = ctx.obj
+    words = settings or []
+    wanted = parse_assignments(words, unset or [])
     edited = prepare_settings_edit(options.inventory_path, wanted)
     with (
         Console.from_options(options) as console,
@@ -97,8 +90,8 @@ def change_settings(options: Options, words: Sequence[str], unset: Sequence[str]
     ):
         session.learn(secrets_in_assignments(words))
         require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
-        work = _SettingsUpdate(session, console, edited, wanted)
-        return work.apply_and_report(options)
+        code = _SettingsUpdate(session, console, edited, wanted).apply_and_report(options)
+    raise typer.Exit(code)
 
 
 class _SettingsUpdate:
@@ -154,7 +147,6 @@ class _SettingsUpdate:
         return int(Exit.FAILED if verified.problems else Exit.OK)
 
     def _require_no_obstacles(self, in_the_way: Sequence[ResourceOutcome]) -> None:
-        """If there are obstacles, print them and raise `Refused`."""
         if in_the_way:
             self._console.stop_spinner()
             self._console.log([*output.format_failed_outcomes(in_the_way), Line()])
@@ -167,13 +159,8 @@ class _SettingsUpdate:
 
     def _report_rollback(self, applied: ApplyResult, *, as_json: bool) -> int:
         self._console.stop_spinner()
-        self._console.log(format_failures(applied))
-        self._console.log(
-            [
-                Line(),
-                *format_state_after_failure(applied, self._edit, suggested_command(self._new, "apply-all")),
-            ]
-        )
+        state = format_state_after_failure(applied, self._edit, suggested_command(self._new, "apply-all"))
+        self._console.log([*format_failures(applied), Line(), *state])
         if as_json:
             self._console.print_json(self._result_to_json(applied, VerificationResult(), ()))
         return int(Exit.FAILED)
@@ -266,7 +253,6 @@ def format_state_after_failure(applied: ApplyResult, edited: Edit, apply_all: st
 
 
 def format_effective_settings(verified: VerificationResult) -> list[Line]:
-    """Return a table of the settings, with a column for each node."""
     hosts = list(verified.in_force)
     names = list(dict.fromkeys(name for values in verified.in_force.values() for name in values))
     if not names:

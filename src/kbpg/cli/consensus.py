@@ -154,7 +154,6 @@ def _rebuild_empty(
 
 
 def _refuse_rebuild_if(why: str | None) -> None:
-    """Raise `Refused` if there is a reason not to rebuild."""
     if why:
         raise Refused(
             f"cannot rebuild Raft: {why}", hint="kbpg consensus status shows the state of all members"
@@ -183,7 +182,6 @@ def _prompt_for_confirmation_word() -> bool:
 
 
 def format_members(found: Consensus) -> list[Line]:
-    """Return a table of the members and their partners, followed by any problems."""
     stale = [
         f"stale member: {ghost} is not in the inventory, but is still listed by {', '.join(names)}"
         for ghost, names in found.members_not_in_inventory.items()
@@ -198,7 +196,6 @@ def format_members(found: Consensus) -> list[Line]:
 
 
 def format_rebuild_plan(before: BeforeRebuild) -> list[Line]:
-    """Return the state before a rebuild, and the steps that it will take."""
     lines = [*format_members(before.consensus), Line()]
     lines += [
         Line(f"{name}: container {state}, {before.positions[name]}") for name, state in before.states.items()
@@ -215,7 +212,6 @@ def format_rebuild_plan(before: BeforeRebuild) -> list[Line]:
 
 
 def _format_split_brain_warning(before: BeforeRebuild) -> list[Line]:
-    """Return a split-brain warning about hosts that kbpg cannot stop, if there are any."""
     if not before.excluded_and_unstoppable or before.only_joins_remain:
         return []
     names = ", ".join(before.excluded_and_unstoppable)

@@ -74,14 +74,12 @@ def report_usage_error(error: Exception) -> int:
 
 
 def report_interrupt(options: Options) -> int:
-    """Report Ctrl-C and return the exit code."""
     options.ending = "interrupted"
     print_stderr("interrupted; completed changes are kept, run the same command again to continue")
     return EXIT_INTERRUPTED
 
 
 def report_abort(options: Options) -> int:
-    """Report an unanswered prompt and return the exit code."""
     options.ending = "aborted"
     print_stderr("aborted")
     return int(Exit.FAILED)
@@ -196,7 +194,6 @@ class Console:
 
     @classmethod
     def from_options(cls, options: Options) -> Console:
-        """Return a console with the output settings and the secret mask of these options."""
         return cls(mask=options.mask_secrets, color=options.color, as_json=options.json)
 
     def __enter__(self) -> Console:
@@ -455,7 +452,6 @@ def align_columns(rows: Sequence[Row], most: float = WIDTH) -> list[Line]:
 
 
 def with_leading_blank_line(shown: list[Line]) -> list[Line]:
-    """Prepend a blank line, unless there are no lines."""
     return [Line(), *shown] if shown else []
 
 

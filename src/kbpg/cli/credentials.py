@@ -431,7 +431,6 @@ class _RotationRunner:
             self._console.log(self._format_result(rotated, proven))
 
     def _require_no_obstacles(self, in_the_way: Sequence[str], rotated: Sequence[str]) -> None:
-        """Raise `Refused` if there are obstacles to the next rotation."""
         if not in_the_way:
             return
         context = self._context

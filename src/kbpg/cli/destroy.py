@@ -100,7 +100,6 @@ def _confirm_removal(
 
 
 def format_removal_plan(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> list[Line]:
-    """Return what each host has, and whether it will be removed."""
     name, paths = session.context.inventory.cluster.name, host_paths(session.context)
     lines = [Line(f"cluster {name}", Style.TITLE)]
     for host, has in before.stock.items():
@@ -125,7 +124,6 @@ def _format_removal_result(session: Session, wanted: RemovalOptions, removed: Re
 
 
 def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
-    """Return what remains after the removal, and why it matters."""
     context = session.context
     credentials, paths = context.inventory.credentials_path, host_paths(context)
     if wanted.with_data:

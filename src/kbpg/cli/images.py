@@ -54,7 +54,6 @@ def update(
 
 
 def format_package_changes(changes: Sequence[PackageChange]) -> list[Line]:
-    """Return the changed versions, grouped by image."""
     lines = []
     for image in dict.fromkeys(each.image for each in changes):
         lines.append(Line(image, Style.TITLE))

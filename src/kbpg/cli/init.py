@@ -18,6 +18,7 @@ from kbpg.cli.inventory import print_inventory_summary
 from kbpg.cli.options import command_group
 from kbpg.engine.options import Options
 from kbpg.errors import UsageError, describe_os_error
+from kbpg.inventory.edit import raise_if_problems
 from kbpg.inventory.load import parse
 from kbpg.inventory.template import Answers, NamedAddress, parse_hosts, render_inventory, validate_answers
 from kbpg.local import create_file, format_kbpg_command
@@ -25,7 +26,6 @@ from kbpg.local import create_file, format_kbpg_command
 app = command_group()
 
 DEFAULT_CLUSTER_NAME = "keybuzz"
-"""The default cluster name."""
 _HOST_NAME_PREFIXES = {"db": "db", "proxies": "proxy"}
 """By inventory list, the name prefix of hosts that are given only by address; a number is appended."""
 
@@ -100,10 +100,9 @@ def _parse_optional_address(text: str | None) -> str | None:
 
 
 def write_inventory(options: Options, answers: Answers) -> None:
-    """Prompt for missing values, write the inventory and print the next steps."""
     path = options.inventory_path
     _require_creatable_path(path)
-    _raise_if_problems(validate_answers(answers))
+    raise_if_problems(validate_answers(answers), "no inventory was written")
     with Console.from_options(options) as console:
         ask = sys.stdin.isatty() and None in (answers.db, answers.proxies)
         answers = _prompt_for_missing_answers(console, path, answers) if ask else _fill_in_defaults(answers)
@@ -162,13 +161,6 @@ def _path_exists_error(path: Path) -> UsageError:
 # --- Missing values ---
 
 
-def _raise_if_problems(problems: list[str]) -> None:
-    if len(problems) == 1:
-        raise UsageError(problems[0])
-    if problems:
-        raise UsageError("no inventory was written", detail=problems)
-
-
 def _fill_in_defaults(answers: Answers) -> Answers:
     """Fill in defaults for a non-interactive run. Raises `UsageError` if hosts are missing."""
     missing = [
@@ -218,8 +210,7 @@ QUESTIONS = (
 def _prompt_for_missing_answers(console: Console, path: Path, answers: Answers) -> Answers:
     """Prompt for the missing answers. Raises `typer.Abort` at end of input."""
     questions = [question for question in QUESTIONS if getattr(answers, question.about) is None]
-    if questions:
-        console.log_line(f"answer these questions to create {path}; Ctrl-C cancels", Style.QUIET)
+    console.log_line(f"answer these questions to create {path}; Ctrl-C cancels", Style.QUIET)
     for question in questions:
         answers = _prompt_until_valid(console, question, answers)
     return answers

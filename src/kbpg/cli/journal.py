@@ -147,9 +147,8 @@ def _format_entries(record: RunRecord, longest: int | None) -> list[Line]:
     width = max((len(entry.host) for entry in record.entries), default=0)
     lines = []
     for entry in record.entries:
-        ended = (
-            "" if entry.status == 0 else f"  → {_collapse_whitespace(_format_command_status(entry.status))}"
-        )
+        status = f"exit {entry.status}" if isinstance(entry.status, int) else entry.status
+        ended = "" if entry.status == 0 else f"  → {_collapse_whitespace(status)}"
         text = _format_entry_command(entry.command)
         shown = text if longest is None else _truncate(text, longest)
         head = (
@@ -165,14 +164,6 @@ def _format_entry_command(command: tuple[str, ...]) -> str:
     """Return a command with shell quoting, or a request to a service verbatim."""
     plain = len(command) < 2 or command[0] in SERVICE_REQUEST_PREFIXES
     return _collapse_whitespace(" ".join(command) if plain else shlex.join(command))
-
-
-def _format_omitted_count(number: int) -> list[Line]:
-    return [Line(f"{format_count(number, 'command')} not shown", Style.QUIET)] if number else []
-
-
-def _format_command_status(status: int | str) -> str:
-    return f"exit {status}" if isinstance(status, int) else status
 
 
 def _collapse_whitespace(text: str) -> str:
@@ -231,7 +222,6 @@ app = command_group(
 )
 
 DEFAULT_RUN_COUNT = 20
-"""The default number of runs to list."""
 
 Hosts = Annotated[
     list[str] | None,
@@ -292,18 +282,9 @@ def show(
     except journal.UnreadableJournal as problem:
         raise KbpgError(str(problem)) from problem
     kept = record.filter_entries(hosts, acts=changes)
-    with Console.from_options(options) as console:
-        if options.json:
-            entries = [_entry_to_json(entry) for entry in kept.entries]
-            console.print_json({**_run_to_json(record.filter_entries(hosts)), "entries": entries})
-        else:
-            longest = None if options.verbose else MAX_COMMAND_LENGTH
-            left_out = len(record.entries) - len(kept.entries)
-            console.print_result(
-                [
-                    *_format_run_header(record),
-                    Line(),
-                    *_format_entries(kept, longest),
-                    *_format_omitted_count(left_out),
-                ]
-            )
+    longest = None if options.verbose else MAX_COMMAND_LENGTH
+    lines = [*_format_run_header(record), Line(), *_format_entries(kept, longest)]
+    if omitted := len(record.entries) - len(kept.entries):
+        lines.append(Line(f"{format_count(omitted, 'command')} not shown", Style.QUIET))
+    document = {**_run_to_json(record.filter_entries(hosts)), "entries": [*map(_entry_to_json, kept.entries)]}
+    Console.from_options(options).report(document, lines)

@@ -120,7 +120,6 @@ def _open_session_and_site(
 
 
 def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None:
-    """Raise `Refused` if a proxy is unreachable and not excluded with --without."""
     proxies = session.context.proxy_names
     missing = [name for name in proxies if name not in session.hosts and name not in without]
     if missing:
@@ -253,7 +252,6 @@ def _failover_result_to_json(seen: FailoverState, timeline: int) -> dict[str, An
 
 @contextmanager
 def _connect_and_lock_db_hosts(options: Options, console: Console, doing: str) -> Iterator[Site]:
-    """Connect to the reachable db hosts and take the lock."""
     options.patience = CONNECT_DEADLINE
     context, _ = read_context(options, credentials_exist=True)
     with open_session_with_spinner(options, console, doing, REPAIR, only=context.db_names) as session:

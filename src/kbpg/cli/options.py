@@ -37,61 +37,37 @@ CONFIG_SET_LIMIT_HINT = (
 ROTATION_NEEDS_ALL_HOSTS = "all hosts must be reachable, because a new password is verified on each"
 """Why passwords cannot be rotated while a host is down."""
 
-_LIMIT_ERRORS = {
-    "failover": ("failover does not accept --limit", "use --to HOST to choose the new primary"),
-    "switchover": ("switchover does not accept --limit", "use --to HOST to choose the new primary"),
-    "reinit": ("reinit does not accept --limit: it affects only the replica that you name", None),
-    "pause": ("pause does not accept --limit: maintenance mode applies to all nodes", None),
-    "resume": ("resume does not accept --limit: maintenance mode applies to all nodes", None),
-    "psql": ("psql does not accept --limit: it connects to one node", "use --host HOST to choose the node"),
-    "logs": ("logs does not accept --limit: it shows only the host that you name", None),
-    "destroy": ("destroy does not accept --limit: it removes the whole cluster", None),
-    "config set": (
-        "config set does not accept --limit: all nodes share the configuration",
-        CONFIG_SET_LIMIT_HINT,
-    ),
-    "config show": ("config show does not accept --limit: all nodes share the configuration", None),
-    "credentials rotate": (
-        "credentials rotate does not accept --limit: passwords apply to the whole cluster",
-        ROTATION_NEEDS_ALL_HOSTS,
-    ),
+_LIMIT_ERRORS: dict[str, tuple[str, str | None]] = {
+    **dict.fromkeys(("failover", "switchover"), ("", "use --to HOST to choose the new primary")),
+    **dict.fromkeys(("pause", "resume"), ("maintenance mode applies to all nodes", None)),
+    **dict.fromkeys(("consensus", "raft"), ("the consensus store spans all db hosts", None)),
+    "reinit": ("it affects only the replica that you name", None),
+    "psql": ("it connects to one node", "use --host HOST to choose the node"),
+    "logs": ("it shows only the host that you name", None),
+    "destroy": ("it removes the whole cluster", None),
+    "config set": ("all nodes share the configuration", CONFIG_SET_LIMIT_HINT),
+    "config show": ("all nodes share the configuration", None),
+    "credentials rotate": ("passwords apply to the whole cluster", ROTATION_NEEDS_ALL_HOSTS),
+    "credentials": ("credentials apply to the whole cluster", None),
+    "inventory": ("it applies to the whole inventory", None),
+    "lab": ("it applies to the whole lab", None),
 }
-"""Error message and hint by command. Other commands use their group's message, or the generic one."""
-_GROUP_LIMIT_ERRORS = {
-    **dict.fromkeys(
-        ("consensus", "raft"), "{} does not accept --limit: the consensus store spans all db hosts"
-    ),
-    "credentials": "{} does not accept --limit: credentials apply to the whole cluster",
-    "inventory": "{} does not accept --limit: it applies to the whole inventory",
-    "lab": "{} does not accept --limit: it applies to the whole lab",
-}
+"""The reason and the hint, by command or group."""
 
 
 def supports_limit_option(name: str, command: Any) -> bool:
-    """Return whether this command, or any of its subcommands, supports `--limit`."""
     below = getattr(command, "commands", {})
     return name in COMMANDS_WITH_LIMIT or any(
         supports_limit_option(f"{name} {each}".strip(), inner) for each, inner in below.items()
     )
 
 
-def reject_limit_option(name: str, command: Any) -> None:
-    """Make a command raise `UsageError` before it runs if `--limit` appears anywhere on the command line."""
-    command.invoke = partial(_invoke_unless_limit_given, name, command.invoke)
-
-
 def _invoke_unless_limit_given(name: str, invoke: Any, ctx: Any) -> Any:
     if ctx.obj.limit:
-        raise _limit_not_supported_error(name)
+        default = _LIMIT_ERRORS.get(name.partition(" ")[0], ("it applies to the whole cluster", None))
+        reason, hint = _LIMIT_ERRORS.get(name, default)
+        raise UsageError(f"{name} does not accept --limit{reason and f': {reason}'}", hint=hint)
     return invoke(ctx)
-
-
-def _limit_not_supported_error(name: str) -> UsageError:
-    default = _GROUP_LIMIT_ERRORS.get(
-        name.partition(" ")[0], "{} does not accept --limit: it applies to the whole cluster"
-    )
-    sentence, hint = _LIMIT_ERRORS.get(name, (default.format(name), None))
-    return UsageError(sentence, hint=hint)
 
 
 # --- Global options ---
@@ -158,7 +134,7 @@ def add_global_options_recursively(command: Any, path: str) -> Any:
     add_global_options(command, limited=limited)
     below = getattr(command, "commands", {})
     if not limited and not below:
-        reject_limit_option(path, command)
+        command.invoke = partial(_invoke_unless_limit_given, path, command.invoke)
     for name, each in below.items():
         add_global_options_recursively(each, f"{path} {name}")
     return command
@@ -220,7 +196,7 @@ _OPTIONS_WITH_VALUE = ("-i", "--inventory", "--limit")
 _PASSTHROUGH_COMMANDS = ("psql",)
 """Commands whose arguments are passed to another program and may contain anything, such as SQL with a password."""
 _USERINFO = re.compile(r"(://)[^/@\s]*@")
-_SETTING_PREFIX = re.compile(r"postgresql\.(parameters\.)?|timers\.")
+_SETTING_PREFIX = re.compile(r"^(postgresql\.(parameters\.)?|timers\.)")
 
 
 def redact_arguments(arguments: Sequence[str]) -> tuple[str, ...]:
@@ -244,7 +220,7 @@ def secrets_in_assignments(assignments: Sequence[str]) -> list[Secret]:
     return [
         Secret(value)
         for name, value in pairs
-        if should_mask_setting_value(_strip_setting_prefix(name), value) or _USERINFO.search(value)
+        if should_mask_setting_value(_SETTING_PREFIX.sub("", name), value) or _USERINFO.search(value)
     ]
 
 
@@ -262,11 +238,6 @@ def _redact_argument(word: str) -> str:
     name, equals, _ = word.partition("=")
     return (
         f"{name}={MASK}"
-        if equals and not name.startswith("-") and may_be_secret(_strip_setting_prefix(name))
+        if equals and not name.startswith("-") and may_be_secret(_SETTING_PREFIX.sub("", name))
         else word
     )
-
-
-def _strip_setting_prefix(name: str) -> str:
-    """Return a setting's name without its inventory prefix."""
-    return _SETTING_PREFIX.sub("", name, count=1) if _SETTING_PREFIX.match(name) else name

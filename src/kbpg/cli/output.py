@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.cli.console import Console, Line, Style, align_columns
@@ -51,10 +51,7 @@ def group_by_host(outcomes: Iterable[ResourceOutcome]) -> list[OutcomeGroup]:
             (), outcome.step, outcome.resource, outcome.status, outcome.impact, explain_outcome(outcome)
         )
         places.setdefault(what, []).append(outcome.place)
-    return [
-        OutcomeGroup(tuple(where), what.step, what.resource, what.status, what.impact, what.lines)
-        for what, where in places.items()
-    ]
+    return [replace(what, places=tuple(where)) for what, where in places.items()]
 
 
 def explain_outcome(outcome: ResourceOutcome) -> tuple[str, ...]:
@@ -88,12 +85,8 @@ def format_plan(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> list[L
     differing = [outcome for outcome in report.outcomes_with_status(*CHANGE_STATUSES) if outcome not in unmet]
     for label in dict.fromkeys(outcome.step.label for outcome in (*unmet, *differing)):
         lines.append(Line(label, Style.TITLE))
-        lines += _format_grouped_by_host(
-            [o for o in unmet if o.step.label == label], _format_unmet_requirement
-        )
-        lines += _format_grouped_by_host(
-            [o for o in differing if o.step.label == label], _format_planned_change
-        )
+        for outcomes, show in ((unmet, _format_unmet_requirement), (differing, _format_planned_change)):
+            lines += _format_grouped_by_host([each for each in outcomes if each.step.label == label], show)
         lines.append(Line())
     notes = [Line(f"note: {text}", Style.QUIET) for text in notes_of_unchanged_resources(report)]
     return [*lines, *notes, *([Line()] if notes else []), format_plan_summary(report, unmet)]
@@ -120,12 +113,10 @@ def format_first_installation_plan(report: Report) -> list[Line]:
 
 
 def notes_of_unchanged_resources(report: Report) -> list[str]:
-    """Return the notes of resources that need no change."""
     return [text for outcome in report.outcomes_with_status(Status.OK) for text in outcome.lines]
 
 
 def format_plan_summary(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> Line:
-    """Return the last line of a plan."""
     certain = [outcome for outcome in report.outcomes_with_status(Status.DIFFERS) if outcome not in unmet]
     unknown = [outcome for outcome in report.outcomes_with_status(Status.UNKNOWN) if outcome not in unmet]
     parts = []
@@ -171,13 +162,11 @@ def _format_unmet_requirement(folded: OutcomeGroup) -> list[Line]:
 
 
 def format_diff_line(text: str, indent: int) -> Line:
-    """Return one line of a diff, coloured if it is an addition or a removal."""
     style = {"+": Style.ADDED, "-": Style.REMOVED}.get(text[:1], Style.PLAIN)
     return Line(f"{'':{indent}}{text}", style)
 
 
 def format_applied_changes(outcomes: Iterable[ResourceOutcome]) -> list[Line]:
-    """Return what a finished stage has changed."""
     lines: list[Line] = []
     for folded in group_by_host(o for o in outcomes if o.status is Status.CHANGED):
         impact = "" if folded.impact is Impact.NONE else f" [{folded.impact}]"
@@ -226,13 +215,9 @@ def format_failure_report(report: Report) -> list[Line]:
 
 
 def _hint_after_failure(report: Report) -> str:
-    rolled_back = [
-        o.error
-        for o in report.outcomes_with_status(Status.FAILED)
-        if isinstance(o.error, (WriteOutage, StartFailed))
-    ]
-    if rolled_back:
-        return rolled_back[0].hint or "kbpg diagnose"
+    for outcome in report.outcomes_with_status(Status.FAILED):
+        if isinstance(outcome.error, (WriteOutage, StartFailed)):  # these were rolled back
+            return outcome.error.hint or "kbpg diagnose"
     if report.outcomes_with_status(Status.CHANGED):
         return "completed changes are kept; run the same command again to continue"
     return "nothing was changed; fix the cause and run the same command again"
@@ -250,11 +235,7 @@ def _summarize_host_result(outcomes: Sequence[ResourceOutcome]) -> tuple[str, st
 def format_status_counts(outcomes: Iterable[ResourceOutcome]) -> str:
     """Return the number of outcomes by status: `31 ok, 2 changed`."""
     statuses = [outcome.status for outcome in outcomes]
-    known = (
-        Status.OK,
-        Status.CHANGED,
-        *(status for status in _STATUSES_WORST_FIRST if status not in (Status.OK, Status.CHANGED)),
-    )
+    known = dict.fromkeys((Status.OK, Status.CHANGED, *_STATUSES_WORST_FIRST))
     parts = [f"{statuses.count(status)} {status}" for status in known if status in statuses]
     return ", ".join(parts) or "nothing to do"
 
@@ -276,7 +257,6 @@ def format_table(rows: Sequence[Sequence[str]]) -> list[Line]:
 
 
 def format_key_values(values: Mapping[str, str]) -> list[Line]:
-    """Return names and values, aligned and indented."""
     width = max(map(len, values), default=0)
     return [Line(f"  {name:<{width}}  {value}") for name, value in values.items()]
 
@@ -319,7 +299,6 @@ def format_apply_summary(report: Report, context: Context, seconds: float, *, wh
 
 
 def masked_connection_strings(context: Context) -> dict[str, str]:
-    """Return the application's connection strings by kind, passwords masked."""
     return {
         name: format_libpq_uri(Endpoint.from_inventory(context.inventory, context.credentials, kind))
         for kind, name in URI_KIND_LABELS.items()
@@ -332,7 +311,6 @@ def suggested_command(context: Context, *words: str) -> str:
 
 
 def format_skipped_hosts(unreachable: Mapping[str, HostError]) -> list[Line]:
-    """Return a warning for each unreachable host that the command continues without."""
     return [Line(f"skipping {error}", Style.WARNING) for error in unreachable.values()]
 
 
@@ -367,7 +345,6 @@ def apply_result_to_json(report: Report, context: Context, seconds: float) -> di
 
 
 def outcomes_to_json(found: Iterable[ResourceOutcome]) -> list[dict[str, Any]]:
-    """Return outcomes in the JSON format that all commands share."""
     return [
         {
             "step": outcome.step.label,
@@ -421,7 +398,6 @@ class Progress:
         self._console.log([Line(f"{step.label:<16} {text}", style)])
 
     def report_progress(self, place: str, text: str) -> None:
-        """Print a progress note about a host."""
         self._console.log([Line(f"  {place}: {text}", Style.QUIET)])
 
     def report_command(self, host: str, command: str, status: int | str, seconds: float) -> None:

@@ -117,7 +117,6 @@ def _format_summary(seed: int, result: Result) -> Line:
 def soak_result_to_json(
     inventory: Inventory, started: datetime, seed: int, skipped: dict[str, str], result: Result
 ) -> dict[str, Any]:
-    """Return the output of `--json`."""
     return {
         "kbpg": __version__,
         "cluster": inventory.cluster.name,

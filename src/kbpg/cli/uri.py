@@ -87,7 +87,6 @@ def uri(
 
 
 def require_one_of(what: str, name: str | None, names: tuple[str, ...]) -> None:
-    """Raise `UsageError` if `name` is given and is not one of `names`."""
     import difflib
 
     if name is not None and name not in names:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from kbpg.credentials import storage
 from kbpg.errors import CredentialsError, EncryptionError, describe_os_error
 from kbpg.inventory.types import CA, CLIENT
-from kbpg.local import EncodingError, decode_text, lock_directory
+from kbpg.local import EncodingError, decode_text
 from kbpg.secret import Secret
 
 if TYPE_CHECKING:
@@ -107,7 +107,6 @@ class SubjectAltNames:
 
     @classmethod
     def from_strings(cls, texts: Iterable[str]) -> SubjectAltNames:
-        """Sort `texts` into IP addresses and DNS names."""
         dns: dict[str, None] = {}
         addresses: dict[IpAddress, None] = {}
         for text in texts:
@@ -127,14 +126,10 @@ def required_alt_names(inventory: Inventory) -> dict[str, SubjectAltNames]:
     """
     shared = [each for each in (inventory.cluster.load_balancer, inventory.cluster.virtual_ip) if each]
     proxies = [text for proxy in inventory.proxies for text in (proxy.name, proxy.address)]
-    found = {
-        host.name: SubjectAltNames.from_strings((host.name, host.address, *LOOPBACK_NAMES, *proxies, *shared))
-        for host in inventory.db
-    }
-    for proxy in (each for each in inventory.proxies if each.name not in found):
-        found[proxy.name] = SubjectAltNames.from_strings(
-            (proxy.name, proxy.address, *LOOPBACK_NAMES, *shared)
-        )
+    found = {}
+    for host in inventory.hosts:
+        others = [*proxies, *shared] if inventory.is_db(host.name) else shared
+        found[host.name] = SubjectAltNames.from_strings((host.name, host.address, *LOOPBACK_NAMES, *others))
     return found
 
 
@@ -173,7 +168,6 @@ def normalize_pem(data: bytes, suffix: str) -> str:
 
 
 def extract_pem_blocks(text: str) -> str:
-    """Return the certificates or keys in `text`, without the surrounding text."""
     return _join_pem_blocks(match[0] for match in _BLOCK.finditer(text) if match[1] != _PARAMETERS)
 
 
@@ -251,7 +245,6 @@ def load(directory: str | os.PathLike[str], *, lenient: bool = False) -> StoredC
 
 
 def describe_insecure_mode(path: Path, mode: int) -> str:
-    """Return the error message for a key or directory that other users can access."""
     return f"{path}: has mode {mode:04o}, expected {'0600' if path.suffix == '.key' else '0700'}"
 
 
@@ -326,24 +319,12 @@ def write(pki: Pki, stored: StoredCertificates) -> tuple[str, ...]:
         return ()
     contents = pki.file_contents()
     keys = storage.recipients(stored.directory.parent, *map(stored.path, contents))
-    try:
-        with lock_directory(stored.directory):
-            for name in sorted(names, key=_write_order):
-                path = stored.path(name)
-                if path.suffix == ".key":
-                    path.with_suffix(".crt").unlink(missing_ok=True)
-                storage.write(
-                    path, contents[name].reveal().encode("ascii"), keys if path.suffix == ".key" else ()
-                )
-    except BlockingIOError as error:
-        raise CredentialsError(
-            f"{stored.directory}: another kbpg process is writing to it",
-            hint="try again when it has finished",
-        ) from error
-    except OSError as error:
-        raise CredentialsError(
-            f"{stored.directory}: cannot be written: {describe_os_error(error)}"
-        ) from error
+    with storage.writing(stored.directory, stored.directory):
+        for name in sorted(names, key=_write_order):
+            path, is_key = stored.path(name), name.endswith(".key")
+            if is_key:
+                path.with_suffix(".crt").unlink(missing_ok=True)
+            storage.write(path, contents[name].reveal().encode("ascii"), keys if is_key else ())
     return names
 
 

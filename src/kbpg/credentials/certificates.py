@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 
 PrivateKey = EllipticCurvePrivateKey | RSAPrivateKey
 """The key types that all services can use; SCRAM channel binding defines no hash for others (RFC 5929, 4.1)."""
+Extension = TypeVar("Extension", bound=x509.ExtensionType)
 SERVER, CLIENT_USAGE = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _PURPOSES = {SERVER: "serverAuth", CLIENT_USAGE: "clientAuth"}
 
@@ -69,6 +70,9 @@ class CertificateRequirements:
 
     names: SubjectAltNames
     usages: tuple[x509.ObjectIdentifier, ...]
+
+
+CLIENT_ONLY = CertificateRequirements(SubjectAltNames((), ()), (CLIENT_USAGE,))
 
 
 def parse_certificates(pem: bytes) -> list[x509.Certificate]:
@@ -120,7 +124,6 @@ def key_matches_certificate(key: PrivateKey, certificate: x509.Certificate) -> b
 
 
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
-    """Return whether `issuer` issued the certificate, by name and signature."""
     try:
         certificate.verify_directly_issued_by(issuer)
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
@@ -128,17 +131,13 @@ def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> boo
     return True
 
 
+def _extension(certificate: x509.Certificate, kind: type[Extension]) -> Extension | None:
+    return next((each.value for each in certificate.extensions if isinstance(each.value, kind)), None)
+
+
 def is_ca_certificate(certificate: x509.Certificate) -> bool:
-    """Return whether the certificate may issue others."""
-    try:
-        basic = certificate.extensions.get_extension_for_class(x509.BasicConstraints).value
-    except x509.ExtensionNotFound:
-        return False
-    try:
-        usage = certificate.extensions.get_extension_for_class(x509.KeyUsage).value
-    except x509.ExtensionNotFound:
-        return basic.ca
-    return basic.ca and usage.key_cert_sign
+    basic, usage = _extension(certificate, x509.BasicConstraints), _extension(certificate, x509.KeyUsage)
+    return basic is not None and basic.ca and (usage is None or usage.key_cert_sign)
 
 
 def validity_period_error(certificate: x509.Certificate, now: datetime) -> str | None:
@@ -152,10 +151,7 @@ def validity_period_error(certificate: x509.Certificate, now: datetime) -> str |
 
 def subject_alt_names(certificate: x509.Certificate) -> SubjectAltNames:
     """Return the certificate's subject alternative names; the common name does not count (RFC 9525)."""
-    try:
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except x509.ExtensionNotFound:
-        return SubjectAltNames((), ())
+    found = _extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
     addresses = [str(address) for address in found.get_values_for_type(x509.IPAddress)]
     return SubjectAltNames.from_strings([*found.get_values_for_type(x509.DNSName), *addresses])
 
@@ -179,15 +175,11 @@ def _wildcard_for(name: str) -> str:
 
 def extended_key_usages(certificate: x509.Certificate) -> frozenset[x509.ObjectIdentifier] | None:
     """Return the certificate's extended key usages; None if it has no such extension and allows any use."""
-    try:
-        found = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    except x509.ExtensionNotFound:
-        return None
-    return frozenset(found)
+    found = _extension(certificate, x509.ExtendedKeyUsage)
+    return None if found is None else frozenset(found)
 
 
 def missing_key_usages(certificate: x509.Certificate, wanted: tuple[x509.ObjectIdentifier, ...]) -> list[str]:
-    """Return the names of the usages in `wanted` that the certificate does not allow."""
     has = extended_key_usages(certificate)
     if has is None or ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE in has:
         return []
@@ -265,10 +257,10 @@ def issue_temporary_client_certificate(pki: Pki, name: str) -> LeafCertificate |
     """Issue a client certificate that is valid for a week; None without the CA's key."""
     if pki.ca_key is None:
         return None
-    key, purpose = new_key(), CertificateRequirements(names=SubjectAltNames((), ()), usages=(CLIENT_USAGE,))
+    key = new_key()
     issuer, issuer_key = parse_certificates(pki.ca)[0], parse_private_key(pki.ca_key)
     certificate = issue_leaf_certificate(
-        key, name, purpose, issuer, issuer_key, datetime.now(UTC), timedelta(days=7)
+        key, name, CLIENT_ONLY, issuer, issuer_key, datetime.now(UTC), timedelta(days=7)
     )
     return LeafCertificate(certificate_pem(certificate), key_pem(key))
 
@@ -343,7 +335,7 @@ def complete_pki(
     moment = now or datetime.now(UTC)
     work = _PkiBuilder(stored, moment)
     authority = work.load_or_create_ca(cluster)
-    purposes = {CLIENT: CertificateRequirements(SubjectAltNames((), ()), (CLIENT_USAGE,))}
+    purposes = {CLIENT: CLIENT_ONLY}
     purposes |= {name: CertificateRequirements(wanted, HOST_USAGES) for name, wanted in names.items()}
     found = {name: work.load_key_and_certificate(name) for name in purposes}
     if work.problems or authority is None:
@@ -441,7 +433,6 @@ class _PkiBuilder:
         purpose: CertificateRequirements,
         authority: _CertificateAuthority,
     ) -> LeafCertificate:
-        """Issue a certificate, generating a key if there is none."""
         self.fresh.add(certificate_file_name(name))
         text = self._stored.files.get(key_file_name(name)) if key else None
         if key is None or text is None:
@@ -516,11 +507,10 @@ def _handshake_error(
     server: LeafCertificate, client: LeafCertificate, authority: str, flags: ssl.VerifyFlags
 ) -> str | None:
     try:
-        ends = [
-            _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, server),
-            _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, client),
-        ]
-        for end in ends:
+        ends = (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+        for end, leaf in zip(ends, (server, client), strict=True):
+            end.set_ciphers(_CIPHERS)
+            load_into_ssl_context(end, leaf)
             end.verify_flags = flags
             end.check_hostname = False  # `missing_alt_names` checks all names
             end.verify_mode = ssl.CERT_REQUIRED
@@ -532,13 +522,6 @@ def _handshake_error(
         reason = getattr(error, "reason", None) or str(error)
         return reason.replace("_", " ").lower()
     return None
-
-
-def _create_ssl_context(protocol: ssl._SSLMethod, leaf: LeafCertificate) -> ssl.SSLContext:
-    context = ssl.SSLContext(protocol)
-    context.set_ciphers(_CIPHERS)
-    load_into_ssl_context(context, leaf)
-    return context
 
 
 def handshake_in_memory(serving: ssl.SSLContext, asking: ssl.SSLContext) -> None:
@@ -622,9 +605,7 @@ def load_user_certificates(
     """
     reader = _UserCertificateReader(directory, (now or datetime.now(UTC)) if dates else None, lenient=lenient)
     trusted = reader.read_ca_certificates()
-    client = reader.read_leaf(
-        CLIENT, CertificateRequirements(SubjectAltNames((), ()), (CLIENT_USAGE,)), trusted
-    )
+    client = reader.read_leaf(CLIENT, CLIENT_ONLY, trusted)
     hosts = {
         name: reader.read_leaf(name, CertificateRequirements(wanted, HOST_USAGES), trusted)
         for name, wanted in names.items()
@@ -655,7 +636,6 @@ def load_user_leaf(directory: Path, name: str) -> LeafCertificate:
 
 
 def _ordered_chain_pem(text: bytes, chain: list[x509.Certificate], ordered: list[x509.Certificate]) -> bytes:
-    """Return `text` if `chain` is already in order, otherwise the PEM of `ordered`."""
     return text if ordered == chain else b"".join(map(certificate_pem, ordered))
 
 
@@ -720,16 +700,13 @@ class _UserCertificateReader:
         trusted: list[x509.Certificate],
         python: str,
     ) -> None:
-        """Have OpenSSL verify each certificate against the CA, and record what it rejects."""
         authority = self.authority.decode()
         strict = tuple(map(int, python.split("."))) >= STRICT_PYTHON
         good = None
         for name, shown in (*hosts.items(), (CLIENT, client)):
             file = certificate_file_name(name)
             server = good if name == CLIENT else shown
-            if (
-                server is None
-            ):  # kbpg's certificate is client-only, so testing it needs a valid server certificate
+            if server is None:  # kbpg's certificate is client-only, so its test needs a valid server's
                 continue
             found = verify_by_handshake(server, shown, authority)
             if found.refused:
@@ -765,19 +742,16 @@ class _UserCertificateReader:
     def _chains_to_trusted_ca(
         self, leaf: x509.Certificate, between: list[x509.Certificate], trusted: list[x509.Certificate]
     ) -> bool:
-        """Return whether a chain of valid issuers leads from the leaf to a trusted CA."""
         at = leaf
+        valid = [each for each in between if is_ca_certificate(each) and not self._validity_error(each)]
         for _ in range(MAX_CHAIN_LENGTH):
             if any(is_issued_by(at, root) for root in trusted):
                 return True
-            issuers = [each for each in between if is_issued_by(at, each) and self._is_valid_issuer(each)]
+            issuers = [each for each in valid if is_issued_by(at, each)]
             if not issuers or issuers[0] == at:
                 return False
             at = issuers[0]
         return False
-
-    def _is_valid_issuer(self, certificate: x509.Certificate) -> bool:
-        return is_ca_certificate(certificate) and self._validity_error(certificate) is None
 
     def _validity_error(self, certificate: x509.Certificate) -> str | None:
         return validity_period_error(certificate, self._now) if self._now else None

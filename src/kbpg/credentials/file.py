@@ -24,18 +24,15 @@ from kbpg.credentials.model import (
     EXTERNAL_SECRET_NAMES,
     NAMES,
     NO_EXTRA_SECRETS,
-    PASSWORDS,
     REQUIRED,
     ROLE_PASSWORD_PATTERN,
     USERS,
     Credentials,
     ExtraSecrets,
-    external_secrets,
-    generate_password,
-    role_password_name,
+    generate,
 )
 from kbpg.errors import CredentialsError, describe_os_error
-from kbpg.local import EncodingError, decode_text, lock_directory
+from kbpg.local import EncodingError, decode_text
 from kbpg.secret import Secret
 
 # --- Password validation: every service and client must handle a password unchanged ---
@@ -293,7 +290,6 @@ class ParsedCredentialsFile:
 
     @property
     def expected_names(self) -> tuple[str, ...]:
-        """The variables that the file should have."""
         return (*NAMES, *self.wanted.names)
 
     @property
@@ -385,9 +381,9 @@ def parse(
     for name in wanted.user_supplied_names:
         if name not in reading.lines:
             reading.add_problem(last_line, name, f"missing: {_ADD_LINE_HINT.format(name)}")
-    if reading.problems:
+    if problems := sorted(reading.problems, key=lambda problem: problem[0]):
         raise CredentialsError(
-            "\n".join(f"{os.fspath(path)}:{problem}" for problem in reading.sorted_problems()),
+            "\n".join(f"{os.fspath(path)}:{number}: {problem}" for number, problem in problems),
             hint=_SET_HINT if storage.is_encrypted(Path(path)) else _FIX_HINT,
         )
     return ParsedCredentialsFile(
@@ -428,28 +424,9 @@ class _FileParser:
     def add_problem(self, number: int, name: str | None, text: str) -> None:
         self.problems.append((number, f"{name}: {text}" if name else text))
 
-    def sorted_problems(self) -> Iterator[str]:
-        for number, text in sorted(self.problems, key=lambda problem: problem[0]):
-            yield f"{number}: {text}"
-
     def parse_line(self, number: int, offset: int, line: str) -> None:
-        if _NOT_UTF8.search(line):
-            self.add_problem(
-                number,
-                self._name_if_safe_to_show(self._variable_name_in(line)),
-                "not UTF-8: save the file as UTF-8",
-            )
-            self._record_line_number(number, self._variable_name_in(line))
-            return
-        if "\0" in line:
-            self.add_problem(
-                number,
-                self._name_if_safe_to_show(self._variable_name_in(line)),
-                "contains a NUL byte, which shells cannot store",
-            )
-            self._record_line_number(number, self._variable_name_in(line))
-            return
         try:
+            self._require_text(line)
             found = parse_assignment(line)
         except ShellSyntaxError as exc:
             self.add_problem(number, self._name_if_safe_to_show(exc.name), exc.text)
@@ -478,8 +455,12 @@ class _FileParser:
         if name and self._is_kbpg_variable(name):
             self.lines.setdefault(name, number)
 
-    def _variable_name_in(self, line: str) -> str | None:
-        return next((name for name in self.known if re.match(rf"[ \t]*(export[ \t]+)?{name}=", line)), None)
+    def _require_text(self, line: str) -> None:
+        names = (name for name in self.known if re.match(rf"[ \t]*(export[ \t]+)?{name}=", line))
+        if _NOT_UTF8.search(line):
+            raise ShellSyntaxError(next(names, None), "not UTF-8: save the file as UTF-8")
+        if "\0" in line:
+            raise ShellSyntaxError(next(names, None), "contains a NUL byte, which shells cannot store")
 
     def _name_if_safe_to_show(self, name: str | None) -> str | None:
         """Return `name` only if it looks like kbpg's: any other may be part of a secret pasted into the file."""
@@ -505,14 +486,11 @@ class _FileParser:
 
 
 def value_problems(name: str, value: Secret) -> Iterator[str]:
-    """Yield the errors in the value of one of kbpg's variables."""
     if name in USERS:
         return user_name_problems(value.reveal())
-    return (
-        external_secret_problems(value.reveal())
-        if name in EXTERNAL_SECRET_NAMES
-        else password_problems(name, value)
-    )
+    if name in EXTERNAL_SECRET_NAMES:
+        return external_secret_problems(value.reveal())
+    return password_problems(name, value)
 
 
 def _describe_file_type(mode: int) -> str:
@@ -545,29 +523,16 @@ def _describe_read_error(exc: OSError) -> str:
 
 def complete_credentials(found: ParsedCredentialsFile) -> Credentials:
     """Return the file's credentials, generating missing passwords. The caller must then write the file."""
-    users = {field_: found.values[name].reveal() for name, field_ in USERS.items()}
-    passwords = {field_: found.values.get(name) or generate_password() for name, field_ in PASSWORDS.items()}
-    wanted, names = found.wanted, frozenset(found.missing_names)
-    own = {role: found.values.get(role_password_name(role)) or generate_password() for role in wanted.roles}
-    external = external_secrets(wanted, found.values)
-    return Credentials(
-        users["superuser"],
-        users["app_user"],
-        **passwords,
-        roles=own,
-        external=external,
-        generated=names,
-        previous=None,
-    )
+    superuser, app_user = (found.values[name].reveal() for name in USERS)
+    return generate(superuser, app_user, found.wanted, found.values)
 
 
 def check_users_match_inventory(found: ParsedCredentialsFile, *, superuser: str, app_user: str) -> None:
     """Raise CredentialsError if the user names in the file differ from those in the inventory."""
     wanted = {"POSTGRES_SUPERUSER": superuser, "POSTGRES_APP_USER": app_user}
-    keys = {"POSTGRES_SUPERUSER": "cluster.superuser", "POSTGRES_APP_USER": "cluster.app_user"}
     problems = [
         f"{found.path}:{found.lines[name]}: {name}: is {found.values[name].reveal()}, "
-        f"but {keys[name]} in the inventory is {user}"
+        f"but cluster.{USERS[name]} in the inventory is {user}"
         for name, user in wanted.items()
         if name in found.values and found.values[name].reveal() != user
     ]
@@ -614,15 +579,8 @@ def write(path: str | os.PathLike[str], text: Secret) -> None:
     """
     file = Path(os.path.realpath(storage.plain_path(Path(path))))
     keys = storage.recipients(file.parent, file, Path(str(file).removesuffix(".new")))
-    try:
-        with lock_directory(file.parent):
-            storage.write(file, text.reveal().encode("utf-8"), keys)
-    except BlockingIOError as exc:
-        raise CredentialsError(
-            f"{path}: another kbpg process is writing to it", hint="try again when it has finished"
-        ) from exc
-    except OSError as exc:
-        raise CredentialsError(f"{path}: cannot be written: {describe_os_error(exc)}") from exc
+    with storage.writing(file.parent, path):
+        storage.write(file, text.reveal().encode("utf-8"), keys)
 
 
 def _format_assignment(name: str, value: Secret) -> str:

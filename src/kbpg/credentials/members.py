@@ -52,7 +52,6 @@ def parse(text: str, source: str) -> list[Member]:
 
 
 def clean_name(name: str) -> str:
-    """Return `name` as one line of printable characters."""
     return "".join(filter(str.isprintable, " ".join(name.split()))).strip()
 
 

@@ -129,7 +129,6 @@ def role_password_name(role: str) -> str:
 
 
 def generate_password() -> Secret:
-    """Return a new random password of `LENGTH` characters from `ALPHABET`."""
     return Secret("".join(secrets.choice(ALPHABET) for _ in range(LENGTH)))
 
 
@@ -139,25 +138,18 @@ def generate(
     wanted: ExtraSecrets = NO_EXTRA_SECRETS,
     given: Mapping[str, Secret] = MappingProxyType({}),
 ) -> Credentials:
-    """Return new credentials for these users and the extra secrets in `wanted`, each with a random password.
+    """Return credentials for these users, with a random value for each secret that is not `given`.
 
-    `given` has the user's external secrets by variable name, and must include all of `wanted.user_supplied_names`.
+    `given` is indexed by variable name, and must include all of `wanted.user_supplied_names`.
     """
-    passwords = {field_: generate_password() for field_ in PASSWORDS.values()}
-    own = {role: generate_password() for role in wanted.roles}
-    external = external_secrets(wanted, given)
+    passwords = {field_: given.get(name) or generate_password() for name, field_ in PASSWORDS.items()}
+    own = {role: given.get(role_password_name(role)) or generate_password() for role in wanted.roles}
+    known = {BACKUP_KEY: generate_password(), **given}
+    external = {name: known[name] for name in wanted.external}
     names = frozenset((*PASSWORDS, *wanted.names)) - given.keys() - {*wanted.user_supplied_names}
     return Credentials(
         superuser, app_user, **passwords, roles=own, external=external, generated=names, previous=None
     )
-
-
-def external_secrets(wanted: ExtraSecrets, given: Mapping[str, Secret]) -> dict[str, Secret]:
-    """Return the external secrets from `given`, generating the backup key if it is missing."""
-    return {
-        name: generate_password() if name == BACKUP_KEY and name not in given else given[name]
-        for name in wanted.external
-    }
 
 
 def all_secrets(credentials: Credentials) -> tuple[Secret, ...]:

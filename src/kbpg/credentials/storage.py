@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
-from kbpg.errors import EncryptionError
-from kbpg.local import replace_file, sync_directory
+from kbpg.errors import CredentialsError, EncryptionError, describe_os_error
+from kbpg.local import lock_directory, replace_file, sync_directory
 
 SUFFIX = ".age"
 MEMBERS_FILE = "kbpg-members.txt"
@@ -86,6 +87,19 @@ def recipients(directory: Path, *related: Path) -> list[str]:
             hint="restore it from git, or run kbpg credentials encrypt with every member's public key",
         )
     return []
+
+
+@contextmanager
+def writing(directory: Path, shown: object) -> Iterator[None]:
+    """Lock the directory. Raises `CredentialsError` about the path `shown`, also for an OSError in the block."""
+    try:
+        with lock_directory(directory):
+            yield
+    except BlockingIOError as error:
+        hint = "try again when it has finished"
+        raise CredentialsError(f"{shown}: another kbpg process is writing to it", hint=hint) from error
+    except OSError as error:
+        raise CredentialsError(f"{shown}: cannot be written: {describe_os_error(error)}") from error
 
 
 def write(path: Path, content: bytes, keys: Sequence[str]) -> None:

@@ -46,13 +46,11 @@ def inject_power_cut_during_bulk_load(ground: DrillCluster, target: str) -> None
 
 
 def inject_network_partition(ground: DrillCluster, target: str) -> None:
-    """Cut the target off from every other host."""
     peers = [str(host.address) for host in ground.context.inventory.hosts if host.name != target]
     ground.links.call_on_host(target, lambda host: host_faults.block_peer_traffic(host, peers))
 
 
 def inject_raft_log_loss(ground: DrillCluster, target: str) -> None:
-    """Stop Patroni on a replica and take away its Raft log."""
     words = (host_paths(ground.context).raft_dir, STOP_TIMEOUT, PATRONI)
     ground.links.call_on_host(
         target, lambda host: host.run(["sh", "-c", _LOSE_RAFT_LOG_SCRIPT, "kbpg-drill", *words], timeout=90)
@@ -69,7 +67,6 @@ def run_rolling_restart(ground: DrillCluster, target: str) -> None:
 
 
 def inject_disk_full(ground: DrillCluster, target: str) -> None:
-    """Fill the disk that holds the primary's data."""
     ground.links.call_on_host(target, lambda host: host_faults.fill_data_disk(ground.context, host))
 
 

@@ -16,7 +16,7 @@ from kbpg import __version__
 from kbpg.drills.catalogue import ALL_DRILLS
 from kbpg.drills.observer import NODE_POLL_INTERVAL
 from kbpg.drills.run import DrillResult, Event
-from kbpg.drills.workload import AccessPath, Attempt, AttemptOutcome, ClientMix, TimelineWritePeriod
+from kbpg.drills.workload import AccessPath, Attempt, AttemptOutcome, ClientMix
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import RecoveryPrediction, predict_recovery_time
 from kbpg.local import replace_file
@@ -129,7 +129,6 @@ def client_downtime(found: DrillResult, access: AccessPath) -> Downtime:
 
 
 def primary_timelines(found: DrillResult) -> list[int]:
-    """Return the timelines that the primaries were on, in order."""
     return list(dict.fromkeys(look.node.timeline for look in found.looks if look.node and look.is_primary))
 
 
@@ -200,12 +199,10 @@ class DrillSeries:
     done: Sequence[DrillResult]
     crowd: ClientMix
     seed: int | None = None
-    planned: int = 0
     broken_off: str = ""
 
     @property
     def passed(self) -> bool:
-        """Return whether every planned drill ran and passed."""
         return not self.broken_off and all(found.passed for found in self.done)
 
 
@@ -296,15 +293,11 @@ def _measurements_to_json(found: DrillResult) -> Document:
         "unknown_gone": tally.unknown - tally.unknown_there if tally else None,
         "timelines": primary_timelines(found),
         "terms": {
-            str(timeline): _write_period_to_json(term)
+            str(timeline): {"first": round(term.first, 6), "last": round(term.last, 6)}
             for timeline, term in (tally.terms if tally else {}).items()
         },
         "redundant_after": round(whole[-1] - found.fault_at, 1) if whole else None,
     }
-
-
-def _write_period_to_json(term: TimelineWritePeriod) -> Document:
-    return {"first": round(term.first, 6), "last": round(term.last, 6)}
 
 
 def _format_iso_time(when: datetime) -> str:
@@ -402,7 +395,6 @@ def _read_measurements_file(state: Path) -> dict[str, Any]:
 def _load_cluster_measurements(
     state: Path, inventory: Inventory, system_identifier: str
 ) -> dict[str, DrillMeasurement]:
-    """Return the measurements of this cluster, by drill."""
     entry = _read_measurements_file(state).get(inventory.path.name)
     if not isinstance(entry, dict) or entry.get("cluster") != inventory.cluster.name:
         return {}

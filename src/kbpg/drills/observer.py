@@ -57,7 +57,6 @@ class DrillCluster:
 
     @property
     def site(self) -> Site:
-        """Return the connected hosts as the `Site` that operations need."""
         return make_cluster_site(
             self.context,
             self.links.connected_hosts,

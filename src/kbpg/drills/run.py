@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -86,17 +86,12 @@ def select_runnable_drills(order: DrillRequest, inventory: Inventory, i_mean_it:
     for drill in found:
         if problem := _reason_drill_cannot_run(drill, inventory, lab=lab):
             raise UsageError(f"{drill.name}: {problem}")
-    return tuple(_with_requested_duration(drill, order) for drill in found)
-
-
-def _with_requested_duration(drill: Drill, order: DrillRequest) -> Drill:
-    if not drill.timed or order.is_random or order.minutes is None:
-        return drill
-    return replace(drill, hold=order.minutes * 60)
+    if order.minutes is None or order.is_random:
+        return tuple(found)
+    return tuple(replace(drill, hold=order.minutes * 60) if drill.timed else drill for drill in found)
 
 
 def describe_skipped_drills(order: DrillRequest, inventory: Inventory, drills: Sequence[Drill]) -> list[str]:
-    """Return a message for each drill that `all` or `random` skips, with the reason."""
     if not {ALL_KEYWORD, RANDOM} & set(order.names):
         return []
     chosen, lab = {drill.name for drill in drills}, host_faults.is_lab_inventory(inventory)
@@ -108,7 +103,6 @@ def describe_skipped_drills(order: DrillRequest, inventory: Inventory, drills: S
 
 
 def _reason_drill_cannot_run(drill: Drill, inventory: Inventory, *, lab: bool) -> str:
-    """Return why a drill cannot run on these hosts, or ""."""
     if drill.lab and not lab:
         return "it runs only on lab hosts"
     if drill.power and not lab and not (inventory.drills.power_off and inventory.drills.power_on):
@@ -206,8 +200,11 @@ def run_drill(ground: DrillCluster, drill: Drill, crowd: ClientMix, state: Path)
     clock = monotonic_since(time.monotonic())
     workload = Workload(ground.context, crowd, clock)
     with Observer(ground.context, ground.links, clock) as observer:
-        with _running_workload(workload):
+        workload.start()
+        try:
             _run_drill_phases(ground, found, workload, observer, clock)
+        finally:
+            workload.stop()
         found.seconds = clock()
     found.attempts = {access: workload.attempts(access) for access in AccessPath}
     found.looks = sorted(observer.looks, key=lambda look: look.at)
@@ -215,15 +212,6 @@ def run_drill(ground: DrillCluster, drill: Drill, crowd: ClientMix, state: Path)
         ground, found, workload.attempts(AccessPath.POOLED, AccessPath.DIRECT, AccessPath.INSIDE)
     )
     return found
-
-
-@contextmanager
-def _running_workload(workload: Workload) -> Iterator[None]:
-    workload.start()
-    try:
-        yield
-    finally:
-        workload.stop()
 
 
 def _run_drill_phases(
@@ -348,7 +336,6 @@ def recreate_drill_table(ground: DrillCluster) -> None:
 def _connect_bypassing_proxies(
     ground: DrillCluster, name: str
 ) -> AbstractContextManager[psycopg.Connection[Any]]:
-    """Connect directly to the old primary's PostgreSQL over SSH, bypassing the proxies."""
     host = ground.links.connected_hosts.get(name)
     if host is None:
         raise Unreachable(name, "no connection")

@@ -146,7 +146,6 @@ def _drop_drill_database(ground: DrillCluster, _: str) -> None:
 
 
 def undo_actions() -> Mapping[str, UndoAction]:
-    """Return the action for each type of undo step."""
     on_host = UndoAction.on_host
     actions: dict[str, UndoAction] = {
         UndoKind.POWER_ON: UndoAction("power on {host}", _power_on),

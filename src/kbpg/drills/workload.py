@@ -149,8 +149,7 @@ class Client(threading.Thread):
         connection = self._connection
         with contextlib.suppress(*CLIENT_ERRORS):
             if connection is not None:
-                stream = socket.socket(fileno=os.dup(connection.fileno()))
-                with stream:
+                with socket.socket(fileno=os.dup(connection.fileno())) as stream:
                     stream.shutdown(socket.SHUT_RDWR)
 
     def _run_attempts(self, connection: psycopg.Connection[Any]) -> None:
@@ -224,7 +223,6 @@ def _first_line(error: Exception | None) -> str:
 
 
 def monotonic_since(start: float) -> Callable[[], float]:
-    """Return a clock that shows the seconds since `start` (`time.monotonic`)."""
     return lambda: time.monotonic() - start
 
 
@@ -268,17 +266,13 @@ class RowVerification:
 
     @property
     def problems(self) -> list[str]:
-        found = []
-        if self.lost:
-            found.append(f"{self.lost} acknowledged rows were lost")
-        if self.duplicated:
-            found.append(f"{self.duplicated} rows are duplicated")
-        if self.refused_there:
-            found.append(
-                f"{self.refused_there} rows exist although their transactions were reported as failed"
-            )
-        if self.aside_there:
-            found.append(f"{self.aside_there} rows written to the restored data still exist after the undo")
+        counts = {
+            "acknowledged rows were lost": self.lost,
+            "rows are duplicated": self.duplicated,
+            "rows exist although their transactions were reported as failed": self.refused_there,
+            "rows written to the restored data still exist after the undo": self.aside_there,
+        }
+        found = [f"{count} {what}" for what, count in counts.items() if count]
         return [*found, *self._describe_timeline_overlaps()]
 
     def _describe_timeline_overlaps(self) -> Iterable[str]:
@@ -414,12 +408,10 @@ class Workload:
                 client.join(STOP_TIMEOUT)
 
     def attempts(self, *accesses: AccessPath) -> list[Attempt]:
-        """Return the attempts so far of the clients on these access paths, or of all clients."""
-        return [each for client in self.clients_on_paths(*accesses) for each in list(client.attempts)]
-
-    def clients_on_paths(self, *accesses: AccessPath) -> Iterable[Client]:
-        """Return the clients on these access paths, or all clients."""
-        return [client for client in self.clients if not accesses or client.access in accesses]
+        """Return the attempts so far of the clients on these access paths."""
+        return [
+            each for client in self.clients if client.access in accesses for each in list(client.attempts)
+        ]
 
 
 def connect_through_proxies(context: Context, port: int, first: int, failed: int) -> psycopg.Connection[Any]:

@@ -103,7 +103,9 @@ class Node:
 def parse_yaml(data: bytes | str) -> tuple[Node, list[InventoryProblem]]:
     """Parse one YAML document; return its root and the errors for duplicate keys. Raises DocumentError."""
     text = decode_inventory(data) if isinstance(data, bytes) else data
-    _reject_control_characters(text)
+    if control := _CONTROL.search(text):
+        line = text.count("\n", 0, control.start()) + 1
+        raise DocumentError(line, f"the control character U+{ord(control[0]):04X} is not allowed")
     try:
         return _Composer(text).compose()
     except yaml.MarkedYAMLError as exc:
@@ -147,13 +149,6 @@ def decode_inventory(data: bytes) -> str:
         raise DocumentError(exc.line, str(exc)) from exc
 
 
-def _reject_control_characters(text: str) -> None:
-    control = _CONTROL.search(text)
-    if control:
-        line = text.count("\n", 0, control.start()) + 1
-        raise DocumentError(line, f"the control character U+{ord(control[0]):04X} is not allowed")
-
-
 class _Composer:
     """Builds nodes from YAML events, limiting the depth so that Python's stack cannot overflow."""
 
@@ -182,17 +177,11 @@ class _Composer:
         if isinstance(event, yaml.SequenceStartEvent):
             return self._compose_sequence(event, loc)
         assert isinstance(event, yaml.ScalarEvent)  # noqa: S101 - the grammar has no other node
-        plain = not event.style
-        if plain:
+        node = Node(_line_number(event), event.value, start=_start_offset(event), end=_end_offset(event))
+        if not event.style:
             _reject_typographic_characters(event)
-        value = parse_plain_scalar(event.value) if plain else event.value
-        return Node(
-            _line_number(event),
-            value,
-            event.value if plain else None,
-            start=_start_offset(event),
-            end=_end_offset(event),
-        )
+            node.value, node.raw = parse_plain_scalar(event.value), event.value
+        return node
 
     def _reject_unsupported(self, event: yaml.Event, loc: Loc) -> None:
         self._count += 1
@@ -345,12 +334,10 @@ def validate_text(value: Any) -> Any:
 
 
 def validate_text_or_empty(value: Any) -> Any:
-    """Validate one line of text, which may be empty."""
     return value if value == "" else validate_text(value)
 
 
 def validate_printable(value: str) -> str:
-    """Reject line breaks and control characters."""
     bad = next((c for c in value if not c.isprintable()), None)
     if bad is not None:
         what = "a line break" if bad in "\r\n\u2028\u2029" else f"the control character U+{ord(bad):04X}"
@@ -395,7 +382,6 @@ def validate_host_name(value: str) -> str:
 
 
 def validate_address(value: str) -> str:
-    """Validate a host's IPv4 address."""
     try:
         parsed = ipaddress.ip_address(value)
     except ValueError:
@@ -444,7 +430,6 @@ def validate_endpoint(value: str) -> str:
 
 
 def validate_client_endpoint(value: str) -> str:
-    """Validate an IP address or DNS name that clients connect to."""
     validate_endpoint(value)
     if value.rstrip(".").lower() == "localhost":
         raise ValueError('"localhost" cannot be used: give an address or name that clients can reach')
@@ -478,7 +463,6 @@ def paths_overlap(one: str, other: str) -> bool:
 
 
 def validate_local_path(value: str) -> str:
-    """Validate a path on the controller."""
     if value.startswith("~") and not value.startswith("~/"):
         raise ValueError(f"only ~/ is expanded, not another user's home directory: {format_value(value)}")
     return value
@@ -553,7 +537,6 @@ def validate_python_version(value: str) -> str:
 
 
 def validate_image_reference(value: str) -> str:
-    """Validate an image reference, with or without a digest."""
     name, pinned, digest = value.partition("@")
     if not re.fullmatch(r"[a-z0-9]([a-zA-Z0-9._/:-]*[a-zA-Z0-9])?", name):
         raise ValueError(f"expected an image reference such as debian:trixie-slim, got {format_value(value)}")

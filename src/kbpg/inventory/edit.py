@@ -78,12 +78,11 @@ def parse_assignments(words: Sequence[str], unset: Sequence[str] = ()) -> tuple[
     return tuple(found)
 
 
-def raise_if_problems(problems: Sequence[str]) -> None:
-    """Raise `UsageError` with these problems, if there are any."""
+def raise_if_problems(problems: Sequence[str], summary: str = "") -> None:
     if len(problems) == 1:
         raise UsageError(problems[0])
     if problems:
-        raise UsageError(f"{len(problems)} settings cannot be set", detail=problems)
+        raise UsageError(summary or f"{len(problems)} settings cannot be set", detail=problems)
 
 
 def _parse_assignment(name: str, value: str | None, problems: list[str]) -> SettingChange:
@@ -135,7 +134,10 @@ def append_list_entry(text: str, key: str, entry: Mapping[str, str]) -> str:
     """
     shown = f"{{{', '.join(f'{name}: {to_yaml_string(value)}' for name, value in entry.items())}}}"
     root = _parse_document(text)
-    expected = _copy_with_value(root.value, (key,), [*_list_entries(root, key), dict(entry)])
+    entries = root.children[key].value if key in root.children else None
+    if entries is not None and not isinstance(entries, list):
+        raise _cannot_edit_error((key,), "a list")
+    expected = _copy_with_value(root.value, (key,), [*(entries or ()), dict(entry)])
     if root.find((key,))[1] is None:
         text = _insert_key(text, root, (key,), "[]")
         root = _parse_document(text)
@@ -146,14 +148,6 @@ def append_list_entry(text: str, key: str, entry: Mapping[str, str]) -> str:
     else:
         found = _append_block_item(text, node, shown)
     return _verify_edit(found, expected, (key,), shown)
-
-
-def _list_entries(root: Node, key: str) -> list[object]:
-    """Return the entries of the list `key`. Raises `UsageError` if it is not a list."""
-    value = root.children[key].value if key in root.children else None
-    if value is not None and not isinstance(value, list):
-        raise _cannot_edit_error((key,), "a list")
-    return value or []
 
 
 def _append_block_item(text: str, node: Node, shown: str) -> str:

@@ -70,12 +70,10 @@ def extension_packages(inventory: Inventory) -> dict[str, str]:
 
 
 def extension_libraries(inventory: Inventory) -> list[str]:
-    """Return the libraries that the listed extensions need preloaded."""
     return list(dict.fromkeys(setup.preload for _, setup in _listed_extensions(inventory) if setup.preload))
 
 
 def extension_settings(inventory: Inventory) -> dict[str, str]:
-    """Return the server settings that the listed extensions need."""
     return {
         name: database if value == DATABASE_PLACEHOLDER else value
         for database, setup in _listed_extensions(inventory)

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import copy
 import difflib
-import functools
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -30,7 +29,6 @@ from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory
 from kbpg.inventory.types import Section, digit_separator_hint, section_model_of
 
 if TYPE_CHECKING:
-    from pydantic.fields import FieldInfo
     from pydantic_core import ErrorDetails
 
 
@@ -69,7 +67,7 @@ def format_key_path(loc: Loc) -> str:
 
 
 def format_problems(file: str, problems: Iterable[InventoryProblem]) -> list[str]:
-    """Return `file:line: path: problem` for each problem, in the file's order, at most `MAX_SHOWN`."""
+    """Return `file:line: path: problem` for each problem, in the file's order, at most `MAX_REPORTED_PROBLEMS`."""
     lines = []
     ordered = sorted(set(problems), key=lambda p: (p.line, format_key_path(p.loc), p.text))
     for problem in ordered[:MAX_REPORTED_PROBLEMS]:
@@ -79,11 +77,6 @@ def format_problems(file: str, problems: Iterable[InventoryProblem]) -> list[str
     if len(ordered) > MAX_REPORTED_PROBLEMS:
         lines.append(f"{file}: and {len(ordered) - MAX_REPORTED_PROBLEMS} more")
     return lines
-
-
-def strip_key_marker(loc: Loc) -> Loc:
-    """Strip the `[key]` marker that pydantic appends to the location of an invalid mapping key."""
-    return loc[:-1] if loc and loc[-1] == "[key]" else loc
 
 
 def resolve_shorthand_path(loc: Loc, root: Node) -> Loc:
@@ -97,7 +90,9 @@ def resolve_shorthand_path(loc: Loc, root: Node) -> Loc:
 
 
 def translate_pydantic_error(error: ErrorDetails, root: Node) -> InventoryProblem:
-    loc = resolve_shorthand_path(strip_key_marker(error["loc"]), root)
+    # pydantic appends this marker to the location of an invalid mapping key
+    loc = error["loc"][:-1] if error["loc"][-1:] == ("[key]",) else error["loc"]
+    loc = resolve_shorthand_path(loc, root)
     line, node = root.find(loc)
     return InventoryProblem(line, loc, _format_error_message(error, loc, node))
 
@@ -105,16 +100,14 @@ def translate_pydantic_error(error: ErrorDetails, root: Node) -> InventoryProble
 def _format_error_message(error: ErrorDetails, loc: Loc, node: Node | None) -> str:
     kind = error["type"]
     context: dict[str, Any] = error.get("ctx", {})
-    special: dict[str, Callable[[], str]] = {
-        "missing": lambda: f"missing ({_field_description(loc)})",
-        "extra_forbidden": lambda: _describe_unknown_key(loc),
-        "value_error": lambda: str(context["error"]),
-        "literal_error": lambda: (
-            f"expected {str(context['expected']).replace(chr(39), '')}, got {_format_source_value(node)}"
-        ),
-    }
-    if kind in special:
-        return special[kind]()
+    if kind == "missing":
+        return f"missing ({_field_description(loc)})"
+    if kind == "extra_forbidden":
+        return _describe_unknown_key(loc)
+    if kind == "value_error":
+        return str(context["error"])
+    if kind == "literal_error":
+        return f"expected {str(context['expected']).replace(chr(39), '')}, got {_format_source_value(node)}"
     if kind in _LIMITS:
         name, phrase = _LIMITS[kind]
         description = _field_description(loc)
@@ -152,20 +145,14 @@ def _describe_unknown_key(loc: Loc) -> str:
     close = difflib.get_close_matches(str(loc[-1]), keys, n=1, cutoff=0.6)
     if close:
         return f"unknown key, did you mean {close[0]}?"
-    elsewhere = [name for name, inner in _sections().items() if loc[-1] in inner.model_fields]
+    sections = {name: model_at((name,)) for name in Inventory.model_fields}
+    elsewhere = [name for name, inner in sections.items() if inner and loc[-1] in inner.model_fields]
     if elsewhere and not set(elsewhere) & {loc[0]}:
         return f"unknown key here, it belongs under {' or '.join(elsewhere)}"
     return f"unknown key, expected one of {', '.join(keys)}"
 
 
-@functools.cache
-def _sections() -> dict[str, type[Section]]:
-    """Return the inventory's sections by name."""
-    return {name: model for name in Inventory.model_fields if (model := model_at((name,)))}
-
-
 def model_at(loc: Loc) -> type[Section] | None:
-    """Return the model of the section at `loc`, if any."""
     model: type[Section] | None = Inventory
     for part in loc:
         if isinstance(part, int):
@@ -175,14 +162,9 @@ def model_at(loc: Loc) -> type[Section] | None:
     return model
 
 
-def field_at(loc: Loc) -> FieldInfo | None:
-    """Return the field at `loc`, if any."""
-    model = model_at(loc[:-1])
-    return model.model_fields.get(str(loc[-1])) if model and loc else None
-
-
 def _field_description(loc: Loc) -> str:
-    field = field_at(loc)
+    model = model_at(loc[:-1])
+    field = model.model_fields.get(str(loc[-1])) if model and loc else None
     return (field.description or "").partition(" (null")[0] if field else ""
 
 
@@ -242,8 +224,15 @@ def parse_and_validate(data: bytes | str) -> tuple[Inventory | None, list[Invent
         )
         return None, [InventoryProblem(1, (), what)]
     problems += _resolve_key_aliases(root)
-    inventory, found = _validate(root)
-    return inventory, problems + found
+    try:
+        inventory, errors = Inventory.model_validate(root.value), []
+    except ValidationError as exc:
+        inventory, errors = None, [translate_pydantic_error(error, root) for error in exc.errors()]
+    wrong = [error.loc for error in errors]
+    if draft := inventory or _build_partial_inventory(root.value, wrong):
+        for loc, text in rules.find_violations(draft, wrong):
+            errors.append(InventoryProblem(root.find(loc)[0], loc, text))
+    return inventory, problems + errors
 
 
 def _resolve_key_aliases(root: Node) -> list[InventoryProblem]:
@@ -260,35 +249,17 @@ def _resolve_key_aliases(root: Node) -> list[InventoryProblem]:
     return problems
 
 
-def _validate(root: Node) -> tuple[Inventory | None, list[InventoryProblem]]:
-    problems: list[InventoryProblem] = []
-    wrong: list[Loc] = []
-    inventory: Inventory | None = None
-    try:
-        inventory = Inventory.model_validate(root.value)
-        draft: Inventory | None = inventory
-    except ValidationError as exc:
-        errors = exc.errors(include_url=False)
-        problems = [translate_pydantic_error(error, root) for error in errors]
-        wrong = [resolve_shorthand_path(strip_key_marker(error["loc"]), root) for error in errors]
-        draft = _build_partial_inventory(root.value, wrong)
-    if draft:
-        problems += [
-            InventoryProblem(root.find(loc)[0], loc, text)
-            for loc, text in rules.find_violations(draft, wrong)
-        ]
-    return inventory, problems
-
-
 def _build_partial_inventory(value: Any, wrong: list[Loc]) -> Inventory | None:
     """Build an inventory in which defaults and placeholders replace invalid values, so that the rules can run."""
     data = copy.deepcopy(value)
     # An error inside an entry's list drops the whole list; the rest of the entry can still be checked
     whole = {loc[:3] if loc[:1] in (("databases",), ("roles",)) else loc for loc in wrong}
     whole = {loc[:2] if loc[:2] == ("prepare", "allowed_clients") else loc for loc in whole}
-    whole = {
-        loc[:1] if loc[:1] == ("backup",) and _is_essential_backup_key(loc[-1]) else loc for loc in whole
+    # `backup` cannot be checked without the repository list, an entry of it, or its type
+    essential = {
+        loc for loc in whole if loc and (isinstance(loc[-1], int) or loc[-1] in ("repositories", "type"))
     }
+    whole = {loc[:1] if loc in essential and loc[0] == "backup" else loc for loc in whole}
     for loc in sorted(whole, key=len, reverse=True):
         _remove_value_at(data, loc)
     cluster = data.setdefault("cluster", {})
@@ -308,11 +279,6 @@ def _build_partial_inventory(value: Any, wrong: list[Loc]) -> Inventory | None:
         return Inventory.model_validate(data)
     except ValidationError:
         return None
-
-
-def _is_essential_backup_key(part: str | int) -> bool:
-    """Return whether `backup` cannot be checked without this: the repository list, an entry of it, or its type."""
-    return isinstance(part, int) or part in ("repositories", "type")
 
 
 def _remove_value_at(data: Any, loc: Loc) -> None:

@@ -518,17 +518,14 @@ class Inventory(Section):
 
     @property
     def user_certificates_path(self) -> Path | None:
-        """The absolute path of `tls.certificates`."""
         return self.resolve_path(self.tls.certificates) if self.tls.certificates else None
 
     @property
     def ca_bundle_path(self) -> Path | None:
-        """The absolute path of `build.ca_bundle`."""
         return self.resolve_path(self.build.ca_bundle) if self.build.ca_bundle else None
 
     @property
     def wheels_path(self) -> Path | None:
-        """The absolute path of `build.wheels`."""
         return self.resolve_path(self.build.wheels) if self.build.wheels else None
 
     @property
@@ -568,7 +565,6 @@ class Inventory(Section):
 
     @property
     def consensus_ports(self) -> Mapping[int, str]:
-        """The consensus store's ports on the db hosts, with their purpose."""
         return {getattr(self.ports, key): purpose for key, purpose in self.store_profile.ports.items()}
 
     @property
@@ -625,7 +621,6 @@ class Inventory(Section):
         )
 
     def listen_addresses(self, proxy: Host) -> tuple[str, ...]:
-        """Return the addresses on which a proxy accepts clients."""
         return (ALL_INTERFACES,) if self.cluster.proxy_listen == "any" else (proxy.address, LOOPBACK)
 
     @property
@@ -641,12 +636,10 @@ class Inventory(Section):
 
     @property
     def other_databases(self) -> tuple[OwnDatabase, ...]:
-        """All databases except the application database."""
         return tuple(each for each in self.databases if each.name != self.cluster.database)
 
     @property
     def all_databases(self) -> tuple[OwnDatabase, ...]:
-        """The application database, then the others."""
         return (self.application_database, *self.other_databases)
 
     @property
@@ -656,7 +649,6 @@ class Inventory(Section):
 
     @property
     def slot_names(self) -> tuple[str, ...]:
-        """The names of the logical replication slots of all databases."""
         return tuple(slot.name for database in self.databases for slot in database.slots)
 
     def owner_of(self, database: OwnDatabase) -> str:
@@ -689,7 +681,6 @@ class Inventory(Section):
         return self.directory / expand_tilde(path)
 
     def has_explicit_connect_timeout(self, host: Host) -> bool:
-        """Return whether the inventory explicitly sets `connect_timeout` for `host`."""
         return bool(host.ssh.connect_timeout) or "connect_timeout" in self.ssh.model_fields_set
 
     def ssh_settings_for(self, host: Host) -> Ssh:

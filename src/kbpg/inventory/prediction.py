@@ -151,7 +151,6 @@ class RecoveryPrediction:
 
     @property
     def formula(self) -> str:
-        """The sum of the phases, as text."""
         return " + ".join(f"{part.what} {_format_seconds_range(part.seconds)}" for part in self.parts)
 
     def to_json(self, measured: float | None = None) -> dict[str, Any]:
@@ -179,7 +178,6 @@ class DataLoss:
 
 
 def predict_recovery_times(inventory: Inventory) -> tuple[RecoveryPrediction, ...]:
-    """Return the predicted recovery time for each of `PRIMARY_FAULTS`."""
     return tuple(predict_recovery_time(inventory, fault) for fault in PRIMARY_FAULTS)
 
 
@@ -232,7 +230,6 @@ def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase
 
 
 def _replica_loss_phase(inventory: Inventory) -> RecoveryPhase:
-    """Return how long commits stall when a replica is lost."""
     timers = inventory.timers
     if inventory.cluster.synchronous != "off" and not is_patroni_4_or_newer(inventory.versions.patroni):
         until = float(timers.ttl + timers.loop_wait)

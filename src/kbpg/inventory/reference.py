@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Literal, get_args, get_origin
 
 from kbpg.inventory.backup import KEY_ALIASES
@@ -44,35 +44,18 @@ def preset_inventory(name: str) -> Inventory:
 
 
 def render_presets_section() -> str:
-    """Return the Markdown section with each preset's keys and predicted recovery times."""
-    inventories = {name: preset_inventory(name) for name in PRESETS}
+    headings = [f"`{name}`" for name in PRESETS]
     keys = [(section, key) for section, values in PRESETS[DEFAULT_PRESET].items() for key in values]
-    values = {f"`{s}.{k}`": [f"`{PRESETS[name][s][k]}`" for name in PRESETS] for s, k in keys}
-    times = {name: predict_recovery_times(inventory) for name, inventory in inventories.items()}
-    predicted = {
-        recovery.title: [times[name][row].summary for name in PRESETS]
-        for row, recovery in enumerate(times[DEFAULT_PRESET])
-    }
-    return "\n".join(
-        [
-            PRESET_INTRODUCTION,
-            *_render_preset_table("key", values),
-            PREDICTION,
-            *_render_preset_table("fault", predicted),
-        ]
-    )
+    values = ([f"`{s}.{k}`", *(f"`{preset[s][k]}`" for preset in PRESETS.values())] for s, k in keys)
+    by_fault = zip(*(predict_recovery_times(preset_inventory(name)) for name in PRESETS), strict=True)
+    times = ([row[0].title, *(each.summary for each in row)] for row in by_fault)
+    parts = [PRESET_INTRODUCTION, _markdown_table(["key", *headings], values)]
+    return "\n".join([*parts, PREDICTION, _markdown_table(["fault", *headings], times)])
 
 
-def _render_preset_table(first: str, rows: Mapping[str, Iterable[str]]) -> list[str]:
-    lines = [
-        _format_table_row([first, *(f"`{name}`" for name in PRESETS)]),
-        "|---" * (len(PRESETS) + 1) + "|",
-    ]
-    return [*lines, *(_format_table_row([title, *cells]) for title, cells in rows.items()), ""]
-
-
-def _format_table_row(cells: Iterable[str]) -> str:
-    return f"| {' | '.join(cells)} |"
+def _markdown_table(headings: list[str], rows: Iterable[list[str]]) -> str:
+    head, *body = (f"| {' | '.join(cells)} |\n" for cells in (headings, *rows))
+    return "".join([head, "|---" * len(headings) + "|\n", *body])
 
 
 # --- Tables of sections and keys ---
@@ -152,63 +135,58 @@ RULES = """\
 """
 
 
+MANAGED = """\
+## PostgreSQL settings that cannot be set
+
+Any other PostgreSQL setting can be set under `postgresql.parameters`, in lower case.
+"""
+RESERVED = """\
+## Reserved names
+
+All names that start with `pg_` are reserved, as are the following.
+
+- roles: {}
+- databases: {}
+- the application role also cannot be `postgres`
+"""
+
+
 def render_reference() -> str:
-    """Return the whole reference as Markdown."""
-    parts = [
-        INTRODUCTION,
-        *_render_tables(),
-        render_presets_section(),
-        RULES,
-        _render_managed_parameters(),
-        _render_reserved_names(),
-    ]
-    return "\n".join(parts)
+    managed = ([f"`{name}`", why] for name, why in sorted(MANAGED_PARAMETERS.items()))
+    reserved = (
+        ", ".join(f"`{name}` ({why})" for name, why in names.items())
+        for names in (RESERVED_ROLES, RESERVED_DATABASES)
+    )
+    parts = [INTRODUCTION, _render_table("Top level", None, Inventory), *_render_sections("", Inventory)]
+    parts += [render_presets_section(), RULES, MANAGED, _markdown_table(["setting", "why"], managed)]
+    return "\n".join([*parts, RESERVED.format(*reserved)])
 
 
-def _render_tables() -> Iterator[str]:
-    yield _render_table("Top level", None, Inventory, only_values=True)
-    for name, field in Inventory.model_fields.items():
-        inner = section_model_of(field.annotation)
-        if inner:
-            yield from _render_section(f"{name}[]" if _is_list(field) else name, field, inner)
+def _render_sections(prefix: str, model: type[Section]) -> Iterator[str]:
+    for name, field in model.model_fields.items():
+        if (inner := section_model_of(field.annotation)) and not prefix.startswith("proxies"):
+            path = f"{prefix}{name}{'[]' if _is_list(field) else ''}"
+            yield _render_table(f"`{path}`", field.description, inner)
+            yield from _render_sections(f"{path}.", inner)
 
 
-def _render_section(path: str, field: FieldInfo, model: type[Section]) -> Iterator[str]:
-    yield _render_table(f"`{path}`", field.description, model)
-    for name, inner_field in model.model_fields.items():
-        inner = section_model_of(inner_field.annotation)
-        if inner and not path.startswith("proxies"):
-            yield from _render_section(
-                f"{path}.{name}{'[]' if _is_list(inner_field) else ''}", inner_field, inner
-            )
-
-
-def _render_table(
-    title: str, description: str | None, model: type[Section], *, only_values: bool = False
-) -> str:
+def _render_table(title: str, description: str | None, model: type[Section]) -> str:
     lines = [f"## {title}", ""]
     if description:
         lines += [f"{description[0].upper()}{description[1:]}.", ""]
     lines += ["| key | default | kind | meaning |", "|---|---|---|---|"]
     for name, field in model.model_fields.items():
-        if section_model_of(field.annotation):
-            if not only_values:
-                what = "list" if _is_list(field) else "section"
-                lines.append(f"| `{name}` | | {what} | {field.description}: see below |")
-            continue
-        lines.append(
-            f"| `{name}` | {_format_default(field)} | {_format_type(field)} | "
-            f"{_escape_table_cell(field.description or '')} |"
-        )
+        if not section_model_of(field.annotation):
+            meaning = (field.description or "").replace("|", "\\|")
+            lines.append(f"| `{name}` | {_format_default(field)} | {_format_type(field)} | {meaning} |")
+        elif model is not Inventory:
+            what = "list" if _is_list(field) else "section"
+            lines.append(f"| `{name}` | | {what} | {field.description}: see below |")
     return "\n".join([*lines, ""])
 
 
 def _is_list(field: FieldInfo) -> bool:
     return get_origin(field.annotation) is tuple
-
-
-def _escape_table_cell(text: str) -> str:
-    return text.replace("|", "\\|")
 
 
 def _format_default(field: FieldInfo) -> str:
@@ -274,33 +252,6 @@ def _format_range(field: FieldInfo) -> str:
     return f", {low} to {high}"
 
 
-def _render_managed_parameters() -> str:
-    lines = [
-        "## PostgreSQL settings that cannot be set",
-        "",
-        "Any other PostgreSQL setting can be set under `postgresql.parameters`, in lower case.",
-        "",
-        "| setting | why |",
-        "|---|---|",
-    ]
-    return "\n".join(
-        [*lines, *(f"| `{name}` | {why} |" for name, why in sorted(MANAGED_PARAMETERS.items())), ""]
-    )
-
-
-def _render_reserved_names() -> str:
-    lines = [
-        "## Reserved names",
-        "",
-        "All names that start with `pg_` are reserved, as are the following.",
-        "",
-    ]
-    for title, names in (("roles", {**RESERVED_ROLES}), ("databases", RESERVED_DATABASES)):
-        lines.append(f"- {title}: " + ", ".join(f"`{name}` ({why})" for name, why in names.items()))
-    lines.append("- the application role also cannot be `postgres`")
-    return "\n".join([*lines, ""])
-
-
 if __name__ == "__main__":
     sys.stdout.write(render_reference())
 
@@ -325,9 +276,8 @@ def json_schema() -> dict[str, Any]:
             if inner and not field.is_required() and "$ref" in properties[name]:
                 properties[name]["anyOf"] = [{"$ref": properties[name].pop("$ref")}, {"type": "null"}]
                 if inner.word:
-                    properties[name]["anyOf"].append(
-                        _shorthand_schema(definitions[inner.__name__]["properties"][inner.word])
-                    )
+                    word = definitions[inner.__name__]["properties"][inner.word]
+                    properties[name]["anyOf"].append({k: word[k] for k in ("enum", "type") if k in word})
                 del properties[name]["default"]
     backup = definitions["Backup"]["properties"]
     backup |= {alias: {**backup[key], "deprecated": True} for alias, key in KEY_ALIASES.items()}
@@ -341,11 +291,6 @@ def nested_section_models(model: type[Section]) -> Iterator[type[Section]]:
         if inner:
             yield inner
             yield from nested_section_models(inner)
-
-
-def _shorthand_schema(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return the schema of a section's scalar shorthand, given the schema of the key that it sets."""
-    return {key: schema[key] for key in ("enum", "type") if key in schema}
 
 
 def _add_schema_bounds(schema: dict[str, Any], metadata: list[Any]) -> None:

@@ -7,6 +7,7 @@ error.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from itertools import combinations, product
 
@@ -34,11 +35,24 @@ from kbpg.inventory.types import (
     read_only_database_name,
 )
 
-# --- Hosts and ports ---
-
-
 Violation = tuple[Loc, str]
 """The path at which a rule is violated, and the error message."""
+Rule = Callable[[Inventory], Iterator[Violation]]
+ALL_RULES: list[tuple[list[Loc], Rule]] = []
+
+
+def rule(*paths: str) -> Callable[[Rule], Rule]:
+    """Register a rule, with the paths that must be valid for it to run."""
+
+    def register(check: Rule) -> Rule:
+        ALL_RULES.append(([tuple(path.split(".")) for path in paths], check))
+        return check
+
+    return register
+
+
+# --- Hosts and ports ---
+
 
 DB_PORTS = ("postgresql", "patroni", "raft")
 ETCD_PORTS = ("etcd", "etcd_peer")
@@ -53,6 +67,7 @@ SSH_PORT = 22
 """The default if the inventory sets no port; ~/.ssh/config is consulted only when connecting."""
 
 
+@rule("db")
 def check_db_count(inventory: Inventory) -> Iterator[Violation]:
     count = len(inventory.db)
     if not count:
@@ -70,6 +85,7 @@ def check_db_count(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule("db", "cluster.synchronous", "haproxy.read_fallback")
 def check_single_db_host(inventory: Inventory) -> Iterator[Violation]:
     """Refuse the settings that would wait for a replica forever."""
     if len(inventory.db) != 1:
@@ -83,6 +99,7 @@ def check_single_db_host(inventory: Inventory) -> Iterator[Violation]:
         yield ("haproxy", "read_fallback"), "none needs a replica: with one db host, no read would be served"
 
 
+@rule("proxies")
 def check_proxy_count(inventory: Inventory) -> Iterator[Violation]:
     if not inventory.proxies:
         yield ("proxies",), "expected at least one host"
@@ -93,6 +110,7 @@ def _hosts_with_paths(inventory: Inventory) -> list[tuple[Loc, str, str]]:
     return [((name, i), host.name, host.address) for name, hosts in lists for i, host in enumerate(hosts)]
 
 
+@rule()
 def check_unique_hosts(inventory: Inventory) -> Iterator[Violation]:
     """Names and addresses are unique, except that one proxy may repeat both of a db host."""
     names: dict[str, Loc] = {}
@@ -112,8 +130,8 @@ def check_unique_hosts(inventory: Inventory) -> Iterator[Violation]:
                 )
 
 
+@rule("ports")
 def check_combined_hosts(inventory: Inventory) -> Iterator[Violation]:
-    """A combined host has one set of SSH settings, and no port twice."""
     db = {(host.name, host.address): host for host in inventory.db}
     combined = [(i, host) for i, host in enumerate(inventory.proxies) if (host.name, host.address) in db]
     for index, host in combined:
@@ -145,8 +163,8 @@ def _unused_port(inventory: Inventory, above: int) -> int:
     return next(port for port in candidates if port not in used)
 
 
+@rule("cluster.virtual_ip", "cluster.proxy_listen")
 def check_virtual_ip(inventory: Inventory) -> Iterator[Violation]:
-    """The virtual IP address belongs to no host, and the proxies listen on it."""
     cluster = inventory.cluster
     if cluster.virtual_ip is None:
         return
@@ -163,6 +181,7 @@ def check_virtual_ip(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule()
 def check_reserved_host_names(inventory: Inventory) -> Iterator[Violation]:
     for loc, name, _ in _hosts_with_paths(inventory):
         if name in RESERVED_HOST_NAMES:
@@ -170,13 +189,13 @@ def check_reserved_host_names(inventory: Inventory) -> Iterator[Violation]:
 
 
 def _ssh_targets(inventory: Inventory) -> Iterator[tuple[Loc, str, str, Host]]:
-    """Yield the path, name, address and entry of each host that kbpg connects to."""
     entries = (*inventory.db, *inventory.proxies)
     for (loc, name, address), host in zip(_hosts_with_paths(inventory), entries, strict=True):
         if host in inventory.hosts:
             yield loc, name, address, host
 
 
+@rule("ssh")
 def check_unique_ssh_targets(inventory: Inventory) -> Iterator[Violation]:
     seen: dict[tuple[str, int, str | None], Host] = {}
     for loc, name, address, host in _ssh_targets(inventory):
@@ -188,6 +207,7 @@ def check_unique_ssh_targets(inventory: Inventory) -> Iterator[Violation]:
             yield place, f"{server} port {port} is already the SSH address of {first.name}"
 
 
+@rule("cluster.load_balancer")
 def check_load_balancer_is_external(inventory: Inventory) -> Iterator[Violation]:
     for _, name, address in _hosts_with_paths(inventory):
         if inventory.cluster.load_balancer == address:
@@ -198,7 +218,6 @@ def check_load_balancer_is_external(inventory: Inventory) -> Iterator[Violation]
 
 
 def _port_keys_by_host_group(inventory: Inventory) -> tuple[tuple[tuple[Host, ...], tuple[str, ...]], ...]:
-    """Return groups of hosts, each with the keys of the ports that they listen on."""
     repository_host, server = inventory.repository_host, inventory.monitoring_host
     monitored = inventory.monitoring is not None
     return (
@@ -213,6 +232,19 @@ def _port_keys_by_host_group(inventory: Inventory) -> tuple[tuple[tuple[Host, ..
     )
 
 
+def _check_ports_differ(first: str, second: str, where: str, inventory: Inventory) -> Iterator[Violation]:
+    if (port := getattr(inventory.ports, second)) == getattr(inventory.ports, first):
+        yield ("ports", second), f"{port} is already used by ports.{first} on {where}"
+
+
+ALL_RULES += [
+    ([("ports", first), ("ports", second)], partial(_check_ports_differ, first, second, where))
+    for keys, where in ((DB_PORTS, "the db hosts"), (PROXY_PORTS, "the proxies"))
+    for first, second in combinations(keys, 2)
+]
+
+
+@rule("ports.backup", "ports.primary", "ports.replicas", "ports.stats", "ports.pgbouncer")
 def check_backup_port_conflict(inventory: Inventory) -> Iterator[Violation]:
     """The backup port must be unique only if a proxy holds a repository; otherwise it is not used."""
     port = inventory.ports.backup
@@ -221,6 +253,7 @@ def check_backup_port_conflict(inventory: Inventory) -> Iterator[Violation]:
         yield ("ports", "backup"), f"{port} is already used by ports.{same[0]} on a proxy"
 
 
+@rule("ports", "monitoring.server")
 def check_metrics_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
     """With monitoring, each of its ports must differ from all other ports on the same hosts."""
     if inventory.monitoring is None:
@@ -241,6 +274,7 @@ def check_metrics_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
                 yield ("ports", second), f"{port} is already used by ports.{first} on {where}"
 
 
+@rule("ports", "consensus")
 def check_etcd_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
     if inventory.consensus != "etcd":
         return
@@ -257,6 +291,7 @@ def lacks_external_etcd(inventory: Inventory) -> bool:
     return inventory.consensus == EXTERNAL_ETCD and inventory.external_etcd is None
 
 
+@rule("consensus", "external_etcd")
 def check_external_etcd(inventory: Inventory) -> Iterator[Violation]:
     settings = inventory.external_etcd
     if settings is None:
@@ -276,21 +311,24 @@ def check_external_etcd(inventory: Inventory) -> Iterator[Violation]:
         yield ("external_etcd", given), f"requires external_etcd.{missing}"
 
 
+@rule("ssh.port")
 def check_ssh_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
+    """The firewall must never filter an SSH port, even if SSH uses an address other than the host's own."""
     for hosts, keys in _port_keys_by_host_group(inventory):
         for key in keys:
             port = getattr(inventory.ports, key)
-            taken = [host.name for host in hosts if _ssh_port(inventory, host) == port]
-            if taken:
-                yield ("ports", key), f"{port} is also the SSH port of {', '.join(taken)}"
+            taken = [host for host in hosts if (inventory.ssh_settings_for(host).port or SSH_PORT) == port]
+            if direct := [host.name for host in taken if host.ssh.host in (None, host.address)]:
+                yield ("ports", key), f"{port} is also the SSH port of {', '.join(direct)}"
+            elif taken and inventory.prepare.firewall == "managed":
+                yield (
+                    ("ports", key),
+                    f"{port} is also the SSH port of {', '.join(map(str, taken))}, which prepare.firewall: managed "
+                    "would block: use another port",
+                )
 
 
-def _ssh_port(inventory: Inventory, host: Host) -> int | None:
-    """Return the SSH port at the host's own address; None if SSH uses a different address."""
-    ssh = inventory.ssh_settings_for(host)
-    return (ssh.port or SSH_PORT) if (ssh.host or host.address) == host.address else None
-
-
+@rule("ssh")
 def check_jump_host_is_not_target(inventory: Inventory) -> Iterator[Violation]:
     for loc, name, address, host in _ssh_targets(inventory):
         ssh = inventory.ssh_settings_for(host)
@@ -343,6 +381,7 @@ def database_name_length_error(name: str) -> str | None:
     )
 
 
+@rule("databases", "cluster.database")
 def check_database_names(inventory: Inventory) -> Iterator[Violation]:
     """Database names must not be reserved or too long, and must be unique, including their read-only names.
 
@@ -355,7 +394,7 @@ def check_database_names(inventory: Inventory) -> Iterator[Violation]:
     }
     for index, database in enumerate(inventory.databases):
         place: Loc = ("databases", index, "name")
-        name = database.name
+        name, read_only = database.name, read_only_database_name(database.name)
         if name == c.database and taken[name] == "cluster.database":
             taken[name] = f"the name of databases[{index}]"
             continue
@@ -365,16 +404,13 @@ def check_database_names(inventory: Inventory) -> Iterator[Violation]:
             yield place, long
         elif name in taken:
             yield place, f'"{name}" is also {taken[name]}'
-        elif read_only_database_name(name) in taken:
-            yield (
-                place,
-                f"its read-only name in PgBouncer, {read_only_database_name(name)}, is also "
-                f"{taken[read_only_database_name(name)]}",
-            )
+        elif read_only in taken:
+            yield place, f"its read-only name in PgBouncer, {read_only}, is also {taken[read_only]}"
         taken.setdefault(name, f"the name of databases[{index}]")
-        taken.setdefault(read_only_database_name(name), f"PgBouncer's read-only name for {name}")
+        taken.setdefault(read_only, f"PgBouncer's read-only name for {name}")
 
 
+@rule("databases", "cluster.database", "cluster.app_user")
 def check_application_database_entry(inventory: Inventory) -> Iterator[Violation]:
     """The entry for the application database must not change its owner or pool size, which are set elsewhere."""
     user = inventory.cluster.app_user
@@ -401,6 +437,7 @@ APPLICATION_TIMEOUTS = {
 """Maps keys of a role's entry to the equivalent `postgresql` keys for the application role."""
 
 
+@rule("roles", "cluster.app_user", "postgresql")
 def check_application_role_entry(inventory: Inventory) -> Iterator[Violation]:
     """The entry for the application role must not disable login or repeat a timeout set under `postgresql`."""
     for index, role in enumerate(inventory.roles):
@@ -413,8 +450,8 @@ def check_application_role_entry(inventory: Inventory) -> Iterator[Violation]:
                 yield ("roles", index, key), f"also set by postgresql.{other}: remove one of them"
 
 
+@rule("databases", "roles")
 def check_database_owners_and_duplicates(inventory: Inventory) -> Iterator[Violation]:
-    """Owners must be known roles, and no schema or extension may be listed twice."""
     known = {
         inventory.cluster.superuser,
         inventory.cluster.app_user,
@@ -433,8 +470,8 @@ def check_database_owners_and_duplicates(inventory: Inventory) -> Iterator[Viola
                 )
 
 
+@rule("databases", "postgresql.extension_packages")
 def check_extensions(inventory: Inventory) -> Iterator[Violation]:
-    """An extension has at most one package entry, and some can be in only one database."""
     packaged = (each.name for each in inventory.postgresql.extension_packages)
     yield from _find_duplicates(("postgresql", "extension_packages"), packaged)
     first: dict[str, str] = {}
@@ -465,6 +502,7 @@ def _find_duplicates(place: Loc, names: Iterable[str]) -> Iterator[Violation]:
         seen.add(name)
 
 
+@rule("roles", "proxies")
 def check_role_entries(inventory: Inventory) -> Iterator[Violation]:
     """Role names must be unique, not reserved and not the superuser's.
 
@@ -482,18 +520,11 @@ def check_role_entries(inventory: Inventory) -> Iterator[Violation]:
         taken.setdefault(role.name, f"the name of roles[{index}]")
         if role.replication and not role.login:
             yield ("roles", index, "replication"), "requires login: true, because members do not inherit it"
-        if role.direct_from and not role.login:
-            yield (
-                ("roles", index, "direct_from"),
-                f'"{role.name}" cannot log in: set login: true, or remove this list',
-            )
-        for key in ("idle_in_transaction_timeout", "statement_timeout"):
-            if getattr(role, key) is not None and not role.login:
-                # A role's settings apply to its own sessions, not to those of its members
-                yield (
-                    ("roles", index, key),
-                    f'"{role.name}" cannot log in: set login: true, or remove this timeout',
-                )
+        # A role's settings apply to its own sessions, not to those of its members
+        given = {key: "this timeout" for key in APPLICATION_TIMEOUTS if getattr(role, key) is not None}
+        given |= {"direct_from": "this list"} if role.direct_from else {}
+        for key, what in () if role.login else given.items():
+            yield ("roles", index, key), f'"{role.name}" cannot log in: set login: true, or remove {what}'
         limit, proxies = role.connection_limit, len(inventory.proxies)
         if limit is not None and limit < proxies:
             yield (
@@ -521,6 +552,7 @@ TIMEOUTS = {
 """Maps the settings that have a dedicated key in a role's entry to that key."""
 
 
+@rule("databases", "roles", "cluster.database", "cluster.app_user", "cluster.synchronous")
 def check_role_and_database_settings(inventory: Inventory) -> Iterator[Violation]:
     """Role and database settings must not break kbpg or PgBouncer, or duplicate a dedicated key."""
     for index, database in enumerate(inventory.databases):
@@ -572,6 +604,7 @@ def _check_settings(
                 yield where, str(error)
 
 
+@rule("roles", "versions.postgresql")
 def check_memberships(inventory: Inventory) -> Iterator[Violation]:
     """Memberships must name known roles, must not lead to superuser privileges, and must not form a cycle."""
     c = inventory.cluster
@@ -605,6 +638,7 @@ def _transitive_memberships(start: str, above: dict[str, set[str]]) -> set[str]:
     return found
 
 
+@rule("roles", "databases")
 def check_grants(inventory: Inventory) -> Iterator[Violation]:
     """Grants must name a known database or schema, only once, with an access level that applies to it."""
     schemas = {database.name: {"public", *database.schemas} for database in inventory.all_databases}
@@ -635,6 +669,7 @@ def check_grants(inventory: Inventory) -> Iterator[Violation]:
 # --- Change data capture ---
 
 
+@rule("databases")
 def check_publications(inventory: Inventory) -> Iterator[Violation]:
     """A publication has a unique name in its database, and either lists its contents or has all tables."""
     for index, database in enumerate(inventory.databases):
@@ -647,8 +682,8 @@ def check_publications(inventory: Inventory) -> Iterator[Violation]:
             yield from _find_duplicates((*place, position, "schemas"), each.schemas)
 
 
+@rule("databases", "db", "build.patch_patroni")
 def check_slots(inventory: Inventory) -> Iterator[Violation]:
-    """Slot names are unique in the cluster, and slots need kbpg's patches to Patroni."""
     taken = {member_slot_name(host.name): f"the slot of db host {host.name}" for host in inventory.db}
     for index, database in enumerate(inventory.databases):
         for position, slot in enumerate(database.slots):
@@ -665,25 +700,7 @@ def check_slots(inventory: Inventory) -> Iterator[Violation]:
 # --- Firewall ---
 
 
-def check_firewall_does_not_block_ssh(inventory: Inventory) -> Iterator[Violation]:
-    """The firewall must never filter an SSH port, even if SSH uses an address other than the host's own."""
-    if inventory.prepare.firewall != "managed":
-        return
-    reported = {loc for loc, _ in check_ssh_port_conflicts(inventory)}
-    for hosts, keys in _port_keys_by_host_group(inventory):
-        for key in keys:
-            port = getattr(inventory.ports, key)
-            taken = [
-                host.name for host in hosts if (inventory.ssh_settings_for(host).port or SSH_PORT) == port
-            ]
-            if taken and ("ports", key) not in reported:
-                yield (
-                    ("ports", key),
-                    f"{port} is also the SSH port of {', '.join(taken)}, which prepare.firewall: managed would "
-                    "block: use another port",
-                )
-
-
+@rule("prepare.allowed_clients")
 def check_allowed_clients_not_all_addresses(inventory: Inventory) -> Iterator[Violation]:
     """The allowed clients must not add up to all addresses, which restricts nothing and which nft rejects."""
     for version in _fully_covered_ip_versions(inventory.prepare.allowed_clients or ()):
@@ -693,8 +710,8 @@ def check_allowed_clients_not_all_addresses(inventory: Inventory) -> Iterator[Vi
         )
 
 
+@rule("roles")
 def check_direct_from_not_all_addresses(inventory: Inventory) -> Iterator[Violation]:
-    """The `direct_from` networks of all roles must not add up to all addresses."""
     listed: list[str] = []
     for index, role in enumerate(inventory.roles):
         listed += role.direct_from
@@ -707,13 +724,13 @@ def check_direct_from_not_all_addresses(inventory: Inventory) -> Iterator[Violat
 
 
 def _fully_covered_ip_versions(networks: Iterable[str]) -> list[int]:
-    """Return the IP versions (4, 6) whose whole address space the networks cover."""
     listed = [ip_network(text) for text in networks]
     four = collapse_addresses(each for each in listed if isinstance(each, IPv4Network))
     six = collapse_addresses(each for each in listed if isinstance(each, IPv6Network))
     return [4 for each in four if each.prefixlen == 0] + [6 for each in six if each.prefixlen == 0]
 
 
+@rule("prepare.allowed_clients", "prepare.firewall")
 def check_allowed_clients_has_firewall(inventory: Inventory) -> Iterator[Violation]:
     """An allow list that is not enforced would give a false sense of security."""
     if inventory.prepare.allowed_clients is not None and inventory.prepare.firewall != "managed":
@@ -726,6 +743,7 @@ def check_allowed_clients_has_firewall(inventory: Inventory) -> Iterator[Violati
 # --- Monitoring ---
 
 
+@rule("monitoring", "prepare.firewall", "db", "proxies")
 def check_monitoring(inventory: Inventory) -> Iterator[Violation]:
     """`scrape_from` requires the firewall, `server` must be a proxy, and `receivers` requires `server`."""
     section = inventory.monitoring
@@ -778,25 +796,24 @@ PGBOUNCER_BYTES_PER_CONNECTION = 64 * 1024
 """Bytes per PgBouncer connection. Measured idle with TLS: 23 kB for a client connection (1.2 kB without TLS), 56 kB
 for a server connection (PgBouncer 1.24.1, OpenSSL 3.5.9). Traffic adds `pkt_buf` (4 kB) and two TLS records (17 kB
 each), but never on all connections at once: they are freed again (SSL_MODE_RELEASE_BUFFERS in libusual's tls.c)."""
-PGBOUNCER_MEMORY_KEYS = (
-    "memory_limit",
-    "max_client_connections",
-    "pool_size",
-    "reserve_pool_size",
-    "read_pool_size",
-)
-"""The keys of `pgbouncer` that `check_pgbouncer_memory_limit` reads."""
 
 
+@rule("haproxy.max_connections", "haproxy.memory_limit")
 def check_haproxy_memory_limit(inventory: Inventory) -> Iterator[Violation]:
-    """An explicit memory limit must be enough for `max_connections`."""
     own = inventory.haproxy
     of = f"max_connections ({own.max_connections})"
     yield from _check_memory_limit("haproxy", own.memory_limit, _haproxy_required_memory(inventory), of)
 
 
+@rule(
+    "pgbouncer.memory_limit",
+    "pgbouncer.max_client_connections",
+    "pgbouncer.pool_size",
+    "pgbouncer.reserve_pool_size",
+    "pgbouncer.read_pool_size",
+    "databases",
+)
 def check_pgbouncer_memory_limit(inventory: Inventory) -> Iterator[Violation]:
-    """An explicit memory limit must be enough for the clients and pools."""
     own = inventory.pgbouncer
     of = f"max_client_connections ({own.max_client_connections}) and pools"
     yield from _check_memory_limit("pgbouncer", own.memory_limit, _pgbouncer_required_memory(inventory), of)
@@ -857,8 +874,6 @@ def max_pgbouncer_connections(inventory: Inventory) -> int:
 # --- Names, versions, timers, PostgreSQL parameters and mounts ---
 
 
-Rule = Callable[[Inventory], Iterator[Violation]]
-
 SUPPORTED_POSTGRESQL = (16, 17, 18)
 OLDEST_COMPONENTS = {17: {"pgvector": "0.7.4"}, 18: {"pgvector": "0.8.1", "patroni": "4.0.7"}}
 """By major version of PostgreSQL: the oldest versions that support it, by their key under `versions`."""
@@ -887,6 +902,7 @@ FIXED_HNSW = (0, 8, 2)
 """pgvector 0.6.0 to 0.8.1 overflow a buffer in parallel HNSW builds (CVE-2026-3172), fixed in 0.8.2."""
 
 
+@rule("timers.ttl", "timers.loop_wait", "timers.retry_timeout")
 def check_timers(inventory: Inventory) -> Iterator[Violation]:
     t = inventory.timers
     needed = t.loop_wait + 2 * t.retry_timeout
@@ -898,6 +914,7 @@ def check_timers(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule("timers.ttl", "timers.loop_wait", "timers.retry_timeout", "prepare.max_clock_skew")
 def check_max_clock_skew(inventory: Inventory) -> Iterator[Violation]:
     """The primary and the Raft leader each compute the leader lock's expiry from their own clock."""
     t, skew = inventory.timers, inventory.prepare.max_clock_skew
@@ -910,6 +927,7 @@ def check_max_clock_skew(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule("timers.ttl", "build.patch_patroni")
 def check_unpatched_patroni_ttl(inventory: Inventory) -> Iterator[Violation]:
     if not inventory.build.patch_patroni and inventory.timers.ttl < UNPATCHED_MIN_TTL:
         yield (
@@ -919,6 +937,7 @@ def check_unpatched_patroni_ttl(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule()
 def check_reserved_role_names(inventory: Inventory) -> Iterator[Violation]:
     c = inventory.cluster
     for key, value in (("superuser", c.superuser), ("app_user", c.app_user)):
@@ -931,6 +950,7 @@ def check_reserved_role_names(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule("cluster.superuser", "cluster.app_user")
 def check_app_user_is_not_superuser(inventory: Inventory) -> Iterator[Violation]:
     if inventory.cluster.superuser == inventory.cluster.app_user:
         yield (
@@ -939,6 +959,7 @@ def check_app_user_is_not_superuser(inventory: Inventory) -> Iterator[Violation]
         )
 
 
+@rule()
 def check_application_database_name(inventory: Inventory) -> Iterator[Violation]:
     name = inventory.cluster.database
     if name in RESERVED_DATABASES:
@@ -947,12 +968,14 @@ def check_application_database_name(inventory: Inventory) -> Iterator[Violation]
         yield ("cluster", "database"), long
 
 
+@rule()
 def check_postgresql_version(inventory: Inventory) -> Iterator[Violation]:
     version = inventory.versions.postgresql
     if version not in SUPPORTED_POSTGRESQL:
         yield ("versions", "postgresql"), f"expected 16, 17 or 18, got {version}"
 
 
+@rule("versions.postgresql")
 def check_components_support_postgresql(inventory: Inventory) -> Iterator[Violation]:
     major = inventory.versions.postgresql
     for key, oldest in OLDEST_COMPONENTS.get(major, {}).items():
@@ -961,6 +984,7 @@ def check_components_support_postgresql(inventory: Inventory) -> Iterator[Violat
             yield ("versions", key), f"expected {oldest} or newer for PostgreSQL {major}, got {version}"
 
 
+@rule()
 def check_patroni_version(inventory: Inventory) -> Iterator[Violation]:
     text = inventory.versions.patroni
     if version_tuple(text) < version_tuple(OLDEST_PATRONI):
@@ -972,17 +996,7 @@ def check_patroni_version(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
-def _distinct_ports_rule(first: str, second: str, where: str) -> tuple[tuple[Loc, ...], Rule]:
-    """Return a rule that two ports on the same hosts must differ, with the paths that it reads."""
-
-    def rule(inventory: Inventory) -> Iterator[Violation]:
-        port = getattr(inventory.ports, second)
-        if port == getattr(inventory.ports, first):
-            yield ("ports", second), f"{port} is already used by ports.{first} on {where}"
-
-    return _key_paths("ports", (first, second)), rule
-
-
+@rule("haproxy.check_interval", "haproxy.check_fast_interval")
 def check_haproxy_intervals(inventory: Inventory) -> Iterator[Violation]:
     h = inventory.haproxy
     if h.check_fast_interval > h.check_interval:
@@ -992,6 +1006,7 @@ def check_haproxy_intervals(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule("versions.pgvector", "postgresql.parameters.max_parallel_maintenance_workers")
 def check_parallel_hnsw_builds(inventory: Inventory) -> Iterator[Violation]:
     workers = inventory.postgresql.parameters.get("max_parallel_maintenance_workers")
     version = inventory.versions.pgvector
@@ -1003,6 +1018,7 @@ def check_parallel_hnsw_builds(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule("cluster.synchronous", "postgresql.parameters.synchronous_commit")
 def check_synchronous_commit(inventory: Inventory) -> Iterator[Violation]:
     value = inventory.postgresql.parameters.get("synchronous_commit", "on")
     if _can_lose_commits(inventory, value):
@@ -1021,19 +1037,18 @@ def _describe_commit_loss(value: Setting) -> str:
     )
 
 
+@rule("postgresql.parameters.wal_level")
 def check_wal_level(inventory: Inventory) -> Iterator[Violation]:
     value = inventory.postgresql.parameters.get("wal_level")
+    where = ("postgresql", "parameters", "wal_level")
     if value == "replica" and any(each.slots or each.publications for each in inventory.databases):
-        yield (*_PARAMETERS, "wal_level"), "slots and publications need logical: remove this setting"
-    if value is None or value in WAL_LEVELS:
-        return
-    why = ": replication would not work" if value == "minimal" else ""
-    yield (
-        ("postgresql", "parameters", "wal_level"),
-        f"expected replica or logical, got {format_value(value)}{why}",
-    )
+        yield where, "slots and publications need logical: remove this setting"
+    elif value is not None and value not in WAL_LEVELS:
+        why = ": replication would not work" if value == "minimal" else ""
+        yield where, f"expected replica or logical, got {format_value(value)}{why}"
 
 
+@rule("postgresql.parameters")
 def check_parameter_minimums(inventory: Inventory) -> Iterator[Violation]:
     for name, minimum in PATRONI_MINIMUMS.items():
         value = inventory.postgresql.parameters.get(name)
@@ -1046,6 +1061,7 @@ def check_parameter_minimums(inventory: Inventory) -> Iterator[Violation]:
             yield where, f"expected {minimum} or more, got {value}: Patroni ignores lower values"
 
 
+@rule("postgresql.parameters.track_commit_timestamp")
 def check_track_commit_timestamp(inventory: Inventory) -> Iterator[Violation]:
     """Reject values that Patroni's parse_bool cannot parse: it would silently leave the setting off."""
     value = inventory.postgresql.parameters.get("track_commit_timestamp")
@@ -1056,6 +1072,7 @@ def check_track_commit_timestamp(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule("cluster.base_dir", "postgresql.mounts")
 def check_mounts(inventory: Inventory) -> Iterator[Violation]:
     seen = set[str]()
     for number, path in enumerate(inventory.postgresql.mounts):
@@ -1094,6 +1111,7 @@ _ARCHIVE_PARAMETER_HINTS = {
 }
 
 
+@rule("backup")
 def check_repositories(inventory: Inventory) -> Iterator[Violation]:
     """There must be one to four repositories, one per type, each with the keys of its type."""
     if inventory.backup is None:
@@ -1137,6 +1155,7 @@ def _repository_key_errors(repository: Repository) -> Iterator[tuple[str, str]]:
         )
 
 
+@rule("backup", "db", "proxies", "cluster.base_dir")
 def check_repository_locations(inventory: Inventory) -> Iterator[Violation]:
     """A `host` repository must be on a proxy and outside base_dir; a `directory` repository must be mountable."""
     for index, repository in enumerate(inventory.backup.repositories if inventory.backup else ()):
@@ -1160,6 +1179,7 @@ def check_repository_locations(inventory: Inventory) -> Iterator[Violation]:
                 yield (*place, "path"), why
 
 
+@rule("backup.keep", "backup.full_every", "backup.restore_test_every")
 def check_backup_intervals(inventory: Inventory) -> Iterator[Violation]:
     """Retention must cover the interval between full backups, and restore tests need time to finish."""
     backup = inventory.backup
@@ -1181,6 +1201,7 @@ def _format_days(seconds: int) -> str:
     return f"{round(seconds / DAY, 2):g}d"
 
 
+@rule("backup")
 def check_archive_parameters_unset(inventory: Inventory) -> Iterator[Violation]:
     """Archiving settings that `backup:` manages must not also be set under `postgresql.parameters`."""
     for name in ARCHIVE_PARAMETERS if inventory.backup else ():
@@ -1189,87 +1210,12 @@ def check_archive_parameters_unset(inventory: Inventory) -> Iterator[Violation]:
             yield ("postgresql", "parameters", name), f"remove it, because the backup section sets it{more}"
 
 
-def _key_paths(section: str, keys: Iterable[str]) -> tuple[Loc, ...]:
-    return tuple((section, key) for key in keys)
-
-
-_PARAMETERS: Loc = ("postgresql", "parameters")
-
-ALL_RULES: tuple[tuple[tuple[Loc, ...], Rule], ...] = (
-    ((("db",),), check_db_count),
-    ((("proxies",),), check_proxy_count),
-    ((("db",), ("cluster", "synchronous"), ("haproxy", "read_fallback")), check_single_db_host),
-    ((), check_unique_hosts),
-    ((("ports",),), check_combined_hosts),
-    (_key_paths("cluster", ("virtual_ip", "proxy_listen")), check_virtual_ip),
-    ((), check_reserved_host_names),
-    ((("ssh",),), check_unique_ssh_targets),
-    ((("cluster", "load_balancer"),), check_load_balancer_is_external),
-    (_key_paths("timers", ("ttl", "loop_wait", "retry_timeout")), check_timers),
-    (
-        (*_key_paths("timers", ("ttl", "loop_wait", "retry_timeout")), ("prepare", "max_clock_skew")),
-        check_max_clock_skew,
-    ),
-    ((("timers", "ttl"), ("build", "patch_patroni")), check_unpatched_patroni_ttl),
-    ((), check_reserved_role_names),
-    (_key_paths("cluster", ("superuser", "app_user")), check_app_user_is_not_superuser),
-    ((), check_application_database_name),
-    ((("databases",), ("cluster", "database")), check_database_names),
-    ((("databases",), *_key_paths("cluster", ("database", "app_user"))), check_application_database_entry),
-    ((("roles",), ("cluster", "app_user"), ("postgresql",)), check_application_role_entry),
-    ((("databases",), ("roles",)), check_database_owners_and_duplicates),
-    ((("databases",), ("postgresql", "extension_packages")), check_extensions),
-    ((("roles",), ("proxies",)), check_role_entries),
-    (
-        (("databases",), ("roles",), *_key_paths("cluster", ("database", "app_user", "synchronous"))),
-        check_role_and_database_settings,
-    ),
-    ((("roles",), ("versions", "postgresql")), check_memberships),
-    ((("roles",), ("databases",)), check_grants),
-    ((("databases",),), check_publications),
-    ((("databases",), ("db",), ("build", "patch_patroni")), check_slots),
-    ((), check_postgresql_version),
-    ((), check_patroni_version),
-    ((("versions", "postgresql"),), check_components_support_postgresql),
-    *(_distinct_ports_rule(*pair, "the db hosts") for pair in combinations(DB_PORTS, 2)),
-    *(_distinct_ports_rule(*pair, "the proxies") for pair in combinations(PROXY_PORTS, 2)),
-    (_key_paths("ports", ("backup", *PROXY_PORTS)), check_backup_port_conflict),
-    ((("ports",), ("monitoring", "server")), check_metrics_port_conflicts),
-    ((("monitoring",), ("prepare", "firewall"), ("db",), ("proxies",)), check_monitoring),
-    ((("ports",), ("consensus",)), check_etcd_port_conflicts),
-    ((("consensus",), ("external_etcd",)), check_external_etcd),
-    ((("ssh", "port"),), check_ssh_port_conflicts),
-    ((("ssh", "port"), ("prepare", "firewall")), check_firewall_does_not_block_ssh),
-    ((("prepare", "allowed_clients"),), check_allowed_clients_not_all_addresses),
-    ((("roles",),), check_direct_from_not_all_addresses),
-    ((("prepare", "allowed_clients"), ("prepare", "firewall")), check_allowed_clients_has_firewall),
-    (_key_paths("haproxy", ("check_interval", "check_fast_interval")), check_haproxy_intervals),
-    (_key_paths("haproxy", ("max_connections", "memory_limit")), check_haproxy_memory_limit),
-    ((*_key_paths("pgbouncer", PGBOUNCER_MEMORY_KEYS), ("databases",)), check_pgbouncer_memory_limit),
-    (
-        (("versions", "pgvector"), (*_PARAMETERS, "max_parallel_maintenance_workers")),
-        check_parallel_hnsw_builds,
-    ),
-    ((("cluster", "synchronous"), (*_PARAMETERS, "synchronous_commit")), check_synchronous_commit),
-    (((*_PARAMETERS, "wal_level"),), check_wal_level),
-    (((*_PARAMETERS,),), check_parameter_minimums),
-    (((*_PARAMETERS, "track_commit_timestamp"),), check_track_commit_timestamp),
-    ((("cluster", "base_dir"), ("postgresql", "mounts")), check_mounts),
-    ((("ssh",),), check_jump_host_is_not_target),
-    ((("backup",),), check_repositories),
-    ((("backup",), ("db",), ("proxies",), ("cluster", "base_dir")), check_repository_locations),
-    (_key_paths("backup", ("keep", "full_every", "restore_test_every")), check_backup_intervals),
-    ((("backup",),), check_archive_parameters_unset),
-)
-"""Every rule, with the paths that must be valid for it to run."""
-
-
 def find_violations(inventory: Inventory, wrong: Iterable[Loc] = ()) -> Iterator[Violation]:
     """Yield the path and message of every rule violation.
 
     `wrong` are paths already known to be invalid. Rules that read them are skipped, and they get no further errors.
     """
     bad = set(wrong)
-    for needs, rule in ALL_RULES:
+    for needs, check in ALL_RULES:
         if not any(need[:length] in bad for need in needs for length in range(1, len(need) + 1)):
-            yield from (found for found in rule(inventory) if found[0] not in bad)
+            yield from (found for found in check(inventory) if found[0] not in bad)

@@ -188,7 +188,6 @@ def _set_repository_host(text: str, proxy: str) -> str:
 
 
 def _replace_hosts(text: str, key: str, hosts: tuple[NamedAddress, ...]) -> str:
-    """Return `text` with the entries of the list `key` replaced by `hosts`."""
     node = last = document.parse_yaml(text)[0].children[key]
     while last.children and not last.flow:  # a block ends where its last value ends
         last = list(last.children.values())[-1]

@@ -150,7 +150,6 @@ def normalize_parameter_units(text: str) -> str:
 
 
 def _strip_digit_underscores(text: str) -> str:
-    """Strip surrounding whitespace, and underscores between digits."""
     return re.sub(r"(?<=[0-9])_(?=[0-9])", "", text.strip())
 
 
@@ -158,7 +157,7 @@ def _strip_digit_underscores(text: str) -> str:
 
 
 _TEXT = {"type": "string"}
-_FINGERPRINT = "^SHA256:[A-Za-z0-9+/]{43}$"
+_FINGERPRINT = {**_TEXT, "pattern": "^SHA256:[A-Za-z0-9+/]{43}$"}
 
 
 def _coerce_size(value: Any) -> Any:
@@ -248,15 +247,7 @@ JumpHost = Annotated[Text, AfterValidator(document.validate_jump_host), WithJson
 Fingerprints = Annotated[
     tuple[str, ...],
     BeforeValidator(document.validate_fingerprints),
-    WithJsonSchema(
-        {
-            "anyOf": [
-                {"type": "string", "pattern": _FINGERPRINT},
-                {"type": "array", "items": {"type": "string", "pattern": _FINGERPRINT}},
-                {"type": "null"},
-            ]
-        }
-    ),
+    WithJsonSchema({"anyOf": [_FINGERPRINT, {"type": "array", "items": _FINGERPRINT}, {"type": "null"}]}),
 ]
 """One fingerprint or a list of them, as a tuple."""
 Release = Annotated[
@@ -302,9 +293,8 @@ _CHARACTERS = re.compile(r"[0-9A-Fa-f:./]+")
 
 def validate_network(value: str) -> str:
     """Return a network in canonical form; raises ValueError if it is invalid or covers all addresses."""
-    if not _CHARACTERS.fullmatch(
-        value
-    ):  # Python also accepts zone ids (fe80::1%eth0), which may hold any text
+    # Python also accepts zone ids (fe80::1%eth0), which may hold any text
+    if not _CHARACTERS.fullmatch(value):
         raise ValueError(_describe_invalid_network(value))
     try:
         parsed = ipaddress.ip_network(value, strict=False)
@@ -319,12 +309,10 @@ def validate_network(value: str) -> str:
         )
     if isinstance(parsed, ipaddress.IPv6Network) and parsed.network_address.ipv4_mapped:
         raise ValueError(f"{format_value(value)} is an IPv4-mapped address: write it as IPv4")
-    for refused, what in (
-        (parsed.is_loopback, "a loopback address, which is always allowed"),
-        (parsed.is_multicast, "a multicast address, from which no client can connect"),
-    ):
-        if refused:
-            raise ValueError(f"{format_value(value)} is {what}")
+    if parsed.is_loopback:
+        raise ValueError(f"{format_value(value)} is a loopback address, which is always allowed")
+    if parsed.is_multicast:
+        raise ValueError(f"{format_value(value)} is a multicast address, from which no client can connect")
     return str(parsed)
 
 
@@ -356,7 +344,6 @@ READ_SUFFIX = "_ro"
 
 
 def read_only_database_name(database: str) -> str:
-    """Return the name under which PgBouncer serves `database` read-only."""
     return database + READ_SUFFIX
 
 
@@ -366,6 +353,9 @@ METRICS_ROLE = "kbpg_metrics"
 STREAM_ROLE = "kbpg_wal_stream"
 """The role that streams WAL to the repository host, with `backup.stream_wal`."""
 
+_HBA_KEYWORDS = dict.fromkeys(
+    ("all", "replication", "sameuser", "samerole", "samegroup"), "a pg_hba.conf keyword"
+)
 RESERVED_ROLES = {
     "replicator": "kbpg's replication role",
     "rewind_user": "kbpg's pg_rewind role",
@@ -375,11 +365,7 @@ RESERVED_ROLES = {
     "pgbouncer": "PgBouncer's admin console user",
     "public": "an SQL keyword for all roles",
     "none": "an SQL keyword for no role",
-    "all": "a pg_hba.conf keyword",
-    "replication": "a pg_hba.conf keyword",
-    "sameuser": "a pg_hba.conf keyword",
-    "samerole": "a pg_hba.conf keyword",
-    "samegroup": "a pg_hba.conf keyword",
+    **_HBA_KEYWORDS,
     "current_user": "an SQL keyword",
     "session_user": "an SQL keyword",
     "current_role": "an SQL keyword",
@@ -394,11 +380,7 @@ RESERVED_DATABASES = {
     "pgbouncer": "PgBouncer's admin console",
     read_only_database_name("postgres"): "PgBouncer's auth_query database for read-only connections",
     DRILL_DATABASE: "the temporary database of kbpg drill",
-    "all": "a pg_hba.conf keyword",
-    "replication": "a pg_hba.conf keyword",
-    "sameuser": "a pg_hba.conf keyword",
-    "samerole": "a pg_hba.conf keyword",
-    "samegroup": "a pg_hba.conf keyword",
+    **_HBA_KEYWORDS,
 }
 
 

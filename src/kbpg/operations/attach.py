@@ -69,7 +69,6 @@ class LogRequest:
     lines: int | None = None
 
     def __post_init__(self) -> None:
-        """Raise `UsageError` if `since` is invalid."""
         if self.since is not None and not _SINCE.fullmatch(self.since):
             raise UsageError(
                 f"--since: not a duration or time: {self.since}",
@@ -142,6 +141,7 @@ CONNECT_TIMEOUT = 5
 """Seconds psql waits for each proxy."""
 NO_UTILITY_TRACKING = "-c pg_stat_statements.track_utility=off"
 """libpq options for the superuser: a typed statement may set a password, which members of pg_monitor could read."""
+_DOCKER_EXEC = ("docker", "exec", "--interactive")
 _WRITE_PASSWORD_FILE_SCRIPT = """\
 umask 077
 file=$(mktemp /run/postgresql/kbpg-pass.XXXXXX) && cat >"$file" && printf %s "$file"
@@ -200,23 +200,13 @@ def _docker_exec_prefix(settings: dict[str, str], terminal: str | None) -> list[
     """Return the `docker exec` prefix. History is disabled, because a statement may contain a password."""
     more = {"PSQL_HISTORY": "/dev/null", **({"TERM": terminal} if terminal else {})}
     named = [word for name, value in {**settings, **more}.items() for word in ("--env", f"{name}={value}")]
-    start = ["docker", "exec", "--interactive", *(["--tty"] if terminal else []), "--user", OWNER]
+    start = [*_DOCKER_EXEC, *(["--tty"] if terminal else []), "--user", OWNER]
     return [*start, *named, PATRONI]
 
 
 def write_password_file(context: Context, host: Writer) -> str:
     """Write the application's password file for `pooled_psql_command` and return its path. Raises `HostError`."""
-    argv = [
-        "docker",
-        "exec",
-        "--interactive",
-        "--user",
-        OWNER,
-        PATRONI,
-        "sh",
-        "-c",
-        _WRITE_PASSWORD_FILE_SCRIPT,
-    ]
+    argv = [*_DOCKER_EXEC, "--user", OWNER, PATRONI, "sh", "-c", _WRITE_PASSWORD_FILE_SCRIPT]
     return host.run(argv, stdin=_format_pgpass_line(context.credentials.app_password).encode()).stdout
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from kbpg.cluster.patroni_change import require_quorum
@@ -185,7 +185,7 @@ class LibrariesFact(ShellFact[tuple[str, ...]]):
 # --- Validating, applying and verifying new values ---
 
 
-READ_ONLY_CONTEXTS = {"internal": "cannot be changed: it is set when PostgreSQL is compiled or by initdb"}
+READ_ONLY = "cannot be changed: it is set when PostgreSQL is compiled or by initdb"
 
 PRIMARY_TIMEOUT = 60.0
 """Seconds to wait for a primary after a failed change, before giving up the rollback. A failover after a crash takes
@@ -219,11 +219,7 @@ def validate_settings(site: Site, assignments: Sequence[SettingChange]) -> dict[
         unknown = [each for each, _ in values if each.name not in known]
         raise_if_problems([f"{e.name}: {_describe_unknown_setting(e.name, list(known))}" for e in unknown])
         raise_if_problems(
-            [
-                f"{e.name}: {READ_ONLY_CONTEXTS[c]}"
-                for e, _ in values
-                if (c := known[e.name].context) in READ_ONLY_CONTEXTS
-            ]
+            [f"{e.name}: {READ_ONLY}" for e, _ in values if known[e.name].context == "internal"]
         )
         major = context.inventory.versions.postgresql
         asked = {each.name: TrialFact(each.name, value, major) for each, value in values}
@@ -368,7 +364,11 @@ def verify_effective_settings(site: Site, trials: Mapping[str, ValueValidation])
     in_force: dict[str, dict[str, str]] = {}
     pending: dict[str, list[str]] = {}
     for name in names:
-        found = _settings_or_record_problem(facts, server, name, problems)
+        try:
+            found = facts.get(server, name)
+        except NotKnown as error:
+            found = {}
+            problems.append(f"{name}: {error.reason}")
         in_force[name] = {key: s.shown for key in trials if (s := found.get(key))}
         pending[name] = [s.name for s in found.values() if s.pending_restart]
         problems += [f"{name}: {key} is pending a restart" for key in pending[name]]
@@ -379,16 +379,6 @@ def verify_effective_settings(site: Site, trials: Mapping[str, ValueValidation])
             if (s := found.get(key)) and _differs_from_expected(s, trial)
         ]
     return VerificationResult(in_force, pending, problems)
-
-
-def _settings_or_record_problem(
-    facts: Facts, fact: SettingsFact, host: str, problems: list[str]
-) -> Mapping[str, ServerSetting]:
-    try:
-        return facts.get(fact, host)
-    except NotKnown as silence:
-        problems.append(f"{host}: {silence.reason}")
-        return {}
 
 
 def _differs_from_expected(setting: ServerSetting, trial: ValueValidation) -> bool:
@@ -438,7 +428,6 @@ class ConfigComparison:
 
     @property
     def matches_inventory(self) -> bool:
-        """Return whether the cluster matches the inventory and no restart is pending."""
         rows = any(row.differs for row in self.rows)
         return not (rows or self.unknown or self.silent or any(self.pending.values()))
 
@@ -446,16 +435,7 @@ class ConfigComparison:
         return {
             "leader": self.leader,
             "agrees": self.matches_inventory,
-            "settings": [
-                {
-                    "key": row.key,
-                    "cluster": row.cluster,
-                    "inventory": row.inventory,
-                    "differs": row.differs,
-                    "left_alone": row.left_alone,
-                }
-                for row in self.rows
-            ],
+            "settings": [{**asdict(row), "differs": row.differs} for row in self.rows],
             "inventory_unknown": self.unknown or None,
             "pending_restart": {host: list(names) for host, names in self.pending.items()},
             "silent": dict(self.silent),

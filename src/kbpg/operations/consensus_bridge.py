@@ -8,8 +8,6 @@ from dataclasses import dataclass
 from kbpg.engine.context import Context
 from kbpg.engine.model import ABSENT, Change, Site
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
-    PROXY_PIDS_LIMIT,
     Container,
     ContainerConfiguration,
     ContainerSpec,
@@ -70,10 +68,6 @@ class Bridge:
             command=("python3", SCRIPT, command),
             mounts=(f"{paths.bridge_dir}:/etc/bridge:ro", *mounts),
             stop_timeout=5,
-            user=OWNER,
-            read_only=True,
-            cap_drop=ALL_CAPABILITIES,
-            pids_limit=PROXY_PIDS_LIMIT,
         )
         config = ContainerConfiguration(name, paths.loaded_config_marker(name), "")
         Container(spec, BRIDGE_CONTAINERS, config).fix(site, Change(ABSENT, {}))

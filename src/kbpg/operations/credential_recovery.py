@@ -97,7 +97,6 @@ def _read_password_verifiers(site: Site, superuser: str) -> dict[str, str]:
 
 
 def why_not_recover(context: Context, seen: RecoveredSecrets) -> Refused | None:
-    """Return why no credentials file can be built from `seen`, or None."""
     silent = [f"{name}: {why}" for name, why in seen.silent.items()]
     if seen.differing:
         return Refused(

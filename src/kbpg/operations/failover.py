@@ -52,12 +52,10 @@ class FailoverState:
 
     @property
     def is_paused(self) -> bool:
-        """Return whether any node reports that Patroni is paused."""
         return any(node.paused for node in self.responding_nodes.values())
 
     @property
     def nodes_ahead_of_candidate(self) -> dict[str, WalPosition]:
-        """Return the nodes whose WAL is known to be ahead of that of `host`."""
         mine = self.positions.get(self.host)
         if not isinstance(mine, WalPosition):
             return {}
@@ -75,7 +73,6 @@ class FailoverState:
 
 
 def why_not_fail_over(seen: FailoverState) -> Refused | None:
-    """Return the error if `host` must not or cannot be promoted, or None."""
     return _check_no_primary_exists(seen) or _check_quorum(seen) or _check_candidate(seen)
 
 
@@ -165,7 +162,6 @@ def describe_possible_loss(seen: FailoverState, synchronous: str) -> list[str]:
 
 
 def data_loss_error(seen: FailoverState) -> Refused:
-    """Return the error for a failover that would certainly lose data."""
     best = most_advanced_host({n: p for n, p in seen.positions.items() if n in seen.responding_nodes})
     other = f"kbpg failover --to {best}, or " if best in seen.nodes_ahead_of_candidate else ""
     away = [name for name in seen.nodes_ahead_of_candidate if name not in seen.responding_nodes]
@@ -190,23 +186,19 @@ REJECTION_STATUSES = (400, 401, 403, 412)
 
 def read_failover_state(site: Site, host: str) -> FailoverState:
     """Read the state of the cluster for a failover to `host`. Changes nothing."""
-    consensus, nodes, writable = _read_node_roles(site)
-    return FailoverState(host, consensus, nodes, writable, read_wal_positions(site))
+    return replace(_read_node_roles(site, host), positions=read_wal_positions(site))
 
 
-def _read_node_roles(site: Site) -> tuple[Consensus, dict[str, NodeStatus | str], tuple[str, ...]]:
-    """Return the members' status, each Patroni's status, and the hosts that accept writes. This is fast."""
-    context = site.context
-    names, node, self_ = (
-        context.db_names,
-        NodeFact(context.inventory.ports.patroni),
-        recovery_state_fact(context),
-    )
+def _read_node_roles(site: Site, host: str) -> FailoverState:
+    """Return the state without the WAL positions. This is fast."""
+    context, names = site.context, site.context.db_names
+    node, self_ = NodeFact(context.inventory.ports.patroni), recovery_state_fact(context)
     consensus = read_consensus(site)
     facts = site.refresh_facts(dict.fromkeys(names, (node, self_)))
     nodes = {name: _node_status_or_error(facts, node, name) for name in names}
     rows = {name: facts.get_or_none(self_, name) for name in names}
-    return consensus, nodes, tuple(name for name, found in rows.items() if found and found[0][0] is False)
+    writable = tuple(name for name, found in rows.items() if found and found[0][0] is False)
+    return FailoverState(host, consensus, nodes, writable, {})
 
 
 def _node_status_or_error(facts: Facts, node: NodeFact, name: str) -> NodeStatus | str:
@@ -225,22 +217,17 @@ def fail_over(site: Site, seen: FailoverState, *, accept_loss: bool) -> int:
     refusal = why_not_fail_over(seen) or (
         data_loss_error(seen) if seen.nodes_ahead_of_candidate and not accept_loss else None
     )
-    refusal = refusal or why_not_fail_over(_refresh_node_roles(site, seen))
+    # A primary may have appeared while the positions were read. Patroni would not catch that: it checks whether a
+    # candidate is synchronous only for a switchover, and checks the current leader only if the request names one
+    # (`is_failover_possible`, patroni/api.py).
+    refusal = refusal or why_not_fail_over(
+        replace(_read_node_roles(site, seen.host), positions=seen.positions)
+    )
     if refusal:
         raise refusal
     site.say(f"promoting {seen.host} at {seen.positions[seen.host]}")
     _request_failover(site, seen.host, seen.responding_nodes[seen.host].name or seen.host)
     return await_promotion(site, seen.host)
-
-
-def _refresh_node_roles(site: Site, seen: FailoverState) -> FailoverState:
-    """Return `seen` with the current roles: a primary may have appeared while the positions were read.
-
-    Patroni would not catch that. It checks whether a candidate is synchronous only for a switchover, and checks the
-    current leader only if the request names one (`is_failover_possible`, patroni/api.py).
-    """
-    consensus, nodes, writable = _read_node_roles(site)
-    return replace(seen, consensus=consensus, nodes=nodes, writable=writable)
 
 
 def _request_failover(site: Site, host: str, member: str) -> None:

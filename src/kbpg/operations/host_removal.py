@@ -176,7 +176,6 @@ class Removal:
         return Impact.RESTART if self._reachable_as(host) else Impact.NONE
 
     def describe(self, host: HostToRemove) -> list[str]:
-        """Return what the removal of this host does."""
         paths, roles = host_paths(self._target), host.unlisted.roles
         if host.unlisted.moved:
             return [f"{host.unlisted.moved} no longer has the address {host.entry.address}"]

@@ -45,7 +45,6 @@ def cluster_images(context: Context) -> dict[str, tuple[ImageSpec, list[str]]]:
 
 
 def with_revision(context: Context, revision: str) -> Context:
-    """Return the context with another `build.revision`."""
     build = context.inventory.build.model_copy(update={"revision": revision})
     return replace(context, inventory=context.inventory.model_copy(update={"build": build}))
 
@@ -96,7 +95,6 @@ def package_versions(host: Writer, name: str) -> dict[str, str]:
 
 
 def parse_dpkg_status(text: str) -> dict[str, str]:
-    """Return the package versions in dpkg's status files."""
     return dict(re.findall(r"^Package: (\S+)$(?:\n(?!Package: ).*)*?\nVersion: (\S+)$", text, re.MULTILINE))
 
 

@@ -43,7 +43,6 @@ class HostPasswords:
     seen: Sequence[Secret] = ()
 
     def fill_missing_values(self, found: ParsedCredentialsFile) -> ParsedCredentialsFile:
-        """Return the file's contents with the missing values filled in from the hosts."""
         more = {name: value for name, value in self.values.items() if name in found.missing_names}
         return replace(found, values={**found.values, **more})
 
@@ -149,7 +148,6 @@ def with_adopted_passwords(
 
 
 def _describe_unrecoverable_keys(taken: HostPasswords, missing: Collection[str]) -> Iterator[str]:
-    """Yield why missing keys cannot be filled in."""
     for name, hosts in taken.differing.items():
         if name in missing:
             yield f"{name}: missing, and it differs between the hosts: {', '.join(hosts)}"

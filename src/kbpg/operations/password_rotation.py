@@ -156,7 +156,6 @@ def _switch_pgbouncer_password(site: Site, apply: ApplySteps, pause_options: Pau
 
 
 def _pgbouncer_role_has_new_password(site: Site) -> bool:
-    """Return whether PgBouncer's role already has the new password on the primary."""
     context = site.context
     found = site.read(RolesFact(context.superuser_login()), find_primary(site)) or {}
     verifier = (found.get(POOLER_USER) or {}).get("verifier")

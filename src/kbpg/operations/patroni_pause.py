@@ -166,7 +166,6 @@ def find_pause_mismatches(site: Site, node: NodeFact, paused: bool) -> tuple[lis
 
 
 def _unresponsive_node_errors(facts: Facts, node: NodeFact, names: list[str]) -> dict[str, str]:
-    """Return the error of each unresponsive node, by host."""
     found = {}
     for name in names:
         try:

@@ -89,7 +89,6 @@ def reset_raft_log(site: Site, host: str) -> str:
 
 
 def _require_log_resettable(site: Site, watch: ReplicaInspector, host: str) -> None:
-    """Raise `Refused` if the Raft log of `host` must not be reset."""
     seen = watch.read_state(site)
     statuses = watch.member_statuses(site)
     if host in statuses:
@@ -160,7 +159,6 @@ class BeforeRebuild:
 
     @property
     def hosts_with_unresponsive_docker(self) -> tuple[str, ...]:
-        """Return the connected hosts whose Docker does not respond."""
         return tuple(n for n, state in self.states.items() if state == UNKNOWN)
 
     @property
@@ -175,7 +173,6 @@ class BeforeRebuild:
 
 
 def why_not_rebuild(seen: BeforeRebuild) -> str | None:
-    """Return why Raft must not be rebuilt, or None."""
     if seen.consensus.hosts_with_quorum_and_leader and not seen.started:
         members = ", ".join(seen.consensus.hosts_with_quorum_and_leader)
         return f"Raft has a quorum on {members}: there is nothing to rebuild"
@@ -295,7 +292,6 @@ class RaftRebuildPhase(Phase):
 
 
 def config_without_partners(text: str) -> str:
-    """Return the given Patroni configuration without Raft partners."""
     settings = yaml.safe_load(text)
     settings["raft"]["partner_addrs"] = []
     return (
@@ -506,7 +502,6 @@ class Rebuild:
         request_patroni_change(self._context, self.site.hosts[leader], "POST", "/reload", {})
 
     def _start_and_join_member(self, name: str, leader: str, started: str) -> None:
-        """Start a partner and wait until it is a Raft member and is streaming."""
         site = self.site
         state = patroni_container_state(site.read(DB_CONTAINERS, name))
         if state == UNKNOWN:

@@ -134,7 +134,6 @@ def next_host_to_restart(seen: RaftPasswordState, leader: str, addresses: Mappin
 def why_not_restart_replica(
     seen: RaftPasswordState, host: str, leader: str, addresses: Mapping[str, str]
 ) -> str | None:
-    """Return why Raft cannot do without the replica `host`, or None."""
     status = seen.member_status(leader)
     if status is None or not status.has_quorum:
         return f"{leader} has no Raft quorum"

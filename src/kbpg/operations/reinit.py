@@ -206,7 +206,6 @@ def _require_disk_space(site: Site, seen: ReplicaState, *, keep: bool) -> int:
 
 
 def require_safe_to_stop_patroni(site: Site, watch: ReplicaInspector, seen: ReplicaState) -> None:
-    """Raise `Refused` if Patroni on the replica's host must not be stopped."""
     member = member_addresses(site.context)[seen.host]
     require_no_unfinished_rebuild(site, seen.host)
     store = consensus_store(site.context).title

@@ -238,7 +238,6 @@ def _check_data_ownership(context: Context, belongings: HostFootprint) -> str | 
 
 
 def _check_haproxy_backends(context: Context, belongings: HostFootprint) -> str | None:
-    """Return a message if none of this proxy's backend servers belongs to this cluster."""
     ours = {str(host.address) for host in context.inventory.db}
     if belongings.routes and not belongings.routes & ours:
         return f"its HAProxy serves another cluster: {', '.join(sorted(belongings.routes))}"
@@ -246,7 +245,6 @@ def _check_haproxy_backends(context: Context, belongings: HostFootprint) -> str 
 
 
 def _check_container_ownership(context: Context, container: Mapping[str, Any]) -> str | None:
-    """Return why this container does not belong to kbpg with this base_dir, or None."""
     name = str(container["Name"]).lstrip("/")
     ours = [f"{host_paths(context).base}/", *(f"{path}:" for path in _user_mounted_directories(context))]
     ours += [f"{path}{end}" for path in _restored_copy_tablespace_dirs(context) for end in ":/"]
@@ -262,12 +260,10 @@ def _check_container_ownership(context: Context, container: Mapping[str, Any]) -
 
 
 def _restored_copy_tablespace_dirs(context: Context) -> list[str]:
-    """Return the directories that hold the tablespaces of restored copies."""
     return [f"{mount}/.kbpg" for mount in context.inventory.postgresql.mounts]
 
 
 def _user_mounted_directories(context: Context) -> list[str]:
-    """Return the user's own directories that containers may mount."""
     backup = context.inventory.backup
     return [
         *context.inventory.postgresql.mounts,
@@ -533,7 +529,6 @@ def _proxy_directories(context: Context) -> tuple[str, ...]:
 def _remove_containers(
     site: Site, stock: Mapping[str, HostFootprint], removed: RemovedItems, keep: Collection[str], place: str
 ) -> None:
-    """Remove a host's remaining containers, except those in `keep`."""
     host, gone = site.hosts[place], removed.items.get(place, [])
     for name in stock[place].containers:
         if name in keep or f"container {name}" in gone:

@@ -6,8 +6,7 @@ from collections.abc import Iterable
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import Change, Resource, Site, Want
-from kbpg.errors import Refused
+from kbpg.engine.model import Requirement
 from kbpg.resources.preflight import cluster_record_fact, data_directory_fact, patroni_node_fact
 from kbpg.services.consensus_record import find_record, record_facts
 from kbpg.services.data_directory import Ownership
@@ -16,49 +15,34 @@ from kbpg.services.external_etcd import ExternalEtcdFact, ExternalEtcdView
 MANUAL = "docs/etcd.md#use-an-existing-etcd"
 
 
-class _Requirement(Resource):
-    """`have` returns the problem and the hint, which are empty if there is none."""
-
-    def __init__(self, context: Context) -> None:
-        self._context, self._view = context, ExternalEtcdFact.from_context(context)
-
-    def want(self, facts: Facts) -> Want:
-        return {"problem": "", "hint": ""}
-
-    def diff(self, change: Change, facts: Facts) -> list[str]:
-        found = self.have(facts)
-        assert isinstance(found, dict)  # noqa: S101
-        return [str(found["problem"]), f"hint: {found['hint']}"]
-
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused("the external etcd cannot be used", hint=f"see {MANUAL}")
-
-
-class ExternalEtcdAccess(_Requirement):
+class ExternalEtcdAccess(Requirement):
     """This db host can read and write Patroni's keys."""
 
     id = "etcd:access"
 
+    def __init__(self, context: Context) -> None:
+        self._view = ExternalEtcdFact.from_context(context)
+
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [(place, self._view)]
 
-    def have(self, facts: Facts) -> Want:
+    def problem(self, facts: Facts) -> list[str]:
         view = facts.get(self._view)
         if view.has_quorum:
-            return self.want(facts)
-        return {
-            "problem": f"cannot read and write {self._view.prefix} in etcd: {'; '.join(view.endpoint_errors)}",
-            "hint": f"check external_etcd in the inventory, and etcd itself ({MANUAL})",
-        }
+            return []
+        return [
+            f"cannot read and write {self._view.prefix} in etcd: {'; '.join(view.endpoint_errors)}",
+            f"hint: check external_etcd in the inventory, and etcd itself ({MANUAL})",
+        ]
 
 
-class ExternalEtcdKeys(_Requirement):
+class ExternalEtcdKeys(Requirement):
     """Patroni's keys in etcd are this cluster's. With any others, a node could become a second primary."""
 
     id = "etcd:keys"
 
     def __init__(self, context: Context) -> None:
-        super().__init__(context)
+        self._context, self._view = context, ExternalEtcdFact.from_context(context)
         inventory = context.inventory
         self._record, self._data = cluster_record_fact(inventory), data_directory_fact(inventory)
         self._node = patroni_node_fact(inventory)
@@ -67,11 +51,7 @@ class ExternalEtcdKeys(_Requirement):
         wanted = (self._view, self._data, self._node, *record_facts(context))
         return [(name, fact) for name in context.db_names for fact in wanted]
 
-    def have(self, facts: Facts) -> Want:
-        problem, hint = self._find_problem(facts) or ("", "")
-        return {"problem": problem, "hint": hint}
-
-    def _find_problem(self, facts: Facts) -> tuple[str, str] | None:
+    def problem(self, facts: Facts) -> list[str]:
         names, prefix = self._context.db_names, self._view.prefix
         view = self._usable_view(facts)
         records = (facts.get_or_none(self._record, name) for name in names)
@@ -82,22 +62,22 @@ class ExternalEtcdKeys(_Requirement):
         elsewhere = set(view.nodes.values()) - {host.address for host in self._context.inventory.db}
         if foreign or (elsewhere and not in_use):  # a clone has the same system identifier
             running = f", which is running on {', '.join(sorted(elsewhere))}" if elsewhere else ""
-            return (
+            return [
                 f"the keys under {prefix} in etcd belong to another cluster{running}",
-                f"use another cluster.name or, if that cluster no longer exists: etcdctl del --prefix {prefix}",
-            )
+                f"hint: use another cluster.name or, if that cluster no longer exists: etcdctl del --prefix {prefix}",
+            ]
         if not in_use:
-            return None
+            return []
         nodes = {name: node for name in names if (node := facts.get_or_none(self._node, name))}
         primaries = {node.name or name for name, node in nodes.items() if node.is_primary}
         clients = primaries or {each.name or name for name, each in nodes.items() if not view.has_keys}
         if clients and not clients & view.nodes.keys():
-            return (
+            return [
                 f"Patroni on {', '.join(sorted(clients))} is not registered in this etcd",
-                "restore external_etcd.endpoints; to move to another etcd, first migrate to consensus: etcd; if the "
-                "old one is lost, run docker stop patroni on all db hosts, then kbpg apply-all",
-            )
-        return None
+                "hint: restore external_etcd.endpoints; to move to another etcd, first migrate to consensus: etcd; "
+                "if the old one is lost, run docker stop patroni on all db hosts, then kbpg apply-all",
+            ]
+        return []
 
     def _usable_view(self, facts: Facts) -> ExternalEtcdView:
         for view in self._view.views(facts, self._context.db_names).values():

@@ -88,7 +88,6 @@ def is_migration_due(context: Context, facts: Facts) -> bool:
 
 
 def describe_migration(context: Context, record: ConsensusRecord) -> str:
-    """Describe the migration that is due."""
     if record.leaving:
         return f"the migration from {record.store} to {record.leaving} has not finished"
     return f"the inventory has consensus: {context.declared.consensus}, but the cluster uses {record.store}"

@@ -128,7 +128,6 @@ class Consensus:
 
     @property
     def responding_members(self) -> dict[str, ConsensusMember]:
-        """Return the statuses of the members that responded, by host name."""
         return {name: status for name, status in self.seen.items() if isinstance(status, ConsensusMember)}
 
     @property
@@ -144,7 +143,6 @@ class Consensus:
 
     @property
     def hosts_with_quorum_and_leader(self) -> list[str]:
-        """Return the `hosts_with_quorum` whose member knows a leader."""
         return [name for name in self.hosts_with_quorum if self.responding_members[name].has_leader]
 
     @property

@@ -230,7 +230,6 @@ class _Unpickler(pickle.Unpickler):
 
 
 def _decompress(packed: bytes) -> bytes:
-    """Decompress a message, up to `MAX_MESSAGE` bytes."""
     inflating = zlib.decompressobj()
     data = inflating.decompress(packed, MAX_MESSAGE)
     if not inflating.eof:

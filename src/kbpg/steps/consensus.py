@@ -13,8 +13,6 @@ from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
-    ALL_CAPABILITIES,
-    PROXY_PIDS_LIMIT,
     ContainerConfiguration,
     ContainerSpec,
     RemovedContainers,
@@ -230,9 +228,5 @@ def _container(context: Context, host: Host) -> EtcdContainer:
         mounts=(f"{paths.etcd_dir}:/etc/etcd:ro", f"{paths.etcd_data_dir}:/var/lib/etcd:rw"),
         stop_timeout=STOP_TIMEOUT,
         restart_for=combined_digest([context.pki.ca]),
-        user=OWNER,
-        read_only=True,
-        cap_drop=ALL_CAPABILITIES,
-        pids_limit=PROXY_PIDS_LIMIT,
     )
     return EtcdContainer(context, spec, ContainerConfiguration(ETCD, paths.loaded_config_marker(ETCD), ""))

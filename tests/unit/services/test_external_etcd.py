@@ -132,7 +132,7 @@ def keys_problem(view, *, store="external-etcd", identifier="7", primary=None, l
         }
         for name in DATABASES
     }
-    return ExternalEtcdKeys(given).have(knowing(answers, "cluster"))["problem"]
+    return "".join(ExternalEtcdKeys(given).problem(knowing(answers, "cluster"))[:1])
 
 
 OURS = replace(VIEW, system_identifier="7", nodes={"db-1": "192.0.2.1"})

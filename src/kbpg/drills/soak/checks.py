@@ -74,7 +74,6 @@ def check_passwords(soak: Soak, restored_to: float) -> None:
 
 
 def check_recovery_window(soak: Soak) -> None:
-    """Check that the recovery window covers the whole test."""
     for _ in Poll(UPLOAD_TIMEOUT, LIST_INTERVAL):
         if not (problems := recovery_window_problems(soak.kbpg("backup", "list"), soak.start, soak.old_gaps)):
             return

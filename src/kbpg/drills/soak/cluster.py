@@ -54,7 +54,6 @@ def read_rows(ground: DrillCluster, schema: str = "public") -> list[Row]:
 
 
 def refuse_user_data(ground: DrillCluster) -> None:
-    """Raise `Refused` if any database but the drill's holds user data."""
     found = [
         f"database {database}: {', '.join(name for (name,) in names)}"
         for (database,) in query(ground, _DATABASES.format(DRILL_DATABASE), "postgres")

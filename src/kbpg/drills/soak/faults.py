@@ -32,7 +32,6 @@ class Faults:
 
     @property
     def any_active(self) -> bool:
-        """Return whether any fault is active."""
         return bool(self._power_guards or self._outage)
 
     def write_undo_state_file(self) -> None:
@@ -43,7 +42,6 @@ class Faults:
         )
 
     def power_off(self, *names: str) -> None:
-        """Cut the power of these hosts."""
         ground = self._ground
         for name in names:
             _, power_on = host_faults.power_control_commands(ground.context.inventory, name, lab=self._lab)
@@ -84,7 +82,6 @@ class Faults:
         self.write_undo_state_file()
 
     def clear(self) -> None:
-        """End all faults."""
         self.power_on()
         self.end_outage()
 

@@ -46,7 +46,6 @@ class Soak:
         return self.clients.await_commits().at
 
     def ledger(self) -> Ledger:
-        """Return the ledger as of now."""
         return Ledger(self.clients.commits(), self.cutovers, self.replayed)
 
     def reload_credentials(self) -> None:
