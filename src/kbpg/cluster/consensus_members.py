@@ -50,6 +50,9 @@ def request_member_removal(site: Site, address: str) -> Consensus:
         if not (listing := seen.hosts_listing(address)):
             return seen
         response = _request_removal(site, seen, address)
+    seen = read_consensus(site)  # the last request may have succeeded
+    if not (listing := seen.hosts_listing(address)):
+        return seen
     raise NotConverged(
         f"{address} is still listed as a member of {seen.title} by {', '.join(listing)}",
         detail=[f"last response to the removal request: {response}"],

@@ -12,6 +12,9 @@ from functools import partial
 import psycopg
 
 from kbpg.cluster import consensus_members
+from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.queries import AssessmentQueries
+from kbpg.cluster.assessment.verdict import assess
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.drills.workload import Workload, connect_as_application
 from kbpg.engine.context import Context
@@ -25,7 +28,7 @@ from kbpg.hosts.host import Writer
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.hosts.settings import Recorder
 from kbpg.inventory.model import Inventory
-from kbpg.services.patroni import ClusterFact, NodeFact, NodeStatus, primary_from_facts, streaming_replicas
+from kbpg.services.patroni import ClusterFact, NodeFact, NodeStatus
 from kbpg.wait import Poll
 
 # --- Connections ---
@@ -165,18 +168,9 @@ class Observer:
         knowledge, node = FactStore(), NodeFact(self._context.inventory.ports.patroni)
         for name in names:
             knowledge.put(name, {node.key: latest[name].node})
-        facts = Facts(knowledge, CLUSTER)
-        try:
-            leader = primary_from_facts(facts, node, names)
-            replicas = streaming_replicas(facts, node, leader, names)
-        except NotKnown:
-            return "there is no primary, or more than one"
-        if missing := [name for name in names if name != leader and name not in replicas]:
-            return f"{', '.join(missing)} is not streaming from {leader}"
-        synchronous = self._context.inventory.cluster.synchronous != "off"
-        if synchronous and not any(each.sync_state in ("sync", "quorum") for each in replicas.values()):
-            return "there is no synchronous standby"
-        return ""
+        found = assess(self._context, Facts(knowledge, CLUSTER), AssessmentQueries(node))
+        kinds = rules.NO_PRIMARY, rules.SPLIT_BRAIN, rules.NOT_STREAMING, rules.NO_SYNCHRONOUS_STANDBY
+        return "; ".join(map(str, found.of_kind(*kinds)))
 
     def _poll_node_until_stopped(self, name: str) -> None:
         while not self._ends.wait(NODE_POLL_INTERVAL):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -9,7 +11,9 @@ from tests.fakes.small_cluster import context
 
 from kbpg.drills import observer
 from kbpg.drills.observer import NodeSample, Observer
-from kbpg.services.patroni import NodeStatus, StreamingReplica
+from kbpg.drills.soak import cluster
+from kbpg.engine.facts import Facts, FactStore, NotKnown
+from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 from kbpg.wait import Poll
 
 
@@ -35,9 +39,9 @@ class Links:
         ((node("primary", "db-1", "old", "db-3"), node("replica", "old"), node("replica", "db-3")), ""),
         (
             (node("primary", "db-1", "db-3"), node("replica", "db-2"), node("replica", "db-3")),
-            "db-2 is not streaming from db-1",
+            "db-2 is not streaming",
         ),
-        ((node("primary", "db-1"), node("primary", "db-2"), node("replica", "db-3")), "more than one"),
+        ((node("primary", "db-1"), node("primary", "db-2"), node("replica", "db-3")), "each claim"),
         ((node("replica", "db-1"), node("replica", "db-2"), node("replica", "db-3")), "there is no primary"),
         (
             (node("primary", "db-1", "db-3"), None, node("replica", "db-3")),
@@ -55,3 +59,22 @@ def test_replication_problem_is_described(nodes: Any, missing: str, monkeypatch:
         lacking = watching.replication_problem()
     assert missing in lacking
     assert bool(missing) is bool(lacking)
+
+
+@pytest.mark.parametrize(
+    ("third", "problem"),
+    [
+        (node("replica", "db-3"), ""),
+        (replace(node("replica", "db-3"), paused=True), "Patroni is paused"),
+        (replace(node("replica", "db-3"), receiving=False), "db-3 is not streaming"),
+        (NotKnown("connection refused"), "db-3 is not responding"),
+    ],
+)
+def test_soak_waits_for_every_node(third: object, problem: str) -> None:
+    known, fact = FactStore(), NodeFact(context().inventory.ports.patroni)
+    nodes = node("primary", "db-1", "db-2", "db-3"), node("replica", "db-2"), third
+    for name, status in zip(context().db_names, nodes, strict=True):
+        known.put(name, {fact.key: status})
+    site = SimpleNamespace(refresh_facts=lambda _: Facts(known, "cluster"))
+    ground: Any = SimpleNamespace(context=context(), site=site)
+    assert cluster._replication_problem(ground).partition(":")[0] == problem

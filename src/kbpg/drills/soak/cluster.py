@@ -7,7 +7,10 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier
 
-from kbpg.cluster.replicas import SYNCHRONOUS_STATES
+from kbpg.cluster.assessment import rules
+from kbpg.cluster.assessment.problem import Blocks
+from kbpg.cluster.assessment.queries import AssessmentQueries
+from kbpg.cluster.assessment.verdict import assess
 from kbpg.drills.observer import DrillCluster, consensus_problem, routing_problem
 from kbpg.drills.soak.ledger import Row
 from kbpg.drills.workload import TABLE
@@ -15,7 +18,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.services.patroni import NodeFact, primary_from_facts, streaming_replicas, synchronous_mode
+from kbpg.services.patroni import NodeFact
 from kbpg.wait import Poll
 
 RECOVERY_TIMEOUT = 300.0
@@ -87,18 +90,8 @@ def await_healthy(ground: DrillCluster) -> None:
 
 
 def _replication_problem(ground: DrillCluster) -> str:
-    inventory, names = ground.context.inventory, ground.context.db_names
-    node = NodeFact(inventory.ports.patroni)
-    facts = ground.site.refresh_facts(dict.fromkeys(names, (node,)))
-    primary = primary_from_facts(facts, node, names)
-    replicas = streaming_replicas(facts, node, primary, names)
-    for name in names:
-        status = facts.get(node, name)
-        if status.paused:
-            return f"Patroni is paused on {name}"
-        if name != primary and not (status.is_running and name in replicas):
-            return f"{name} is not streaming from {primary} (state: {status.state})"
-    enough = all if synchronous_mode(inventory) == "quorum" else any
-    if not enough(replica.sync_state in SYNCHRONOUS_STATES for replica in replicas.values()):
-        return "too few replicas are synchronous"
-    return ""
+    node = NodeFact(ground.context.inventory.ports.patroni)
+    facts = ground.site.refresh_facts(dict.fromkeys(ground.context.db_names, (node,)))
+    found = assess(ground.context, facts, AssessmentQueries(node))
+    others = found.of_kind(rules.PATRONI_UNRESPONSIVE, rules.PATRONI_PAUSED)
+    return "; ".join(map(str, [*others, *found.blocking(Blocks.OTHER_NODES)]))
