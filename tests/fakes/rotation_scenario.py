@@ -183,6 +183,7 @@ class Connection:
     adapters: Any = psycopg.adapters
     connection: None = None
     rows: Sequence[tuple[Any, ...]] = ()
+    later_results: Sequence[list[tuple[Any, ...]]] = ()
     description = (SimpleNamespace(name="sv_login"),)  # only the columns of SHOW POOLS are read by name
 
     def __enter__(self) -> Connection:
@@ -196,8 +197,14 @@ class Connection:
 
     def execute(self, query: Any) -> Connection:
         text = query.decode() if isinstance(query, bytes) else query.as_string(self)
-        self.rows = self._answer(text)
+        self.rows, *self.later_results = map(self._answer, text.split("\n;"))
         return self
+
+    def nextset(self) -> bool:
+        if not self.later_results:
+            return False
+        self.rows, *self.later_results = self.later_results
+        return True
 
     def _answer(self, text: str) -> list[tuple[Any, ...]]:
         scenario = self.scenario
