@@ -183,7 +183,7 @@ class BackupCluster(Lab):
     def checkpoint(self, *hosts: str) -> None:
         self.sql("checkpoint")
         for host in hosts:
-            psql(self.lab, host, "checkpoint")
+            psql(self, host, "checkpoint")
 
     def recycle(self, segment: str, *hosts: str) -> None:
         """Write WAL until these hosts have removed the segment from pg_wal."""
