@@ -69,7 +69,7 @@ def test_a_conflicting_segment_is_critical_until_repaired(cluster):
     finding = cluster.await_finding("archive-conflict")
     assert finding["severity"] == "critical"
     assert "backup repair" in finding["remedy"]
-    assert cluster.kbpg("status").code != 0
+    assert cluster.json("status")["status"] == "degraded"
 
     cluster.json("backup", "repair")
     cluster.insert(table, 2)

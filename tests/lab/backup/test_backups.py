@@ -42,7 +42,7 @@ def test_damaged_backups_are_not_restored_and_expire(cluster):
     assert restored["values"] == [1]
     assert restored["recovered"]["backup"] in intact
 
-    with sampling(cluster.switch_wal):  # archiving must not make a backup fail at its start
+    with sampling(cluster.switch_wal, interval=1):  # archiving must not make a backup fail at its start
         newest = cluster.back_up("--full")
     assert set(cluster.json("backup", "expire", "--keep-full", "1")["expired"]) > intact
     assert json.loads(cluster.sh(cluster.replicas()[0], RESTORE_TEST, timeout=180))["backup"] == newest
