@@ -1,4 +1,4 @@
-"""Change data capture with a real pg_recvlogical. The restore tests check that lost slots are reported."""
+"""Change data capture with a real pg_recvlogical. The disaster recovery test checks that a lost slot is reported."""
 
 import re
 import subprocess

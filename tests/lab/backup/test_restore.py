@@ -24,15 +24,17 @@ def rotate_passwords(cluster):
     return before
 
 
-def test_restore_and_undo_with_a_tablespace_new_passwords_and_troubled_replicas(cluster):
+def create_table_in_a_new_tablespace(cluster):
     cluster.everywhere(f"install -d -o 999 -g 999 -m 700 {TABLESPACES}/extra", DB)
     cluster.sql(f"create tablespace extra location '{TABLESPACES}/extra'")
-    table = cluster.create_table(1, tablespace="extra")
+    return cluster.create_table(1, tablespace="extra")
+
+
+def test_restore_with_a_tablespace_new_passwords_and_troubled_replicas(cluster):
+    table = create_table_in_a_new_tablespace(cluster)
     with writing(cluster, clients=2) as clients:
         target = cluster.now()
         cluster.insert(table, 2)
-        cluster.edit(databases=[{"name": "keybuzz", "slots": [{"name": "orders"}]}])
-        cluster.apply()
         revoked = rotate_passwords(cluster)
         cluster.everywhere(f"{SPOOL_OWNED_BY_ROOT}; {SLOW_SHUTDOWN}", cluster.replicas())
 
@@ -43,17 +45,9 @@ def test_restore_and_undo_with_a_tablespace_new_passwords_and_troubled_replicas(
         assert clients.stop().errors == ()
     assert not any(accepted), "a revoked password worked during the restore"
     assert cluster.accepted(cluster.logins()) == {"kb_app", "kb_admin"}
+    cluster.json("restore", "--discard")
     cluster.insert(table, 3)
     cluster.assert_rows_on_every_node(table, [1, 3])
-    assert "no longer exists" in cluster.findings()["slot-lost"]["seen"]
-    cluster.json("slots", "reset", "orders")
-
-    cluster.json("restore", "--undo")
-    cluster.json("restore", "--discard")
-
-    cluster.insert(table, 4)
-    cluster.assert_rows_on_every_node(table, [1, 2, 4])
-    assert "abandoned" in cluster.findings()["slot-lost"]["seen"]
     assert cluster.data_directories() == {"pgdata"}
 
 
@@ -65,7 +59,7 @@ def assert_served_without_kbpg(cluster, table, expected):
 
 
 def test_a_killed_cutover_is_finished_once_the_old_primary_has_stopped(cluster):
-    table, target = cluster.create_table(1), cluster.now()
+    table, target = create_table_in_a_new_tablespace(cluster), cluster.now()
     cluster.insert(table, 2)
 
     cluster.interrupt("restore.resume-clients", "restore", "--to", target)

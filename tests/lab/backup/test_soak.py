@@ -3,6 +3,8 @@
 from itertools import count, islice
 
 import pytest
+from tests.lab import snapshots
+from tests.lab.backups import BackupCluster
 
 from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.schedule import schedule
@@ -11,6 +13,12 @@ pytestmark = pytest.mark.layout("backup")
 
 EXPECTED = {"outdated-files", "store-loss", "repository-down", "wal-switch", "failover", "repository-up"}
 LENGTH = 9
+
+
+@pytest.fixture
+def cluster(lab):
+    """Never a reused one, because the soak test refuses a cluster with tables."""
+    return BackupCluster(snapshots.restore(lab.directory, "backup"))
 
 
 def first_seed_with_the_expected_events():
