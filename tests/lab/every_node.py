@@ -22,11 +22,6 @@ class Write(NamedTuple):
     ended: float
 
 
-def direct_access(lab):
-    """Return the inventory's `roles` that admit this machine."""
-    return [{"name": "kb_app", "direct_from": [f"{lab.addresses[DB[0]].rpartition('.')[0]}.1"]}]
-
-
 @contextmanager
 def writing_directly(cluster, nodes=DB, *, synchronous=True):
     """Yield a function that waits for more writes. At the end, require one primary at a time, and every row.

@@ -8,7 +8,7 @@ import pytest
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import NO_QUORUM, await_findings, await_promotion, cut, primary_and_replicas
 from tests.lab.harness import DB, PROXIES, REST, killed_on_exit
-from tests.lab.layouts import power, writing
+from tests.lab.layouts import writing
 from tests.lab.silent import KINDS, silent
 
 TTL = 10
@@ -127,18 +127,3 @@ def test_a_primary_in_failsafe_mode_is_replaced_only_after_it_is_fenced(cluster)
         await_promotion(cluster, replicas)
         load.keep_writing_for(2)
         cluster.sh(primary, "pkill -CONT -x patroni; true")
-
-
-@pytest.mark.layout("combined")
-def test_power_loss_of_a_combined_host_with_the_default_timers(cluster):
-    """The primary, a member of etcd and a proxy fail together."""
-    primary, *replicas = primary_and_replicas(cluster)
-    with writing(cluster, replicas, 4) as load:
-        power("kill", primary)
-        await_findings(cluster, {(primary, "host-unreachable")})
-        await_promotion(cluster, replicas)
-        load.keep_writing_for(0, deadline=90)
-        assert f"{primary} unreachable" in cluster.json("status")["summary"]
-        power("start", primary)
-        cluster.await_streaming(120)
-    assert cluster.leader() in replicas

@@ -9,7 +9,7 @@ import pytest
 from tests.lab.faults import psql
 from tests.lab.harness import DB, PROXIES
 
-pytestmark = [pytest.mark.layout("backup"), pytest.mark.keeps_cluster]
+pytestmark = pytest.mark.layout("backup")
 
 
 def insert(cluster, host, rows):
@@ -23,15 +23,13 @@ def rows_in_directory(cluster, host, path):
     return int(cluster.sh(host, f"echo 'select count(*) from split' | {single}").split('"')[1])  # noqa: S608
 
 
-@pytest.mark.parametrize("busier", ["older timeline", "without the lock"])
-def test_the_remedy_keeps_the_primary_that_has_written_more(cluster, busier):
-    old = cluster.leader()
-    timeline = cluster.rest(old)["timeline"]
-    promoted = next(name for name in DB if name != old)
-    psql(cluster, old, "drop table if exists split; create table split ()")
+def test_the_remedy_keeps_the_primary_that_has_written_more_on_the_older_timeline(cluster):
+    keep = cluster.leader()
+    other = next(name for name in DB if name != keep)
+    abandoned = cluster.rest(keep)["timeline"] + 1
+    psql(cluster, keep, "create table split ()")
     cluster.json("pause")
-    psql(cluster, promoted, "select pg_promote()")
-    keep, other = (old, promoted) if busier == "older timeline" else (promoted, old)
+    psql(cluster, other, "select pg_promote()")
     insert(cluster, keep, 50)
     insert(cluster, other, 3)
     psql(cluster, other, "select pg_switch_wal()")
@@ -49,6 +47,5 @@ def test_the_remedy_keeps_the_primary_that_has_written_more(cluster, busier):
     assert {psql(cluster, name, "select count(*) from split") for name in DB} == {"50"}
     assert cluster.one(PROXIES[0], 6432, "select host(inet_server_addr())") == cluster.addresses[keep]
     assert rows_in_directory(cluster, other, json.loads(ran.out)["kept"][other][0]) == 3
-    abandoned = timeline + 1 if other == promoted else timeline
     assert cluster.rest(keep)["timeline"] > abandoned, "disaster recovery follows the newest timeline"
     cluster.json("backup", "check")

@@ -39,6 +39,16 @@ def test_clients_resume_if_the_candidate_dies_during_the_pause(cluster):
     cluster.everywhere(f"test ! -e {PAUSE_FILE}", PROXIES)
 
 
+def test_the_primary_is_switched_over_for_its_restart(cluster):
+    primary = cluster.leader()
+    started = cluster.rest(primary)["postmaster_start_time"]
+    with writing(cluster, PROXIES, 4) as load:
+        assert cluster.json("restart", "--host", primary)["restarted"] == [primary]
+    assert load.result.errors == ()
+    assert cluster.leader() != primary
+    assert cluster.rest(primary)["postmaster_start_time"] != started
+
+
 def test_a_switchover_warns_of_unlogged_tables_and_waits_for_a_long_transaction(cluster):
     primary, table = cluster.leader(), "table public.cache in keybuzz"
     with cluster.connect(PROXIES[0], 6432) as client:

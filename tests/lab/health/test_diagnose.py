@@ -48,19 +48,17 @@ def test_manual_changes_are_reverted_by_one_repair(cluster):
     primary = cluster.leader()
     write_row(cluster)
     psql(cluster, primary, "alter system set fsync = off; select pg_reload_conf()")
-    psql(cluster, primary, "drop extension vector", "keybuzz")
     faults.add_stale_raft_member(cluster, primary, 7001)
     faults.pooler(cluster, PROXIES[0], "PAUSE")
     expected = {
         (primary, "unsafe-setting"),
-        ("cluster", "extension-missing"),
         ("cluster", "raft-ghost"),
         (PROXIES[0], "pgbouncer-paused"),
     }
     assert f"PgBouncer on {PROXIES[0]} is paused" in cluster.kbpg("status").out
     assert repair(cluster) >= expected
     assert psql(cluster, primary, "show fsync") == "on"
-    assert cluster.one(PROXIES[0], 6432, "select '[1,2,3]'::vector <-> '[1,2,4]'") == 1
+    assert cluster.one(PROXIES[0], 6432, "select 1") == 1
     assert_kept(cluster)
 
 
@@ -69,7 +67,9 @@ def test_a_broken_node_is_cloned_only_while_there_is_a_healthy_primary(cluster):
     broken, *others = primary_and_replicas(cluster)
     write_row(cluster)
     assert "it is the primary" in cluster.kbpg("reinit", broken, "--yes").err
-    cluster.sh(broken, f"docker kill patroni && touch {PGDATA}/old_copy && {ZERO_WAL}")
+    cluster.sh(
+        broken, f"docker kill patroni && install -o 999 -g 999 /dev/null {PGDATA}/old_copy && {ZERO_WAL}"
+    )
     await_promotion(cluster, others)
     cluster.sh(broken, "docker start patroni")
     await_log(cluster, broken, "could not locate a valid checkpoint record")

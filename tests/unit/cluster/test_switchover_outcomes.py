@@ -1,6 +1,6 @@
 """Switchover outcomes: success, a rejected request, a timeout, and an unexpected new primary.
 
-Patroni and the proxies are faked here; tests/lab/test_switchover.py uses real ones.
+Patroni and the proxies are faked here; tests/lab/failover/test_switchover.py uses real ones.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """PgBouncer clients are resumed however a pause ends: the commands sent to consoles and guards, in order.
 
-The consoles are faked here; tests/lab/test_switchover.py pauses real ones.
+The consoles are faked here; tests/lab/failover/test_switchover.py pauses real ones.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Patroni's watchdog (templates/patroni/watchdog.py), with a process that imitates Patroni and simulated time.
 
-tests/lab/test_watchdog.py shows on lab hosts that it kills a hung primary and nothing else.
+tests/lab/failover/test_fencing.py shows on lab hosts that it kills a hung primary and nothing else.
 """
 
 from __future__ import annotations

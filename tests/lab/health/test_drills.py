@@ -15,7 +15,7 @@ def assert_cleaned_up(cluster):
     cluster.await_streaming(60)
 
 
-@pytest.mark.layout("backup")
+@pytest.mark.layout("monitored")
 def test_a_restore_drill_that_is_killed_after_the_cutover_is_undone(cluster, monkeypatch):
     """The next command switches back to the original data, which has the rows written after the recovery target."""
     cluster.one(PROXIES[0], 5432, "select 1; create table later (n int)")
