@@ -54,7 +54,7 @@ def make_manual_changes(lab):
     primary = lab.leader()
     lab.sh(
         PROXIES[0],
-        f"echo 'no such keyword' >>{BASE}/haproxy/haproxy.cfg; echo >>{BASE}/pgbouncer/userlist.txt",
+        f"echo 'no such keyword' >>{BASE}/haproxy/haproxy.cfg; chmod 0644 {BASE}/pgbouncer/userlist.txt",
     )
     lab.sh(PROXIES[0], "docker update --memory 800m --memory-swap 800m haproxy")
     lab.sh(PROXIES[1], "docker update --restart no pgbouncer")

@@ -1,4 +1,4 @@
-"""`firewall: managed`: who reaches which port. This machine is a client that the inventory does not list."""
+"""`firewall: managed`: which ports this machine reaches."""
 
 import shlex
 import socket
@@ -10,6 +10,8 @@ from tests.lab.harness import DB, HOSTS, PROXIES
 from kbpg.resources.firewall import _LOAD_SCRIPT, GUARD_FILE_PREFIX
 
 SSH = {(host, 22) for host in HOSTS}
+DIRECT = {(host, 5432) for host in DB}
+"""Open to this machine because of `direct_from`."""
 DB_PORTS = {(host, port) for host in DB for port in (5432, 7000, 8008)}
 PROXY_PORTS = {(host, port) for host in PROXIES for port in (5432, 5433, 6432, 8404)}
 ALL_PORTS = SSH | DB_PORTS | PROXY_PORTS
@@ -23,7 +25,7 @@ def test_firewall_admits_only_listed_clients_even_after_a_reboot_or_manual_chang
     assert cluster.started() == started
     run(cluster, "reboot", "--yes", "--host", PROXIES[0])
     assert cluster.started() != started
-    assert open_ports(cluster) == SSH
+    assert open_ports(cluster) == SSH | DIRECT
 
     cluster.sh(DB[1], "nft insert rule inet kbpg input tcp dport 7000 accept")
     check_that_unconfirmed_rules_are_removed(cluster, DB[2])
@@ -35,7 +37,7 @@ def test_firewall_admits_only_listed_clients_even_after_a_reboot_or_manual_chang
     with socket.create_connection((cluster.addresses[DB[0]], 22)) as connection:
         cluster.set("prepare", allowed_clients=[f"{connection.getsockname()[0]}/32"])
     run(cluster, "apply-all", "--yes")
-    assert open_ports(cluster) == SSH | PROXY_PORTS
+    assert open_ports(cluster) == SSH | DIRECT | PROXY_PORTS
     assert cluster.one(PROXIES[0], 5432, "select pg_current_xact_id()")
     cluster.sh(DB[0], "nft delete table inet other")  # fails if kbpg has removed it
 
