@@ -26,7 +26,7 @@ def apply_outdated_files(rotate: Callable[[Soak, Random], str], soak: Soak, rand
     timeout = {"query_wait_timeout": inventory.pgbouncer.query_wait_timeout + 1}
     with TemporaryDirectory() as directory:
         ignore = shutil.ignore_patterns(STATE_DIRECTORY, ".git")
-        shutil.copytree(inventory.directory, directory, ignore=ignore, dirs_exist_ok=True)
+        shutil.copytree(inventory.directory, directory, symlinks=True, ignore=ignore, dirs_exist_ok=True)
         copy = Path(directory, inventory.path.name)
         with changed_inventory(
             soak, lambda old: {**old, "pgbouncer": (old.get("pgbouncer") or {}) | timeout}
