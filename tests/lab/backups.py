@@ -54,9 +54,10 @@ class BackupCluster(Lab):
         return " ".join(ran.output.split())
 
     def interrupt(self, failpoint: str, *args: str, **more: Any) -> None:
+        """Also wait for the commands that it leaves running on the hosts."""
         super().interrupt(failpoint, "--yes", *args, **more)
         print(f"{time.strftime('%X')} kbpg {' '.join(args)}: killed at {failpoint}")
-        self.everywhere("flock --timeout 55 /run/kbpg.lock true")
+        self.everywhere("flock --timeout 55 /run/kbpg.commands.lock true")
 
     def back_up(self, *options: str) -> str:
         running = "pgrep -f '^[^ ]*pgbackrest .* (backup|expire)( |$)' || true"

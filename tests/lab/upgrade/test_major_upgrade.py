@@ -58,7 +58,8 @@ def assert_changes_that_are_not_replicated_are_refused(cluster):
 
 
 def test_undo_after_a_killed_cutover_keeps_the_writes_to_the_new_version(cluster, clients):
-    (follower,) = cluster.json(*UPGRADE, "--prepare")["hosts"]["18"]
+    cluster.interrupt("upgrade.verify", *UPGRADE)
+    (follower,) = (host for host in DB if cluster.rest(host)["server_version"] // 10000 == 18)
     assert_serves(cluster, clients, 16)
     assert_different_rows_stop_the_cutover(cluster, follower)
 
