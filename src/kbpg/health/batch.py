@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 
 from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, FactTimeout, NotKnown, ShellFact, SqlFact
 from kbpg.engine.gather import gather
@@ -39,12 +40,16 @@ RETRY_TIMEOUT = 10.0
 """Seconds allowed for that retry: twice libpq's connection timeout (`sql.CONNECT_TIMEOUT`). Only PostgreSQL and its
 Patroni are queried, so that a slow server is not reported as unresponsive."""
 
+MAX_DATABASE_LOGINS = 8
+"""Additional databases that are read at a time. All at once could make the host's other queries time out."""
+
 
 class QueryBatch:
     """Queries in progress. Those that are always needed can be started as soon as a host is connected."""
 
     def __init__(self) -> None:
         self._jobs: list[_QueryThread] = []
+        self._logins = threading.Semaphore(MAX_DATABASE_LOGINS)
 
     def start_queries(self, readers: Mapping[str, Reader], wanted: FactsByHost) -> None:
         """Start the queries that have not been started yet, without waiting for results."""
@@ -54,7 +59,9 @@ class QueryBatch:
             for group in sorted(groups, key=lambda group: bool(_deciding_keys(group))):
                 keys = _deciding_keys(group)
                 deciding = [job for job in self._jobs if job.host == name and keys & job.fact_keys]
-                job = _QueryThread(readers, name, group, deciding)
+                job = _QueryThread(
+                    readers, name, group, deciding, self._logins if deciding else nullcontext()
+                )
                 job.start()
                 self._jobs.append(job)
 
@@ -210,7 +217,7 @@ def _has_result(seen: Facts, fact: Fact[object], host: str) -> bool:
 class _QueryThread(threading.Thread):
     """A thread that runs a group of queries on one host. Its results are private until it finishes.
 
-    It waits for the `deciding` threads, whose results may make its queries unnecessary.
+    It waits for the `deciding` threads, whose results may make its queries unnecessary, and then for `slot`.
     """
 
     def __init__(
@@ -219,9 +226,10 @@ class _QueryThread(threading.Thread):
         host: str,
         facts: Sequence[Fact[object]],
         deciding: Sequence[_QueryThread],
+        slot: AbstractContextManager[object],
     ) -> None:
         super().__init__(daemon=True)
-        self.host, self.begun = host, time.monotonic()
+        self.host, self.begun, self._slot = host, time.monotonic(), slot
         self._readers = {name: reader for name, reader in readers.items() if name == host}
         self._facts, self._knowledge, self._done = facts, FactStore(), False
         self.fact_keys, self._deciding = {fact.key for fact in facts}, deciding
@@ -232,7 +240,8 @@ class _QueryThread(threading.Thread):
             for other in self._deciding:
                 other.join(QUERY_TIMEOUT)
                 self._knowledge.put(self.host, other.get_results(QUERY_TIMEOUT))
-            gather(self._readers, self._knowledge, {self.host: self._facts})
+            with self._slot:
+                gather(self._readers, self._knowledge, {self.host: self._facts})
             self._done = True
         except BaseException as error:  # noqa: BLE001 - re-raised when the results are collected
             self._error = error

@@ -262,6 +262,10 @@ class Snapshot:
         return {str(name): (str(value), str(unit or ""), bool(wait)) for name, value, unit, wait in rows}
 
 
+SECONDS_PER_DATABASE = 0.1
+"""Added to the timeout for each additional database: reading them slows down the primary's other queries."""
+
+
 def take_snapshot(
     context: Context,
     hosts: Mapping[str, Reader],
@@ -269,12 +273,14 @@ def take_snapshot(
     begun: QueryBatch | None = None,
     more: FactsByHost | None = None,
 ) -> Snapshot:
-    """Query all hosts in a round of at most `batch.QUERY_TIMEOUT` seconds.
+    """Query all hosts in a round of at most `batch.QUERY_TIMEOUT` seconds, plus `SECONDS_PER_DATABASE`.
 
     `begun` holds queries that were started earlier. `more` are queried in addition to those of a diagnosis.
     """
     items = list_step_resources(context)
-    facts = query_hosts(hosts, merge_facts(build_diagnosis_queries(context, items), more or {}), begun=begun)
+    wanted = merge_facts(build_diagnosis_queries(context, items), more or {})
+    deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * (len(context.inventory.database_names) - 1)
+    facts = query_hosts(hosts, wanted, deadline=deadline, begun=begun)
     if (in_use := effective_context(context, facts)) is not context:
         return take_snapshot(in_use, hosts, unreachable, more=more)
     if skipped := _skipped_collation_queries(context, facts):
