@@ -157,7 +157,11 @@ def wait_until_ready(lab):
 
     lab.await_streaming(90)
     lab.until(lambda: all(map(routes, lab.proxies)), 60, "the proxies route writes and reads")
-    lab.until(lambda: lab.kbpg("status").code == 0, 60, "the cluster is healthy")
+    lab.until(
+        lambda: json.loads(lab.kbpg("status", "--json").out)["status"] == "healthy",
+        60,
+        "the cluster is healthy",
+    )
     return lab
 
 
