@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 from tests.lab import snapshots
-from tests.lab.harness import *  # noqa: F403
 from tests.lab.harness import Lab
 from tests.lab.load import writing
 

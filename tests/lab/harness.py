@@ -342,37 +342,6 @@ class Diagnosis:
         return self._cluster.kbpg("diagnose").output
 
 
-def backing_up(settings: dict[str, Any]) -> None:
-    settings["backup"] = {"repositories": [{"type": "host"}], "restore_test_every": 0}
-
-
-def listed(lab: Lab, path: Path) -> dict[str, Any]:
-    """Return the JSON output of `kbpg backup list`."""
-    ran = lab.kbpg("backup", "list", "--json", inventory=path)
-    assert ran.code == 0, ran.output
-    return dict(json.loads(ran.out))
-
-
-EARLIER = "1d8b9d5"
-"""The last commit that wrote format 2."""
-
-
-def without_protect(settings: dict[str, Any]) -> None:
-    """Earlier commits reject the key."""
-    settings["cluster"].pop("protect", None)
-
-
-def install_earlier_version(inventory, directory, commit=EARLIER):
-    root = Path(__file__).parents[2]
-    source = subprocess.run(["git", "-C", root, "archive", commit], stdout=subprocess.PIPE, check=True)
-    subprocess.run(["tar", "-x", "-C", directory], input=source.stdout, check=True)
-    environment = {**ENVIRONMENT, "PYTHONPATH": str(directory / "src")}
-    earlier = Lab(inventory.parent, inventory).edited(inventory.with_name("earlier.yaml"), without_protect)
-    argv = [sys.executable, "-m", "kbpg", "-i", earlier, "apply-all"]
-    subprocess.run(argv, env=environment, cwd=directory, check=True, timeout=600)
-    earlier.unlink()
-
-
 @contextmanager
 def killed_on_exit(process: subprocess.Popen[str]) -> Iterator[subprocess.Popen[str]]:
     """Kill the process when the block exits, if it is still running."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 from contextlib import contextmanager
 
-from tests.lab.harness import HOSTS, VIRTUAL, VIRTUAL_NUMBER  # noqa: F401
+from tests.lab.harness import HOSTS
 from tests.lab.load import Load
 
 BACKUP = {"repositories": [{"type": "host", "host": HOSTS[0]}], "restore_test_every": 0}

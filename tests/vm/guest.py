@@ -4,7 +4,7 @@ import subprocess
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.lab.conftest import Lab
+from tests.lab.harness import Lab
 
 from kbpg.lab.docker import LABEL, NETWORK, PREFIX, ROLE_LABEL, build_image, docker, lab_id
 from kbpg.lab.lab import SSH_KEY_FILE

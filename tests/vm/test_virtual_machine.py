@@ -9,7 +9,8 @@ from contextlib import suppress
 import psycopg
 import pytest
 from pytest_socket import socket_allow_hosts
-from tests.lab.conftest import DB, PROXIES, lab  # noqa: F401 (a fixture)
+from tests.lab.conftest import lab  # noqa: F401 (a fixture)
+from tests.lab.harness import DB, PROXIES
 from tests.vm.guest import Guest, MixedLab
 
 from kbpg.lab.lab import running_addresses

@@ -1,6 +1,6 @@
 """The WAL receiver (templates/backup/stream.py).
 
-tests/lab/test_backup.py tests streaming, and restoring streamed WAL, on lab hosts.
+tests/lab/backup tests streaming, and restoring streamed WAL, on lab hosts.
 """
 
 from __future__ import annotations
