@@ -44,7 +44,7 @@ from kbpg.services.docker import (
     ContainersFact,
 )
 from kbpg.services.files import FileFact
-from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, Layout
+from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, RAFT_VOTER, Layout
 from kbpg.services.machine import (
     ARCHITECTURES,
     ClockFact,
@@ -250,6 +250,7 @@ class HostRequirements:
             BACKUP_CONTAINER,
             BACKUP_SERVER_CONTAINER,
             ETCD_CONTAINER,
+            ContainersFact((RAFT_VOTER,)),
             DB_EXPORTERS,
             PROXY_EXPORTERS,
             PROMETHEUS_CONTAINERS,

@@ -26,6 +26,7 @@ from kbpg.services.layout import (
     PATRONI,
     PATRONI_STOP_TIMEOUT,
     PGBOUNCER,
+    RAFT_VOTER,
     SHUTDOWN_UNIT,
     host_paths,
     repository_path,
@@ -98,13 +99,14 @@ def host_requirements(context: Context, host: Host) -> HostRequirements:
 
 
 def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
+    """On a host that missed the end of a migration, the voter has Raft's port until step 02 removes it."""
     ports, at = context.inventory.ports, host.address
     holder = consensus_store(context).member_container
     return (
         RequiredPort(ports.postgresql, "PostgreSQL", PATRONI, (at, LOOPBACK)),
         RequiredPort(ports.patroni, "Patroni's REST API", PATRONI, (at,)),
         *(
-            RequiredPort(port, what, holder, (at,))
+            RequiredPort(port, what, holder, (at,), RAFT_VOTER)
             for port, what in context.inventory.consensus_ports.items()
         ),
     )
