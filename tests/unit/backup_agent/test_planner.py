@@ -8,7 +8,7 @@ from tests.fakes.agent_host import SIZE, at, backup, history, segment
 from kbpg.backup.agent import AgentError
 from kbpg.backup.agent.catalog import Catalog, Cutover, Position
 from kbpg.backup.agent.planner import Planner, Target, WalRecord
-from kbpg.wal import History
+from kbpg.wal import History, format_lsn
 
 # A restore at minute 30 went back to LSN 100; timeline 1 had served until then
 BACKUPS = [backup(0, 50), backup(20, 200), backup(40, 150, 2)]
@@ -122,3 +122,9 @@ def test_a_cutover_is_read_back_from_its_file_name():
 
 def test_the_segment_size_follows_from_the_backups():
     assert Catalog([replace(backup(0, 12 * SIZE + 99), start_segment=segment(3))]).segment_size == 4 * SIZE
+
+
+def test_a_target_in_the_first_missing_segment_is_refused():
+    assert plan(Target("lsn", format_lsn(SIZE - 1))).lsn == SIZE - 1
+    with pytest.raises(AgentError, match="missing segment"):
+        plan(Target("lsn", format_lsn(SIZE)))

@@ -80,3 +80,11 @@ def test_unwritable_known_hosts_is_an_error(tmp_path: Path) -> None:
     target = SimpleNamespace(**names, known_hosts=[blocked / "known_hosts"], pinned=())
     with pytest.raises(HostKeyError, match="db-1: could not save the host key in"):
         verify_host_key(KEY, target, ask=None, accept_new=True)
+
+
+def test_a_changed_key_is_rejected_even_if_new_keys_are_accepted(tmp_path: Path) -> None:
+    names = {"name": "db-1", "key_name": "db-1", "old_key_name": None, "host_and_port": "127.0.0.5:22"}
+    target = SimpleNamespace(**names, known_hosts=[tmp_path / "known_hosts"], pinned=())
+    verify_host_key(KEY, target, ask=None, accept_new=True)
+    with pytest.raises(HostKeyError, match="has changed"):
+        verify_host_key(HostKey(KEY.kind, b"another key"), target, ask=None, accept_new=True)

@@ -315,7 +315,10 @@ def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pyt
             patroni("1")
 
     monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
+    sent: list[int] = []
+    monkeypatch.setattr(watchdog.Postmaster, "_signal", lambda _, number: sent.append(number))
     watchdog.watch(patroni.process.pid, str(tmp_path))
+    assert sent == [signal.SIGQUIT], "PostgreSQL would still accept writes"
     assert now == pytest.approx(1.5, abs=watchdog.POLL_INTERVAL)
     assert patroni.process.wait(HANG_TIMEOUT) == -9
 
