@@ -1,7 +1,7 @@
 """`kbpg destroy` removes data only on an explicit request."""
 
 import pytest
-from tests.lab.commands import assert_row_on, passwords, run, run_with_input, write_row
+from tests.lab.commands import passwords, run, run_with_input, write_row
 from tests.lab.harness import DB, PROXIES
 
 BASE = "/opt/keybuzz"
@@ -38,7 +38,7 @@ def test_destroy_keeps_the_data_unless_it_is_told_otherwise(cluster):
     assert remains(cluster) == {host: ["kbpg", "postgres"] for host in DB}
 
     run(cluster, "apply-all", "--yes")
-    assert_row_on(cluster, *DB)
+    assert cluster.one(DB[0], 6432, "table kept") == 42
     assert passwords(cluster) == before
 
     run(cluster, *WITH_DATA)

@@ -31,11 +31,11 @@ def test_backups_are_turned_on_and_a_restore_is_undone(cluster):
 
 
 def test_undone_upgrade_keeps_the_data_of_both_versions(cluster):
-    ensure_base_images(print, 17)
+    ensure_base_images(print, 18)
     insert(cluster, 1)
-    assert "add --in-place" in run(cluster, "upgrade", "--to", "17", "--yes", code=1).err
-    run_json(cluster, "upgrade", "--to", "17", "--in-place")
-    assert (major(cluster), numbers(cluster)) == (17, [1])
+    assert "add --in-place" in run(cluster, "upgrade", "--to", "18", "--yes", code=1).err
+    run_json(cluster, "upgrade", "--to", "18", "--in-place")
+    assert (major(cluster), numbers(cluster)) == (18, [1])
     insert(cluster, 2)
     run_json(cluster, "upgrade", "--undo")
     assert (major(cluster), numbers(cluster)) == (16, [1])
