@@ -53,8 +53,13 @@ def with_monitoring(lab):
     lab.edit(backup=BACKUP, monitoring={"server": PROXIES[0]})
 
 
+def with_both_roles(lab, hosts):
+    lab.list_hosts(hosts, hosts)
+    lab.set("ports", postgresql=5434)
+
+
 def combined_with_default_timers(lab):
-    lab.list_hosts(DB, DB)
+    with_both_roles(lab, DB)
     with_etcd(lab)
     lab.edited(lab.inventory, lambda settings: settings.pop("failover"))
 
@@ -65,7 +70,7 @@ LAYOUTS = {
     "monitored": with_monitoring,
     "etcd": with_etcd,
     "combined": combined_with_default_timers,
-    "single": lambda lab: lab.list_hosts(DB[:1], DB[:1]),
+    "single": lambda lab: with_both_roles(lab, DB[:1]),
 }
 """Each function edits the inventory that `kbpg lab up` wrote."""
 
