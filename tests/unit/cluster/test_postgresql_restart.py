@@ -96,7 +96,8 @@ def test_problems_of_all_restarts_and_switchovers_are_merged(
         "db-1", "db-2", problems={"px-1": "could not write to db-2 through this proxy: refused"}
     )
     monkeypatch.setattr(rolling, "switchover", lambda site, leaving, pause_options: handed_over)
-    monkeypatch.setattr(rolling.OneNodeAtATime, "_cluster_problems", lambda *_, **__: [])
+    for gate in ("_require_safe_restart", "_wait_until_healthy"):
+        monkeypatch.setattr(rolling.OneNodeAtATime, gate, lambda *_: None)
     monkeypatch.setattr(
         rolling.PrimarySettings, "pending_limit_changes", lambda *_: SimpleNamespace(shrinks=[], grows=[])
     )

@@ -5,10 +5,10 @@ from __future__ import annotations
 from subprocess import CompletedProcess
 from typing import Any, cast
 
-import alarms
 import pytest
-from alarms import drilled, fault, spells, table, wrong
 
+import alerts
+from alerts import drilled, fault, spells, table, wrong
 from monitored import Monitored
 
 
@@ -31,19 +31,19 @@ def test_alert_lasts_until_the_first_evaluation_without_it(
     assert list(spells(samples(*moments), 1000, 1300)) == found
 
 
-def result(drill: str, *alarms: dict[str, Any], problems: tuple[str, ...] = ()) -> dict[str, Any]:
-    return {"drill": drill, "alarms": alarms, "errors": 3, "longest_wait": 11.8, "problems": problems}
+def result(drill: str, *alerts: dict[str, Any], problems: tuple[str, ...] = ()) -> dict[str, Any]:
+    return {"drill": drill, "alerts": alerts, "errors": 3, "longest_wait": 11.8, "problems": problems}
 
 
-HOST = {"alarm": "HostDown", "on": "db-1", "after": 195, "until": 240}
-WRITES = {"alarm": "NoWrites", "on": "", "after": 75, "until": None}
+HOST = {"alert": "HostDown", "on": "db-1", "after": 195, "until": 240}
+WRITES = {"alert": "NoWrites", "on": "", "after": 75, "until": None}
 
 
 def test_table_lists_alert_periods_and_problems() -> None:
     results = [
         result("all-hosts-reboot", WRITES, HOST),
         result("leader-poweroff", problems=("1 row lost",)),
-        {"drill": "quiet, 5 min", "alarms": [], "problems": []},
+        {"drill": "quiet, 5 min", "alerts": [], "problems": []},
     ]
     assert list(table(results))[2:] == [
         "| all-hosts-reboot | NoWrites 75–… s, HostDown db-1 195–240 s | 3 | 11.80 s |",
@@ -77,7 +77,7 @@ def test_failed_drill_is_recorded_and_the_cluster_is_repaired(
         def ask(self, query: str, at: float | None = None) -> list[dict[str, Any]]:
             raise OSError("no Prometheus")
 
-    monkeypatch.setattr(alarms, "await_calm", lambda cluster: "HostDown")
+    monkeypatch.setattr(alerts, "await_calm", lambda cluster: "HostDown")
     found = drilled(cast("Monitored", Broken()), "leader-poweroff")
     assert said == ["drill", "apply-all"]
     assert found["problems"] == ["it broke", "left: HostDown", "no Prometheus"]

@@ -314,11 +314,7 @@ def test_a_parameter_with_any_name_is_reset_by_that_name(place: Path, name: str)
 @given(hostile.anything)
 def test_password_remedy_quotes_the_role_name(place: Path, name: str) -> None:
     seen = snapshot()
-    known = {id(seen.ask.roles): {name: {"verifier": "md5x", "login": True}}}
-    seen = snapshot(known)
-    object.__setattr__(
-        seen, "facts", SimpleNamespace(get_or_none=lambda fact, host: next(iter(known.values())))
-    )
+    seen.on_primary = lambda fact: {name: {"verifier": "md5x", "login": True}}
     (found,) = postgres.check_scram_authentication(seen)
     assert found.host == CLUSTER
     (call,) = calls(found.remedy.replace("{kbpg}", "kbpg"), place)
