@@ -315,6 +315,7 @@ def test_a_parameter_with_any_name_is_reset_by_that_name(place: Path, name: str)
 def test_password_remedy_quotes_the_role_name(place: Path, name: str) -> None:
     seen = snapshot()
     seen.on_primary = lambda fact: {name: {"verifier": "md5x", "login": True}}
+    seen.on_nodes = lambda fact: {}
     (found,) = postgres.check_scram_authentication(seen)
     assert found.host == CLUSTER
     (call,) = calls(found.remedy.replace("{kbpg}", "kbpg"), place)
