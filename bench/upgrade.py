@@ -18,7 +18,7 @@ from pathlib import Path
 
 from tests.lab.faults import psql
 from tests.lab.harness import ENVIRONMENT, PROXIES, Lab
-from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, PlainServer, run, writing
+from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, PlainServer, writing
 
 ROWS_PER_GIGABYTE = 920_000
 
@@ -56,12 +56,12 @@ def measure_upgrades(lab: Lab, runs: int, *, in_place: bool) -> None:
     for _ in range(runs):
         for name, words in commands.items():
             if in_place and name == "undo":  # it loses the later writes, by design
-                run(lab, "upgrade", *words)
+                lab.json("upgrade", *words)
                 continue
             with writing(lab) as clients:
                 clients.reset()
                 started = time.monotonic()
-                paused = max(run(lab, "upgrade", *words)["waited"].values())
+                paused = max(lab.json("upgrade", *words)["waited"].values())
                 seconds = time.monotonic() - started
                 clients.check()
                 assert clients.errors == [], clients.errors
@@ -84,7 +84,7 @@ def measure_import(lab: Lab, runs: int, scale: int) -> None:
     with PlainServer(lab) as source:
         assert source.pgbench("--initialize", f"--scale={scale}").wait() == 0
         for _ in range(runs):
-            ours.append(run(lab, "import", source.uri)["copy_seconds"])
+            ours.append(lab.json("import", source.uri)["copy_seconds"])
             target = "-j2 -U kb_admin -d plain"
             steps = (
                 "createdb -U kb_admin plain",
@@ -97,7 +97,7 @@ def measure_import(lab: Lab, runs: int, scale: int) -> None:
             theirs.append(time.monotonic() - started)
             lab.sh(primary, f"docker exec patroni rm -r {dump}")
             psql(lab, primary, "drop database plain")
-            run(lab, "import", "--abort")
+            lab.json("import", "--abort")
     report("kbpg import", ours)
     report("pg_dump -j2 and pg_restore -j2", theirs)
 

@@ -1,13 +1,10 @@
 """Run kbpg on a cluster whose inventory a test changes, and check its effect on clients and data."""
 
-import json
 import subprocess
-from contextlib import contextmanager
 
 import psycopg
 from tests.lab.faults import psql
 from tests.lab.harness import ENVIRONMENT, KBPG
-from tests.lab.load import Load
 
 
 def run(lab, *words, code=0):
@@ -17,10 +14,6 @@ def run(lab, *words, code=0):
     assert ran.code == code, ran.output
     assert "Traceback" not in ran.err
     return ran
-
-
-def run_json(lab, *words, code=0):
-    return json.loads(run(lab, "--json", "--yes", *words, code=code).out)
 
 
 def run_with_input(lab, text, *words):
@@ -71,23 +64,3 @@ def write_row(lab):
 
 def assert_row_on(lab, *hosts):
     assert {psql(lab, host, "table public.kept", "keybuzz") for host in hosts} == {"42"}
-
-
-@contextmanager
-def no_lost_writes(lab, proxies=None, clients=2):
-    """Write through PgBouncer during the block, and require every acknowledged row afterwards."""
-    load = Load(lab, clients, proxies or lab.proxies)
-    try:
-        yield load
-        load.keep_writing_for(0)
-    finally:
-        seen = load.stop()
-    print(seen)
-    assert seen.lost == 0
-
-
-@contextmanager
-def no_client_errors(lab, proxies=None, clients=2):
-    with no_lost_writes(lab, proxies, clients) as load:
-        yield load
-    assert load.seen().errors == ()

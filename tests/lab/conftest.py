@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from tests.lab import snapshots
 from tests.lab.harness import Lab
-from tests.lab.load import writing
 
 REUSABLE = pytest.StashKey[str | None]()
 """The layout of the running cluster, if the previous test left it intact."""
@@ -63,11 +62,3 @@ def cluster(lab, request):
     if request.session.stash.get(REUSABLE, None) == layout:
         return snapshots.wait_until_ready(Lab(lab.directory, lab.inventory))
     return snapshots.restore(lab.directory, layout)
-
-
-@pytest.fixture
-def load(cluster):
-    """Twenty clients that are already writing through every PgBouncer."""
-    with writing(cluster) as found:
-        found.keep_writing_for(1)
-        yield found

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import subprocess
-from contextlib import contextmanager
 
 from tests.lab.harness import HOSTS
-from tests.lab.load import Load
 
 BACKUP = {"repositories": [{"type": "host", "host": HOSTS[0]}], "restore_test_every": 0}
 
@@ -20,16 +18,3 @@ def raise_etcd_term(cluster):
 def power(verb, host):
     """`verb` is kill or start."""
     subprocess.run(["docker", verb, f"kbpg-{host}"], check=True, capture_output=True)
-
-
-@contextmanager
-def writing(cluster, through, clients=8):
-    """Write during the block; afterwards `result` has what the clients saw, and no row may be lost."""
-    cluster.allow_connections()
-    load = Load(cluster, clients, through)
-    try:
-        yield load
-        load.keep_writing_for(1)
-    finally:
-        load.result = load.stop()
-    assert load.result.lost == 0

@@ -10,12 +10,12 @@ import argparse
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import psycopg
-from tests.lab.harness import Lab
+from tests.lab.harness import VIRTUAL, Lab
 
 from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL
 
@@ -70,7 +70,7 @@ class Seen:
 
 
 class Load:
-    """Twenty clients that write until `stop`."""
+    """Clients that write until `stop`."""
 
     def __init__(self, lab: Lab, clients: int = CLIENTS, proxies: Sequence[str] = ()) -> None:
         proxies = proxies or lab.proxies
@@ -102,8 +102,11 @@ class Load:
         """Return the results so far, without comparing them with the table."""
         return self._seen(lost=0)
 
-    def stop(self) -> Seen:
+    def close(self) -> None:
         self._ends.set()
+
+    def stop(self) -> Seen:
+        self.close()
         for thread in self._threads:
             thread.join(timeout=90)
         there = dict(self._stored_rows())
@@ -140,13 +143,23 @@ class Load:
 
 
 @contextmanager
-def writing(lab: Lab, clients: int = CLIENTS) -> Iterator[Load]:
-    """Run twenty writing clients during the block."""
-    load = Load(lab, clients)
-    try:
+def writing(lab: Lab, proxies: Sequence[str] = (), clients: int = 2) -> Iterator[Load]:
+    """Write during the block. Afterwards every client must be able to write, and no acknowledged row may be lost."""
+    if VIRTUAL in proxies:
+        lab.allow_connections()
+    with closing(Load(lab, clients, proxies)) as load:
         yield load
-    finally:
-        load._ends.set()
+        load.keep_writing_for(0)
+        seen = load.stop()
+    print(seen, *seen.errors[:20], sep="\n")
+    assert seen.lost == 0, seen
+
+
+@contextmanager
+def no_client_errors(lab: Lab, proxies: Sequence[str] = (), clients: int = 2) -> Iterator[Load]:
+    with writing(lab, proxies, clients) as load:
+        yield load
+    assert not load.seen().errors, load.seen().errors
 
 
 def main() -> None:

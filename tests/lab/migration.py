@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import subprocess
 import threading
 import time
@@ -141,13 +140,6 @@ def writing(lab, databases=("keybuzz",), clients=4):
         yield writers
     finally:
         writers.stop()
-
-
-def run(lab, *words):
-    """Run a command that must succeed, and return its JSON output."""
-    ran = lab.kbpg("--json", "--yes", *words, timeout=1500)
-    assert ran.code == 0, ran.output
-    return json.loads(ran.out)
 
 
 def version(lab):

@@ -23,17 +23,21 @@ from tests.plugins.results import fingerprint
 from kbpg.lab.docker import inspect
 
 BACKUP = {"repositories": [{"type": "host"}], "restore_test_every": 0}
+FEWER_CHECKS = {"check_interval": 2000, "check_fast_interval": 500}
+"""Leaves more CPU time to restores and upgrades, during which HAProxy could give up on a healthy primary."""
 TABLESPACES = "/srv/tablespaces"
 
 
 def with_backups(lab):
-    """Little WAL is kept, so that tests reach its limits quickly."""
-    lab.edit(backup=BACKUP)
+    """Little WAL is kept, so that tests reach its limits quickly, and a logical slot needs no restart."""
+    lab.edit(backup=BACKUP, haproxy=FEWER_CHECKS)
     sizes = {
         "min_wal_size": "32MB",
         "max_wal_size": "64MB",
         "wal_keep_size": "96MB",
         "max_slot_wal_keep_size": "160MB",
+        "max_wal_senders": 20,
+        "max_replication_slots": 20,
     }
     lab.set("postgresql", mounts=[TABLESPACES], parameters={"wal_level": "logical", **sizes})
 
@@ -81,6 +85,16 @@ rm -f /usr/local/bin/* /etc/systemd/system/kbpg-* /etc/docker/daemon.json /opt/k
 sed -i 's/"unless-stopped"/"no"/' /var/lib/docker/containers/*/hostconfig.json || true
 """
 """Removes what would outlast a reboot, and keeps the containers from starting."""
+CLEAN_WITHOUT_REBOOT = """
+rm -rf /usr/local/bin/* /etc/systemd/system/kbpg-* /run/kbpg*
+docker ps -aq | xargs -r timeout 20 docker rm -f >/dev/null || exit
+{
+  nft list tables | grep inet; iptables -S | grep -v '^-P'; ip -o -4 addr show eth0 | tail -n +2
+  grep -E ' /(opt|mnt|srv)' /proc/mounts
+  ps -eo sid=,comm= | grep -vE "^ *(1|$$) |containerd"
+} | grep . || echo clean
+"""
+"""Prints what only a reboot removes."""
 KEEP_IMAGES = """
 for id in $(docker images -q --filter label=kbpg.inputs --filter reference='*:latest'); do
   docker tag $id lab-cache:$id
@@ -128,10 +142,15 @@ def reset_controller(directory):
         shutil.rmtree(directory / name, ignore_errors=True)
 
 
-def empty_hosts(directory, layout="default"):
+def reboot_unless_clean(lab, host):
+    if lab.sh(host, CLEAN_WITHOUT_REBOOT, check=False) != "clean\n":
+        reboot(lab, host)
+
+
+def empty_hosts(directory, layout="default", reset=reboot):
     reset_controller(directory)
     lab = Lab(directory, directory / "inventory.yaml")
-    on_every_host(lambda host: reboot(lab, host))
+    on_every_host(lambda host: reset(lab, host))
     lab.wipe()
     subprocess.run(["sh", "-c", KEEP_IMAGES], check=True)
     lab.everywhere(f"rm -rf /srv/*; install -d -o 999 -g 999 -m 700 {TABLESPACES}")
@@ -140,9 +159,10 @@ def empty_hosts(directory, layout="default"):
 
 
 def restore(directory, layout):
-    lab = empty_hosts(directory, layout)
+    lab = empty_hosts(directory, layout, reboot_unless_clean)
     snapshot = Snapshot(lab, layout)
     if not snapshot.is_usable():
+        on_every_host(lambda host: reboot(lab, host))  # resets Docker's settings
         lab.apply(timeout=900)
         wait_until_ready(lab)
         if "backup" in lab.settings:

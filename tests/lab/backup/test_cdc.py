@@ -72,13 +72,12 @@ def test_the_consumer_misses_no_change_across_a_switchover_and_a_failover(cluste
     cluster.sql("set role kb_app; create table orders (id int primary key); create table log (line text)")
     create_the_slot_without_a_restart(cluster)
     output = tmp_path / "changes"
-    with consuming(cluster, output), writing(cluster, clients=2) as clients:
+    with consuming(cluster, output):
         assert "in use" in cluster.fails("slots", "drop", "text")
-        cluster.json("switchover")
-        await_copies_of_the_slot(cluster)
-        cluster.lose_primary()
-        clients.keep_writing_for(0)
-        assert clients.stop().lost == 0
+        with writing(cluster):
+            cluster.json("switchover")
+            await_copies_of_the_slot(cluster)
+            cluster.lose_primary()
         cluster.sql("insert into log values ('the end')")
         until(lambda: "the end" in output.read_text(), 60, "the last change")
 

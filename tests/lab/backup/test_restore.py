@@ -1,9 +1,11 @@
 """Point-in-time recovery of the whole cluster: it serves the original or the restored data, and keeps the other."""
 
+from contextlib import closing, contextmanager
+
 import pytest
 from tests.lab.backups import DATA, sampling, until
 from tests.lab.harness import DB, killed_on_exit
-from tests.lab.load import writing
+from tests.lab.load import Load
 from tests.lab.snapshots import TABLESPACES
 
 pytestmark = pytest.mark.layout("backup")
@@ -32,7 +34,7 @@ def create_table_in_a_new_tablespace(cluster):
 
 def test_restore_with_a_tablespace_new_passwords_and_troubled_replicas(cluster):
     table = create_table_in_a_new_tablespace(cluster)
-    with writing(cluster, clients=2) as clients:
+    with closing(Load(cluster, clients=2)) as clients:
         target = cluster.now()
         cluster.insert(table, 2)
         revoked = rotate_passwords(cluster)
@@ -78,19 +80,44 @@ def test_a_killed_cutover_is_finished_once_the_old_primary_has_stopped(cluster):
     assert_served_without_kbpg(cluster, table, [1, 2])
 
 
-def test_the_original_data_is_served_if_the_copys_host_loses_power(cluster):
-    table, target, primary = cluster.create_table(1), cluster.now(), cluster.leader()
-    cluster.insert(table, 2)
+@contextmanager
+def restoring_until_the_copy_is_in_place(cluster, target):
+    """Yield the command and the copy's host."""
     with killed_on_exit(cluster.start("restore", "--yes", "--to", target)) as process:
         line = next(line for line in process.stderr if "replacing its data directory" in line)
         (host,) = (name for name in DB if name in line)
         cluster.sh(host, f"until [ -e {DATA}/pgdata/archive.hold ]; do sleep 0.02; done")
-        with cluster.powered_off(host):
-            print(process.stderr.read())
-            assert process.wait() == 1
-            assert not cluster.rest(primary).get("pause")
-            cluster.insert(table, 3)
+        yield process, host
+
+
+def test_the_original_data_is_served_if_the_copys_host_loses_power(cluster):
+    table, target, primary = cluster.create_table(1), cluster.now(), cluster.leader()
+    cluster.insert(table, 2)
+    with restoring_until_the_copy_is_in_place(cluster, target) as (process, host), cluster.powered_off(host):
+        print(process.stderr.read())
+        assert process.wait() == 1
+        assert not cluster.rest(primary).get("pause")
+        cluster.insert(table, 3)
 
     assert "the original data is live" in cluster.apply().err
     cluster.assert_rows_on_every_node(table, [1, 2, 3])
     assert cluster.data_directories() == {"pgdata"}
+
+
+def test_the_original_data_survives_a_power_loss_of_the_old_primary(cluster):
+    """The copy is served if the leader lock expires before kbpg rolls back."""
+    table, target, primary = cluster.create_table(1), cluster.now(), cluster.leader()
+    cluster.insert(table, 2)
+    with restoring_until_the_copy_is_in_place(cluster, target) as (process, _), cluster.powered_off(primary):
+        print(process.stderr.read())
+        assert process.wait() == 1
+        cluster.await_primary(other_than=primary)
+        cluster.insert(table, 3)
+        served = cluster.rows(table)
+
+    cluster.apply()
+    cluster.assert_rows_on_every_node(table, served)
+    if served != [1, 2, 3]:
+        assert served == [1, 3]
+        cluster.interrupt("restore.update-logins", "restore", "--undo")
+        assert_served_without_kbpg(cluster, table, [1, 2])

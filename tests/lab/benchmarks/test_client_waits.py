@@ -5,7 +5,7 @@ from statistics import median
 import pytest
 from tests.lab.faults import NO_QUORUM
 from tests.lab.harness import DB, PROXIES
-from tests.lab.layouts import writing
+from tests.lab.load import writing
 from tests.lab.virtual_ip import await_ready, move_address
 
 pytestmark = [pytest.mark.benchmark, pytest.mark.timeout(1800)]
@@ -55,8 +55,8 @@ def test_consensus_migration(cluster):
         cluster.edit(consensus=store)
         with writing(cluster, PROXIES, 4) as load:
             cluster.apply(timeout=900)
-        assert load.result.errors == ()
-        waits[store].append(load.result.worst)
+        assert load.seen().errors == ()
+        waits[store].append(load.seen().worst)
     for store, seconds in waits.items():
         report(f"to {store}", seconds)
 
@@ -67,5 +67,5 @@ def test_failsafe_mode(cluster, isolated):
     with writing(cluster, PROXIES, 4) as load:
         cluster.everywhere(NO_QUORUM, DB if isolated == "all" else (cluster.leader(),))
         load.keep_writing_for(60)
-    print(f"\n{load.result}")
-    assert load.result.errors == ()
+    print(f"\n{load.seen()}")
+    assert load.seen().errors == ()

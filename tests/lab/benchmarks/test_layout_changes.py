@@ -1,10 +1,11 @@
 """Prints the durations and client waits that docs/benchmarks.md gives for changes to the hosts."""
 
 import pytest
-from tests.lab.commands import no_client_errors, run
+from tests.lab.commands import run
 from tests.lab.faults import replica
 from tests.lab.harness import DB, HOSTS, VIRTUAL
 from tests.lab.layouts import power
+from tests.lab.load import no_client_errors
 from tests.lab.snapshots import BACKUP
 from tests.lab.watching import watching
 

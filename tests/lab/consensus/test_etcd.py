@@ -3,7 +3,7 @@
 import pytest
 from tests.lab.faults import await_findings
 from tests.lab.harness import DB, PROXIES
-from tests.lab.layouts import writing
+from tests.lab.load import writing
 
 pytestmark = [pytest.mark.layout("etcd"), pytest.mark.keeps_cluster]
 
@@ -62,7 +62,7 @@ def test_the_password_and_the_certificates_are_rotated_without_a_restart(cluster
     with writing(cluster, PROXIES, 4) as load:
         cluster.json("credentials", "rotate", "raft")
         cluster.json("credentials", "renew-tls")
-    assert (load.result.errors, cluster.started()) == ((), started)
+    assert (load.seen().errors, cluster.started()) == ((), started)
     now = etcdctl(cluster, "user list").split()
     assert (len(now), set(now) & set(users)) == (2, {"root"})
 
@@ -72,7 +72,7 @@ def test_a_member_with_corrupt_data_is_replaced(cluster):
         cluster.sh(DB[1], f"docker stop etcd; {CORRUPT}")
         await_findings(cluster, {(DB[1], "etcd-down")})
         cluster.apply()
-    assert load.result.errors == ()
+    assert load.seen().errors == ()
     assert "3 of 3 members connected" in cluster.kbpg("status").out
 
 

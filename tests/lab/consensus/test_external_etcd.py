@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 from tests.lab.harness import DB, PROXIES
-from tests.lab.layouts import writing
+from tests.lab.load import writing
 
 from kbpg.steps.images import ETCD_IMAGE
 
@@ -113,7 +113,7 @@ def the_keys_of_another_cluster_prevent_the_migration(cluster, etcd):
 def the_migration_causes_no_client_error(cluster, etcd):
     with writing(cluster, PROXIES, 4) as load:
         cluster.apply()
-    assert load.result.errors == ()
+    assert load.seen().errors == ()
     assert {"leader", "initialize", *DB} <= etcd.keys()
     assert [cluster.containers(host) for host in DB] == [{"patroni"}] * 3
     assert "external, 3 of 3 endpoints usable" in cluster.kbpg("status").out
@@ -130,7 +130,7 @@ def writes_continue_without_a_quorum_and_changes_are_refused(cluster, etcd):
     with writing(cluster, PROXIES, 4) as load:
         etcd.docker("kill", PORTS[1:])
         load.keep_writing_for(12)  # longer than the leader lock lasts
-    assert load.result.errors == ()
+    assert load.seen().errors == ()
     assert "external-etcd-unusable" in cluster.findings()
     assert_refused(cluster, "cannot read and write")
     etcd.docker("start", PORTS[1:])

@@ -3,12 +3,13 @@
 import re
 
 from tests.lab.faults import await_promotion, primary_and_replicas
-from tests.lab.harness import DB, PROXIES
-from tests.lab.layouts import power, writing
+from tests.lab.harness import DB
+from tests.lab.layouts import power
+from tests.lab.load import writing
 
 
 def test_interrupted_migrations(cluster):
-    with writing(cluster, PROXIES, 2) as load:
+    with writing(cluster) as load:
         interrupt_migration(cluster, "etcd", "start-node:2")
         assert "consensus-migration" in cluster.findings()
         finish_migration(cluster, "etcd")

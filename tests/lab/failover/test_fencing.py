@@ -8,7 +8,7 @@ import pytest
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import NO_QUORUM, await_findings, await_promotion, cut, primary_and_replicas
 from tests.lab.harness import DB, PROXIES, REST, killed_on_exit
-from tests.lab.layouts import writing
+from tests.lab.load import writing
 from tests.lab.silent import KINDS, silent
 
 TTL = 10
@@ -87,10 +87,10 @@ def test_the_watchdog_kills_a_hung_patroni_although_its_rest_api_responds(cluste
 @pytest.mark.keeps_cluster
 def test_idle_rest_connections_cause_no_failover(cluster):
     primary, started = cluster.leader(), cluster.started()
-    with writing(cluster, PROXIES, 2) as load, ExitStack() as stack:
+    with writing(cluster) as load, ExitStack() as stack:
         for kind in KINDS:
             stack.enter_context(silent([(cluster.addresses[primary], REST)], kind, 100, TTL + 5))
-    assert (load.result.errors, cluster.leader(), cluster.started()) == ((), primary, started)
+    assert (load.seen().errors, cluster.leader(), cluster.started()) == ((), primary, started)
 
 
 @pytest.mark.layout("etcd")

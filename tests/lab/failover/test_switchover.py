@@ -3,7 +3,7 @@
 import pytest
 from tests.lab.faults import await_findings, primary_and_replicas
 from tests.lab.harness import PROXIES, killed_on_exit
-from tests.lab.layouts import writing
+from tests.lab.load import no_client_errors, writing
 
 pytestmark = pytest.mark.keeps_cluster
 
@@ -21,7 +21,7 @@ def test_clients_resume_if_kbpg_is_killed_during_the_pause(cluster):
         assert ran.code == 0, ran.output
         assert "an earlier kbpg command paused PgBouncer and did not resume it" in ran.err
     cluster.await_streaming(60)
-    assert (load.result.errors, cluster.leader()) == ((), first)
+    assert (load.seen().errors, cluster.leader()) == ((), first)
     cluster.everywhere(f"test ! -e {PAUSE_FILE}", PROXIES)
 
 
@@ -44,7 +44,7 @@ def test_the_primary_is_switched_over_for_its_restart(cluster):
     started = cluster.rest(primary)["postmaster_start_time"]
     with writing(cluster, PROXIES, 4) as load:
         assert cluster.json("restart", "--host", primary)["restarted"] == [primary]
-    assert load.result.errors == ()
+    assert load.seen().errors == ()
     assert cluster.leader() != primary
     assert cluster.rest(primary)["postmaster_start_time"] != started
 
@@ -67,3 +67,10 @@ def test_a_switchover_warns_of_unlogged_tables_and_waits_for_a_long_transaction(
         assert client.execute("select count(*) from public.cache").fetchone() == (0,)
         client.execute("drop table public.cache, public.unused")
     cluster.await_streaming(60)
+
+
+def test_the_primary_is_switched_over_for_a_reboot(cluster):
+    primary = cluster.leader()
+    with no_client_errors(cluster):
+        assert cluster.json("reboot", "--host", primary)["rebooted"] == [primary]
+    assert cluster.leader() != primary

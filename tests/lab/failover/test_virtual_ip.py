@@ -4,7 +4,8 @@ import subprocess
 import time
 
 from tests.lab.harness import DB, PROXIES, VIRTUAL
-from tests.lab.layouts import power, writing
+from tests.lab.layouts import power
+from tests.lab.load import writing
 from tests.lab.virtual_ip import await_ready, move_address, seconds_until_new_connections_work
 
 
@@ -50,7 +51,7 @@ def it_stays_during_a_switchover(cluster):
     with writing(cluster, [VIRTUAL], 2) as load:
         cluster.json("switchover")
     await_ready(cluster)
-    assert (load.result.errors, cluster.everywhere(elections, PROXIES)) == ((), before)
+    assert (load.seen().errors, cluster.everywhere(elections, PROXIES)) == ((), before)
 
 
 def blocked_vrrp_is_reported(cluster):
@@ -82,7 +83,7 @@ def a_removed_proxy_does_not_take_it_back(cluster, removed):
         load.keep_writing_for(7)
     since = "$(docker inspect --format '{{.State.StartedAt}}' keepalived)"
     assert "Entering MASTER" not in cluster.sh(removed, f"docker logs --since {since} keepalived 2>&1")
-    assert load.result.errors == ()
+    assert load.seen().errors == ()
 
 
 def a_proxy_that_does_not_yield_is_reported_with_a_remedy(cluster, removed):

@@ -15,7 +15,7 @@ import pytest
 import yaml
 from tests.lab.faults import await_findings, passwords, replica
 from tests.lab.harness import PROXIES
-from tests.lab.layouts import writing
+from tests.lab.load import writing
 
 from kbpg.inventory.load import load
 from kbpg.inventory.types import METRICS_ROLE
@@ -123,7 +123,7 @@ def test_a_replica_a_proxy_and_an_exporter_are_down(cluster, notifications):
         cluster.until(lambda: notifications, 120, "a notification")
         assert ("ProxyDown", OTHER_PROXY) in notifications
         every_dashboard_panel_has_data(cluster)
-    assert clients.result.errors == ()
+    assert clients.seen().errors == ()
     apply_all_restarts_them_and_removes_monitoring(cluster)
 
 

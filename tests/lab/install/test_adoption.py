@@ -1,8 +1,9 @@
 """Adoption of a cluster that kbpg did not create."""
 
 from tests.lab import by_hand
-from tests.lab.commands import assert_no_secrets, credentials_file, no_lost_writes, passwords, run
+from tests.lab.commands import assert_no_secrets, credentials_file, passwords, run
 from tests.lab.harness import DB, killed_on_exit
+from tests.lab.load import writing
 from tests.lab.watching import watching
 
 
@@ -14,7 +15,7 @@ def test_killed_adoption_is_finished_without_losing_a_row(cluster):
     assert cluster.started() == started
     assert credentials_file(cluster).read_text() == by_hand.FOUR
 
-    with no_lost_writes(cluster), watching({host: [cluster.addresses[host]] for host in DB}) as watch:
+    with writing(cluster), watching({host: [cluster.addresses[host]] for host in DB}) as watch:
         kill_after_the_first_node(cluster)
         assert "only partly adopted" in cluster.findings()["cluster-unmanaged"]["seen"]
         assert "--adopt to finish the adoption" in run(cluster, "apply-all", code=1).err

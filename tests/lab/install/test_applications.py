@@ -4,14 +4,14 @@ import re
 
 import psycopg
 import pytest
-from tests.lab.commands import ask, credentials_file, run, run_json
+from tests.lab.commands import ask, credentials_file, run
 
 pytestmark = pytest.mark.layout("single")
 
 
 def test_application_keeps_its_password_and_its_data(cluster):
     (host,) = cluster.proxies
-    uri = run_json(cluster, "app", "shop", "--format", "libpq")["uri"]
+    uri = cluster.json("app", "shop", "--format", "libpq")["uri"]
     with psycopg.connect(uri, autocommit=True) as owner:
         owner.execute("create table public.orders as select 7 as n")
     with psycopg.connect(uri, autocommit=True, dbname="shop_ro") as reader:

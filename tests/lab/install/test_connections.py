@@ -4,10 +4,11 @@ from contextlib import ExitStack
 
 import psycopg
 import pytest
-from tests.lab.commands import ask, no_client_errors, run
+from tests.lab.commands import ask, run
 from tests.lab.faults import psql
 from tests.lab.faults_patroni import REST_PASSWORD, startup_process
 from tests.lab.harness import DB, PROXIES, REST
+from tests.lab.load import no_client_errors
 
 from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.engine.options import Options

@@ -2,17 +2,11 @@
 
 import psycopg
 import pytest
-from tests.lab.commands import (
-    assert_no_secrets,
-    container_logs,
-    credentials_file,
-    no_lost_writes,
-    passwords,
-    run,
-)
+from tests.lab.commands import assert_no_secrets, container_logs, credentials_file, passwords, run
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import psql
 from tests.lab.harness import PROXIES
+from tests.lab.load import writing
 
 pytestmark = pytest.mark.keeps_cluster
 
@@ -27,7 +21,7 @@ LOGINS = {
 def test_killed_rotation_of_role_passwords_is_resumed(cluster):
     old = passwords(cluster)
     names = ("app", "superuser", "replication", "rewind", "pgbouncer", "rest")
-    with no_lost_writes(cluster) as load:
+    with writing(cluster) as load:
         cluster.interrupt("password-rotation.pgbouncer-role", *ROTATE, *names)
         load.keep_writing_for(0)  # the guard resumes the paused clients
         assert load.seen().errors == ()

@@ -1,4 +1,4 @@
-"""One cluster from installation to removal, using every capability once. `script/test` runs this.
+"""One cluster from installation to removal, with the everyday commands. `script/test` runs this.
 
 Each step builds on the previous ones. Steps check exit codes, JSON and data: not message text, not elapsed time.
 """
@@ -7,11 +7,7 @@ from __future__ import annotations
 
 import json
 import shutil
-import socket
-import ssl
 import urllib.parse
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +15,8 @@ import psycopg
 import pytest
 from tests.lab import snapshots
 from tests.lab.faults import psql
-from tests.lab.harness import DB, HOSTS, PROXIES, REST, STATISTICS, Lab
-from tests.lab.load import writing
+from tests.lab.harness import DB, PROXIES, Lab
+from tests.lab.load import no_client_errors, writing
 
 from kbpg.inventory.load import load
 from kbpg.monitoring.services.scrape_targets import list_scrape_targets
@@ -37,13 +33,7 @@ ORDERS = [1, 2, 3]
 def cluster(lab: Lab) -> Lab:
     """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
     empty = snapshots.empty_hosts(lab.directory, "monitored")
-    settings = {
-        # With shorter timeouts, a busy machine makes HAProxy or Patroni give up on a healthy primary
-        "failover": "balanced",
-        "haproxy": {"check_interval": 2000},
-        "timers": {"loop_wait": 2},
-    }
-    empty.edit(**settings)
+    empty.edit(failover="fast", haproxy=snapshots.FEWER_CHECKS)
     return empty
 
 
@@ -78,22 +68,6 @@ def recovery_target(lab: Lab) -> str:
     target = lab.one(PROXIES[0], DIRECT, "select (date_trunc('second', now()) + '2 s')::text")
     execute(lab, f"select pg_sleep_until('{target}'::timestamptz + '1 s')")
     return target
-
-
-@contextmanager
-def undisturbed_clients(lab: Lab) -> Iterator[None]:
-    """Write through both PgBouncers during the block, and check that no write failed or was lost."""
-    lab.await_streaming(TIMEOUT)
-    with writing(lab, clients=2) as clients:
-        yield
-        clients.keep_writing_for(0, deadline=TIMEOUT)
-        seen = clients.stop()
-    assert (seen.errors, seen.lost) == ((), 0)
-
-
-def served_certificates(lab: Lab) -> set[str]:
-    addresses = [(lab.addresses[host], REST if host in DB else STATISTICS) for host in HOSTS]
-    return {ssl.get_server_certificate(each, ca_certs=str(lab.ca), timeout=TIMEOUT) for each in addresses}
 
 
 def test_plan_on_bare_hosts(cluster: Lab) -> None:
@@ -184,17 +158,17 @@ def test_prometheus_scrapes_every_target(cluster: Lab) -> None:
     cluster.until(lambda: {query: count(query) for query in expected} == expected, TIMEOUT, str(expected))
 
 
-def test_config_change_with_rolling_restart(cluster: Lab) -> None:
-    with undisturbed_clients(cluster):
-        assert kbpg(cluster, "config", "set", "work_mem=12MB", "shared_buffers=200MB", "--yes")["written"]
+def test_config_change(cluster: Lab) -> None:
+    with no_client_errors(cluster):
+        assert kbpg(cluster, "config", "set", "work_mem=12MB", "--yes")["written"]
     for host in DB:
-        assert psql(cluster, host, "show work_mem; show shared_buffers").split() == ["12MB", "200MB"]
+        assert psql(cluster, host, "show work_mem") == "12MB"
     assert kbpg(cluster, "config", "show")["agrees"]
 
 
 def test_switchover(cluster: Lab) -> None:
     candidate = next(host for host in DB if host != cluster.leader())
-    with undisturbed_clients(cluster):
+    with no_client_errors(cluster):
         assert kbpg(cluster, "switchover", "--to", candidate)["leader"] == candidate
     assert cluster.leader() == candidate
 
@@ -202,26 +176,17 @@ def test_switchover(cluster: Lab) -> None:
 def test_failover_after_power_loss(cluster: Lab) -> None:
     cluster.await_streaming(TIMEOUT)
     primary = cluster.leader()
-    with writing(cluster, clients=2) as clients:
+    with writing(cluster):
         (drill,) = kbpg(cluster, "drill", "leader-poweroff")["drills"]
-        clients.keep_writing_for(0, deadline=TIMEOUT)
-        assert clients.stop().lost == 0
     assert (drill["target"], drill["figures"]["lost"]) == (primary, 0)
     await_orders_on_every_node(cluster, ORDERS)
-    assert cluster.leader() != primary
-
-
-def test_reboot_of_the_primarys_host(cluster: Lab) -> None:
-    primary = cluster.leader()
-    with undisturbed_clients(cluster):
-        assert kbpg(cluster, "reboot", "--host", primary, "--yes")["rebooted"] == [primary]
     assert cluster.leader() != primary
 
 
 def test_password_rotation(cluster: Lab) -> None:
     old_uri = kbpg(cluster, "uri", "--show-password")["uri"]
     shutil.copytree(cluster.directory / "credentials", cluster.directory / "outdated", dirs_exist_ok=True)
-    with undisturbed_clients(cluster):
+    with no_client_errors(cluster):
         assert kbpg(cluster, "credentials", "rotate", "app")["rotated"] == ["app"]
     assert orders(cluster) == ORDERS
     with pytest.raises(psycopg.OperationalError, match="authentication failed"):
@@ -239,29 +204,6 @@ def test_outdated_files_are_refused(cluster: Lab) -> None:
     assert [each["command"] for each in history] == ["apply-all", "app shop", "config set"]
     assert kbpg(cluster, "inventory", "diff")["changes"] == []
     assert orders(cluster) == ORDERS
-
-
-def test_certificate_rotation(cluster: Lab) -> None:
-    before = served_certificates(cluster)
-    with undisturbed_clients(cluster):
-        kbpg(cluster, "credentials", "renew-tls")
-    cluster.until(lambda: not before & served_certificates(cluster), TIMEOUT, "new certificates are served")
-    assert cluster.one(PROXIES[0], POOLED, "select 1", sslmode="verify-full", sslrootcert=str(cluster.ca))
-
-
-def test_firewall(cluster: Lab) -> None:
-    """This machine is not in the inventory, so the firewall treats it as any other client."""
-    postgresql = (cluster.addresses[DB[0]], DIRECT)
-    managed = cluster.edited(
-        cluster.directory / "firewalled.yaml", lambda settings: settings["prepare"].update(firewall="managed")
-    )
-    cluster.apply(managed)
-    managed.unlink()
-    with pytest.raises(TimeoutError):
-        socket.create_connection(postgresql, timeout=2).close()
-    assert orders(cluster) == ORDERS
-    cluster.apply()
-    socket.create_connection(postgresql, timeout=TIMEOUT).close()
 
 
 def test_backup(cluster: Lab) -> None:
@@ -286,12 +228,6 @@ def test_point_in_time_recovery(cluster: Lab) -> None:
     assert kbpg(cluster, "restore", "--to", target, "--yes")["leader"] == cluster.leader()
     assert orders(cluster) == ORDERS
     await_orders_on_every_node(cluster, ORDERS)
-
-
-def test_undo_of_the_recovery(cluster: Lab) -> None:
-    kbpg(cluster, "restore", "--undo", "--yes")
-    assert orders(cluster) == [*ORDERS, 4]
-    await_orders_on_every_node(cluster, [*ORDERS, 4])
     assert kbpg(cluster, "restore", "--discard", "--yes")["removed"]
 
 
@@ -300,7 +236,7 @@ def test_repair(cluster: Lab) -> None:
     repairs = kbpg(cluster, "diagnose", "--repair", "--yes")["repairs"]
     verdicts = {(each["host"], each["finding"]): each["verdict"] for each in repairs}
     assert verdicts[PROXIES[1], "container-stopped"] == "mended"
-    assert orders(cluster) == [*ORDERS, 4]
+    assert orders(cluster) == ORDERS
     assert kbpg(cluster, "plan")["changes"] == []
 
 

@@ -1,9 +1,10 @@
 """Three hosts that each have both roles."""
 
 import pytest
-from tests.lab.commands import no_lost_writes, run, run_json
+from tests.lab.commands import run
 from tests.lab.harness import DB, PROXIES
 from tests.lab.layouts import power
+from tests.lab.load import writing
 
 
 @pytest.mark.layout("combined")
@@ -12,7 +13,7 @@ def test_combined_host_fails_at_the_default_timers_and_is_replaced(cluster):
     lost, new = cluster.leader(), PROXIES[0]
     others = [host for host in DB if host != lost]
     assert cluster.rest(lost, "/config")["ttl"] == 20
-    with no_lost_writes(cluster, others) as load:
+    with writing(cluster, others) as load:
         power("kill", lost)
         cluster.connect(others[0], 6432).close()  # logging in needs no primary
         load.keep_writing_for(1, deadline=90)
@@ -24,6 +25,6 @@ def test_combined_host_fails_at_the_default_timers_and_is_replaced(cluster):
     cluster.await_streaming(30)
     slots = cluster.one(others[0], 5432, "select array(select slot_name::text from pg_replication_slots)")
     assert lost.replace("-", "_") not in slots
-    status = run_json(cluster, "consensus", "status")
+    status = cluster.json("consensus", "status")
     assert (status["healthy"], status["ghosts"]) == (True, {})
     run(cluster, "plan")

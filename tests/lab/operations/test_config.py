@@ -3,8 +3,10 @@
 import json
 
 import pytest
-from tests.lab.commands import no_lost_writes, run, run_json
+from tests.lab.commands import run
+from tests.lab.faults import psql
 from tests.lab.harness import DB
+from tests.lab.load import no_client_errors, writing
 
 NO_HUGE_PAGES = "FATAL:  could not map anonymous shared memory"
 INVALID_SETTINGS = {
@@ -28,12 +30,18 @@ def test_invalid_settings_change_nothing(cluster):
 def test_setting_with_which_the_primary_cannot_start_is_rolled_back(cluster):
     """Lowering a limit restarts the primary first."""
     before = cluster.inventory.read_bytes()
-    with no_lost_writes(cluster):
+    with writing(cluster):
         ran = run(cluster, "config", "set", "huge_pages=on", "max_locks_per_transaction=40", "--yes", code=1)
     assert NO_HUGE_PAGES in ran.output
     assert cluster.inventory.read_bytes() == before
     cluster.await_streaming(90)
     assert_no_huge_pages(cluster)
+
+
+def test_setting_is_applied_by_a_rolling_restart(cluster):
+    with no_client_errors(cluster):
+        assert cluster.json("config", "set", "shared_buffers=200MB")["written"]
+    assert {psql(cluster, host, "show shared_buffers") for host in DB} == {"200MB"}
 
 
 @pytest.mark.layout("single")
@@ -55,7 +63,7 @@ def test_change_that_stops_writes_is_rolled_back(cluster):
     (host,) = cluster.db
     before = cluster.inventory.read_bytes()
     cluster.set("postgresql", parameters={"session_preload_libraries": "auto_explian"})
-    outcomes = run_json(cluster, "apply-all", code=1)["outcomes"]
+    outcomes = cluster.json("apply-all", code=1)["outcomes"]
     assert [each["resource"] for each in outcomes if each["status"] == "failed"] == ["writes"]
     assert cluster.one(host, 5432, "select pg_current_xact_id()")
     cluster.inventory.write_bytes(before)

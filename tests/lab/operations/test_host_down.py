@@ -2,9 +2,10 @@
 
 import ssl
 
-from tests.lab.commands import no_client_errors, run
+from tests.lab.commands import run
 from tests.lab.harness import DB, HOSTS, REST, STATISTICS
 from tests.lab.layouts import power
+from tests.lab.load import no_client_errors
 
 
 def test_while_a_node_is_down_certificates_are_renewed_but_no_other_node_is_restarted(cluster):

@@ -1,8 +1,9 @@
 """One server that is db host, proxy and repository host, so that it has the only copy of the data."""
 
 import pytest
-from tests.lab.commands import no_client_errors, run, run_json
+from tests.lab.commands import run
 from tests.lab.harness import HOSTS
+from tests.lab.load import no_client_errors
 
 from kbpg.lab.images import ensure_base_images
 
@@ -13,20 +14,20 @@ HOST = HOSTS[0]
 
 def test_backups_are_turned_on_and_a_restore_is_undone(cluster):
     cluster.edit(backup={"repositories": [{"type": "host", "host": HOST}], "restore_test_every": 0})
-    assert run_json(cluster, "plan", code=3)["impact"] == "downtime"
+    assert cluster.json("plan", code=3)["impact"] == "downtime"
     with no_client_errors(cluster):
         run(cluster, "apply-all", "--yes")
-    cluster.until(lambda: run_json(cluster, "backup", "list")["backups"], 120, "the first backup")
+    cluster.until(lambda: cluster.json("backup", "list")["backups"], 120, "the first backup")
     assert {"no-failover", "backup-same-host"} <= cluster.findings().keys()
 
     insert(cluster, 1)
     target = cluster.one(HOST, 6432, "select clock_timestamp()").isoformat()
     insert(cluster, 2)
-    assert run_json(cluster, "restore", "--to", target)["problems"] == {}
+    assert cluster.json("restore", "--to", target)["problems"] == {}
     assert numbers(cluster) == [1]
-    assert run_json(cluster, "restore", "--undo")["problems"] == {}
+    assert cluster.json("restore", "--undo")["problems"] == {}
     assert numbers(cluster) == [1, 2]
-    run_json(cluster, "restore", "--discard")
+    cluster.json("restore", "--discard")
     assert data_directories(cluster).split() == ["pgdata"]
 
 
@@ -34,10 +35,10 @@ def test_undone_upgrade_keeps_the_data_of_both_versions(cluster):
     ensure_base_images(print, 18)
     insert(cluster, 1)
     assert "add --in-place" in run(cluster, "upgrade", "--to", "18", "--yes", code=1).err
-    run_json(cluster, "upgrade", "--to", "18", "--in-place")
+    cluster.json("upgrade", "--to", "18", "--in-place")
     assert (major(cluster), numbers(cluster)) == (18, [1])
     insert(cluster, 2)
-    run_json(cluster, "upgrade", "--undo")
+    cluster.json("upgrade", "--undo")
     assert (major(cluster), numbers(cluster)) == (16, [1])
     assert "pgdata.undone-" in data_directories(cluster)
     run(cluster, "plan")

@@ -6,8 +6,9 @@ import shutil
 import subprocess
 
 import pytest
-from tests.lab.commands import assert_row_on, no_client_errors, write_row
+from tests.lab.commands import assert_row_on, write_row
 from tests.lab.harness import DB, ENVIRONMENT, KBPG, PROXIES, Lab
+from tests.lab.load import no_client_errors
 from tests.lab.snapshots import BACKUP
 
 RECORD = "/opt/keybuzz/kbpg/applied.json"

@@ -1,10 +1,12 @@
 """From PostgreSQL 16 to 18 while clients write: one cluster accepts writes, and it has every acknowledged row."""
 
+from contextlib import ExitStack
+
 import psycopg
 import pytest
-from tests.lab.backups import PROXY
+from tests.lab.backups import PROXY, until
 from tests.lab.faults import psql
-from tests.lab.harness import DB
+from tests.lab.harness import DB, REST
 from tests.lab.migration import SCHEMA, TRACES, version, writable_hosts, writing
 
 from kbpg.lab.images import ensure_base_images
@@ -57,10 +59,22 @@ def assert_changes_that_are_not_replicated_are_refused(cluster):
     cluster.sql("select lo_unlink(4242)")
 
 
-def test_undo_after_a_killed_cutover_keeps_the_writes_to_the_new_version(cluster, clients):
+def fail_over(cluster, clients, major):
+    """A commit in progress could reach the other version but no replica, and kbpg would then refuse the cutover."""
+    (primary,) = writable_hosts(cluster)
+    with ExitStack() as stack:
+        with clients.between_commits():
+            stack.enter_context(cluster.powered_off(primary))
+        assert_serves(cluster, clients, major)
+    state = f"curl -s -m 3 {cluster.curl(primary, REST, '/patroni')}; true"
+    until(lambda: '"replication_state": "streaming"' in cluster.sh(primary, state), 90, "the node to rejoin")
+
+
+def test_undo_after_a_failover_and_a_killed_cutover_keeps_every_write(cluster, clients):
     cluster.interrupt("upgrade.verify", *UPGRADE)
     (follower,) = (host for host in DB if cluster.rest(host)["server_version"] // 10000 == 18)
     assert_serves(cluster, clients, 16)
+    fail_over(cluster, clients, 16)
     assert_different_rows_stop_the_cutover(cluster, follower)
 
     cluster.interrupt("upgrade.drain", *UPGRADE)

@@ -46,19 +46,15 @@ def take_over(cluster):
         each["place"] for each in changes if each["resource"] in ("container:pgbouncer", "container:haproxy")
     }
     with (
-        writing(cluster, clients=2) as load,
+        writing(cluster) as load,
         watching({host: [cluster.addresses[host]] for host in DB}) as watch,
     ):
         ran = cluster.kbpg("apply-all", timeout=600)
         assert ran.code == 0, ran.output
-        load.keep_writing_for(0)
-        seen = load.stop()
-    print(seen, *seen.errors, sep="\n")
-    assert seen.lost == 0
     assert {client.proxy for client in load.clients if client.errors} <= replaced
     watch.assert_one_at_a_time()
     cluster.assert_healthy()
-    return seen
+    return load.seen()
 
 
 def test_format_1_keeps_its_tables_and_privileges(bare, tmp_path):
