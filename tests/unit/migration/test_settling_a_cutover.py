@@ -8,6 +8,7 @@ from kbpg.errors import HostError, Refused
 from kbpg.migration.operations import cutover
 from kbpg.migration.services.state import CUTTING_OVER, RUNNING, Side, Upgrade
 from kbpg.phases import Progress
+from kbpg.resources.wal_position import WalPosition
 
 OPEN, CLOSED, DOWN = True, False, None
 
@@ -69,9 +70,40 @@ def test_an_unresponsive_replica_does_not_keep_the_old_cluster_paused(monkeypatc
 
     sides, resumed = Mock(), []
     sides.serving.hosts = sides.serving.context.db_names = {name: Mock() for name in ("db-1", "db-2", "db-3")}
-    sides.serving.wait_for = wait_for
+    sides.serving.wait_for, sides.state.lossy = wait_for, False
     monkeypatch.setattr(cutover, "route_to", Mock())
     monkeypatch.setattr(cutover, "require_writes_through_proxies", Mock())
     monkeypatch.setattr(cutover.patroni_pause, "resume", resumed.append)
     cutover.resume_old_cluster(sides)
     assert resumed == [sides.serving]
+
+
+def undo_in_place(monkeypatch, positions, primary=None):
+    """Return the nodes that are promoted."""
+    sides, promoted = Mock(), []
+    sides.state.lossy = True
+    sides.serving.hosts = {name: Mock() for name in positions}
+    sides.serving.context.db_names = tuple(positions)
+    sides.serving.refresh_facts().get_or_none = lambda _, name: Mock(is_primary=name == primary)
+    for name in ("route_to", "require_writes_through_proxies", "patroni_pause"):
+        monkeypatch.setattr(cutover, name, Mock())
+    monkeypatch.setattr(cutover, "read_wal_positions", lambda _: positions)
+    monkeypatch.setattr(cutover, "member_name", lambda facts, node, name: name)
+    monkeypatch.setattr(
+        cutover, "request_patroni_change", lambda *call: promoted.append(call[-1]["candidate"])
+    )
+    cutover.resume_old_cluster(sides)
+    return promoted
+
+
+@pytest.mark.parametrize(("primary", "promoted"), [(None, ["db-2"]), ("db-1", [])])
+def test_an_undo_in_place_promotes_the_most_advanced_replica_unless_there_is_a_primary(
+    primary, promoted, monkeypatch
+):
+    positions = {"db-1": WalPosition(1, 100), "db-2": WalPosition(1, 200)}
+    assert undo_in_place(monkeypatch, positions, primary) == promoted
+
+
+def test_an_undo_in_place_promotes_no_replica_while_another_may_be_ahead(monkeypatch):
+    with pytest.raises(Refused, match="latest commits"):
+        undo_in_place(monkeypatch, {"db-1": WalPosition(1, 100), "db-2": "host is unreachable"})

@@ -35,6 +35,7 @@ from kbpg.migration.services.state import (
 )
 from kbpg.operations import patroni_pause
 from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE
+from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
 from kbpg.services.haproxy import ROUTING_MAP, routing_map_entry
 from kbpg.services.layout import HAPROXY, OWNER, PATRONI, host_paths
 from kbpg.services.patroni import ConfigFact, NodeFact, member_name
@@ -251,15 +252,31 @@ def resume_old_cluster(sides: Sides) -> None:
             sides.say(f"warning: {error.message}")
     route_to(old)
     patroni_pause.resume(old)
-    # With quorum commit, one replica alone is never promoted automatically
-    if len(old.context.db_names) == 1:
-        (name,) = old.context.db_names
-        if not old.refresh_facts({name: (node,)}).get(node, name).is_primary:
-            nodes.allow_single_node(old, name)
-            with suppress(HostError):  # it may have been promoted meanwhile
-                body = {"candidate": member_name(old.facts, node, name)}
-                request_patroni_change(old.context, old.hosts[name], "POST", "/failover", body)
+    if len(old.context.db_names) == 1 or sides.state.lossy:
+        _promote_most_advanced(old)
     require_writes_through_proxies(old)
+
+
+def _promote_most_advanced(old: Site) -> None:
+    """Patroni promotes no replica that is alone, or whose last leader responds as the new cluster's primary."""
+    names, node = old.context.db_names, NodeFact(old.context.inventory.ports.patroni)
+    is_alone = len(names) == 1
+    positions = {} if is_alone and names[0] in old.hosts else read_wal_positions(old)
+    facts = old.refresh_facts(dict.fromkeys(names, (node,)))
+    if any((status := facts.get_or_none(node, name)) and status.is_primary for name in names):
+        return
+    if unknown := [f"{name}: {why}" for name, why in positions.items() if isinstance(why, str)]:
+        raise Refused(
+            "cannot tell which replica of the old cluster has the latest commits",
+            detail=unknown,
+            hint="repair that host, then run kbpg upgrade --undo again",
+        )
+    name = most_advanced_host(positions) or names[0]
+    if is_alone:
+        nodes.allow_single_node(old, name)
+    with suppress(HostError):  # it may have been promoted meanwhile
+        body = {"candidate": member_name(facts, node, name)}
+        request_patroni_change(old.context, old.hosts[name], "POST", "/failover", body)
 
 
 # --- After an interruption ---
