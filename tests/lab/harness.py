@@ -146,6 +146,7 @@ class Lab:
     def json(self, *words, code=0):
         ran = self.kbpg("--json", "--yes", *words, timeout=900)
         assert ran.code == code, ran.output
+        assert "Traceback" not in ran.err
         return json.loads(ran.out)
 
     def containers(self, host):
