@@ -89,6 +89,8 @@ timers:
   #retry_timeout: 4
   # Seconds a crashed primary may take to restart before a failover; 0: fail over immediately.
   #primary_start_timeout: 0
+  # Seconds for which the primary's disk or postmaster may hang before a failover; 0: never (docs/incidents.md).
+  #stall_timeout: 20
   # Replication lag up to which a replica can be promoted. Applies only with synchronous: off.
   #maximum_lag_on_failover: 1MB
   # How long the primary retains WAL for a replica that is down, up to max_slot_wal_keep_size.
@@ -132,6 +134,8 @@ postgresql:
   # Directories on the db hosts to mount into PostgreSQL's container at the same path, such as [/srv/backup]: for
   # archived WAL and backups (docs/backup.md). They must already exist; PostgreSQL runs as uid 999.
   #mounts: []
+  # Size of a file on each data disk that can be deleted when the disk is full.
+  #disk_reserve: 512MB
   # How long a session of the application role may be idle in a transaction, and how long a statement may run, in
   # seconds or as 10min; 0: no timeout, null: not managed by kbpg.
   #app_idle_in_transaction_timeout: 600
@@ -143,6 +147,8 @@ postgresql:
 haproxy:
   # Connections each HAProxy accepts. The host's open file limit (nofile) must be at least twice as high.
   #max_connections: 5000
+  # Connections that bypass PgBouncer, through each proxy. null: what PgBouncer's pools leave free; 0: no limit.
+  #max_direct_connections: null
   # Memory limit of HAProxy's container, including old workers after a reload: at least 128MB plus 105 kB per
   # connection. Changed without a restart. null: 1GB, or more if max_connections requires it; 0: no limit.
   #memory_limit: null
@@ -155,6 +161,8 @@ haproxy:
   # Replay lag up to which a replica serves the read-only port. Beyond it, the replica's sessions on that port are
   # closed.
   #replica_max_lag: 16MB
+  # The same limit in seconds; 0: none.
+  #replica_max_delay: 25
   # Where reads go when no replica is available:
   #   primary  to the primary. A direct session on ports.replicas can then write, unless it keeps the setting
   #            default_transaction_read_only=on from kbpg uri --read-only. PgBouncer's NAME_ro sets that itself.

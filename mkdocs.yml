@@ -20,6 +20,7 @@ nav:
       - applications.md
       - connecting.md
       - operations.md
+      - incidents.md
       - configuration.md
       - extensions.md
       - cdc.md

@@ -18,12 +18,12 @@ local function claims(stats)
     return status == "no check" or string.find(status, "^DOWN %d") ~= nil, false
 end
 
--- Return the addresses that claim to be the primary. While the TLS mode changes, each belongs to two servers.
+-- Return the servers that claim to be the primary, by address. While the TLS mode changes, an address has two.
 local function claimants()
     local found = {}
     for _, server in pairs(core.backends.primary.servers) do
         if claims(server:get_stats()) then
-            found[server:get_addr()] = true
+            found[server:get_addr()] = server
         end
     end
     return found
@@ -37,10 +37,28 @@ core.register_fetches("primaries", function()
     return count
 end)
 
+-- A timeout in the TLS handshake shows a busy Patroni on a live host. The only primary stays up then, as long as
+-- connections to its PostgreSQL succeed. Patroni's lock and watchdog fence it, not this check.
+local retries = {} -- by address, at the last successful check
+
+local function excuse_slow_handshake(address, server)
+    local stats = server:get_stats()
+    local check = stats["check_status"] or ""
+    if string.find(check, "L7OK") or not retries[address] then
+        retries[address] = stats["wretr"]
+    elseif string.find(check, "L6TOUT") and string.find(stats["status"], "^UP %d") and retries[address] == stats["wretr"] then
+        server:check_force_up()
+    end
+end
+
 -- Close a node's sessions as soon as another claims to be the primary. After a reload, old_worker.lua does that.
 core.register_task(function()
     while core.get_info()["Stopping"] == 0 do
-        for address in pairs(claimants()) do
+        local found = claimants()
+        for address, claimant in pairs(found) do
+            if next(found, next(found)) == nil then
+                excuse_slow_handshake(address, claimant)
+            end
             for _, server in pairs(core.backends.primary.servers) do
                 if server:get_addr() ~= address then
                     server:shut_sess()

@@ -6,7 +6,8 @@
    elect a member whose log is outdated.
 3. A host that was removed while it was down does not join again.
 
-This script runs in the Patroni container and cannot import kbpg. See docs/adr/0034-first-primary.md.
+See docs/adr/0034-first-primary.md. It also adds stall detection (node_hooks.py). These scripts run in the Patroni
+container and cannot import kbpg.
 """
 
 from __future__ import annotations
@@ -162,7 +163,9 @@ def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until Patroni handles it
     del sys.argv[0]
 
+    import node_hooks
     from patroni.__main__ import main as run_patroni
+    from patroni.api import RestApiHandler, check_access
     from patroni.config import Config
     from patroni.ha import Ha
 
@@ -174,6 +177,8 @@ def main() -> None:
         WAITING.touch()
         time.sleep(RETRY_INTERVAL)
     extend_ha(Ha)
+    node_hooks.extend_ha(Ha)
+    node_hooks.extend_api(RestApiHandler, check_access)
     run_patroni()
 
 

@@ -4,8 +4,8 @@ If Patroni fails to renew the leader lock, the lock expires after `ttl` seconds 
 primary would keep accepting writes, and the other replica would acknowledge them until it follows the new primary.
 Patroni supports a hardware watchdog for this, but few hosts have one, so it is given a regular file (`watchdog` in
 patroni.yml). Patroni keeps the file open while it is the leader and not paused, and writes to it after each renewal.
-If no write arrives in time, the watchdog kills Patroni and stops PostgreSQL; Docker then restarts the container.
-The state of the REST API plays no part in this.
+If no write arrives in time, the watchdog kills every process in the container, which Docker then restarts.
+That depends neither on the REST API nor on the disk: only a separate thread reads the data directory.
 
 The watchdog also polls the postmaster and wakes Patroni if it exits. Patroni alone would take up to `loop_wait`
 seconds to notice a crash.
@@ -20,9 +20,11 @@ import contextlib
 import http.client
 import json
 import os
+import select
 import signal
 import ssl
 import sys
+import threading
 import time
 import urllib.error
 import urllib.request
@@ -70,20 +72,28 @@ class Timers(NamedTuple):
         return min(max(self.ttl - self.retry_timeout - EXIT_TIMEOUT, self_demotion), self.ttl - EXIT_TIMEOUT)
 
 
-class TimerCache:
-    """Reads the current timers from Patroni's copy of the dynamic configuration in the data directory."""
+class DataDirectory:
+    """What was last read from the data directory. Only `refresh` can block."""
 
-    def __init__(self, data: Path) -> None:
-        self._file, self._timers = data / "patroni.dynamic.json", Timers()
+    def __init__(self, path: Path) -> None:
+        self._path, self._timers, self._standby_until = path, Timers(), 0.0
 
-    def timers(self) -> Timers:
-        """Return the current timers, or the last known ones if the file is unreadable."""
+    def refresh(self) -> None:
+        started = time.monotonic()
+        is_standby = os.path.exists(self._path / "standby.signal")  # noqa: PTH110 (never raises)
+        self._standby_until = started + FREEZE_THRESHOLD if is_standby else 0.0
         with contextlib.suppress(OSError, ValueError, TypeError, AttributeError):
-            found = json.loads(self._file.read_text(encoding="utf-8"))
+            found = json.loads((self._path / "patroni.dynamic.json").read_text(encoding="utf-8"))
             self._timers = Timers(
                 **{key: float(found.get(key) or each) for key, each in Timers()._asdict().items()}
             )
+
+    def timers(self) -> Timers:
         return self._timers
+
+    @property
+    def may_be_primary(self) -> bool:
+        return time.monotonic() > self._standby_until
 
 
 class Device:
@@ -128,7 +138,7 @@ class Device:
 class RenewalMonitor:
     """Tracks the time since Patroni last renewed the leader lock."""
 
-    def __init__(self, device: Device, cache: TimerCache) -> None:
+    def __init__(self, device: Device, cache: DataDirectory) -> None:
         self._device, self._cache = device, cache
         self._written: int | None = None
         self._renewed = self._deadline = 0.0
@@ -157,26 +167,16 @@ class RenewalMonitor:
 
 
 class Postmaster:
-    """PostgreSQL's postmaster, as named in postmaster.pid."""
+    """PostgreSQL's postmaster, as named in the lock file of its socket, which is not on a disk."""
 
-    def __init__(self, data: Path) -> None:
-        self._file, self._standby = data / "postmaster.pid", data / "standby.signal"
+    def __init__(self) -> None:
         self._pid = 0
 
-    @property
-    def is_primary(self) -> bool:
-        """Return whether there is no standby.signal (PostgreSQL's manual, 27.2.2)."""
-        return not self._standby.exists()
-
-    def stop_immediately(self) -> None:
-        """Request an immediate shutdown. A killed Patroni that is blocked on I/O keeps the container running."""
-        self._signal(signal.SIGQUIT)
-
-    def kill(self) -> None:
-        """Kill the postmaster and wait up to `EXIT_TIMEOUT` seconds for it to exit."""
+    def kill(self, timeout: float = EXIT_TIMEOUT) -> None:
+        """Kill the postmaster, and wait for it to exit. Its backends still run meanwhile."""
         self._find()
         self._signal(signal.SIGKILL)
-        deadline = time.monotonic() + EXIT_TIMEOUT
+        deadline = time.monotonic() + timeout
         while self._exists() and time.monotonic() < deadline:
             time.sleep(0.001)
 
@@ -196,33 +196,47 @@ class Postmaster:
 
     def _find(self) -> None:
         with contextlib.suppress(OSError, ValueError, IndexError):
-            pid = int(self._file.read_text().split()[0])
-            # After a power loss the file is stale, and another process may have this PID
-            if Path(f"/proc/{pid}/comm").read_text() == "postgres\n":
-                self._pid = pid
+            for file in DEVICE.parent.glob(".s.PGSQL.*.lock"):
+                pid = int(file.read_text().split()[0])
+                # After a crash the file is stale, and another process may have this PID
+                if Path(f"/proc/{pid}/comm").read_text() == "postgres\n":
+                    self._pid = pid
 
     def _exists(self) -> bool:
         return Path(f"/proc/{self._pid}").exists()  # no process has PID 0
 
 
-def watch(process: int, directory: str) -> None:
-    """Monitor the Patroni process until it exits, and kill it if it hangs on the primary."""
-    data = Path(os.environ["PGDATA"])
-    monitor, postmaster = RenewalMonitor(Device(process, DEVICE), TimerCache(data)), Postmaster(data)
-    checked = time.monotonic()
-    while Path(f"/proc/{process}").exists():
+def is_alive(process: int) -> bool:
+    """A killed process remains a zombie while one of its threads is in uninterruptible I/O."""
+    try:
+        return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+
+
+def watch(process: int, data: DataDirectory) -> bool:
+    """Monitor the Patroni process until it exits. Return whether it hung on the primary, and was killed."""
+    monitor, checked = RenewalMonitor(Device(process, DEVICE), data), time.monotonic()
+    while is_alive(process):
         time.sleep(POLL_INTERVAL)
         overdue, checked = monitor.overdue(time.monotonic() - checked), time.monotonic()
-        if overdue and postmaster.is_primary:
+        if overdue and data.may_be_primary:
             log(
                 f"Patroni has not renewed the leader lock for {overdue:.1f} s: killing it to prevent split brain"
             )
             os.kill(process, signal.SIGKILL)
-            postmaster.stop_immediately()
-            return
-        if postmaster.has_exited() and postmaster.is_primary:
-            wake(directory)
-            checked = time.monotonic()
+            return True
+    return False
+
+
+def follow_disk(data: DataDirectory, directory: str) -> None:
+    """Do everything that may block on a disk."""
+    postmaster = Postmaster()
+    while True:
+        data.refresh()
+        if postmaster.has_exited() and data.may_be_primary:
+            threading.Thread(target=wake, args=(directory,), daemon=True).start()
+        time.sleep(POLL_INTERVAL)
 
 
 class TlsMismatch(OSError):
@@ -279,7 +293,10 @@ def _patch(directory: str, settings: dict[str, Any], *, secure: bool) -> None:
 
 
 def log(text: str) -> None:
-    print(f"kbpg watchdog: {text}", file=sys.stderr, flush=True)
+    """Docker stops reading the pipe if the disk with its logs hangs."""
+    with contextlib.suppress(OSError):
+        if select.select([], [2], [], 0)[1]:
+            print(f"kbpg watchdog: {text}", file=sys.stderr, flush=True)
 
 
 def supervise(patroni: int) -> int:
@@ -298,7 +315,7 @@ def supervise(patroni: int) -> int:
         signal.signal(number, forward)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
     code = os.waitstatus_to_exitcode(os.waitpid(patroni, 0)[1])
-    Postmaster(Path(os.environ["PGDATA"])).kill()
+    Postmaster().kill()
     return code if code >= 0 else 128 - code
 
 
@@ -314,8 +331,17 @@ def main() -> None:
     if patroni == 0:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
         os.execvp(command[0], command)  # noqa: S606
+    supervisor = os.getpid()
     if os.fork() == 0:
-        watch(patroni, command[-1])
+        data = DataDirectory(Path(os.environ["PGDATA"]))
+        threading.Thread(target=follow_disk, args=(data, command[-1]), daemon=True).start()
+        fenced = watch(patroni, data)
+        if not fenced:
+            time.sleep(POLL_INTERVAL)
+        # The supervisor cannot reap a Patroni that is in uninterruptible I/O, so the container would keep running
+        if (fenced or Path(f"/proc/{patroni}").exists()) and os.getppid() == supervisor:
+            Postmaster().kill(POLL_INTERVAL)
+            os.kill(supervisor, signal.SIGKILL)
         os._exit(0)
     sys.exit(supervise(patroni))
 

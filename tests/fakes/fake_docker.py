@@ -20,6 +20,7 @@ from tests.fakes.fake_host import Answer, FakeDirectory, FakeHost, UnsupportedBy
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.pgbackrest import CONFIG_FILE, SecretsFact
 from kbpg.hosts.host import Output
+from kbpg.resources.connection_budget import DirectClientsFact
 from kbpg.resources.container import MemoryCgroupFact
 from kbpg.resources.files import DirectoryFact
 from kbpg.resources.userlist import Userlist, UserlistFact
@@ -251,6 +252,6 @@ def with_docker(host: FakeHost, *directories: str) -> FakeHost:
     """Give a fake host Docker, the responses above, and directories."""
     host.programs["docker"] = docker
     host.programs.setdefault("sh", shell)
-    host.answers |= ANSWERS
+    host.answers |= ANSWERS | {DirectClientsFact: lambda *_: Output(0, "")}
     host.directories |= {path: FakeDirectory() for path in directories}
     return host

@@ -30,6 +30,7 @@ from kbpg.engine.facts import Facts, FactStore, LoginRejected, NotKnown, RestFac
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.errors import HostError
 from kbpg.health.diagnose import Diagnosis, run_checks
+from kbpg.health.incident_queries import DiskContentsFact
 from kbpg.health.queries import (
     DiskUsage,
     HealthQueries,
@@ -46,6 +47,7 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory import load
 from kbpg.migration.services.progress import ImportProgress, ImportProgressFact
 from kbpg.monitoring.steps.exporter_containers import MetricsFact
+from kbpg.resources.connection_budget import DirectClientsFact
 from kbpg.resources.container import Container, ContainerSpec, LoadedConfiguration, MemoryCgroupFact
 from kbpg.resources.files import DataDirectory, DataDirectoryFact, Directory, DirectoryFact, File, ListingFact
 from kbpg.resources.firewall import LoadedRules, RulesFact, UnitFact, UnitState
@@ -72,7 +74,7 @@ from kbpg.services.docker import (
     ImagesFact,
 )
 from kbpg.services.files import AnyEntryFact, FileFact, FileState, content_digest
-from kbpg.services.haproxy import Server
+from kbpg.services.haproxy import DirectUsageFact, Server
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.machine import (
     ClockFact,
@@ -363,6 +365,9 @@ class Scenario:
             DaemonFileFact: DaemonFile("/etc/docker/daemon.json", 812, {}, b'{"live-restore": true}'),
             HardwareFact: Hardware(8 * GB, 4),
             SwappedFact: 0,
+            DiskContentsFact: (),
+            DirectClientsFact: (0, 0),
+            DirectUsageFact: {},
             FirewallNameFact: "",
             MissingVolumesFact: {},
             OutdatedPgbouncerFact: "",
@@ -491,7 +496,8 @@ class Scenario:
             views.overridden.key: (),
             views.rules.key: (("host", "all", "all", "192.0.2.11", "scram-sha-256", ""),),
             views.available.key: (("vector", "0.8.1", False),),
-            views.connections.key: ((9,),),
+            **{fact.key: () for fact in (views.sessions, views.prepared, views.horizons)},
+            **{fact.key: () for fact in (*views.old_tables, *views.sequences)},
             views.versions.key: (("16.11", "0.8.1", "900", SYSTEM_ID, f"{SYSTEM_ID} 16.11/0.8.1@700"),),
             views.plugins.key: (),
             **{fact.key: () for fact in (*views.indexes, *views.held, *views.unlogged, *views.collations)},

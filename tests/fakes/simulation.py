@@ -118,7 +118,7 @@ class Simulation:
             self.hosts[host].files[f"/opt/keybuzz/kbpg/{name}"] = FakeFile(text.encode())
 
 
-def resume_at_once(site, primary, clients, ends, waited):
+def resume_at_once(site, primary, clients, ends, waited, synchronous=True):
     """Stands for `resume_when_writable`."""
     clients.resume_clients()
     waited.update(dict.fromkeys(clients.each, 1.0))

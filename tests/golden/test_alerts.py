@@ -159,12 +159,30 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
         ("ReplicaMissing db-2",),
     ),
     "a replica's PostgreSQL does not start": (
-        {**member("db-3", "s" * LOOKS), **series("pg_up", "db-3", 0)},
+        {
+            **member("db-3", "s" * LOOKS),
+            **series("pg_up", "db-3", 0),
+            **series("patroni_postgres_streaming", "db-3", "stale"),
+        },
         ("ReplicaMissing db-3",),
     ),
     "no replica keeps up": (
         {**member("db-2", "s" * LOOKS), **member("db-3", "s" * LOOKS)},
         ("NoSyncStandby", "ReplicaMissing db-2", "ReplicaMissing db-3"),
+    ),
+    "a disk hangs": (series("kbpg_node_stall_seconds", "db-1", 99, cause="disk"), ("NodeStalled db-1",)),
+    "a primary has fenced itself": (series("kbpg_node_recent_fencings", "db-2", 1), ("PrimaryFenced db-2",)),
+    "replay is paused": (series("kbpg_node_replay_delay_seconds", "db-2", 99), ("ReplicaStale db-2",)),
+    "a lock queue": (series("kbpg_node_lock_waiters", "db-1", 50), ("LockQueue db-1",)),
+    "an application leaks connections": (
+        series("haproxy_backend_sessions_total", "px-1", f"0+1x{LOOKS}", proxy="refused"),
+        ("DirectConnectionsRefused px-1",),
+    ),
+    "the horizon is held": (finding(id="freeze-overdue"), ("FreezeOverdue",)),
+    "a sequence runs out": (finding(id="sequence-limit"), ("SequenceNearLimit",)),
+    "multixacts run out": (
+        series("pg_database_wraparound_age_datminmxid_seconds", "db-1", 1e9, datname="kb"),
+        ("MultixactIdsWearOut",),
     ),
     "replay is slow": (series("patroni_xlog_replayed_location", "db-2", 4.9e9), ("ReplicaLag db-2",)),
     "a pool is full": (

@@ -219,7 +219,8 @@ class Snapshot:
             lab.sh(host, STOP_POSTGRESQL)
         lab.everywhere(
             f"{KEEP_IMAGES} docker ps -aq | xargs -r docker rm -f; cd /;"
-            f"tar --ignore-failed-read --numeric-owner -caf {self._archive} opt/keybuzz etc/docker/daemon.json"
+            f"tar --ignore-failed-read --numeric-owner --exclude=.reserve -caf {self._archive}"
+            " opt/keybuzz etc/docker/daemon.json"
         )
         for name in CONTROLLER_STATE:
             shutil.copytree(lab.directory / name, self._directory / name)

@@ -59,7 +59,7 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
     ),
     "Recover": (
         CommandEntry("reinit", "kbpg.cli.operate", "reinitialize a replica from the primary"),
-        CommandEntry("failover", "kbpg.cli.operate", "promote a node when there is no primary"),
+        CommandEntry("failover", "kbpg.cli.operate", "promote a node when there is no primary, or it hangs"),
         CommandEntry(
             "consensus", "kbpg.cli.consensus", "inspect and repair the consensus store, Raft or etcd"
         ),

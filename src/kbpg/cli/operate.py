@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.fence import fence_primary
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import (
     CONNECT_DEADLINE,
@@ -267,7 +268,9 @@ app = command_group()
 @app.command("failover")
 def failover(
     ctx: typer.Context,
-    to: Annotated[str, typer.Option("--to", metavar="HOST", help="The db host to promote.")],
+    to: Annotated[
+        str, typer.Option("--to", metavar="HOST", help="The db host to promote; optional with --fence.")
+    ] = "",
     accept_loss: Annotated[
         bool, typer.Option("--accept-loss", help="Continue even if another node has more WAL.")
     ] = False,
@@ -278,13 +281,24 @@ def failover(
             help="Resolve a split brain: HOST stays the primary, and the others' data is set aside.",
         ),
     ] = False,
+    fence: Annotated[
+        bool, typer.Option("--fence", help="Kill PostgreSQL on a primary that hangs, and promote a replica.")
+    ] = False,
 ) -> None:
-    """Promote a node in a cluster that has no primary.
+    """Promote a node in a cluster that has no primary, or whose primary hangs.
 
     First shows each node's WAL position and what would be lost; continues only with --yes. Refused while there is
-    a primary. If there is no quorum, use kbpg consensus rebuild.
+    a primary, except with --fence. If there is no quorum, use kbpg consensus rebuild.
     """
-
+    if fence and demote_others:
+        raise UsageError("--fence and --demote-others cannot be combined")
+    if fence:
+        fence_primary(ctx.obj, to, accept_loss=accept_loss)
+        return
+    if not to:
+        raise UsageError(
+            "missing option --to", hint="name the db host to promote, or use --fence if the primary hangs"
+        )
     if demote_others:
         raise typer.Exit(resolve_split_brain(ctx.obj, to))
     raise typer.Exit(run_failover(ctx.obj, to, accept_loss=accept_loss))

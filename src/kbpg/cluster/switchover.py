@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent import futures
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
@@ -29,6 +30,7 @@ from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import HostError, KbpgError, LockLost, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
+from kbpg.local import run_in_background
 from kbpg.phases import Begins, Phase
 from kbpg.services.patroni import NodeFact, member_name
 from kbpg.wait import Poll
@@ -38,6 +40,9 @@ from kbpg.wait import Poll
 
 PROBE_INTERVAL = 0.1
 """Seconds between attempts."""
+PROBE_PATIENCE = 0.15
+"""Additional seconds if the last one is still waiting: logins that HAProxy releases together slow each other."""
+PROMOTION_POLL_INTERVAL = 0.03
 MAX_CONCURRENT_PROBES = 8
 """Maximum number of concurrent attempts per proxy."""
 WRITE_TIMEOUT = 3.0
@@ -55,12 +60,14 @@ class ProxyWriteProbe:
     """Waits until a test write reaches `leader` through each proxy.
 
     `reached` is called in a thread with the name of each proxy that succeeds. `stop` ends the wait early.
+    Unless `synchronous`, the write does not wait for a standby.
     """
 
     site: Site
     leader: str
     reached: Callable[[str], None]
     stop: threading.Event = field(default_factory=threading.Event)
+    synchronous: bool = True
     seen: dict[str, str] = field(default_factory=dict)
     """Why the last attempt through each proxy failed."""
 
@@ -79,18 +86,19 @@ class ProxyWriteProbe:
         return f"could not write to {self.leader} through this proxy: {reason}"
 
     def _probe_until_deadline(self, name: str, found: threading.Event, ends: float) -> None:
-        """Start an attempt every `PROBE_INTERVAL`, without waiting for earlier ones: HAProxy may hold them."""
+        """An attempt may be stuck on the old primary, so the next one does not wait for its timeout."""
         tries: list[threading.Thread] = []
         while not (found.is_set() or self.stop.is_set()) and time.monotonic() < ends:
             tries = [thread for thread in tries if thread.is_alive()]
             if len(tries) < MAX_CONCURRENT_PROBES:
                 tries.append(_start_thread(self._attempt_write, name, found))
+                tries[-1].join(PROBE_PATIENCE)
             found.wait(PROBE_INTERVAL)
 
     def _attempt_write(self, name: str, found: threading.Event) -> None:
         wanted = str(self.site.context.inventory.host(self.leader).address)
         try:
-            with write_through_proxy(self.site.context, self.site.hosts[name]) as where:
+            with write_through_proxy(self.site.context, self.site.hosts[name], self.synchronous) as where:
                 if where == wanted and not self.stop.is_set():
                     self.reached(name)
                     found.set()
@@ -100,7 +108,13 @@ class ProxyWriteProbe:
 
 
 def resume_when_writable(
-    site: Site, primary: str, clients: PoolerPause, ends: float, waited: dict[str, float]
+    site: Site,
+    primary: str,
+    clients: PoolerPause,
+    ends: float,
+    waited: dict[str, float],
+    *,
+    synchronous: bool = True,
 ) -> dict[str, str]:
     """Resume each proxy once a write through it succeeds, and add it to `waited`. Return why the others failed."""
 
@@ -108,7 +122,7 @@ def resume_when_writable(
         clients.resume_clients(proxy)
         waited.setdefault(proxy, time.monotonic() - clients.since)
 
-    probe = ProxyWriteProbe(site, primary, resume)
+    probe = ProxyWriteProbe(site, primary, resume, synchronous=synchronous)
     return {name: probe.describe_failure(name) for name in probe.wait_for_writes(list(clients.each), ends)}
 
 
@@ -119,7 +133,7 @@ def _start_thread(work: Callable[..., None], *args: object) -> threading.Thread:
 
 
 @contextmanager
-def write_through_proxy(context: Context, proxy: Reader) -> Iterator[str]:
+def write_through_proxy(context: Context, proxy: Reader, synchronous: bool = True) -> Iterator[str]:
     """Write through HAProxy on `proxy` and yield the address of the server that committed. Raises `HostError`.
 
     The connection is closed only on exit, because closing takes longer than the write.
@@ -130,23 +144,31 @@ def write_through_proxy(context: Context, proxy: Reader) -> Iterator[str]:
     login = context.make_login(user, "superuser_password", "postgres", port)
     try:
         with sql.connect(proxy, login, seconds=WRITE_TIMEOUT) as connection:
+            if not synchronous:
+                connection.execute("set synchronous_commit = local")
             yield str(sql.fetch_rows(connection, _TEST_WRITE)[0][0])
     except (OSError, psycopg.Error) as error:
         raise HostError(proxy.name, sql.short_error_message(error)) from error
 
 
+def write_directly(context: Context, node: Reader) -> None:
+    """Commit a test write on a db host. Raises `HostError`."""
+    from psycopg.sql import SQL
+
+    sql.execute(node, context.superuser_login(), SQL(_TEST_WRITE), seconds=WRITE_TIMEOUT)
+
+
 def await_first_promoted(site: Site, names: Sequence[str], ends: float, stop: threading.Event) -> str | None:
     """Return the first of these replicas to leave recovery, or None if none does by `ends` (monotonic).
 
-    `stop` ends the wait early. Each check opens a new connection: an existing one may take seconds to notice that its
-    server hangs.
+    `stop` ends the wait early. Each replica has its own thread, in case one hangs.
     """
     found: list[str] = []
     over = threading.Event()
 
     def poll_for_promotion(name: str) -> None:
         while not (over.is_set() or stop.is_set()) and time.monotonic() < ends:
-            if _has_left_recovery(site, name):
+            if _leaves_recovery(site, name, over):
                 found.append(name)
                 over.set()
             over.wait(PROBE_INTERVAL)
@@ -159,14 +181,18 @@ def await_first_promoted(site: Site, names: Sequence[str], ends: float, stop: th
     return found[0] if found else None
 
 
-def _has_left_recovery(site: Site, name: str) -> bool:
+def _leaves_recovery(site: Site, name: str, over: threading.Event) -> bool:
+    """Poll over one connection, for up to `WRITE_TIMEOUT`: logins would take CPU time from the promotion."""
     import psycopg
 
     try:
         with sql.connect(
             site.hosts[name], site.context.superuser_login(), seconds=WRITE_TIMEOUT
         ) as connection:
-            return not sql.fetch_rows(connection, "select pg_is_in_recovery()")[0][0]
+            while sql.fetch_rows(connection, "select pg_is_in_recovery()")[0][0]:
+                if over.wait(PROMOTION_POLL_INTERVAL):
+                    return False
+            return True
     except (OSError, psycopg.Error, HostError):
         return False
 
@@ -180,6 +206,7 @@ RESPONSE_TIMEOUT = 60.0
 """Seconds for Patroni to respond to a switchover request; measured: 2 to 6 s."""
 CHECKPOINT_TIMEOUT = 600.0
 """Seconds for the preceding checkpoint: a busy node has a lot to write."""
+FENCE_HINT = "if the primary hangs, use kbpg failover --fence"
 MIN_SHUTDOWN_SECONDS = 0.3
 """Seconds allowed for the old primary to shut down before the replicas' Patroni is woken."""
 
@@ -229,7 +256,12 @@ def switchover(
     node was promoted in time, and `HostError`.
     """
     require_quorum(site)
-    candidate = choose_switchover_candidate(site, leaving, to)
+    _require_not_stalled(site, leaving)
+    try:
+        candidate = choose_switchover_candidate(site, leaving, to)
+    except Refused:
+        _require_not_stalled(site, leaving)
+        raise
     await_replicas_eligible(site, leaving)
     named = candidate.name if to or not can_leave_choice_to_patroni(site, leaving) else ""
     for capability in CAPABILITIES:
@@ -281,14 +313,14 @@ def _switch_over_while_paused(
             *refused.detail,
             f"clients resume on the current primary, {leaving} or another node",
         )
-        refused.hint = refused.hint or "kbpg status"
+        refused.hint = refused.hint or f"kbpg status; {FENCE_HINT}"
         raise refused
     if leader is None:
         raise NotConverged(
             f"timed out after {pause_time_limit(site.context)} s waiting for a replica to take over from {leaving}; "
             "clients resume",
             detail=[silence.message for silence in silences],
-            hint="kbpg status",
+            hint=f"kbpg status; {FENCE_HINT}",
         )
     return done
 
@@ -373,9 +405,26 @@ def _await_patroni_confirmation(site: Site, leaving: str, leader: str) -> None:
         )
 
 
+def _require_not_stalled(site: Site, primary: str) -> None:
+    node = site.read(NodeFact(site.context.inventory.ports.patroni), primary)
+    if node and node.progress.blocks_writes:
+        raise Refused(
+            f"{primary} cannot shut down cleanly: {node.progress.describe_stall()}",
+            hint="kbpg failover --fence",
+        )
+
+
 def checkpoint(site: Site, leader: str) -> None:
-    """Flush dirty buffers now, so that the following shutdown is short. Raises `HostError`."""
+    """Flush dirty buffers now, so that the following shutdown is short. Raises `HostError`; `Refused` on a stall."""
     from psycopg.sql import SQL
 
     statement = SQL("SET statement_timeout = 0; CHECKPOINT")
-    sql.execute(site.hosts[leader], site.context.superuser_login(), statement, seconds=CHECKPOINT_TIMEOUT)
+    host, login = site.hosts[leader], site.context.superuser_login()
+    running = run_in_background(lambda: sql.execute(host, login, statement, seconds=CHECKPOINT_TIMEOUT))
+    while futures.wait([running], timeout=1.0).not_done:
+        _require_not_stalled(site, leader)
+    try:
+        running.result()
+    except HostError as error:
+        error.hint = error.hint or FENCE_HINT
+        raise

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from kbpg.cluster.replicas import list_switchover_candidates
 from kbpg.cluster.switchover import switchover
-from kbpg.drills import host_faults, virtual_ip
+from kbpg.drills import host_faults, stalls, virtual_ip
 from kbpg.drills.hooks import with_additions
 from kbpg.drills.model import Drill, undo_on_target, uniform_goals
 from kbpg.drills.observer import DrillCluster, wait_until_healthy
@@ -219,6 +219,32 @@ CORE_DRILLS = (
         mends=True,
         inside=True,
         hold=30.0,
+    ),
+    Drill(
+        "primary-stall",
+        "PostgreSQL hangs on the primary",
+        "the postmaster and the WAL senders are frozen with SIGSTOP on the primary, while Patroni keeps running",
+        DrillCluster.current_primary,
+        stalls.freeze_primary,
+        undo_on_target(UndoKind.STALL),
+        Fault.STALL,
+        uniform_goals(35.0),
+        mends=True,
+        meanwhile=lambda drill: stalls.await_failover(drill.ground, drill.target),
+        unavailable=stalls.needs_stall_timeout,
+    ),
+    Drill(
+        "replica-stall",
+        "WAL replay hangs on a replica",
+        "a replica's startup process is frozen with SIGSTOP until the replica has left the read-only port",
+        DrillCluster.best_replica,
+        stalls.freeze_replay,
+        undo_on_target(UndoKind.STALL),
+        Fault.REPLICA,
+        uniform_goals(2.0),
+        mends=True,
+        meanwhile=lambda drill: stalls.await_no_reads(drill.ground, drill.target),
+        unavailable=stalls.needs_max_delay,
     ),
     Drill(
         "replica-poweroff",

@@ -18,7 +18,7 @@ from pathlib import Path
 from psycopg.sql import SQL, Identifier
 
 from kbpg.capabilities import CAPABILITIES
-from kbpg.drills import host_faults
+from kbpg.drills import host_faults, stalls
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
@@ -51,6 +51,7 @@ class UndoKind(StrEnum):
     POWER_ON = "power-on"
     START = "start-containers"
     CONTINUE = "continue"
+    STALL = "stall"
     RECEIVE = "receive-again"
     REJOIN = "rejoin-network"
     RAFT = "start-with-raft"
@@ -151,6 +152,9 @@ def undo_actions() -> Mapping[str, UndoAction]:
         UndoKind.POWER_ON: UndoAction("power on {host}", _power_on),
         UndoKind.START: on_host("start the containers on {host}", _start_containers),
         UndoKind.CONTINUE: on_host("resume the frozen processes on {host}", _unfreeze_processes),
+        UndoKind.STALL: on_host(
+            "resume PostgreSQL's processes on {host}", lambda _, host: stalls.resume_processes(host)
+        ),
         UndoKind.RECEIVE: on_host(
             "resume the WAL receiver on {host}", lambda _, host: host_faults.resume_wal_receiver(host)
         ),

@@ -42,6 +42,7 @@ NODE_FAULT = (
     "raft-password",
     *NOT_STREAMING.findings,
     "postgres-down",
+    "node-stalled",
 )
 """Findings that explain why a db host is not working."""
 UNFINISHED_OPERATION = ("raft-rebuild-unfinished", "cluster-unmanaged")
@@ -56,6 +57,8 @@ NO_SINGLE_PRIMARY = (
     "two-leaders",
 )
 """Findings that explain why clients cannot reach a primary."""
+PRIMARY_BLOCKED = ("primary-stalled", "lock-queue", "connections-full")
+"""Findings on the primary that, when critical, explain why queries through the proxies fail."""
 POOLED_LOGIN_FAULT = (
     "pgbouncer-target",
     "pgbouncer-auth-query",

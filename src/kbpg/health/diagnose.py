@@ -17,7 +17,7 @@ from kbpg.engine.journal import Redactor
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import Exit, HostError
 from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch
-from kbpg.health.check import CONTAINER_FAULT, Check, Observation, observe_problems
+from kbpg.health.check import CONTAINER_FAULT, PRIMARY_BLOCKED, Check, Observation, observe_problems
 from kbpg.health.checks import (
     clients,
     containers,
@@ -31,6 +31,9 @@ from kbpg.health.checks import (
     proxies,
     raft,
     replication,
+    sessions,
+    stalls,
+    wraparound,
 )
 from kbpg.health.finding import Action, Finding, Severity
 from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot, take_snapshot
@@ -58,6 +61,8 @@ ALL_CHECKS: tuple[Check, ...] = (
     *containers.IMAGE_CHECKS,
     *containers.CONTAINER_CHECKS,
     *hosts.STORAGE_CHECKS,
+    *stalls.CHECKS,
+    *sessions.CHECKS,
     *_STORE_CHECKS,
     *network.CHECKS,
     *patroni.PATRONI_CHECKS,
@@ -70,6 +75,7 @@ ALL_CHECKS: tuple[Check, ...] = (
     *postgres.PGVECTOR_CHECKS,
     *postgres.UPGRADE_CHECKS,
     *contents.CONTENT_CHECKS,
+    *wraparound.CHECKS,
     *proxies.HAPROXY_CHECKS,
     *proxies.PGBOUNCER_CHECKS,
     *proxies.READ_CHECKS,
@@ -251,7 +257,9 @@ def _find_root_causes(
 def _find_direct_causes(finding: Finding, found: Sequence[Finding], ids: Sequence[str]) -> list[Finding]:
     """Return the finding's direct causes: one cluster-wide cause, or one for each host in `finding.about`."""
     causes = [f for f in found if f.id in ids and f.id != finding.id and _can_explain(f, finding)]
-    general = [f for f in causes if f.host == CLUSTER]
+    general = [
+        f for f in causes if f.host == CLUSTER or (f.id in PRIMARY_BLOCKED and finding.part != PATRONI)
+    ]
     if general:
         return general[:1]
     by_host = [next((f for f in causes if f.host == host), None) for host in finding.about]
@@ -264,7 +272,7 @@ def _can_explain(cause: Finding, finding: Finding) -> bool:
     A fault in a different container does not, nor does a full disk that holds no data, nor a certificate that is
     still valid.
     """
-    if cause.id == "certificate-expires":
+    if cause.id in ("certificate-expires", *PRIMARY_BLOCKED):
         return cause.severity is Severity.CRITICAL
     if (cause.id, finding.id) == ("data-permissions", "container-stopped"):
         return finding.part == PATRONI

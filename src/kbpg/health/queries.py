@@ -12,6 +12,7 @@ from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Condition, Fact, Facts, FactsByHost, FactStore, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Placed, Step
+from kbpg.health import incident_queries
 from kbpg.health.status_hooks import status_hooks
 from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
@@ -35,6 +36,7 @@ from kbpg.services.layout import (
     PGBACKREST,
     PGBACKREST_BACKUP,
     PGBOUNCER,
+    host_paths,
     patroni_image_name,
 )
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
@@ -246,9 +248,6 @@ _ALTER_SYSTEM_SETTINGS_SQL = """
 select f.name, f.setting, s.context from pg_catalog.pg_file_settings f join pg_catalog.pg_settings s using (name)
  where f.sourcefile like '%/postgresql.auto.conf'
 """
-_CONNECTION_COUNT_SQL = (
-    "select count(*) from pg_catalog.pg_stat_activity where backend_type = 'client backend'"
-)
 _AFFECTED_INDEXES_SQL = """
 select n.nspname, c.relname, k.kind, pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(c.xmin)
   from pg_catalog.pg_index i join pg_catalog.pg_class c on c.oid = i.indexrelid
@@ -301,7 +300,11 @@ class SqlQueries:
         self.overridden = self._on_nodes("overridden", _ALTER_SYSTEM_SETTINGS_SQL)
         self.rules = self._on_nodes("rules", _HBA_RULES_SQL)
         self.available = self._on_nodes("available", _PGVECTOR_VERSIONS_SQL)
-        self.connections = self._on_nodes("connections", _CONNECTION_COUNT_SQL)
+        self.sessions = self._on_nodes("sessions", incident_queries.SESSIONS_QUERY)
+        self.prepared = self._on_nodes("prepared", incident_queries.PREPARED_QUERY)
+        self.horizons = self._on_nodes("horizons", incident_queries.SLOT_HORIZONS_QUERY)
+        self.old_tables = self._in_each_database("old tables", incident_queries.OLD_TABLES_QUERY)
+        self.sequences = self._in_each_database("sequences", incident_queries.SEQUENCES_QUERY)
         self.indexes = self._in_each_database("indexes", _AFFECTED_INDEXES_SQL)
         self.held = self._in_each_database("held", _IDLE_SESSION_STATE_SQL)
         self.unlogged = self._in_each_database("unlogged", UNLOGGED_QUERY)
@@ -357,11 +360,13 @@ class HealthQueries:
         self.extensions = extensions_fact(context, context.inventory.cluster.database)
         self.views = SqlQueries(context)
         self.usage = UsageFact((base,))
-        self.usage_on_db = UsageFact((base, *context.inventory.postgresql.mounts))
+        self.usage_on_db = UsageFact(
+            (base, host_paths(context).data_mount, *context.inventory.postgresql.mounts)
+        )
         self.clock = ClockFact(context.inventory.prepare.max_clock_skew)
 
     def disk_usage_query(self, context: Context, host: str) -> UsageFact:
-        """Return a host's disk usage query. On a db host it includes the `postgresql.mounts` directories."""
+        """Return a host's disk usage query. On a db host it includes the data and `postgresql.mounts`."""
         return self.usage_on_db if host in context.db_names else self.usage
 
 
@@ -396,7 +401,11 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [RAFT_REBUILD_STATE.fact(context), ask.config, ask.roles, ask.extensions]
         found[name].append(BranchFact(context.superuser_login()))
-        found[name] += [SwappedFact(), *ask.views.on_db_hosts]
+        found[name] += [
+            SwappedFact(),
+            incident_queries.DiskContentsFact(host_paths(context).data_mount),
+            *ask.views.on_db_hosts,
+        ]
         found[name] += _queries_for_any_host(context, name, ask)
     for name in context.proxy_names:
         found[name] += [*ask.views.on_proxies, *_queries_for_any_host(context, name, ask)]

@@ -371,22 +371,46 @@ DEFAULT_PRESET: Final = "fast"
 
 PRESETS: Mapping[str, Mapping[str, Mapping[str, int]]] = {
     "instant": {
-        "timers": {"ttl": 10, "loop_wait": 1, "retry_timeout": 4, "primary_start_timeout": 0},
+        "timers": {
+            "ttl": 10,
+            "loop_wait": 1,
+            "retry_timeout": 4,
+            "primary_start_timeout": 0,
+            "stall_timeout": 20,
+        },
         "haproxy": {"check_interval": 500, "check_fast_interval": 250, "check_fall": 2, "check_rise": 2},
         "pgbouncer": {"query_wait_timeout": 60},
     },
     "fast": {
-        "timers": {"ttl": 20, "loop_wait": 2, "retry_timeout": 5, "primary_start_timeout": 0},
+        "timers": {
+            "ttl": 20,
+            "loop_wait": 2,
+            "retry_timeout": 5,
+            "primary_start_timeout": 0,
+            "stall_timeout": 20,
+        },
         "haproxy": {"check_interval": 500, "check_fast_interval": 250, "check_fall": 2, "check_rise": 2},
         "pgbouncer": {"query_wait_timeout": 60},
     },
     "balanced": {
-        "timers": {"ttl": 30, "loop_wait": 5, "retry_timeout": 10, "primary_start_timeout": 0},
+        "timers": {
+            "ttl": 30,
+            "loop_wait": 5,
+            "retry_timeout": 10,
+            "primary_start_timeout": 0,
+            "stall_timeout": 20,
+        },
         "haproxy": {"check_interval": 1000, "check_fast_interval": 500, "check_fall": 3, "check_rise": 2},
         "pgbouncer": {"query_wait_timeout": 90},
     },
     "tolerant": {
-        "timers": {"ttl": 60, "loop_wait": 10, "retry_timeout": 20, "primary_start_timeout": 60},
+        "timers": {
+            "ttl": 60,
+            "loop_wait": 10,
+            "retry_timeout": 20,
+            "primary_start_timeout": 60,
+            "stall_timeout": 60,
+        },
         "haproxy": {"check_interval": 2000, "check_fast_interval": 1000, "check_fall": 3, "check_rise": 2},
         "pgbouncer": {"query_wait_timeout": 180},
     },

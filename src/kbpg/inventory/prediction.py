@@ -83,6 +83,7 @@ class Fault(StrEnum):
     SWITCHOVER = "switchover"
     PATRONI = "patroni-crash"
     FROZEN = "patroni-frozen"
+    STALL = "primary-stall"
     REPLICA = "replica-loss"
     PROXY = "proxy-power-cut"
     POOLER = "pgbouncer-crash"
@@ -95,6 +96,7 @@ FAULT_TITLES: Mapping[Fault, str] = {
     Fault.SWITCHOVER: "planned switchover",
     Fault.PATRONI: "Patroni crashes on the primary",
     Fault.FROZEN: "Patroni hangs on the primary",
+    Fault.STALL: "PostgreSQL hangs on the primary",
     Fault.REPLICA: "a replica is lost",
     Fault.PROXY: "a proxy loses power",
     Fault.POOLER: "PgBouncer crashes on a proxy",
@@ -197,6 +199,7 @@ def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase
         "election with one member unreachable",
         (ELECTION_SECONDS[0] + MEMBER_CONNECT_TIMEOUT, ELECTION_SECONDS[1] + MEMBER_CONNECT_TIMEOUT),
     )
+    stall = RecoveryPhase("next probe and stall_timeout", (timers.stall_timeout, timers.stall_timeout + 6.0))
     quick = RecoveryPhase("election", ELECTION_SECONDS)
     promotion = RecoveryPhase("promotion", PROMOTION_SECONDS)
     routing = RecoveryPhase("HAProxy and PgBouncer", _routing_delay(inventory))
@@ -223,6 +226,7 @@ def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase
             routing,
         ),
         Fault.FROZEN: (watchdog, slow, promotion, routing),
+        Fault.STALL: (stall, quick, promotion, routing),
         Fault.REPLICA: (_replica_loss_phase(inventory),),
         Fault.PROXY: (keepalive, other),
         Fault.POOLER: (RecoveryPhase("connection reset", (0.0, 0.1)), other),

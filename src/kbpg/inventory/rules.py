@@ -914,6 +914,24 @@ def check_timers(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+@rule("timers.stall_timeout")
+def check_stall_timeout(inventory: Inventory) -> Iterator[Violation]:
+    if 0 < (seconds := inventory.timers.stall_timeout) < 10:
+        yield (
+            ("timers", "stall_timeout"),
+            f"expected 0 or at least 10, got {seconds}: a busy disk can take that long",
+        )
+
+
+@rule("haproxy.replica_max_delay")
+def check_replica_max_delay(inventory: Inventory) -> Iterator[Violation]:
+    if 0 < (seconds := inventory.haproxy.replica_max_delay) < 5:
+        yield (
+            ("haproxy", "replica_max_delay"),
+            f"expected 0 or at least 5, got {seconds}: it is not measured that exactly",
+        )
+
+
 @rule("timers.ttl", "timers.loop_wait", "timers.retry_timeout", "prepare.max_clock_skew")
 def check_max_clock_skew(inventory: Inventory) -> Iterator[Violation]:
     """The primary and the Raft leader each compute the leader lock's expiry from their own clock."""

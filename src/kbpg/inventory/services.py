@@ -281,6 +281,13 @@ class Timers(Section):
         le=86400,
         description="seconds a crashed primary may take to restart before a failover; 0: fail over immediately",
     )
+    stall_timeout: Duration = Field(
+        20,
+        ge=0,
+        le=3600,
+        description="seconds for which the primary's disk, WAL writes or postmaster may hang before it fences itself "
+        "and a replica is promoted; at least 10, or 0: never, nor for a full disk (docs/incidents.md)",
+    )
     maximum_lag_on_failover: Size = Field(
         1024**2,
         description="bytes of replication lag up to which a replica can be promoted; applies only with "
@@ -529,6 +536,11 @@ class Postgresql(Section):
         description="directories on the db hosts to mount into PostgreSQL's container at the same path, such as "
         "[/srv/backup]: for archived WAL and backups (docs/backup.md)",
     )
+    disk_reserve: Size = Field(
+        512 * MB,
+        description="bytes in a file on each data disk that can be deleted when the disk is full; at most a tenth of "
+        "the disk is used; 0: none",
+    )
     app_idle_in_transaction_timeout: Duration | None = Field(
         600,
         ge=0,
@@ -553,6 +565,11 @@ class Haproxy(Section):
     """HAProxy's limits, health checks and routing."""
 
     max_connections: int = Field(5000, ge=10, le=1_000_000, description="connections each HAProxy accepts")
+    max_direct_connections: Annotated[int, Field(ge=0, le=1_000_000)] | None = Field(
+        None,
+        description="connections that bypass PgBouncer, through each proxy to the primary, and as many to the "
+        "replicas; never set below those in use; 0: no limit (null: what PgBouncer's pools leave free)",
+    )
     memory_limit: Size | None = Field(
         None,
         description="bytes of memory each HAProxy may use, including old workers after a reload (null: 1GB, or more "
@@ -573,6 +590,13 @@ class Haproxy(Section):
     check_rise: int = Field(2, ge=1, le=100, description="successful checks before a node is marked up")
     replica_max_lag: Size = Field(
         16 * MB, description="bytes of replication lag up to which a replica serves the read-only port"
+    )
+    replica_max_delay: Duration = Field(
+        25,
+        ge=0,
+        le=86400 * 30,
+        description="seconds by which a replica's data may be out of date before it leaves the read-only port; at "
+        "least 5, or 0: no limit",
     )
     read_fallback: Fallback = Field(
         "primary",

@@ -97,6 +97,18 @@ class HaproxyFact(RestFact[tuple[Server, ...]]):
 
 
 @dataclass(frozen=True)
+class DirectUsageFact(RestFact[Mapping[str, int]]):
+    """The `limit` on direct connections, and those to the `primary` and the `replicas`; empty if not counted."""
+
+    port: int
+    path: str = "/direct"
+    live = True
+
+    def parse(self, status: int, body: Any) -> Mapping[str, int]:
+        return body if isinstance(body, dict) else {}
+
+
+@dataclass(frozen=True)
 class ConfiguredServersFact(ShellFact[Mapping[str, str]]):
     """The server names in haproxy.cfg below `base`, by address."""
 

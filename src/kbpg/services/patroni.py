@@ -38,6 +38,7 @@ def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Paramete
         if (limit := max_lag_on_failover(inventory)) is None
         else limit,
         "primary_start_timeout": timers.primary_start_timeout,
+        "stall_timeout": timers.stall_timeout,  # for templates/patroni/node_monitor.py
         "check_timeline": True,  # a replica on an older timeline is not promoted
         "failsafe_mode": inventory.cluster.failsafe_mode,
         "synchronous_mode": synchronous_mode(inventory),
@@ -107,6 +108,42 @@ class StreamingReplica:
     user: str = ""
 
 
+STALLS = {
+    "full": "the data disk has been full",
+    "disk": "the data disk has not completed a write",
+    "wal": "PostgreSQL has been unable to flush WAL",
+    "postmaster": "the postmaster has not accepted a connection",
+    "replay": "the startup process has not replayed the WAL that it has",
+    "receiver": "the WAL receiver has not received the primary's new WAL",
+    "probe": "the test write next to the data directory has been rejected",
+}
+
+
+@dataclass(frozen=True)
+class Progress:
+    """What a node's probes report (templates/patroni/node_monitor.py). `stall` is a key of `STALLS`, or "".
+
+    `no_failover` is why a stalled primary does not fence itself, and `fenced` why it has. `delay` is the seconds by
+    which a replica's data is out of date.
+    """
+
+    stall: str = ""
+    stall_seconds: float = 0.0
+    disk_error: str = ""
+    no_failover: str = ""
+    fenced: str = ""
+    fencings: int = 0
+    delay: float = 0.0
+
+    @property
+    def blocks_writes(self) -> bool:
+        return self.stall in ("full", "disk", "wal", "postmaster")
+
+    def describe_stall(self) -> str:
+        text = f"{STALLS.get(self.stall, self.stall)} for {self.stall_seconds:.0f} s"
+        return f"{text}: {self.disk_error}" if self.disk_error else text
+
+
 @dataclass(frozen=True)
 class NodeStatus:
     """A node's own status (`GET /patroni`). It does not include the lag; only the primary has `replicas`.
@@ -127,6 +164,7 @@ class NodeStatus:
     name: str = ""
     started: str = ""
     failsafe: bool = False
+    progress: Progress = Progress()
 
     @property
     def is_primary(self) -> bool:
@@ -177,6 +215,9 @@ class NodeFact(RestFact[NodeStatus]):
             name=str(body.get("patroni", {}).get("name", "")),
             started=str(body.get("postmaster_start_time") or ""),
             failsafe=bool(body.get("failsafe_mode_is_active")),
+            progress=Progress(
+                **{k: v for k, v in body.get("kbpg", {}).items() if k in Progress.__annotations__}
+            ),
         )
 
 

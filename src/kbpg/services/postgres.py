@@ -37,6 +37,8 @@ one connection per client even while a single proxy serves them all."""
 DIRECT_CONNECTIONS = 40
 """Allowance for connections that bypass the pools: through HAProxy, Patroni, kbpg, backups, monitoring. It also
 covers any second database that is not in the inventory: see `connections_needed`."""
+INTERNAL_CONNECTIONS = 30
+"""Kept from direct clients for Patroni, pg_rewind, kbpg, backups and monitoring."""
 SPARE_CONNECTIONS = 120
 """Allowance per PgBouncer for future databases: three with write and read pools of the default size. Changing
 `max_connections` requires a restart."""
@@ -281,6 +283,17 @@ def connections_needed(inventory: Inventory) -> int:
     named = sum(2 * database.pool_size for database in inventory.other_databases)
     one = own + named + 2 * maintenance_connections(inventory) + UNLISTED_CONNECTIONS
     return len(inventory.proxies) * one + DIRECT_CONNECTIONS + RESERVED_CONNECTIONS
+
+
+def direct_connections(inventory: Inventory, present: int | None = None) -> int:
+    """Return each proxy's share of the connections that full pools and `INTERNAL_CONNECTIONS` leave free.
+
+    Where the pools could take nearly all, direct clients still get a fifth. With a virtual IP address, one proxy has
+    all clients.
+    """
+    total = max_connections(inventory, present)
+    free = total - (connections_needed(inventory) - DIRECT_CONNECTIONS) - INTERNAL_CONNECTIONS
+    return max(1, max(free, total // 5) // (1 if inventory.cluster.virtual_ip else len(inventory.proxies)))
 
 
 def database_connections(inventory: Inventory) -> int:

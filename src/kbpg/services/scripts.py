@@ -28,11 +28,31 @@ class StartupScript:
 
 
 WATCHDOG = StartupScript(
-    "patroni/watchdog.py", "5dccd812439eb290534b1baf945146eb997fa69745ae99d201e43a0aa06b65d6"
+    "patroni/watchdog.py", "a3f6540a7755a84f788a833ccba33ec707be707e6ba0ad79f536a0489b01d482"
 )
 """Starts Patroni, and kills a primary whose Patroni hangs: docs/adr/0016-watchdog.md."""
-GUARD = StartupScript("patroni/guard.py", "cca59218dc242f4cce1a369925d7b24263c08ee0fe6b6e9b225cb9d7ab78a032")
+GUARD = StartupScript("patroni/guard.py", "7c2dddd64110d1b3dacdb9815bf6c13a92d6a4c7840db3d5e1e10271f8b0e653")
 """Keeps outdated and removed nodes from becoming the primary: docs/adr/0034-first-primary.md."""
+MONITOR_MODULES = (
+    StartupScript(
+        "patroni/node_probes.py", "aeee1ab4fa785f8be115aebac74b3b45ba40ec5b902369685d09e211821ea385"
+    ),
+    StartupScript(
+        "patroni/node_staleness.py", "a5dbe79be7c1a8dbb150ce6354e65a7360d6a661521ff13c5c9fda8745cae573"
+    ),
+    StartupScript(
+        "patroni/node_fencing.py", "c3fe96d1443922882e9ce2be029bde29f4c0537257168ac2e13eedc6ed78e6cd"
+    ),
+    StartupScript(
+        "patroni/node_monitor.py", "be790546bfea48e3f6a15a258fe3d4bb5e2eb8800688e3778a2733efcdf38527"
+    ),
+    StartupScript(
+        "patroni/node_hooks.py", "db5f89fe1890f629b59f9a3224e3f8f16a5229e91fcd6dcd412bee21efa592df"
+    ),
+)
+"""Imported by `GUARD`, to detect stalls: docs/adr/0035-stall-detection.md."""
+PATRONI_SCRIPTS = (*MONITOR_MODULES, WATCHDOG, GUARD)
+"""In the order of installation, in case the container restarts meanwhile."""
 WAL_RECEIVER = StartupScript(
     "backup/stream.py", "cb3313236818cd5c709b1b82fb0fc30bf77ffb97bb74c351ffa3c6b0a4c8e529"
 )

@@ -44,7 +44,7 @@ from kbpg.services.files import combined_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import REST_USER, NodeFact
 from kbpg.services.postgres import container_shm_size, max_connections
-from kbpg.services.scripts import GUARD, WATCHDOG
+from kbpg.services.scripts import GUARD, PATRONI_SCRIPTS, WATCHDOG
 from kbpg.services.templates import render
 from kbpg.steps.hooks import install_hooks
 from kbpg.steps.images import patroni_image
@@ -289,8 +289,7 @@ def _config_file_contents(context: Context, host: Host) -> dict[str, bytes]:
     return {
         "patroni.yml": render_patroni_config(context, host).encode(),
         SECRETS_FILE: render_patroni_secrets(context, host).encode(),
-        WATCHDOG.name: WATCHDOG.content,
-        GUARD.name: GUARD.content,
+        **{script.name: script.content for script in PATRONI_SCRIPTS},
     }
 
 
@@ -400,8 +399,7 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
         host.address,
         ports.patroni,
         *context.inventory.consensus_ports,
-        WATCHDOG.revision,
-        GUARD.revision,
+        *(script.revision for script in PATRONI_SCRIPTS),
         *consensus_store(context).startup_settings,
     ]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]

@@ -18,6 +18,7 @@ from kbpg.inventory.model import Host
 from kbpg.inventory.rules import haproxy_memory_limit
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE
+from kbpg.resources.connection_budget import DirectLimit
 from kbpg.resources.container import (
     ONE_OFF_OPTIONS,
     Container,
@@ -61,7 +62,14 @@ SAVE_SERVER_STATE = 'cd /run/haproxy && echo "show servers state" | socat -t 2 -
 and makes writes wait."""
 CONFIGURATION = "/etc/haproxy/haproxy.cfg"
 """The path in the container."""
-SCRIPTS = ("await_leader.lua", "cancel.lua", "old_worker.lua", "session_loss.lua")
+SCRIPTS = (
+    "await_leader.lua",
+    "cancel.lua",
+    "direct.lua",
+    "failback.lua",
+    "old_worker.lua",
+    "session_loss.lua",
+)
 """Loaded from the same directory as the configuration."""
 RENAME_SERVERS = (
     """ awk 'NR == FNR { if ($1 == "server") { split($3, at, ":"); gsub(/\\047/, "", $2);"""
@@ -112,6 +120,7 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
     files = [
         *directory.tls_files(),
         *(directory.file(name, script) for name, script in (scripts | _routing_map(context)).items()),
+        DirectLimit(context),
         directory.file("haproxy.cfg", text, check=partial(_validate_config, context)),
     ]
     config = directory.configuration(text, *scripts.values())

@@ -98,7 +98,7 @@ def routes(to: str) -> dict[str, Any]:
     names = ("db-1", "db-2", "db-3")
     rows = [f"primary,{name},{'UP' if name == to else 'DOWN'},1" for name in names]
     rows += [f"replicas,{name},{'DOWN' if name == to else 'UP'},1" for name in names]
-    return {"/;csv": "\n".join(["# pxname,svname,status,scur", *rows])}
+    return {"/;csv": "\n".join(["# pxname,svname,status,scur", *rows]), "/direct": {}}
 
 
 def node(role: str, *, streaming: bool = False) -> dict[str, Any]:

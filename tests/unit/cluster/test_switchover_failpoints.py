@@ -44,11 +44,11 @@ class SwitchoverSimulation(Simulation):
             choose_switchover_candidate=lambda site, leaving, to: SimpleNamespace(name=to),
             request_patroni_change=lambda *words: self.promote(words[4]["candidate"]),
         )
-        monkeypatch.setattr(switchover, "_has_left_recovery", lambda site, name: name == self.primary)
+        monkeypatch.setattr(switchover, "_leaves_recovery", lambda site, name, over: name == self.primary)
         monkeypatch.setattr(
             switchover,
             "write_through_proxy",
-            lambda context, _: nullcontext(str(context.inventory.host(self.primary).address)),
+            lambda context, *_: nullcontext(str(context.inventory.host(self.primary).address)),
         )
 
     def advance(self):

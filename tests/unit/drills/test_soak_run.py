@@ -129,6 +129,7 @@ def cluster(monkeypatch, tmp_path):
         "drills.host_faults.power_off_hosts": fake.power_off,
         "drills.host_faults.power_on_hosts": lambda _, __, *names: fake.off.difference_update(names),
         "drills.observer.find_primary": lambda _: "db-1",
+        "drills.stalls.await_failover": Mock(),
         "drills.undo._drop_drill_database": lambda *_: setattr(fake, "dropped", True),
         "drills.soak.runner.drill_hooks": list,
         "drills.soak.runner.recreate_drill_database": Mock(),

@@ -21,7 +21,8 @@ from kbpg.health.diagnose import ALL_CHECKS
 from kbpg.health.status import build_status, status_queries
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis
 from kbpg.resources.rolling import OneNodeAtATime
-from kbpg.services.patroni import StreamingReplica
+from kbpg.services.haproxy import DirectUsageFact
+from kbpg.services.patroni import Progress, StreamingReplica
 
 FIRST, SECOND, THIRD = (f"192.0.2.{number}:7000" for number in (1, 2, 3))
 
@@ -60,11 +61,17 @@ def archiving_stuck(scenario):
 
 
 WAITING = {**validation_scenario.POOL, "cl_waiting": 4, "maxwait": 3}
+LEAK = {"limit": 125, "primary": 0, "replicas": 125}
 GHOST = {FIRST: True, SECOND: True, "192.0.2.9:7000": True}
 TIMEOUT = FactTimeout("no response within 2 s")
 BOTH, OTHER, NONE = {"db-2", "db-3"}, {"db-2"}, set()
 FAULTS = {
     "stalled replay": (lambda s: s.lag("db-3", 8192, 45.0), "replica-lag", OTHER),
+    "hung disk": (change("db-1", "node", progress=Progress("disk", 9)), "primary-stalled", BOTH),
+    "hung receiver": (change("db-3", "node", progress=Progress("receiver", 9)), "node-stalled", OTHER),
+    "lock queue": (change("db-1", "postgres", lock_waiters=9), "lock-queue", NONE),
+    "no connections": (change("db-1", "postgres", connections=(565, 565)), "connections-full", NONE),
+    "leak": (lambda s: s.say("proxy-1", DirectUsageFact(8404), LEAK), "direct-connections-full", NONE),
     "far behind": (lambda s: s.lag("db-3", 1 << 30), "replica-lag", OTHER),
     "paused replay": (change("db-3", "postgres", replay_paused=True), "replica-replay-paused", OTHER),
     "not streaming": (lambda s: s.lost("db-3"), "replica-not-streaming", OTHER),

@@ -867,7 +867,7 @@ def rejected(scenario: Scenario) -> None:
 
 
 def crowded(scenario: Scenario) -> None:
-    scenario.say("db-1", scenario.ask.views.connections, ((190,),))
+    scenario.change("db-1", scenario.ask.postgres, connections=(95, 100))
 
 
 def unreached(scenario: Scenario) -> None:
@@ -1562,6 +1562,8 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "pgbouncer-vulnerable", "port-blocked", "volume-unmounted",  # in test_server_findings.py
         "slot-lost", "slot-lagging", "slot-not-replicated", "slot-unmanaged",  # in test_cdc_findings.py
         "no-failover", "backup-same-host", "keepalived-down", "virtual-ip",  # in the lab
+        "primary-stalled", "primary-fenced", "node-stalled", "lock-queue", "direct-connections-full",
+        "freeze-overdue", "sequence-limit",  # in test_incident_findings.py and test_agreement.py
         "replica-identity-missing",  # in the lab
         "replica-timeline",  # in test_agreement.py
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py

@@ -87,7 +87,18 @@ def read_patroni(inventory: Inventory, found: dict[str, str], tls: TlsState) -> 
     file = yaml.safe_load(found["patroni/patroni.yml"])
     assert ("certfile" in file["restapi"]) == spoken.rest
     ctl = ["ctl"] if spoken.rest else []
-    assert list(file) == ["scope", "name", "log", "restapi", *ctl, "raft", "postgresql", "watchdog", "tags"]
+    assert list(file) == [
+        "scope",
+        "name",
+        "log",
+        "restapi",
+        *ctl,
+        "raft",
+        "postgresql",
+        "watchdog",
+        "kbpg",
+        "tags",
+    ]
     assert (file["scope"], file["name"]) == (cluster.name, host.name)
     assert file["raft"] == {
         "self_addr": f"{host.address}:{ports.raft}",

@@ -5,11 +5,10 @@ import hashlib
 import pytest
 
 from kbpg.services.files import combined_digest
-from kbpg.services.scripts import GUARD, WAL_RECEIVER, WATCHDOG
+from kbpg.services.scripts import PATRONI_SCRIPTS, WAL_RECEIVER
 
 REVIEWED = {
-    GUARD: "cca59218dc242f4cce1a369925d7b24263c08ee0fe6b6e9b225cb9d7ab78a032",
-    WATCHDOG: "3c235ca3752023a91a004dee194c011dd3da282b6b231d890469c35d095fefef",
+    **{script: script.revision for script in PATRONI_SCRIPTS},
     WAL_RECEIVER: "ca98223e7ace863dbb5e89a1a53a1864c21f60c06f71b29dce9a309c702a519e",
 }
 

@@ -5,6 +5,7 @@ tests/lab/failover/test_fencing.py shows on lab hosts that it kills a hung prima
 
 from __future__ import annotations
 
+import errno
 import http.server
 import importlib.util
 import json
@@ -21,6 +22,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -286,24 +288,27 @@ def test_changed_timers_apply_from_the_next_renewal(monkeypatch: pytest.MonkeyPa
 
 
 def test_timers_are_read_from_patronis_cached_configuration(tmp_path: Path) -> None:
-    cache, file = watchdog.TimerCache(tmp_path), tmp_path / "patroni.dynamic.json"
+    cache, file = watchdog.DataDirectory(tmp_path), tmp_path / "patroni.dynamic.json"
+    cache.refresh()
     assert cache.timers() == watchdog.Timers(30, 10, 10)
     file.write_text('{"ttl": 20, "retry_timeout": 5, "loop_wait": 2, "postgresql": {}}')
+    cache.refresh()
     assert cache.timers() == watchdog.Timers(20, 2, 5)
     for broken in ("", "{", "[]", "null", '{"ttl": [1]}', '{"ttl": "soon"}'):
         file.write_text(broken)
+        cache.refresh()
         assert cache.timers() == watchdog.Timers(20, 2, 5)
     file.write_text('{"ttl": 40}')
+    cache.refresh()
     assert cache.timers() == watchdog.Timers(40, 10, 10)
 
 
 def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Runs the whole loop against a real process that stops renewing the lock."""
+    """Runs the whole loop against a real process that stops renewing the lock, without reading the disk."""
     monkeypatch.setattr(watchdog, "DEVICE", tmp_path / "device")
     monkeypatch.setattr(watchdog, "SEARCH_INTERVAL", 0.0)
     monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.125)
     monkeypatch.setattr(watchdog.Timers, "limit", 0.5)
-    monkeypatch.setenv("PGDATA", str(tmp_path))
     patroni("open", "1")
     now = 0.0
 
@@ -315,12 +320,23 @@ def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pyt
             patroni("1")
 
     monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now, sleep=sleep))
-    sent: list[int] = []
-    monkeypatch.setattr(watchdog.Postmaster, "_signal", lambda _, number: sent.append(number))
-    watchdog.watch(patroni.process.pid, str(tmp_path))
-    assert sent == [signal.SIGQUIT], "PostgreSQL would still accept writes"
+    watchdog.watch(patroni.process.pid, watchdog.DataDirectory(tmp_path))
     assert now == pytest.approx(1.5, abs=watchdog.POLL_INTERVAL)
     assert patroni.process.wait(HANG_TIMEOUT) == -9
+
+
+def test_a_node_whose_disk_hangs_or_fails_may_be_the_primary(tmp_path, monkeypatch):
+    clock, data = SimpleNamespace(monotonic=lambda: 100.0), watchdog.DataDirectory(tmp_path)
+    monkeypatch.setattr(watchdog, "time", clock)
+    (tmp_path / "standby.signal").touch()
+    data.refresh()
+    assert not data.may_be_primary
+    clock.monotonic = lambda: 102.0
+    assert data.may_be_primary
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", Mock(side_effect=OSError(errno.EIO, "I/O error")))
+        data.refresh()
+    assert data.may_be_primary
 
 
 # --- container exit ----------------------------------------------------------------------------------------
@@ -328,11 +344,12 @@ def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pyt
 
 @pytest.fixture
 def attended(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int, subprocess.Popen[bytes]]]:
-    """The watchdog's process, the command that it started, and the process named in postmaster.pid."""
+    """The watchdog's process, the command that it started, and the process named in the socket's lock file."""
     (tmp_path / "postgres").symlink_to(shutil.which("sleep") or "")
-    starts = [sys.executable, str(TEMPLATES / "patroni/watchdog.py"), "sh", "-c"]
+    code = f"import watchdog as w; w.DEVICE = w.Path({str(tmp_path / 'device')!r}); w.main()"
+    starts = [sys.executable, "-Bc", code, "sh", "-c"]
     script = 'trap "exit 5" TERM; echo $$; while :; do sleep 0.05; done'
-    environment = {**os.environ, "PGDATA": str(tmp_path)}
+    environment = {**os.environ, "PGDATA": str(tmp_path), "PYTHONPATH": str(TEMPLATES / "patroni")}
     with (
         subprocess.Popen([tmp_path / "postgres", "60"]) as postmaster,
         subprocess.Popen(
@@ -341,7 +358,7 @@ def attended(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int, sub
     ):
         assert process.stdout
         patroni = int(process.stdout.readline())
-        (tmp_path / "postmaster.pid").write_text(f"{postmaster.pid}\n/data\n")
+        (tmp_path / ".s.PGSQL.5432.lock").write_text(f"{postmaster.pid}\n/data\n")
         reaping = threading.Thread(target=postmaster.wait, daemon=True)
         reaping.start()
         yield process, patroni, postmaster
@@ -363,12 +380,13 @@ def test_sigterm_is_forwarded_to_patroni(attended: Any) -> None:
     assert process.wait(HANG_TIMEOUT) == 5
 
 
-def test_a_stale_pid_after_a_power_loss_is_not_taken_for_postgresql(tmp_path: Path, attended: Any) -> None:
+def test_a_stale_pid_is_not_taken_for_postgresql(tmp_path, attended, monkeypatch):
+    monkeypatch.setattr(watchdog, "DEVICE", tmp_path / "device")
     _, patroni, postmaster = attended
-    found = watchdog.Postmaster(tmp_path)
-    (tmp_path / "postmaster.pid").write_text(f"{patroni}\n")
+    found = watchdog.Postmaster()
+    (tmp_path / ".s.PGSQL.5432.lock").write_text(f"{patroni}\n")
     assert not found.has_exited()
-    (tmp_path / "postmaster.pid").write_text(f"{postmaster.pid}\n")
+    (tmp_path / ".s.PGSQL.5432.lock").write_text(f"{postmaster.pid}\n")
     assert not found.has_exited()
     postmaster.kill()
     while Path(f"/proc/{postmaster.pid}").exists():

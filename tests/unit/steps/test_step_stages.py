@@ -518,7 +518,8 @@ def test_a_bare_hosts_files_are_created_without_any_impact(cluster: Context) -> 
         if o.resource not in (never, no_record) and not o.resource.endswith(unused_files(cluster))
     ]
     assert created
-    assert {(o.status, o.lines, int(o.impact)) for o in created} == {(Status.DIFFERS, ("create",), 0)}
+    assert {(o.status, int(o.impact)) for o in created} == {(Status.DIFFERS, 0)}
+    assert {o.lines for o in created if not o.resource.endswith("direct.limit")} == {("create",)}
 
 
 def test_plan_of_unreachable_hosts_is_all_unknown(cluster: Context) -> None:

@@ -227,7 +227,11 @@ def _switch_clients_to_copy(site: Site, change: Cutover, done: CutoverResult) ->
         # One releases the lock and the other takes it. The new primary's Patroni allows commits without replicas only
         # in its next HA cycle, after `loop_wait`
         wake_patroni_while_paused(site, {change.leaving, change.to}, clients, ends, pause=0.1)
-        late = resume_when_writable(site, change.to, clients, ends, done.waited)
+        # With `strict` it never does, and no replica can follow before Patroni is resumed
+        strict = site.context.inventory.cluster.synchronous == "strict"
+        late = resume_when_writable(site, change.to, clients, ends, done.waited, synchronous=not strict)
+    if strict:
+        site.say("cluster.synchronous is strict: commits wait until the first replica has been rewound")
     done.problems |= late | clients.problems
 
 

@@ -12,12 +12,14 @@ from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.services.consensus import member_status_fact
-from kbpg.services.haproxy import HaproxyFact
+from kbpg.services.haproxy import DirectUsageFact, HaproxyFact
 from kbpg.services.patroni import ClusterFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact, console_login
 from kbpg.services.quorum import MemberFact
 from kbpg.services.virtual_ip import AddressesFact
 
+LOCK_WAIT_SECONDS = 5
+"""A longer wait for a lock counts as queueing. Advisory locks, and waits of CONCURRENTLY commands, do not."""
 PORT_CONNECT_TIMEOUT = 1.5
 """Seconds for a proxy port to accept a connection; must be less than the deadline for all queries."""
 
@@ -60,6 +62,9 @@ class PostgresStatus:
     commits_wait: bool
     replay_paused: bool = False
     followers: tuple[ReplicationConnection, ...] = ()
+    connections: tuple[int, int] = (0, 0)
+    """Those in use, and how many PostgreSQL accepts from roles other than superusers."""
+    lock_waiters: int = 0
 
 
 @dataclass(frozen=True)
@@ -76,16 +81,25 @@ select recovering, current_setting('server_version'), current_setting('synchrono
        current_setting('synchronous_commit'), case when recovering then pg_is_wal_replay_paused() end,
        application_name, state, sync_state,
        case when not recovering then pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint end,
-       extract(epoch from replay_lag)::float8
+       extract(epoch from replay_lag)::float8, clients,
+       current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int, waiters
   from pg_is_in_recovery() as recovering
+  cross join (
+    select count(*) as clients,
+           count(*) filter (where wait_event_type = 'Lock' and wait_event not in ('advisory', 'virtualxid')
+                              and query_start < now() - interval '{LOCK_WAIT_SECONDS} s') as waiters
+      from pg_catalog.pg_stat_activity where backend_type = 'client backend') as sessions
   left join pg_catalog.pg_stat_replication on usename is distinct from '{STREAM_ROLE}'"""  # noqa: S608 (a constant)
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> PostgresStatus:
         read_only, version, names, commit, paused = rows[0][:5]
+        used, most, waiters = rows[0][10:]
         # A commit is only guaranteed to be on a standby if it waits for one (PostgreSQL manual, 20.6.2 and 20.5.1)
         waits = bool(names) and commit not in ("off", "local")
-        followers = tuple(ReplicationConnection(*row[5:]) for row in rows if row[5] is not None)
-        return PostgresStatus(read_only, str(version).split()[0], waits, bool(paused), followers)
+        followers = tuple(ReplicationConnection(*row[5:10]) for row in rows if row[5] is not None)
+        return PostgresStatus(
+            read_only, str(version).split()[0], waits, bool(paused), followers, (used, most), waiters
+        )
 
 
 @dataclass(frozen=True)
@@ -101,6 +115,7 @@ class AssessmentQueries:
     addresses: AddressesFact | None = None
     haproxy_port: PortFact | None = None
     pgbouncer_port: PortFact | None = None
+    direct: DirectUsageFact | None = None
 
     @classmethod
     def for_nodes(cls, context: Context) -> AssessmentQueries:
@@ -116,6 +131,7 @@ class AssessmentQueries:
             cls.for_nodes(context),
             cluster=ClusterFact(inventory.ports.patroni),
             haproxy=HaproxyFact(inventory.ports.stats),
+            direct=DirectUsageFact(inventory.ports.stats),
             pooler=PoolerFact(console_login(context)),
             addresses=AddressesFact() if inventory.cluster.virtual_ip else None,
         )
@@ -125,7 +141,14 @@ class AssessmentQueries:
         return tuple(fact for fact in (self.node, self.member, self.postgres, self.cluster) if fact)
 
     def by_host(self, context: Context) -> FactsByHost:
-        on_proxies = (self.haproxy, self.pooler, self.addresses, self.haproxy_port, self.pgbouncer_port)
+        on_proxies = (
+            self.haproxy,
+            self.direct,
+            self.pooler,
+            self.addresses,
+            self.haproxy_port,
+            self.pgbouncer_port,
+        )
         return merge_facts(
             dict.fromkeys(context.db_names, self.db_host_facts),
             {name: [fact for fact in on_proxies if fact] for name in context.proxy_names if self.haproxy},

@@ -76,6 +76,11 @@ class StateReader:
             primary_seen_by={name: self._primary_in(view) for name, view in self._views.items()},
             store=store,
             servers=self._servers,
+            progress={name: node.progress for name, node in self._nodes.items()},
+            max_delay=inventory.haproxy.replica_max_delay,
+            connections={name: each.connections for name, each in self._postgres.items()},
+            direct=self._values(self._ask.direct, list(self._servers)),
+            lock_waiters=self._postgres[leader].lock_waiters if leader in self._postgres else 0,
         )
 
     # --- db hosts ---
@@ -156,6 +161,9 @@ class StateReader:
                 seconds = follower.lag_seconds
                 if seconds is None and follower.lag_bytes == 0:
                     seconds = 0.0  # replay_lag becomes NULL when nothing has been written for a while
+                # PostgreSQL updates replay_lag only when replay advances
+                if (node := self._nodes.get(member.name)) and node.progress.delay > (seconds or 0):
+                    seconds = node.progress.delay
                 return replace(member, lag_bytes=follower.lag_bytes, lag_seconds=seconds)
         lags = {each.name: each.lag for each in self._views.get(self._leader, ())}
         return replace(member, lag_bytes=lags.get(called))

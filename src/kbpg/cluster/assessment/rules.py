@@ -22,6 +22,8 @@ from kbpg.inventory.document import format_exact_size
 
 def find_problems(state: ClusterState) -> Iterable[Problem]:
     yield from _primary_problems(state)
+    yield from _stall_problems(state)
+    yield from _session_problems(state)
     for member in state.members:
         yield from _node_problems(member)
         yield from _replica_problems(member, state)
@@ -72,6 +74,49 @@ def _patroni_problems(state: ClusterState) -> Iterable[Problem]:
             yield Problem(PRIMARY_DISPUTED, name, f"{name} reports {seen or 'no node'} as the primary")
 
 
+# --- Stalls and queues ---
+
+
+MIN_LOCK_QUEUE = 2
+CONNECTION_WARNING_FRACTION = 0.9
+
+PRIMARY_STALLED = ProblemKind(("primary-stalled",), Blocks.OTHER_NODES, 20.0)
+NODE_STALLED = ProblemKind(("node-stalled",), Blocks.CURRENT_REPLICAS, 20.0)
+LOCK_QUEUE = ProblemKind(("lock-queue",))
+CONNECTIONS_FULL = ProblemKind(("connections-full",))
+DIRECT_LIMIT_REACHED = ProblemKind(("direct-connections-full",))
+
+
+def _stall_problems(state: ClusterState) -> Iterable[Problem]:
+    for name, progress in state.progress.items():
+        if name == state.leader and progress.blocks_writes:
+            yield Problem(
+                PRIMARY_STALLED, name, f"{name} is stalled", progress.describe_stall(), implied=True
+            )
+        elif progress.stall and not (progress.stall == "receiver" and state.primary_stall):
+            yield Problem(NODE_STALLED, name, f"{name} is stalled", progress.describe_stall())
+        elif progress.fenced:
+            yield Problem(
+                NODE_STALLED, name, f"{name} is fenced", f"PostgreSQL was killed: {progress.fenced}"
+            )
+
+
+def _session_problems(state: ClusterState) -> Iterable[Problem]:
+    if state.leader and state.lock_waiters >= MIN_LOCK_QUEUE:
+        yield Problem(LOCK_QUEUE, state.leader, f"{state.lock_waiters} sessions are queued behind locks")
+    for name, (used, most) in state.connections.items():
+        if used > CONNECTION_WARNING_FRACTION * most:
+            detail = f"{used} connections are in use, and applications are refused at {most}"
+            yield Problem(CONNECTIONS_FULL, name, f"{name} is running out of connections", detail)
+    for name, usage in state.direct.items():
+        for target in ("primary", "replicas"):
+            if usage.get("limit") and usage[target] > CONNECTION_WARNING_FRACTION * usage["limit"]:
+                detail = f"{usage[target]} of {usage['limit']} direct connections to the {target} are in use"
+                yield Problem(
+                    DIRECT_LIMIT_REACHED, name, f"{name} is running out of connections", detail, target
+                )
+
+
 # --- Replication ---
 
 
@@ -115,6 +160,7 @@ other one stopped meanwhile, commits would wait for no replica, or for the one t
 def _replica_problems(member: MemberStatus, state: ClusterState) -> Iterable[Problem]:
     name, leader = member.name, state.primary_member
     limit = state.max_lag if state.max_failover_lag is None else min(state.max_lag, state.max_failover_lag)
+    seconds = min(MAX_REPLAY_LAG_SECONDS, state.max_delay or MAX_REPLAY_LAG_SECONDS)
     if member.replay_paused:
         detail = "run select pg_wal_replay_resume() there"
         yield Problem(REPLAY_PAUSED, name, f"WAL replay is paused on {name}", detail)
@@ -125,8 +171,8 @@ def _replica_problems(member: MemberStatus, state: ClusterState) -> Iterable[Pro
         yield Problem(
             NOT_STREAMING, name, f"{name} is not streaming", f"its state is {member.state}", implied=down
         )
-    elif _is_lagging(member, limit):
-        limits = f"limits {format_exact_size(limit)}, {MAX_REPLAY_LAG_SECONDS:g} s"
+    elif _is_lagging(member, limit, seconds):
+        limits = f"limits {format_exact_size(limit)}, {seconds:g} s"
         detail = f"{format_replication_lag(member)} behind the primary; {limits}"
         kind = LAGGING if (member.lag_bytes or 0) > state.max_lag else DELAYED
         yield Problem(kind, name, f"{name} is lagging", detail, implied=member.replay_paused)
@@ -135,9 +181,9 @@ def _replica_problems(member: MemberStatus, state: ClusterState) -> Iterable[Pro
         yield Problem(WRONG_TIMELINE, name, f"{name} is on timeline {member.timeline}", detail)
 
 
-def _is_lagging(member: MemberStatus, limit: int) -> bool:
+def _is_lagging(member: MemberStatus, limit: int, seconds: float) -> bool:
     # Ignore replay_lag when there is nothing left to replay: it then keeps its last measured value
-    late = bool(member.lag_bytes) and (member.lag_seconds or 0.0) > MAX_REPLAY_LAG_SECONDS
+    late = bool(member.lag_bytes) and (member.lag_seconds or 0.0) > seconds
     return late or (member.lag_bytes or 0) > limit
 
 

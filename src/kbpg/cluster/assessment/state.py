@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from kbpg.services.haproxy import Server
+from kbpg.services.patroni import Progress
 from kbpg.services.quorum import Consensus, ConsensusSummary
 
 
@@ -135,6 +136,21 @@ class ClusterState:
     """Each member's own view of the consensus store."""
     servers: Mapping[str, tuple[Server, ...]] = field(default_factory=dict)
     """By responding proxy: HAProxy's servers."""
+    progress: Mapping[str, Progress] = field(default_factory=dict)
+    """By responding node: what its probes report."""
+    max_delay: int = 0
+    """Seconds by which a replica that serves reads may be out of date; 0 without a limit."""
+    connections: Mapping[str, tuple[int, int]] = field(default_factory=dict)
+    """By node: the connections in use, and their limit."""
+    direct: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    """By proxy: the result of `DirectUsageFact`."""
+    lock_waiters: int = 0
+
+    @property
+    def primary_stall(self) -> str:
+        """Return what keeps the primary from serving clients, or ""."""
+        progress = self.progress.get(self.leader or "", Progress())
+        return progress.describe_stall() if progress.blocks_writes else ""
 
     @property
     def primary_member(self) -> MemberStatus | None:
@@ -142,9 +158,13 @@ class ClusterState:
 
     @property
     def accepts_writes(self) -> bool:
-        """Return whether there is a primary that is not known to be unresponsive or read-only."""
+        """Return whether there is a primary that is not known to be unresponsive, read-only or stalled."""
         leader = self.primary_member
-        return leader is not None and leader.answers is not False and not leader.read_only
+        return (
+            leader is not None
+            and leader.answers is not False
+            and not (leader.read_only or self.primary_stall)
+        )
 
     @property
     def acting_primaries(self) -> list[str]:

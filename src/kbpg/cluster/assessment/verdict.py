@@ -78,7 +78,8 @@ class Assessment:
         if leader is None:
             return _describe_primary_problem(state.members, state.problem)
         if not state.accepts_writes:
-            return f"{leader.name} is the primary but does not accept writes, {_describe_why_not_writable(leader)}"
+            why = state.primary_stall or _describe_why_not_writable(leader)
+            return f"{leader.name} is the primary but does not accept writes, {why}"
         streaming = sum(member.state == "streaming" for member in replicas)
         primary = f"{'reported ' if leader.problem else ''}primary {leader.name}"
         if not state.failover:

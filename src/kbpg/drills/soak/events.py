@@ -7,7 +7,7 @@ from random import Random
 
 from psycopg.sql import SQL
 
-from kbpg.drills import host_faults
+from kbpg.drills import host_faults, stalls
 from kbpg.drills.hooks import with_additions
 from kbpg.drills.soak import cluster, inventory_changes, outdated_files, store_loss
 from kbpg.drills.soak.state import Event, Soak
@@ -35,6 +35,18 @@ def _crash_primary(soak: Soak, random: Random) -> str:
     primary = soak.ground.current_primary()
     soak.ground.links.call_on_host(primary, host_faults.crash_postmaster)
     return primary
+
+
+def _stall_primary(soak: Soak, random: Random) -> str:
+    ground, primary = soak.ground, soak.ground.current_primary()
+    stalls.freeze_primary(ground, primary)
+    try:
+        if by_operator := random.random() < 0.5 or not ground.context.inventory.timers.stall_timeout:
+            soak.kbpg("failover", "--fence")
+        stalls.await_failover(ground, primary)
+    finally:
+        ground.links.call_with_retries(primary, BOOT_TIMEOUT, stalls.resume_processes)
+    return f"{primary}, fenced by {'kbpg failover --fence' if by_operator else 'itself'}"
 
 
 def _power_loss(soak: Soak, random: Random) -> str:
@@ -110,6 +122,7 @@ CORE_EVENTS = (
     Event("wal-switch", _switch_wal, count=5),
     Event("failover", _failover, needs_healthy=True, unavailable=_skip_reason_without_power_control),
     Event("crash", _crash_primary),
+    Event("stall", _stall_primary, needs_healthy=True),
     Event("switchover", _switchover, count=2),
     Event("power-loss", _power_loss, unavailable=_skip_reason_without_power_control),
     Event("password-rotation", _rotate_passwords, count=2, needs_healthy=True),

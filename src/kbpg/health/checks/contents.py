@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
 from kbpg.cluster.unlogged import describe_unlogged_relations
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
-from kbpg.health.checks.remedies import quote_for_shell
+from kbpg.health.checks.remedies import kbpg_psql_command
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources.collations import Collation, parse_collations
@@ -69,18 +68,13 @@ def check_collation_versions(snapshot: Snapshot) -> Iterable[Observation]:
 
 def _reindex_command(database: str, changed: Iterable[Collation]) -> str:
     """Return the command that rebuilds the indexes, and records the new versions only if that succeeded."""
-    from psycopg.conninfo import make_conninfo
-
     statements = [
         f"alter collation {each.name} refresh version"
         if each.name
         else f"alter database {sql_identifier(database)} refresh collation version"
         for each in changed
     ]
-    commands = " ".join(f"-c {quote_for_shell(each)}" for each in ("reindex database", *statements))
-    # psql would read a name with "=" or "://" as a connection string
-    target = database if re.fullmatch(r"\w+", database) else quote_for_shell(make_conninfo(dbname=database))
-    return f"{{kbpg}} psql {commands} -- -v ON_ERROR_STOP=1 -d {target}"
+    return kbpg_psql_command("reindex database", *statements, database=database)
 
 
 CONTENT_CHECKS = (

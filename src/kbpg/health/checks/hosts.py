@@ -14,6 +14,7 @@ from kbpg.engine.model import CONTROLLER
 from kbpg.errors import AccessDenied, HostKeyError
 from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.containers import build_preflight_subject, last_log_lines
+from kbpg.health.checks.disk import check_disk_space
 from kbpg.health.checks.remedies import (
     alter_system_settings,
     reinit_replica_repair,
@@ -342,13 +343,9 @@ STORAGE_CHECKS = (
 # --- Hosts ---
 
 
-DISK_WARNING_FRACTION, DISK_CRITICAL_FRACTION = 0.10, 0.03
-"""Fractions of free disk space: below the first is a warning; below the second PostgreSQL is about to stop."""
 MB = 1 << 20
 MAX_SWAP_FRACTION = 0.05
 """How much of PostgreSQL's memory, such as that of idle connections, may be in swap, as a fraction of host memory."""
-DOCKER_DISK_FULL_WHY = "without disk space for Docker, containers cannot be replaced and their logs are lost"
-MOUNT_FULL_WHY = "WAL that cannot be archived there accumulates on the primary's disk until that is full"
 
 
 def check_host_unreachable(snapshot: Snapshot) -> Iterable[Observation]:
@@ -497,25 +494,6 @@ def check_port_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
                 port = taken[0].split(" ", 1)[0]
                 remedy = snapshot.format_ssh_command(host.name, f"ss -ltnp sport = :{port}")
                 yield Observation(host.name, taken[0], tuple(taken[1:]), remedy, part=part)
-
-
-def check_disk_space(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the file systems that are nearly full: those of the data, Docker and `postgresql.mounts`."""
-    base, mounts = snapshot.inventory.cluster.base_dir, snapshot.inventory.postgresql.mounts
-    for host in snapshot.connected_hosts:
-        asked = snapshot.ask.disk_usage_query(snapshot.context, host.name)
-        for usage in snapshot.facts.get_or_none(asked, host.name) or ():
-            if usage.size <= 0 or usage.free / usage.size >= DISK_WARNING_FRACTION:
-                continue
-            share, ours = usage.free / usage.size, usage.path == base
-            yield Observation(
-                host.name,
-                f"{usage.free // MB} MB of {usage.size // MB} MB free ({share:.0%}) at {usage.path}",
-                remedy=snapshot.format_ssh_command(host.name, "du -xhd 3", usage.path),
-                why="" if ours else MOUNT_FULL_WHY if usage.path in mounts else DOCKER_DISK_FULL_WHY,
-                severity=Severity.CRITICAL if ours and share < DISK_CRITICAL_FRACTION else Severity.WARNING,
-                subject="" if ours else usage.path,
-            )
 
 
 def check_shared_buffers_size(snapshot: Snapshot) -> Iterable[Observation]:

@@ -225,6 +225,7 @@ PATRONI_CHECKS = (
             "replica-diverged",
             "replica-foreign",
             "replica-password",
+            "node-stalled",
         ),
     ),
     Check(
@@ -235,7 +236,7 @@ PATRONI_CHECKS = (
         "clients may be locked out too, and kbpg cannot check or repair anything in it",
         "docker logs --tail 50 patroni",
         check_postgres_responding,
-        explained_by=CONTAINER_FAULT,
+        explained_by=(*CONTAINER_FAULT, "primary-stalled", "node-stalled"),
         part=PATRONI,
     ),
     Check(

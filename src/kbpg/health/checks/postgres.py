@@ -1,4 +1,4 @@
-"""Health checks inside PostgreSQL: databases, roles, passwords, connections, indexes and pgvector."""
+"""Health checks inside PostgreSQL: databases, roles, passwords, indexes and pgvector."""
 
 from __future__ import annotations
 
@@ -21,9 +21,6 @@ from kbpg.resources.roles import ManagedRole, NoPasswordsInStatStatements
 from kbpg.resources.versions import RunningVersions, VersionHistory, parse_versions
 from kbpg.services.layout import CONTAINER_UID, PATRONI
 from kbpg.services.templates import sql_identifier
-
-CONNECTION_WARNING_FRACTION = 0.9
-"""Fraction of max_connections in use above which a warning is reported."""
 
 
 def check_missing_databases(snapshot: Snapshot) -> Iterable[Observation]:
@@ -158,13 +155,6 @@ def _format_password_prompt_command(name: str) -> str:
     return f"{{kbpg}} psql -c {word}"
 
 
-def check_connection_usage(snapshot: Snapshot) -> Iterable[Observation]:
-    for host, rows in snapshot.on_nodes(snapshot.ask.views.connections).items():
-        most = snapshot.postgres_settings(host).get("max_connections", ("", "", False))[0]
-        if rows and most.isdigit() and int(rows[0][0]) > CONNECTION_WARNING_FRACTION * int(most):
-            yield Observation(host, f"{rows[0][0]} of {most} connections are in use")
-
-
 POSTGRES_CHECKS = (
     Check(
         "role-missing",
@@ -219,14 +209,6 @@ POSTGRES_CHECKS = (
         "{kbpg} psql -c '\\password NAME'",
         check_scram_authentication,
         explained_by=(),
-    ),
-    Check(
-        "connections-full",
-        "nearly all connections are in use",
-        Severity.WARNING,
-        "new connections will soon be refused",
-        "{kbpg} status",
-        check_connection_usage,
     ),
 )
 

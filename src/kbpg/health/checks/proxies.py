@@ -13,6 +13,7 @@ from kbpg.health.check import (
     NO_SINGLE_PRIMARY,
     NODE_FAULT,
     POOLED_LOGIN_FAULT,
+    PRIMARY_BLOCKED,
     Check,
     Observation,
 )
@@ -198,7 +199,7 @@ HAPROXY_CHECKS = (
         "clients of this proxy cannot use the database",
         "{kbpg} step 03 --limit {host}",
         check_query_through_haproxy,
-        explained_by=ROUTING_FAULT,
+        explained_by=(*ROUTING_FAULT, "primary-stalled", "connections-full", "direct-connections-full"),
         part=HAPROXY,
     ),
     Check(
@@ -314,7 +315,7 @@ def check_pgbouncer_points_to_haproxy(snapshot: Snapshot) -> Iterable[Observatio
 
 
 def check_pgbouncer_uses_local_haproxy(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the PgBouncers that have fallen back to another proxy. They return only after a connection fails."""
+    """Yield the PgBouncers that have fallen back to another proxy."""
     names = {str(host.address): host.name for host in snapshot.inventory.proxies}
     for proxy in snapshot.connected_proxies:
         status = snapshot.pgbouncer_status(proxy)
@@ -323,7 +324,6 @@ def check_pgbouncer_uses_local_haproxy(snapshot: Snapshot) -> Iterable[Observati
             yield Observation(
                 proxy,
                 f"it has server connections through HAProxy on {', '.join(others)}",
-                remedy=snapshot.format_ssh_command(proxy, f"docker restart {PGBOUNCER}"),
             )
 
 
@@ -470,8 +470,8 @@ PGBOUNCER_CHECKS = (
         "PgBouncer uses another proxy's HAProxy",
         Severity.NOTICE,
         "it moved there when its own HAProxy was unavailable. If that host loses power, clients of both proxies "
-        "wait for up to a minute. A restart ends this, but disconnects PgBouncer's clients",
-        f"docker restart {PGBOUNCER}",
+        "wait for up to a minute. Connections return by themselves when they are next used",
+        "{kbpg} reconnect",
         check_pgbouncer_uses_local_haproxy,
         explained_by=(*CONTAINER_FAULT, *HAPROXY_FAULT),
         part=PGBOUNCER,
@@ -483,7 +483,15 @@ PGBOUNCER_CHECKS = (
         "users who are not in PgBouncer's userlist.txt cannot log in through it",
         "{kbpg} step 04",
         check_auth_query,
-        explained_by=(*HOST_FAULT, *NO_SINGLE_PRIMARY, "role-missing", "role-password", "database-missing"),
+        explained_by=(
+            *HOST_FAULT,
+            *NO_SINGLE_PRIMARY,
+            "role-missing",
+            "role-password",
+            "database-missing",
+            "primary-stalled",
+            "connections-full",
+        ),
     ),
     Check(
         "pgbouncer-unusable",
@@ -495,6 +503,7 @@ PGBOUNCER_CHECKS = (
         explained_by=(
             *PGBOUNCER_DOWN,
             *NO_SINGLE_PRIMARY,
+            *PRIMARY_BLOCKED,
             *HAPROXY_FAULT,
             *POOLED_LOGIN_FAULT,
         ),
@@ -519,6 +528,7 @@ PGBOUNCER_CHECKS = (
             *PGBOUNCER_DOWN,
             *NO_SINGLE_PRIMARY,
             *HAPROXY_FAULT,
+            *PRIMARY_BLOCKED,
             "pgbouncer-unusable",
             "pgbouncer-target",
         ),

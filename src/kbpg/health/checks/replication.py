@@ -129,7 +129,7 @@ REPLICATION_CHECKS = (
         "on the replica can delay replay for up to max_standby_streaming_delay (30 s)",
         "{kbpg} status --watch",
         observe_problems(rules.LAGGING, rules.DELAYED),
-        explained_by=(*HOST_FAULT, "replica-replay-paused"),
+        explained_by=(*HOST_FAULT, "replica-replay-paused", "node-stalled"),
     ),
     Check(
         "replica-replay-paused",
@@ -356,6 +356,7 @@ STREAMING_CHECKS = (
             *NO_SINGLE_PRIMARY,
             "postgres-down",
             "disk-full",
+            "node-stalled",
             "raft-password",
             "raft-isolated",
         ),

@@ -26,8 +26,11 @@ SEGMENT = 16 << 20
 """Bytes of a WAL segment."""
 DISK_MATCHER = 'mountpoint!~"/boot.*"'
 """The file systems to watch. A full /boot does not affect the cluster."""
-FINDINGS_WITH_OWN_ALERT = "backup-late|certificate-expires|patroni-paused"
+FINDINGS_WITH_OWN_ALERT = "backup-late|certificate-expires|patroni-paused|freeze-overdue|sequence-limit"
 """Findings that have a dedicated alert here."""
+OF_NEWEST_CHECK = """
+and on (host) kbpg_check_finished_seconds{$here} == on () group_left () max(kbpg_check_finished_seconds{$here})
+"""
 
 
 @dataclass(frozen=True)
@@ -82,6 +85,60 @@ COMMON_ALERTS = (
         "kbpg diagnose",
     ),
     AlertRule(
+        "NodeStalled",
+        0,
+        CRITICAL,
+        "max by (host) (kbpg_node_stall_seconds{$here}) > 30",
+        "{{ $labels.host }} has been stalled for {{ $value | humanizeDuration }}",
+        "its disk hangs or is full, or one of PostgreSQL's processes hangs; on the primary, clients are waiting",
+        "kbpg diagnose; if it is still the primary: kbpg failover --fence",
+    ),
+    AlertRule(
+        "PrimaryFenced",
+        0,
+        WARNING,
+        "max by (host) (kbpg_node_recent_fencings{$here}) > 0",
+        "{{ $labels.host }} stalled as the primary, and fenced itself",
+        "its disk hung or was full, or its postmaster hung",
+        "kbpg diagnose; kbpg logs {{ $labels.host }} patroni has the reason",
+    ),
+    AlertRule(
+        "LockQueue",
+        30,
+        WARNING,
+        "max by (host) (kbpg_node_lock_waiters{$here}) >= 2",
+        "{{ $value }} sessions on {{ $labels.host }} have been waiting for locks for over 10 seconds",
+        "usually an open transaction, with a schema change waiting behind it",
+        "kbpg diagnose names the blocking session",
+    ),
+    AlertRule(
+        "DirectConnectionsRefused",
+        0,
+        WARNING,
+        'max by (host) (increase(haproxy_backend_sessions_total{$here, proxy="refused"}[5m])) > 0',
+        "HAProxy on {{ $labels.host }} refuses clients that bypass PgBouncer",
+        "an application leaks connections, or needs more than haproxy.max_direct_connections",
+        "kbpg diagnose names the role and the application",
+    ),
+    AlertRule(
+        "FreezeOverdue",
+        0,
+        SEVERITY_FROM_FINDING,
+        f'max by (severity) (kbpg_finding{{$here, id="freeze-overdue"}} {OF_NEWEST_CHECK})',
+        "A table is twice as old as its autovacuum_freeze_max_age, or its multixact equivalent",
+        "a session, prepared transaction, replication slot or standby holds the horizon, or vacuum is too slow",
+        "kbpg diagnose names the table and what holds the horizon",
+    ),
+    AlertRule(
+        "SequenceNearLimit",
+        0,
+        SEVERITY_FROM_FINDING,
+        f'max by (severity) (kbpg_finding{{$here, id="sequence-limit"}} {OF_NEWEST_CHECK})',
+        "A sequence has used over three quarters of its range",
+        "it or its column is an integer or a smallint; inserts fail at the limit",
+        "kbpg diagnose names the sequence and its columns",
+    ),
+    AlertRule(
         "HostDown",
         3 * MINUTE,
         CRITICAL,
@@ -120,7 +177,7 @@ COMMON_ALERTS = (
         WARNING,
         """
         min by (host) (up{$here, job="patroni"} == 0
-        or patroni_postgres_streaming{$here} == 0 unless on (host) patroni_primary{$here} == 1)
+        or patroni_primary{$here} == 0 unless on (host) patroni_postgres_streaming{$here} == 1)
         and on (host) max by (host) (up{$here}) == 1
         """,
         "{{ $labels.host }} is not streaming from the primary",
@@ -147,7 +204,7 @@ COMMON_ALERTS = (
         """,
         "{{ $value | humanizePercentage }} of PostgreSQL's connections on {{ $labels.host }} are in use",
         "clients bypass PgBouncer and keep their connections open",
-        "kbpg top; make them connect through PgBouncer",
+        "kbpg diagnose names the role and the application; make them connect through PgBouncer",
     ),
     AlertRule(
         "IdleTransaction",
@@ -173,7 +230,7 @@ COMMON_ALERTS = (
         """,
         "Only {{ $value | humanizePercentage }} of disk {{ $labels.device }} on {{ $labels.host }} is free",
         "data growth, WAL retained for a replica or for archiving, or unrelated files",
-        "kbpg diagnose names the file system and the command that shows what uses its space",
+        "kbpg diagnose names the file system and what uses its space",
     ),
     AlertRule(
         "DiskFullSoon",
@@ -195,7 +252,16 @@ COMMON_ALERTS = (
         "max(pg_database_wraparound_age_datfrozenxid_seconds{$here}) > 5e8",
         "A database has used {{ $value | humanize }} transaction IDs since it was last frozen",
         "vacuum is not keeping up, or an old transaction or slot holds it back; writes stop at 2.1 billion",
-        "kbpg top shows old transactions; docs/monitoring.md has the query for slots",
+        "kbpg diagnose names the table and what holds the horizon",
+    ),
+    AlertRule(
+        "MultixactIdsWearOut",
+        10 * MINUTE,
+        WARNING,
+        "max(pg_database_wraparound_age_datminmxid_seconds{$here}) > 9e8",
+        "A database has used {{ $value | humanize }} multixact IDs since it was last frozen",
+        "vacuum is not keeping up, or an old transaction holds it back; shared row locks fail at 2.1 billion",
+        "kbpg diagnose names the table and what holds the horizon",
     ),
     AlertRule(
         "Paused",
@@ -280,6 +346,21 @@ def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
         "kbpg status",
         {"lag": inventory.haproxy.replica_max_lag},
     )
+    if inventory.haproxy.replica_max_delay:
+        yield AlertRule(
+            "ReplicaStale",
+            MINUTE,
+            WARNING,
+            """
+            max by (host) (kbpg_node_replay_delay_seconds{$here}) > $delay
+            and on (host) patroni_postgres_streaming{$here} == 1
+            unless on (host) ALERTS{$here, alertname=~"NodeStalled|ReplicaLag"}
+            """,
+            "The data on {{ $labels.host }} is {{ $value | humanizeDuration }} out of date",
+            "WAL replay is paused, or a long query delays it; reads go to other nodes meanwhile",
+            "kbpg diagnose",
+            {"delay": inventory.haproxy.replica_max_delay},
+        )
     if inventory.slot_names:
         yield AlertRule(
             "SlotLagging",
@@ -394,8 +475,7 @@ def _finding_alert(inventory: Inventory) -> AlertRule:
         SEVERITY_FROM_FINDING,
         f"""
         label_replace(max by (id, severity, on, title, remedy) (
-        kbpg_finding{{$here, severity=~"critical|warning", id!~"{FINDINGS_WITH_OWN_ALERT}"}} and on (host)
-        kbpg_check_finished_seconds{{$here}} == on () group_left () max(kbpg_check_finished_seconds{{$here}})
+        kbpg_finding{{$here, severity=~"critical|warning", id!~"{FINDINGS_WITH_OWN_ALERT}"}} {OF_NEWEST_CHECK}
         ), "host", "$$1", "on", "(.*)")
         """,
         "{{ $labels.on }}: {{ $labels.title }}",
@@ -416,6 +496,16 @@ INHIBITIONS: Sequence[Mapping[str, Any]] = (
     {
         "source_matchers": ['alertname=~"HostDown|ProxyDown|ProxyWithoutLeader|ReplicaMissing|Disk.*"'],
         "target_matchers": ['alertname="KbpgFinding"'],
+        "equal": ["cluster", "host"],
+    },
+    {
+        "source_matchers": ['alertname="LockQueue"'],
+        "target_matchers": ['alertname=~"PoolerQueue|IdleTransaction"'],
+        "equal": ["cluster"],
+    },
+    {
+        "source_matchers": ['alertname="NodeStalled"'],
+        "target_matchers": ['alertname=~"PrimaryFenced|ReplicaMissing|ReplicaLag|KbpgFinding"'],
         "equal": ["cluster", "host"],
     },
     {

@@ -7,6 +7,7 @@ bootstrap:
     retry_timeout: 4
     maximum_lag_on_failover: 1125899906842624
     primary_start_timeout: 0
+    stall_timeout: 20
     check_timeline: true
     failsafe_mode: true
     synchronous_mode: quorum

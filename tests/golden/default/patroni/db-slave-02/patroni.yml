@@ -100,6 +100,10 @@ watchdog:
   device: /run/postgresql/watchdog
   safety_margin: 0
 
+# For node_monitor.py.
+kbpg:
+  disk_reserve: 536870912
+
 tags:
   # guard.py keeps a host from joining unless the primary lists it here.
   db_hosts: "10.0.0.120 10.0.0.121 10.0.0.122"

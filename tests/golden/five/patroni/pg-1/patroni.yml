@@ -114,6 +114,10 @@ watchdog:
   device: /run/postgresql/watchdog
   safety_margin: 0
 
+# For node_monitor.py.
+kbpg:
+  disk_reserve: 536870912
+
 tags:
   # guard.py keeps a host from joining unless the primary lists it here.
   db_hosts: "192.168.40.1 192.168.40.2 192.168.40.3 192.168.40.4 192.168.40.5"

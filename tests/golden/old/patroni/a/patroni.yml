@@ -92,6 +92,10 @@ watchdog:
   device: /run/postgresql/watchdog
   safety_margin: 0
 
+# For node_monitor.py.
+kbpg:
+  disk_reserve: 536870912
+
 tags:
   # guard.py keeps a host from joining unless the primary lists it here.
   db_hosts: "192.168.50.1 192.168.50.2 192.168.50.3"

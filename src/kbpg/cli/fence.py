@@ -1,0 +1,76 @@
+"""`kbpg failover --fence`. The primary's host is locked and used only if its Patroni does not respond."""
+
+from __future__ import annotations
+
+from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
+from kbpg.cluster.switchover import switchover
+from kbpg.engine.options import Options
+from kbpg.errors import KbpgError, Refused, UsageError
+from kbpg.health.batch import query_hosts
+from kbpg.inventory.load import load
+from kbpg.operations import fence
+from kbpg.services.serving import effective_context, effective_context_facts
+from kbpg.session import READ_FOR_DIAGNOSIS, REPAIR
+
+
+def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
+    inventory, options.patience = load(options.inventory_path), CONNECT_DEADLINE
+    if to:
+        inventory.require_db_host(to)
+    with Console.from_options(options) as console:
+        plan = _plan(options, console, [host.name for host in inventory.db])
+        _confirm(options, console, plan, to, accept_loss=accept_loss)
+        others = [host.name for host in inventory.hosts if host.name != plan.primary]
+        with open_session_with_spinner(options, console, "failover", REPAIR, only=others) as session:
+            fenced = fence.request_fencing(site_for_session(session, console), plan)
+        if not fenced:
+            _kill_over_ssh(options, console, plan.primary)
+        with open_session_with_spinner(options, console, "failover", REPAIR, only=others) as session:
+            site = site_for_session(session, console)
+            leader = fence.await_successor(site, plan)
+            if to and to != leader:  # only the election knows which replica has every commit
+                site.say(f"{plan.primary} is fenced, and {leader} was promoted")
+                leader = switchover(site, leaving=leader, to=to).leader
+        lines = [
+            Line(f"{plan.primary} was fenced; {leader} is now the primary and accepts writes", Style.GOOD),
+            Line("check for remaining problems with kbpg diagnose", Style.HINT),
+        ]
+        console.report({"leader": leader, "fenced": plan.primary}, lines)
+
+
+def _plan(options: Options, console: Console, names: list[str]) -> fence.FencePlan:
+    with open_session_with_spinner(options, console, "failover", READ_FOR_DIAGNOSIS, only=names) as session:
+        wanted = dict.fromkeys(names, effective_context_facts(session.context))
+        session.context = effective_context(
+            session.context, query_hosts(session.hosts, wanted, patient=False)
+        )
+        return fence.plan_fencing(site_for_session(session, console))
+
+
+def _confirm(
+    options: Options, console: Console, plan: fence.FencePlan, to: str, *, accept_loss: bool
+) -> None:
+    if to and to not in plan.replicas:
+        raise UsageError(
+            f"{to} is not a running replica", hint=f"omit --to, or name {' or '.join(plan.replicas)}"
+        )
+    if plan.loss and not accept_loss:
+        raise Refused(
+            f"fencing {plan.primary} may lose acknowledged commits: {plan.loss}",
+            hint="proceed with --accept-loss",
+        )
+    console.stop_spinner()
+    require_confirmation(options, console, f"kill PostgreSQL on {plan.primary}? its open transactions fail")
+
+
+def _kill_over_ssh(options: Options, console: Console, primary: str) -> None:
+    console.log_line(f"Patroni on {primary} did not fence it; killing its container", Style.WARNING)
+    try:
+        with open_session_with_spinner(options, console, "failover", REPAIR, only=[primary]) as session:
+            if primary in session.unreachable:
+                raise session.unreachable[primary]
+            fence.kill_container(session.hosts[primary])
+    except KbpgError as error:
+        error.hint = f"power {primary} off, then run kbpg diagnose"
+        raise

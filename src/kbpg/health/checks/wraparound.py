@@ -1,0 +1,159 @@
+"""Health checks for counters that run out: transaction IDs, multixact IDs and sequences."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kbpg.engine.model import CLUSTER
+from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
+from kbpg.health.checks.remedies import kbpg_psql_command
+from kbpg.health.checks.replication import drop_slot_sql
+from kbpg.health.checks.sessions import (
+    PREPARED_ADVICE,
+    prepared_on,
+    rollback_command,
+    sessions_on,
+    terminate_command,
+)
+from kbpg.health.finding import Severity
+from kbpg.health.incident_queries import OldTable, UsedSequence
+from kbpg.health.snapshot import Snapshot
+from kbpg.inventory.cdc import member_slot_name
+
+CRITICAL_AGE, CRITICAL_FRACTION = 1_000_000_000, 0.95
+MULTIXACT_SUSPECT_AGE = 1000
+"""PostgreSQL does not show who needs a multixact. The oldest transaction is suspected from this age on."""
+FEEDBACK_SECONDS = 11
+"""A standby reports its xmin every wal_receiver_status_interval."""
+
+
+class Holder(NamedTuple):
+    """What keeps vacuum from freezing rows that are younger than `age`, and the command that ends that."""
+
+    age: int
+    description: str
+    command: str
+    advice: str = "terminating it rolls its transaction back"
+
+
+def _transaction_holders(snapshot: Snapshot, host: str, table: OldTable) -> Iterator[Holder]:
+    """Transactions come before snapshots, because every snapshot is as old as the oldest transaction."""
+    for prepared in prepared_on(snapshot, host):
+        name = f"prepared transaction {prepared.gid!r} in {prepared.database}"
+        yield Holder(prepared.age, name, rollback_command(prepared), PREPARED_ADVICE)
+    for each in sorted(sessions_on(snapshot, host), key=lambda each: (-each.xid_age, -each.open_seconds)):
+        counts = table.is_catalog or each.database == table.database
+        age = max(each.xid_age, each.xmin_age * counts, table.age * (each.pid == table.owner))
+        yield Holder(age, str(each), terminate_command(host, each))
+
+
+def _slot_holders(snapshot: Snapshot, table: OldTable) -> Iterator[Holder]:
+    """Logical slots come first, because the standbys have copies of them."""
+    members = {member_slot_name(name): name for name in snapshot.context.db_names}
+    rows = snapshot.on_primary(snapshot.ask.views.horizons) or ()
+    for slot, logical, xmin_age, catalog_age in sorted(rows, key=lambda row: not row[1]):
+        age = max(xmin_age, catalog_age * table.is_catalog)
+        if standby := members.get(slot):
+            yield _standby_holder(snapshot, standby, age)
+            continue
+        drop = f"{{kbpg}} slots drop {slot}" if logical else kbpg_psql_command(drop_slot_sql(slot))
+        advice = "if its consumer is still needed, start that instead: it would have to copy all data again"
+        yield Holder(age, f"replication slot {slot}", f"{drop} && sleep {FEEDBACK_SECONDS}", advice)
+
+
+def _standby_holder(snapshot: Snapshot, standby: str, age: int) -> Holder:
+    name = f"hot_standby_feedback of {standby}"
+    oldest = max(sessions_on(snapshot, standby), key=lambda each: each.xmin_age, default=None)
+    if oldest and oldest.xmin_age > age / 2:
+        return Holder(
+            age, f"{name}, for {oldest}", f"{terminate_command(standby, oldest)} && sleep {FEEDBACK_SECONDS}"
+        )
+    return Holder(age, name, f"{{kbpg}} diagnose --repair --host {standby}", "that replica must stream again")
+
+
+def _find_holder(snapshot: Snapshot, primary: str, table: OldTable) -> Holder | None:
+    holders, least = [*_transaction_holders(snapshot, primary, table)], MULTIXACT_SUSPECT_AGE
+    if "multixact" not in table.setting:
+        holders, least = [*holders, *_slot_holders(snapshot, table)], table.maximum
+    # The ages were read one after another, so nearly equal ones count as equal
+    oldest = max((each.age for each in holders), default=0)
+    return next((each for each in holders if each.age >= max(least, 0.99 * oldest)), None)
+
+
+def _name(table: OldTable) -> str:
+    return f"{table.name} in {table.database}" if table.name else f"database {table.database}"
+
+
+def check_frozen_age(snapshot: Snapshot) -> Iterator[Observation]:
+    found = [
+        OldTable(*row) for fact in snapshot.ask.views.old_tables for row in snapshot.on_primary(fact) or ()
+    ]
+    found.sort(key=lambda each: (not each.name, each.is_catalog, -each.age))
+    for setting in dict.fromkeys(each.setting for each in found):
+        table, *others = (each for each in found if each.setting == setting)
+        holder = _find_holder(snapshot, snapshot.primary or "", table)
+        unit = "multixacts" if "multixact" in setting else "transactions"
+        cause = f"{holder.description} holds the horizon" if holder else "vacuum has not frozen it yet"
+        commands = [holder.command] if holder else []
+        if not table.owner and table.database != "template0":  # neither can be vacuumed from here
+            commands.append(
+                kbpg_psql_command(f"vacuum (freeze) {table.name}".strip(), database=table.database)
+            )
+        yield Observation(
+            CLUSTER,
+            f"{_name(table)} is {table.age:,} {unit} old, with {setting} {table.maximum:,}: {cause}",
+            (
+                *(f"also {_name(each)}: {each.age:,}" for each in others[:4]),
+                *([holder.advice] if holder else []),
+            ),
+            " && ".join(commands),
+            severity=Severity.CRITICAL if max(each.age for each in (table, *others)) > CRITICAL_AGE else None,
+            subject=unit,
+        )
+
+
+def check_sequences(snapshot: Snapshot) -> Iterator[Observation]:
+    for fact in snapshot.ask.views.sequences:
+        for each in (UsedSequence(*row) for row in snapshot.on_primary(fact) or ()):
+            statements = [f"alter table {table} alter {column} type bigint" for table, column in each.columns]
+            statements.append(
+                f"alter sequence {each.name} as bigint no {'max' if each.limit > 0 else 'min'}value"
+            )
+            widen = kbpg_psql_command(
+                "; ".join(["set lock_timeout = '5s'", *statements]), database=each.database
+            )
+            yield Observation(
+                CLUSTER,
+                f"{each.name} in {each.database} is at {each.value:,} of {each.limit:,} ({each.used:.0%})",
+                tuple(
+                    f"changing {table}.{column} rewrites the table under an exclusive lock; drop views on it first, "
+                    "and widen the columns that reference it too"
+                    for table, column in each.columns
+                ),
+                f"{widen} && {{kbpg}} reconnect",
+                severity=Severity.CRITICAL if each.used >= CRITICAL_FRACTION else None,
+                subject=f"{each.database} {each.name}",
+            )
+
+
+CHECKS = (
+    Check(
+        "freeze-overdue",
+        "vacuum has not frozen old rows",
+        Severity.WARNING,
+        "dead rows accumulate while the horizon is held, and at an age of 2.1 billion all writes fail",
+        "{kbpg} top",
+        check_frozen_age,
+        explained_by=NO_SINGLE_PRIMARY,
+    ),
+    Check(
+        "sequence-limit",
+        "a sequence is near its limit, or that of its column",
+        Severity.WARNING,
+        "inserts fail once it is reached",
+        "{kbpg} psql -c 'alter table TABLE alter COLUMN type bigint; alter sequence SEQUENCE as bigint'",
+        check_sequences,
+        explained_by=NO_SINGLE_PRIMARY,
+    ),
+)

@@ -1,0 +1,174 @@
+"""Queries for incidents: who holds locks, connections and the xmin horizon, and what is running out.
+
+None selects a statement's text, which may contain data.
+"""
+
+from __future__ import annotations
+
+import shlex
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kbpg.engine.facts import ShellFact
+from kbpg.hosts.host import Output
+from kbpg.local import load_host_script
+
+SESSIONS_QUERY = """
+select pid, coalesce(usename::text, backend_type), coalesce(datname::text, ''), application_name,
+       coalesce(state, ''), coalesce(xact_start, backend_start)::text,
+       coalesce(extract(epoch from now() - xact_start)::int, 0), backend_type = 'client backend',
+       case when wait_event_type = 'Lock' then pg_blocking_pids(pid) else '{}' end,
+       case when wait_event_type = 'Lock' and wait_event not in ('advisory', 'virtualxid')
+            then extract(epoch from now() - query_start)::float8 else 0 end,
+       coalesce(age(backend_xid), 0),
+       case when backend_type = 'client backend'
+             and pid not in (select v.pid from pg_catalog.pg_stat_progress_vacuum v)
+            then coalesce(age(backend_xmin), 0) else 0 end
+  from pg_catalog.pg_stat_activity where datid is not null and leader_pid is null
+"""
+
+
+class Session(NamedTuple):
+    """`since` is the start of its transaction, or else of the session. `waited` is its seconds in a lock queue."""
+
+    pid: int
+    role: str
+    database: str
+    application: str
+    state: str
+    since: str = ""
+    open_seconds: int = 0
+    is_client: bool = True
+    blocked_by: tuple[int, ...] = ()
+    waited: float = 0.0
+    xid_age: int = 0
+    xmin_age: int = 0
+
+    def __str__(self) -> str:
+        application = f", {self.application}" if self.application else ""
+        age = f", transaction open for {self.open_seconds} s" if self.open_seconds else ""
+        return f"pid {self.pid} ({self.role} in {self.database}{application}; {self.state}{age})"
+
+
+PREPARED_QUERY = """
+select gid, database::text, age(transaction), exists (
+         select from pg_catalog.pg_locks own join pg_catalog.pg_locks held using (virtualtransaction)
+           join pg_catalog.pg_locks w on not w.granted and w.locktype = held.locktype
+            and (w.database, w.relation, w.objid, w.transactionid::text)
+                is not distinct from (held.database, held.relation, held.objid, held.transactionid::text)
+          where own.pid is null and own.transactionid = transaction)
+  from pg_catalog.pg_prepared_xacts order by 3 desc
+"""
+
+
+class Prepared(NamedTuple):
+    gid: str
+    database: str
+    age: int
+    blocks: bool
+
+
+SLOT_HORIZONS_QUERY = """
+select slot_name::text, slot_type = 'logical', coalesce(age(xmin), 0), coalesce(age(catalog_xmin), 0)
+  from pg_catalog.pg_replication_slots
+"""
+
+OLD_TABLES_QUERY = """
+with candidates (database, name, is_catalog, owner, options, xid_age, multixact_age) as (
+  select current_database(), format('%I.%I', n.nspname, c.relname), c.oid < 16384,
+         case when c.relpersistence = 't' then pg_stat_get_backend_pid(substring(n.nspname from '[0-9]+$')::int) end,
+         c.reloptions, age(c.relfrozenxid), mxid_age(c.relminmxid)
+    from pg_catalog.pg_class c join pg_catalog.pg_namespace n on n.oid = c.relnamespace
+   where c.relkind in ('r', 'm', 't') and c.relfrozenxid::text <> '0'
+  union all
+  select datname, '', true, null, null, age(datfrozenxid), mxid_age(datminmxid) from pg_catalog.pg_database
+   where current_database() = 'postgres' and datconnlimit <> -2)
+select database::text, name, is_catalog, owner, setting, age, maximum
+  from candidates,
+       lateral (values ('autovacuum_freeze_max_age', xid_age),
+                       ('autovacuum_multixact_freeze_max_age', multixact_age)) as ages (setting, age),
+       least(current_setting(setting)::bigint, case when options is not null then (
+         select substring(option_value from '^[0-9]+$')::bigint from pg_options_to_table(options)
+          where option_name = setting) end) as maximum
+ where not pg_is_in_recovery() and age > least(2 * maximum, 1600000000)
+ order by age desc, name = '', is_catalog limit 10
+"""
+"""Autovacuum begins to freeze a table at its maximum age, so twice that age means that it cannot finish."""
+
+
+class OldTable(NamedTuple):
+    """`name` is quoted; "" stands for the whole database. `owner` is the session of a temporary table."""
+
+    database: str
+    name: str
+    is_catalog: bool
+    owner: int | None
+    setting: str
+    age: int
+    maximum: int
+
+
+SEQUENCES_QUERY = """
+with uses (sequence, relation, number) as (
+  select objid, refobjid, refobjsubid from pg_catalog.pg_depend
+   where classid = 'pg_catalog.pg_class'::regclass and deptype = 'i' and refobjsubid > 0
+  union
+  select d.refobjid, a.adrelid, a.adnum from pg_catalog.pg_attrdef a join pg_catalog.pg_depend d on d.objid = a.oid
+   where d.classid = 'pg_catalog.pg_attrdef'::regclass and d.refclassid = 'pg_catalog.pg_class'::regclass),
+narrow as (
+  select sequence, min(case t.typlen when 2 then 32767 else 2147483647 end) as highest, max(c.relpages) as pages,
+         array_agg(array[format('%s.%I', c.relnamespace::regnamespace, c.relname), quote_ident(a.attname)]) as columns
+    from uses join pg_catalog.pg_attribute a on (a.attrelid, a.attnum) = (relation, number)
+    join pg_catalog.pg_class c on c.oid = relation join pg_catalog.pg_type t on t.oid = a.atttypid
+   where coalesce(nullif(t.typbasetype, 0), t.oid) in ('int2'::regtype, 'int4'::regtype) and a.attinhcount = 0
+     and c.relkind in ('r', 'p') group by 1),
+limited as materialized (
+  select c.oid, format('%s.%I', c.relnamespace::regnamespace, c.relname) as name, columns, first, last
+    from pg_catalog.pg_sequence s join pg_catalog.pg_class c on c.oid = seqrelid
+    left join narrow on sequence = seqrelid,
+    lateral (select least(seqmax, highest)::numeric, greatest(seqmin, -highest - 1)::numeric) as bounds (high, low),
+    lateral (select low, high where seqincrement > 0
+             union all select high, low where seqincrement < 0) r (first, last)
+   where not pg_is_in_recovery() and c.relpersistence <> 't' and abs(last) < 9e18 and low < high
+     and not (seqcycle and last in (seqmin, seqmax))
+     and c.oid not in (select relation from pg_catalog.pg_locks
+                        where relation is not null and mode in ('ShareRowExclusiveLock', 'AccessExclusiveLock'))
+   order by pages desc nulls last limit 2000)
+select current_database()::text, name, coalesce(columns, '{}'), value, last::bigint,
+       ((value - first) / (last - first))::float8
+  from limited, pg_sequence_last_value(oid) as value where (value - first) / (last - first) >= 0.75 order by 6 desc
+"""
+"""Reading a sequence locks it, so only those of the 2000 largest tables are read, and none that would block."""
+
+
+class UsedSequence(NamedTuple):
+    """The names are quoted. `columns` are the pairs of table and column that are narrower than bigint."""
+
+    database: str
+    name: str
+    columns: list[list[str]]
+    value: int
+    limit: int
+    used: float
+
+
+class DiskEntry(NamedTuple):
+    size: int
+    path: str
+    is_file: bool
+
+
+@dataclass(frozen=True)
+class DiskContentsFact(ShellFact[tuple[DiskEntry, ...]]):
+    """What uses the file system of the data, largest first; nothing unless it is nearly full."""
+
+    mount: str
+
+    @property
+    def script(self) -> str:
+        return shlex.join(["sh", "-c", load_host_script("disk-contents.sh"), "kbpg", self.mount])
+
+    def parse(self, output: Output) -> tuple[DiskEntry, ...]:
+        rows = (each.split("\t", 1) for each in output.stdout.split("\0")[:-1] if "\t" in each)
+        found = (DiskEntry(int(size.lstrip("f")) << 10, path, size.startswith("f")) for size, path in rows)
+        return tuple(sorted(found, reverse=True))

@@ -1,0 +1,137 @@
+"""Fence a primary that cannot shut down, and have a replica promoted.
+
+The request goes through a replica, because a hung disk may block SSH logins and Docker on the primary's host. No
+replica is promoted before the leader lock has been released or has expired.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from kbpg.cluster.switchover import write_directly
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.hosts.host import Writer
+from kbpg.local import load_host_script
+from kbpg.operations.failover import PROMOTION_TIMEOUT, fail_over, read_failover_state
+from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
+from kbpg.services.layout import PATRONI
+from kbpg.services.patroni import (
+    LEADER_ROLES,
+    ClusterFact,
+    Member,
+    NodeFact,
+    NodeStatus,
+    synchronous_node_count,
+)
+
+_KILL = (
+    'pid=$(timeout 10 docker inspect -f "{{.State.Pid}}" "$1") && { [ "$pid" = 0 ] || kill -KILL "$pid"; }'
+)
+"""The kernel kills all of a container's processes with its first. Docker restarts it once they have exited."""
+
+
+@dataclass(frozen=True)
+class FencePlan:
+    """`loss` is why acknowledged commits may be lost, or "". With `manual`, Patroni would elect no replica."""
+
+    primary: str
+    replicas: tuple[str, ...]
+    loss: str
+    manual: bool
+
+
+def _read_nodes(site: Site) -> tuple[dict[str, NodeStatus], dict[str, dict[str, Member]]]:
+    """Return each responding node's status, and its view of the members. All are keyed by inventory name."""
+    port, names = site.context.inventory.ports.patroni, {h.address: h.name for h in site.context.db_hosts}
+    node, cluster = NodeFact(port), ClusterFact(port)
+    facts = site.refresh_facts({name: (node, cluster) for name in names.values() if name in site.hosts})
+    nodes = {name: found for name in names.values() if (found := facts.get_or_none(node, name))}
+    return nodes, {
+        n: {names.get(m.host, m.name): m for m in facts.get_or_none(cluster, n) or ()} for n in nodes
+    }
+
+
+def _lock_holders(views: Mapping[str, Mapping[str, Member]]) -> set[str]:
+    return {name for view in views.values() for name, member in view.items() if member.role in LEADER_ROLES}
+
+
+def plan_fencing(site: Site) -> FencePlan:
+    """Changes nothing. Raises `Refused`."""
+    (nodes, views), names = _read_nodes(site), site.context.db_names
+    paused, holders = any(node.paused for node in nodes.values()), _lock_holders(views)
+    if not holders and paused and any(node.receiving for node in nodes.values()):
+        holders = (
+            set(names) - nodes.keys()
+        )  # a hung Patroni has lost its lock, and nothing has stopped PostgreSQL
+    if len(holders) != 1 or not holders <= set(names):
+        raise Refused("cannot fence: the nodes do not report one primary", hint="kbpg diagnose")
+    (primary,) = holders
+    running = [name for name, node in nodes.items() if name != primary and node.is_running]
+    replicas = tuple(name for name in running if not nodes[name].progress.blocks_writes)
+    if not replicas:
+        raise Refused(f"cannot fence {primary}: no replica can take over", hint="kbpg diagnose")
+    if not site.context.inventory.has_synchronous_standby:
+        return FencePlan(primary, replicas, "replication is asynchronous", paused)
+    standbys = {name for name, member in views[replicas[0]].items() if member.role.endswith("_standby")}
+    # A paused Patroni does not check the quorum itself, and the view omits members whose key has expired
+    unknown = (set(names) - {primary} if paused else standbys) - set(running)
+    if len(unknown) >= synchronous_node_count(len(names)):
+        return FencePlan(
+            primary, replicas, f"{', '.join(sorted(unknown))} may have commits that the others lack", True
+        )
+    if not standbys & set(running):
+        return FencePlan(primary, replicas, "no running replica is a synchronous standby", True)
+    return FencePlan(primary, replicas, "", paused)
+
+
+def request_fencing(site: Site, plan: FencePlan) -> bool:
+    """Return whether the primary's Patroni has fenced it. Raises `Refused` if the cluster has changed."""
+    if (now := plan_fencing(site)).primary != plan.primary or now.loss not in ("", plan.loss):
+        raise Refused("nothing was changed: the cluster's state has just changed", hint="kbpg status")
+    inventory = site.context.inventory
+    address = f"{inventory.host(plan.primary).address}:{inventory.ports.patroni}"
+    argv = ["docker", "exec", "--interactive", PATRONI, "python3", "-", address]
+    script = load_host_script("fence_primary.py").encode()
+    return site.hosts[now.replicas[0]].run(argv, stdin=script, check=False).ok
+
+
+def kill_container(host: Writer) -> None:
+    """Raises `HostError`."""
+    host.run(["sh", "-c", _KILL, "kbpg-fence", PATRONI], timeout=20)
+
+
+def _await(
+    site: Site, seconds: float, condition: Callable[[Mapping[str, NodeStatus], set[str]], bool]
+) -> bool:
+    for _ in site.poll(seconds):
+        nodes, views = _read_nodes(site)
+        if any(views.values()) and condition(nodes, _lock_holders(views)):
+            return True
+    return False
+
+
+def await_successor(site: Site, plan: FencePlan) -> str:
+    """Return the new primary once it has committed a write. Raises `KbpgError`."""
+
+    def is_released(nodes: Mapping[str, NodeStatus], holders: set[str]) -> bool:
+        return plan.primary not in holders and (bool(holders) or not any(n.receiving for n in nodes.values()))
+
+    seconds = site.context.inventory.timers.ttl + PROMOTION_TIMEOUT
+    if plan.manual and _await(site, seconds, is_released) and not _lock_holders(_read_nodes(site)[1]):
+        positions = {name: found for name, found in read_wal_positions(site).items() if name in plan.replicas}
+        best = most_advanced_host(positions) or plan.replicas[0]
+        fail_over(site, read_failover_state(site, best), accept_loss=bool(plan.loss))
+    problem = "no replica was promoted"
+    for _ in site.poll(seconds):
+        for name in (name for name, node in _read_nodes(site)[0].items() if node.is_primary):
+            try:
+                write_directly(site.context, site.hosts[name])
+            except HostError as error:
+                problem = f"{name} is the primary, but a test write fails: {error.reason}"
+            else:
+                return name
+    raise NotConverged(
+        f"timed out {seconds:g} s after fencing {plan.primary}: {problem}", hint="kbpg diagnose"
+    )

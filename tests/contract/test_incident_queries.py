@@ -1,0 +1,77 @@
+"""The queries for incidents, against a real PostgreSQL."""
+
+import psycopg
+import pytest
+from tests.contract.postgresql import servers  # noqa: F401 (a fixture)
+
+from kbpg.health import incident_queries as queries
+
+
+def connect(running):
+    return psycopg.connect(host=str(running.living), user="admin", dbname="postgres", autocommit=True)
+
+
+@pytest.fixture
+def session(servers):  # noqa: F811
+    with connect(servers) as connection:
+        connection.execute("drop schema public cascade; create schema public; set statement_timeout = '60s'")
+        yield connection
+
+
+MAX, COLUMN = 2**31 - 1, [["public.t", "id"]]
+OWN = "create sequence t_id_seq"
+
+
+@pytest.mark.parametrize(
+    ("schema", "value", "expected"),
+    [
+        ("create table t (id serial)", 2 * 10**9, (COLUMN, MAX)),
+        ("create table t (id serial)", 10**9, None),
+        ("create table t (id bigserial)", 2 * 10**9, None),
+        ("create table t (id smallint generated always as identity)", 30000, (COLUMN, 32767)),
+        ("create table t (id serial); alter table t alter id type bigint", 2 * 10**9, ([], MAX)),
+        (
+            f"{OWN}; create domain d int; create table t (id d default nextval('t_id_seq'))",
+            MAX,
+            (COLUMN, MAX),
+        ),
+        (
+            f"{OWN} increment -1; create table t (id int default nextval('t_id_seq'))",
+            -MAX,
+            (COLUMN, -MAX - 1),
+        ),
+        (f"{OWN} maxvalue 100 cycle", 99, None),
+        (
+            "create table t (id serial, k int) partition by list (k); create table p partition of t default",
+            MAX,
+            (COLUMN, MAX),
+        ),
+    ],
+)
+def test_sequences_near_their_limit(session, schema, value, expected):
+    session.execute(f"{schema}; select setval('t_id_seq', {value})")
+    found = [queries.UsedSequence(*row) for row in session.execute(queries.SEQUENCES_QUERY)]
+    assert [(each.columns, each.limit) for each in found] == ([expected] if expected else [])
+
+
+def test_a_locked_sequence_does_not_block_the_diagnosis(servers, session):  # noqa: F811
+    session.execute(f"create table t (id serial); select setval('t_id_seq', {MAX})")
+    with connect(servers) as other:
+        other.execute("begin; drop table t")
+        assert session.execute(queries.SEQUENCES_QUERY).fetchall() == []
+
+
+def test_a_table_is_measured_against_its_own_maximum_age(servers, session):  # noqa: F811
+    session.execute('create table "T" with (autovacuum_multixact_freeze_max_age = 10000) as select 1')
+    assert session.execute(queries.OLD_TABLES_QUERY).fetchall() == []
+    with connect(servers) as other:
+        other.execute('begin; table "T" for share')
+        session.execute(
+            'do $$ begin for n in 1..21000 loop perform from "T" for share; rollback; end loop; end $$'
+        )
+        (table,) = (queries.OldTable(*row) for row in session.execute(queries.OLD_TABLES_QUERY))
+        oldest = max(
+            (queries.Session(*row) for row in session.execute(queries.SESSIONS_QUERY)),
+            key=lambda s: s.xid_age,
+        )
+        assert (table.name, table.maximum, oldest.pid) == ('public."T"', 10000, other.info.backend_pid)
