@@ -39,8 +39,9 @@ app = command_group()
 
 ADD_APP_NEEDS = SessionRequirements(lock=True, during_upgrade=False)
 """Does not require complete credentials: the new role's password is generated."""
-ADD_APP_STEPS = (0, 5, 4)
-"""In this order: generate the password, create the role and its database, then configure PgBouncer."""
+ADD_APP_STEPS = (0, 5, 3, 4)
+"""In this order: generate the password, create the role and its database, reserve connections for its pool in
+HAProxy's budget, then configure PgBouncer."""
 
 
 @app.command("app")

@@ -13,6 +13,7 @@ The order lets `kbpg apply-all` finish the work after an interruption at any poi
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -194,11 +195,11 @@ a few seconds (docs/inventory.md), and a restarting node somewhat longer."""
 
 def steps_for_settings(assignments: Sequence[SettingChange]) -> tuple[Step, ...]:
     """Return the steps that apply these settings, with step 02 reduced to the stages that settings need."""
-    proxies = [step for step in ALL if step.name in ("haproxy", "pgbouncer")]
-    return (
-        settings.SETTINGS_STEP,
-        *(proxies if any(each.name == "failover" for each in assignments) else ()),
-    )
+    # The limit on direct clients follows from max_connections and the reserved connections
+    names = {"haproxy" for each in assignments if re.fullmatch("(max|.*reserved)_connections", each.name)}
+    if any(each.name == "failover" for each in assignments):
+        names = {"haproxy", "pgbouncer"}
+    return (settings.SETTINGS_STEP, *(step for step in ALL if step.name in names))
 
 
 def validate_settings(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueValidation]:

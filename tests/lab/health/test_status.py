@@ -29,10 +29,10 @@ def test_status_and_diagnose_agree_on_stalled_replay(cluster):
     # Patroni would resume a replay that was only paused
     with undone(cluster, host, startup_process("STOP"), startup_process("CONT")):
         psql(cluster, cluster.leader(), "select pg_logical_emit_message(true, 'x', repeat('x', 100000))")
-        await_findings(cluster, {(host, "replica-lag")})
+        await_findings(cluster, {(host, "node-stalled")})
         status = cluster.json("status")
         assert (status["status"], status["serves"]) == ("degraded", True)
-        assert f"{host} is lagging" in [each["title"] for each in status["problems"]]
+        assert f"{host} is stalled" in [each["title"] for each in status["problems"]]
     cluster.until(lambda: cluster.json("status")["status"] == "healthy", 30, "the replica catches up")
 
 

@@ -372,6 +372,9 @@ def test_settings_apply_a_subset_of_stages_and_presets_also_the_proxy_steps() ->
     stages = [each.title for each in settings.SETTINGS_STEP.stages(CONTEXT)]
     assert stages == ["not paused", "configuration", "cluster", "restarts"]
     assert [each.number for each in config.steps_for_settings(parse_assignments(["ttl=25"]))] == [2]
+    assert [
+        each.number for each in config.steps_for_settings(parse_assignments(["max_connections=900"]))
+    ] == [2, 3]
     # An older image rejects this ttl, so all nodes must have the new one
     first = settings.SETTINGS_STEP.stages(context("failover: instant\n"))[0]
     assert first.requirement
