@@ -25,6 +25,7 @@ nav:
       - extensions.md
       - cdc.md
       - import.md
+      - Verification: migration-verification.md
       - major-upgrade.md
       - layouts.md
       - growing.md

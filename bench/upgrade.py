@@ -11,6 +11,7 @@ An import needs the application's database to be empty.
 from __future__ import annotations
 
 import argparse
+import math
 import resource
 import statistics
 import time
@@ -31,13 +32,14 @@ def report(title: str, seconds: list[float]) -> None:
     )
 
 
-def fill(lab: Lab, gigabytes: int, tables: int) -> None:
+def fill(lab: Lab, gigabytes: float, tables: int) -> None:
     """Create what is missing. Each of the `tables` has a key and a sequence."""
     with lab.connect(PROXIES[0], 5432) as connection:
         if connection.execute("select to_regclass('orders')").fetchone() == (None,):
             connection.execute(SCHEMA)
-        for number in range(gigabytes):
-            rows = f"select g as id, repeat(md5(g::text), 32) as text from generate_series(1, {ROWS_PER_GIGABYTE}) g"  # noqa: S608
+        for number in range(math.ceil(gigabytes)):
+            count = int(min(gigabytes - number, 1) * ROWS_PER_GIGABYTE)
+            rows = f"select g as id, repeat(md5(g::text), 32) as text from generate_series(1, {count}) g"  # noqa: S608
             connection.execute(f"create table if not exists large_{number} as {rows}")
         for first in range(0, tables, 200):
             numbers = range(first, min(first + 200, tables))

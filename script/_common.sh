@@ -172,3 +172,14 @@ install_unstarted() {
     trap - EXIT INT TERM
     return "$status"
 }
+
+# Install these major versions of PostgreSQL for tests/migration, where an unprivileged user can run them.
+need_postgresql() {
+    for major; do
+        prefix=/var/tmp/kbpg-postgresql-$(id -u)/$major
+        if [ -x "/usr/lib/postgresql/$major/bin/initdb" ] || [ -x "$prefix/bin/initdb" ]; then continue; fi
+        say "installing PostgreSQL $major"
+        micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" \
+            "postgresql=$major" || die "could not install PostgreSQL $major" "install postgresql-$major, or micromamba"
+    done
+}

@@ -34,6 +34,10 @@ jobs:
         with:
           fetch-depth: 0 # upgrade tests install older commits
           persist-credentials: false
+      - if: matrix.shard == 'migration'
+        run: |
+          sudo /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y
+          sudo apt-get install -y postgresql-13 postgresql-15-cron postgresql-16 postgresql-18
       - run: sudo CI=1 script/test "$SHARD"
         env:
           SHARD: ${{ matrix.shard }}

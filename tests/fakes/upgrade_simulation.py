@@ -36,13 +36,16 @@ class UpgradeSimulation(Simulation):
         self.commits, self.acknowledged = {16: 0}, 0
         self.routes = dict.fromkeys(PROXIES, 16)
         self.fenced, self.subscribed, self.published, self.slots = set(), set(), set(), set()
+        self.calls = []
         self.paused = self.lossy = False
         self.inventory_version, self.kept = 16, []
         for host in self.hosts.values():
             host.start_background = partial(self.start_background, host.name)
         monkeypatch.setattr(cutover, "pause_clients", self.pause_clients)
         self.simulate(check, upgrade_obstacles=lambda *_, **__: [])
-        self.simulate(agent, call_agent=self.agent, install_agent=lambda host: [])
+        self.simulate(
+            agent, call_agent=self.agent, call_with_progress=self.agent, install_agent=lambda host: []
+        )
         self.simulate(
             patroni_pause,
             pause=lambda _: setattr(self, "paused", True),
@@ -70,6 +73,7 @@ class UpgradeSimulation(Simulation):
             upgrade,
             "apply_stages",
             "_await_replay",
+            "_replace_lost_slots",
             choose_first_host=lambda site, in_place: "db-1" if in_place else "db-3",
             inventory_edit=lambda site, side: SimpleNamespace(
                 write=lambda: setattr(self, "inventory_version", side.major)
@@ -132,11 +136,13 @@ class UpgradeSimulation(Simulation):
         assert major_of(site) in self.primaries
         self.data[host] = major_of(site)
 
-    def agent(self, host, command, **arguments):
+    def agent(self, host, command, *_, **arguments):
         major = self.data[host.name]
         changes = {
             "publish": [self.published.add],
             "subscribe": [self.subscribed.add],
+            "stop_following": [lambda _: self.subscribed.difference_update(self.fenced)],
+            "resync_upgrade": [lambda _: self.subscribed.update(self.fenced)],
             "open_cluster": [self.fenced.discard],
             "close_cluster": [self.fenced.add],
             "clean_up": [self.fenced.discard, self.subscribed.discard, self.published.discard],
@@ -144,9 +150,11 @@ class UpgradeSimulation(Simulation):
         results = {
             "publish": ["app"],
             "analyze": None,
+            "system_identifier": "7",
             "is_open": major not in self.fenced,
-            "verify_upgrade": {"warnings": [], "tables": 1, "epoch": "e"},
+            "verify_upgrade": {"warnings": [], "tables": 1, "seal": "e"},
         }
+        self.calls.append((command, sorted(self.data.values())))
         assert command in changes | results
         for change in changes.get(command, ()):
             change(major)

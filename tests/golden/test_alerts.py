@@ -173,6 +173,10 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
     "a disk hangs": (series("kbpg_node_stall_seconds", "db-1", 99, cause="disk"), ("NodeStalled db-1",)),
     "a primary has fenced itself": (series("kbpg_node_recent_fencings", "db-2", 1), ("PrimaryFenced db-2",)),
     "replay is paused": (series("kbpg_node_replay_delay_seconds", "db-2", 99), ("ReplicaStale db-2",)),
+    "the old version does not follow": (
+        series("pg_replication_slots_active", "db-1", 0, slot_name="kbpg_upgrade_0_18_0"),
+        ("UpgradeUndoLost",),
+    ),
     "a lock queue": (series("kbpg_node_lock_waiters", "db-1", 50), ("LockQueue db-1",)),
     "an application leaks connections": (
         series("haproxy_backend_sessions_total", "px-1", f"0+1x{LOOKS}", proxy="refused"),

@@ -1,5 +1,6 @@
 """Incidents in which a failover does not help, or not alone. Each yields what must be reported while it lasts."""
 
+import json
 import time
 from contextlib import closing, contextmanager
 from typing import NamedTuple
@@ -121,3 +122,14 @@ def stray_file(cluster):
     await_promotion(cluster, others)
     print(f"failover {time.monotonic() - started:.1f} s after the disk was full")
     yield expected
+
+
+def await_alert(cluster, name):
+    def fires():
+        time.sleep(1)
+        found = json.loads(cluster.sh(cluster.proxies[0], "curl -sf http://127.0.0.1:9090/api/v1/alerts"))
+        return any(
+            (a["labels"]["alertname"], a["state"]) == (name, "firing") for a in found["data"]["alerts"]
+        )
+
+    print(f"{name} fired after another {cluster.until(fires, 200, name):.0f} s")

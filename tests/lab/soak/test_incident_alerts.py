@@ -1,7 +1,5 @@
 """Under load: the first finding is the cause, its alert fires in Prometheus, and the printed remedy works."""
 
-import json
-import time
 from contextlib import closing, contextmanager
 
 import psycopg
@@ -9,22 +7,11 @@ import pytest
 from tests.lab import incidents, stalls
 from tests.lab.faults import replica
 from tests.lab.faults_patroni import ask
-from tests.lab.incidents import Expected, age_a_table, create_aging_table, execute
+from tests.lab.incidents import Expected, age_a_table, await_alert, create_aging_table, execute
 from tests.lab.load import writing
 from tests.lab.stalls import DATA
 
 pytestmark = pytest.mark.layout("monitored")
-
-
-def await_alert(cluster, name):
-    def fires():
-        time.sleep(1)
-        found = json.loads(cluster.sh(cluster.proxies[0], "curl -sf http://127.0.0.1:9090/api/v1/alerts"))
-        return any(
-            (a["labels"]["alertname"], a["state"]) == (name, "firing") for a in found["data"]["alerts"]
-        )
-
-    print(f"{name} fired after another {cluster.until(fires, 200, name):.0f} s")
 
 
 def resolve(cluster, incident):

@@ -1,5 +1,6 @@
 """`kbpg import` from a plain PostgreSQL 15, as a user who is not a superuser."""
 
+import psycopg
 import pytest
 from tests.lab.backups import PROXY, until
 from tests.lab.harness import DB, ENVIRONMENT
@@ -30,15 +31,6 @@ def writers(source):
     writers.stop()
 
 
-def abort_after_the_source_was_closed(cluster, source, writers):
-    cluster.json("import", source.uri)
-    cluster.interrupt("import.commit", "import", "--cutover")
-    cluster.json("import", "--abort")
-    writers.reset()
-    assert source.admin(TRACES) == "0"
-    assert cluster.sql("select count(*) from pg_database where datname ~ 'import'") == 0
-
-
 def assert_ddl_stops_the_cutover(cluster, source):
     source.admin("create index late on keyless (client)")
     assert "schema has changed" in cluster.fails("import", "--cutover")
@@ -57,13 +49,18 @@ def assert_imported(cluster, source, writers):
 
 
 def import_offline_what_cannot_be_replicated(cluster, source):
+    source.admin("create role reader login; grant select on keyless to reader")
     with source.connect(options="-c default_transaction_read_only=off") as connection:
+        with pytest.raises(psycopg.errors.ReadOnlySqlTransaction):
+            connection.execute("delete from keyless")
         connection.execute("create unlogged table cache as select 7 as n; select lo_from_bytea(99, 'abc')")
     assert "not empty" in cluster.fails("import", source.uri, "--offline")
     cluster.edit(databases=[{"name": "archive", "owner": "kb_app"}])
     cluster.apply()
-    cluster.json("import", source.uri, "--offline", "--database", "archive")
-    with cluster.connect(PROXY, 6432, dbname="archive") as ours:
+    cluster.json("import", source.uri, "--offline", "--database", "archive", "--keep-roles")
+    cluster.sql("alter role shop password 'x'")
+    assert cluster.sql("select has_table_privilege('reader', 'keyless', 'select')", "archive")
+    with psycopg.connect(f"postgresql://shop:x@{cluster.addresses[PROXY]}:6432/archive") as ours:
         assert ours.execute("select n, lo_get(99) from cache").fetchone() == (7, b"abc")
 
 
@@ -77,7 +74,6 @@ def assert_the_password_is_in_no_log_or_journal(cluster):
 
 
 def test_an_import_under_load_survives_a_switchover_and_a_killed_cutover(cluster, source, writers):
-    abort_after_the_source_was_closed(cluster, source, writers)
     assert cluster.json("import", source.uri)["following"]
     assert cluster.findings()["import-in-progress"]["severity"] == "notice"
     assert_ddl_stops_the_cutover(cluster, source)

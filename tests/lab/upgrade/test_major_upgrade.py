@@ -37,17 +37,13 @@ def assert_serves(cluster, clients, major):
 
 
 def assert_different_rows_stop_the_cutover(cluster, follower):
-    # As a replica, so that the change does not travel back
-    change = """
-set default_transaction_read_only = off;
-select pg_replication_origin_create('{0}'), pg_replication_origin_session_setup('{0}');
-update "Odd ""schema"."a {{table}} 100%" set "it's" = '{0}'
-"""
-    psql(cluster, follower, change.format("y"), "keybuzz")
+    change = """set default_transaction_read_only = off;
+update "Odd ""schema"."a {table} 100%" set "it's" = 'y'"""
+    psql(cluster, follower, change, "keybuzz")
     refusal = cluster.fails(*UPGRADE)
     assert 'a {table} 100%" in database keybuzz: 1 rows on the source, 1 on the target' in refusal
     assert refusal.count("rows on the source,") == 1
-    psql(cluster, follower, change.format("x"), "keybuzz")
+    assert cluster.json("upgrade", "--resync")["rows_compared"]
 
 
 def assert_changes_that_are_not_replicated_are_refused(cluster):
@@ -117,6 +113,13 @@ def assert_pooled_clients_keep_their_own_search_path(cluster):
             assert custom.execute("show search_path").fetchone() == ('"Odd, name", sales',)
 
 
+def assert_the_old_versions_backups_expire(cluster):
+    assert cluster.json("backup", "expire")["expired"] == []
+    assert cluster.json("backup", "list")["former"]
+    assert cluster.json("backup", "expire", "--keep-full", "1")["expired"]
+    assert cluster.json("backup", "list")["former"] == {}
+
+
 def test_a_live_upgrade_ends_with_a_working_postgresql_18(cluster, clients):
     table = cluster.create_table(1)
     cluster.interrupt("upgrade.clone", *UPGRADE)
@@ -137,6 +140,7 @@ def test_a_live_upgrade_ends_with_a_working_postgresql_18(cluster, clients):
     cluster.json("validate")
     assert_pooled_clients_keep_their_own_search_path(cluster)
     cluster.insert(table, 2)
+    assert_the_old_versions_backups_expire(cluster)
     assert cluster.restored_rows(table, "latest") == [1, 2]
     with cluster.powered_off(cluster.leader()):
         clients.await_writes()

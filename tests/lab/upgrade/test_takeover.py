@@ -1,41 +1,17 @@
 """A cluster that an earlier release installed is taken over while clients write."""
 
 import shlex
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 from tests.lab.backups import PROXY, REPOSITORY, REPOSITORY_HOST, until
 from tests.lab.faults import psql
-from tests.lab.harness import DB, ENVIRONMENT, REST, killed_on_exit
+from tests.lab.harness import DB, REST
 from tests.lab.layouts import raise_etcd_term
 from tests.lab.load import writing
+from tests.lab.releases import FORMAT_1, FORMAT_2, FORMAT_3, install_release, running_with
 from tests.lab.watching import watching
 
 pytestmark = pytest.mark.timeout(900)
-
-FORMAT_1, FORMAT_2, FORMAT_3 = "76ffc42", "1d8b9d5", "60160ab"
-"""The last commit that wrote each format."""
-
-
-def applying_with(source, cluster):
-    argv = [sys.executable, "-m", "kbpg", "-i", cluster.inventory, "apply-all"]
-    environment = {**ENVIRONMENT, "PYTHONPATH": str(source / "src")}
-    return killed_on_exit(subprocess.Popen(argv, env=environment, cwd=source))
-
-
-def install_release(cluster, commit, source):
-    def remove_newer_keys(settings):
-        del settings["cluster"]["protect"], settings["roles"]
-
-    archive = subprocess.check_output(["git", "-C", Path(__file__).parents[3], "archive", commit])
-    subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
-    cluster.edited(cluster.inventory, remove_newer_keys)
-    with applying_with(source, cluster) as process:
-        assert process.wait(600) == 0
-    assert not cluster.exists(DB[0], "/opt/keybuzz/kbpg/applied.json"), "the current source was run"
-    cluster.await_streaming(60)
 
 
 def take_over(cluster):
@@ -103,7 +79,7 @@ def cause_a_split_brain(cluster, source, primary, behind):
     psql(cluster, primary, "insert into split default values;" * 200)
     cluster.everywhere("docker rm -f etcd; rm -rf /opt/keybuzz/postgres/etcd/data", DB)
     until(lambda: cluster.rest(primary).get("failsafe_mode_is_active"), 30, "failsafe mode")
-    with applying_with(source, cluster):
+    with running_with(source, cluster, "apply-all"):
         role = f"curl -s -m 3 {cluster.curl(behind, REST, '/patroni')}; true"
         cluster.until(lambda: '"role": "primary"' in cluster.sh(behind, role), 90, "a second primary")
 

@@ -286,6 +286,7 @@ def test_no_lab_starts_after_a_failure_in_the_unit_shard(checkout: Machine, prog
 
 def test_a_failed_shard_fails_the_gate_after_the_others_have_run(checkout: Machine) -> None:
     checkout.has("pytest", 'case "$*" in *journey*) exit 1 ;; esac')
+    checkout.has("micromamba", "")
     ran = script_test(checkout, "release")
     outcomes = dict(line.split()[:2] for line in ran.said if line)
     assert (ran.code, outcomes["journey"], outcomes["docker"]) == (1, "FAILED", "passed")

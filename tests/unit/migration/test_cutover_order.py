@@ -1,4 +1,4 @@
-"""The order of an upgrade's cutover. tests/contract/test_migration.py runs it against real servers."""
+"""The order of an upgrade's cutover. tests/migration runs it against real servers."""
 
 from contextlib import nullcontext
 from types import SimpleNamespace
@@ -15,6 +15,7 @@ def test_the_target_opens_only_after_catching_up_with_a_closed_source(monkeypatc
     monkeypatch.setattr(cutover, "fence", fence)
     monkeypatch.setattr(cutover, "deadline", nullcontext)
     monkeypatch.setattr(cutover, "require_everything_replicated", lambda _: None)
-    assert cutover.cut_over(link, lambda: True)
+    monkeypatch.setattr(cutover, "Seal", Mock())
+    assert cutover.cut_over(link, "", lambda: True)
     assert not caught_up[-1], "a write during the last catch-up would be lost"
     assert writable == {link.target}

@@ -27,14 +27,14 @@ class ImportSimulation(Simulation):
         super().__init__(monkeypatch)
         self.source, self.staging, self.target = 1, None, None
         self.source_open, self.slot, self.granted = True, False, False
-        self.simulate(agent, call_agent=self.agent)
+        self.simulate(agent, call_agent=self.agent, call_with_progress=self.agent)
         self.simulate(importing, apply_stages=lambda *_: setattr(self, "granted", self.target is not None))
 
     def advance(self):
         self.source += self.source_open
         assert self.target in (None, self.source), "the imported database lacks commits of the source"
 
-    def agent(self, host, command, **arguments):
+    def agent(self, host, command, *_, **arguments):
         has_password = f"{self.paths.patroni_dir}/import.pgpass" in host.files
         if command not in ("replace_target", "discard_copy") and not has_password:
             raise agent.AgentFailed(host.name, "no password supplied")
@@ -53,7 +53,7 @@ class ImportSimulation(Simulation):
             case "clean_source":
                 self.slot = False
                 self.source_open |= arguments["reopen"]
-        return {"warnings": [], "tables": 1, "epoch": "e"}
+        return 0.1 if command == "close_source" else {"warnings": [], "tables": 1, "seal": "e"}
 
     def importer(self, **options):
         """Return what a new command would work with."""

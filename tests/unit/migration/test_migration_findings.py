@@ -53,8 +53,10 @@ def test_an_upgrade_that_follows_is_a_notice():
 @pytest.mark.parametrize(
     ("slot", "problem"), [({"active": False}, "is not following"), ({"valid": False}, "has missed changes")]
 )
-def test_a_way_back_that_is_at_risk_is_a_warning(slot, problem):
-    assert upgrade_findings(**slot)[1:] == [f"warning upgrade-not-following: PostgreSQL 16 on db-3 {problem}"]
+def test_stopped_reverse_replication_is_critical(slot, problem):
+    assert upgrade_findings(**slot)[1:] == [
+        f"critical upgrade-not-following: PostgreSQL 16 on db-3 {problem}, so the upgrade cannot be undone"
+    ]
 
 
 def test_an_upgrade_in_place_has_nothing_to_follow():

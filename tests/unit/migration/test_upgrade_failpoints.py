@@ -31,6 +31,7 @@ ENDS = [
     ([LIVE, FORCED_UNDO], f"ABANDON UNDO {CLONING} UNITE"),
     ([IN_PLACE, UNDO], f"ABANDON UNDO {CLONING} UNITE"),
 ]
+REPAIRS = [([LIVE, {"resync": True}], "STOP_FOLLOWING RESYNC VERIFY")]
 pytestmark = pytest.mark.usefixtures("clock")
 
 
@@ -62,7 +63,7 @@ def assert_united(cluster, major):
 
 @every_phase(UpgradePhase)
 def test_phase_has_a_scenario(phase):
-    assert any(phase.name in names.split() for _, names in STARTS + ENDS)
+    assert any(phase.name in names.split() for _, names in STARTS + ENDS + REPAIRS)
 
 
 @at_each_phase(STARTS)
@@ -100,6 +101,24 @@ def test_killed_finish_or_undo_is_completed_by_the_same_command(cluster, command
     if phase is not UpgradePhase.UNITE:  # what remains then is the work of apply-all
         cluster.upgrade(**end)
     assert_united(cluster, 17 if end == FINISH else 16)
+
+
+@at_each_phase(REPAIRS)
+def test_killed_resync_is_completed_by_the_same_command(cluster, commands, phase):
+    start, resync = commands
+    cluster.upgrade(**start)
+    with cluster.killed_at(phase):
+        cluster.upgrade(**resync)
+    cluster.upgrade(**resync)
+    cluster.upgrade(**UNDO)
+    assert_united(cluster, 16)
+
+
+def test_an_upgrade_in_place_collects_statistics_before_it_clones_a_replica(cluster):
+    cluster.upgrade(**IN_PLACE)
+    assert ("analyze", [16, 16, 17]) in cluster.calls
+    with pytest.raises(Refused, match="needs a live upgrade"):
+        cluster.upgrade(resync=True)
 
 
 FILE_OF_60160AB = (

@@ -17,6 +17,8 @@ from kbpg.backup.agent.spool import local_history, ready_files
 
 BALLAST, BALLAST_SIZE = "reserved-space", 2 << 20
 """A file that is emptied to expire a full repository: pgBackRest rewrites its index before it frees anything."""
+PREDECESSOR = "upgraded-from-"
+"""Followed by a system identifier, the name of a file in the archive that `kbpg upgrade --finish` writes."""
 _RELATION_FILE = re.compile(r"(?:global|base/(\d+)|pg_tblspc/(\d+)/[^/]+/(\d+))/(\d+)(?:_\w+)?(?:\.\d+)?$")
 
 
@@ -66,10 +68,29 @@ def expire(repo: Repo, keep_full: int = 0) -> list[str]:
                 run_pgbackrest(
                     repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"), timeout=86400
                 )
+        until = datetime.now(UTC) if keep_full else oldest
+        if any(each.usable and each.earliest_recovery_target <= until for each in before):
+            expired += _expire_predecessors(repo, host.settings().postgresql, until)
     with suppress(AgentError):  # it may still be full
         ballast = repo.find_archived_files([BALLAST]).get(BALLAST)
         if not ballast or not ballast.size:
             repo.push_marker(BALLAST, os.urandom(BALLAST_SIZE))
+    return expired
+
+
+def _expire_predecessors(repo: Repo, major: int, until: datetime) -> list[str]:
+    """Delete the backups from before the upgrades that were finished by `until`, and return their labels."""
+    expired = []
+    for name, marker in repo.list_files(f"archive/{repo.stanza}/{major}-1").items():
+        if name.startswith(PREDECESSOR) and marker.time <= until.timestamp():
+            former = Repo(repo.number, f"{host.settings().cluster}-{name.removeprefix(PREDECESSOR)}")
+            for stanza in (each for each in former.info() if each["db"] and former != repo):
+                backups = [SeenBackup.parse(each) for each in stanza["backup"]]
+                # A later backup is from a cluster that was restored from these, and may be in use
+                if all(each.started.timestamp() <= marker.time for each in backups):
+                    expired += _expire_predecessors(former, int(stanza["db"][0]["version"]), until)
+                    former.delete_stanza()
+                    expired += [each.label for each in backups]
     return expired
 
 

@@ -94,6 +94,9 @@ COMMANDS: dict[str, Callable[..., object]] = {
     "info": restoring.list_backups,
     "check": lambda: for_each_repo(backups.check_archiving),
     "expire": _expire,
+    "record-predecessor": lambda identifier: for_each_repo(
+        lambda repo: repo.push_marker(backups.PREDECESSOR + identifier)
+    ),
     "repair": uploader.repair_conflicts,
     "flush": uploader.flush,
     "prove": _run_restore_test_now,

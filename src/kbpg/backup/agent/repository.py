@@ -145,9 +145,9 @@ class Repo:
         argv = ["pgbackrest", f"--config={self._config_path}", f"--log-level-console={level}"]
         if self.stanza:
             argv.append(f"--stanza={self.stanza}")
-        if action not in ("archive-push", "check", "stanza-create"):
+        if action not in ("archive-push", "check", "stanza-create", "stop"):
             argv.append(f"--repo={self.number}")
-        if action in ("backup", "check", "stanza-create"):
+        if action in ("backup", "check", "stanza-create", "stanza-delete"):
             settings = host.settings()
             argv += [
                 f"--pg1-path={host.DATA}",
@@ -193,6 +193,10 @@ class Repo:
             run_pgbackrest(
                 self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.libpq_environment()
             )
+
+    def delete_stanza(self) -> None:
+        run_pgbackrest(self.argv("stop"))
+        run_pgbackrest(self.argv("stanza-delete", "--force"), 86400)
 
     def annotate(self, label: str, values: Mapping[str, str]) -> None:
         """Set annotations of a backup; an empty value removes one."""

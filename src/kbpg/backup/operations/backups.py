@@ -122,6 +122,11 @@ def expire(site: Site, keep_full: int = 0) -> list[str]:
     )
 
 
+def record_predecessor(site: Site, identifier: str) -> None:
+    """Let the backups of the cluster with this system identifier expire, because an upgrade has replaced it."""
+    agent.call_agent(_primary_host(site), "record-predecessor", identifier, timeout=600)
+
+
 def repair_wal_archive(site: Site) -> list[str]:
     """Replace archived WAL segments that differ from the primary's, and return their names."""
     primary, server = _primary_host(site), site.context.inventory.repository_host

@@ -6,12 +6,14 @@ from dataclasses import dataclass
 
 from psycopg.sql import SQL
 
+from kbpg.migration.agent import IMPORT, UPGRADE
 from kbpg.migration.agent.server import Server, Session
 
-USER_RELATIONS = """(
+VALIDATION_TABLE = "^kbpg_validate_[0-9a-f]+(_id_seq)?$"
+USER_RELATIONS = f"""(
 select c.* from pg_class c
- where c.oid >= 16384 and c.relpersistence <> 't' and c.relnamespace <> 'information_schema'::regnamespace
-   and c.relname !~ '^kbpg_validate_[0-9a-f]+(_id_seq)?$')"""
+ where c.oid >= 16384 and c.relpersistence <> 't' and c.relname !~ '{VALIDATION_TABLE}' and c.relnamespace not in (
+   select oid from pg_namespace where nspname in ('information_schema', '{UPGRADE}', '{IMPORT}')))"""
 """A subquery of pg_class."""
 IN_EXTENSION = (
     "exists (select from pg_depend where classid = 'pg_class'::regclass and objid = c.oid and deptype = 'e')"
@@ -28,15 +30,17 @@ class Table:
     name: str
     size: int
     columns: str
-    identity: str
-    keyed: bool
+    identity: str = "d"
+    keyed: bool = True
 
     @property
     def sql(self) -> SQL:
         return SQL(self.name)
 
 
-def list_relations(session: Session, kind: str = "r", *, extensions: bool = True) -> list[Table]:
+def list_relations(
+    session: Session, kind: str = "r", *, extensions: bool = True, only: str = ""
+) -> list[Table]:
     """Return the tables, or other relations of this `relkind`, in the order of their creation."""
     query = f"""
 select c.oid::regclass::text, greatest(pg_table_size(c.oid), 0),
@@ -44,8 +48,17 @@ select c.oid::regclass::text, greatest(pg_table_size(c.oid), 0),
          where attrelid = c.oid and attnum > 0 and not attisdropped),
        c.relreplident::text, {HAS_IDENTITY_INDEX}
   from {USER_RELATIONS} c
- where c.relkind = '{kind}' and c.relispopulated and ({extensions} or not {IN_EXTENSION}) order by c.oid"""
+ where c.relkind = '{kind}' and c.relispopulated and ({extensions} or not {IN_EXTENSION})
+   and {session.format("c.oid = {}::regclass", only) if only else "true"} order by c.oid"""
     return [Table(*row) for row in session.rows(query)]
+
+
+def extension_data(session: Session) -> dict[str, str]:
+    """Return the tables and sequences in which extensions keep user data, with the condition for its rows."""
+    query = r"""
+select id::regclass::text, coalesce(nullif(regexp_replace(condition, '^\s*where', '', 'i'), ''), 'true')
+  from pg_extension, unnest(extconfig, extcondition) config (id, condition) where extname <> 'pg_cron'"""
+    return dict(session.rows(query))
 
 
 def list_databases(server: Server) -> list[str]:

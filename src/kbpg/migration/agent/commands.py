@@ -9,7 +9,8 @@ import json
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Any
 
@@ -20,9 +21,13 @@ from kbpg.migration.agent import (
     UPGRADE,
     AgentError,
     cutover,
+    ddl_block,
     fence,
     obstacles,
     replication,
+    resync,
+    schema,
+    search_path,
     sequences,
     verify,
 )
@@ -51,17 +56,6 @@ def _upgrade_link(source: Parameters, target: Parameters, databases: Mapping[str
     return Link(UPGRADE, _exclusive(source), _exclusive(target), {name: name for name in databases})
 
 
-def _epoch(link: Link) -> str:
-    return " ".join(sorted((link.source.epoch(), link.target.epoch())))
-
-
-def _require_epoch(link: Link, verified: str) -> None:
-    if _epoch(link) != verified:
-        raise AgentError(
-            "a primary has changed since the rows were compared", hint="run the same command again"
-        )
-
-
 def _analyze(server: Server, database: str, jobs: int = 2) -> None:
     argv = ["vacuumdb", "--analyze-only", f"--jobs={jobs}", f"--dbname={server.conninfo(database)}"]
     done = subprocess.run(
@@ -74,20 +68,20 @@ def _analyze(server: Server, database: str, jobs: int = 2) -> None:
         raise AgentError(f"could not analyze database {database}", done.stderr.splitlines()[-8:])
 
 
-def _compare(link: Link, verified: str) -> dict[str, Any]:
-    """Compare the rows, unless neither server has restarted or failed over since they were found equal."""
-    epoch = _epoch(link)
-    link.catch_up()
-    tables = None if epoch == verified else verify.verify_rows(link)
-    return {"epoch": epoch, "tables": tables, "warnings": verify.refresh_materialized_views(link)}
-
-
 # --- Upgrade ---
 
 
 @command
-def check_upgrade(server: Parameters, **arguments: Any) -> list[dict[str, Any]]:
-    return [asdict(each) for each in obstacles.upgrade_obstacles(Server(server), **arguments)]
+def check_upgrade(server: Parameters, mode: str, hosts: int, **image: Any) -> list[dict[str, Any]]:
+    return [
+        asdict(each)
+        for each in obstacles.upgrade_obstacles(Server(server), mode, hosts, obstacles.Image(**image))
+    ]
+
+
+@command
+def system_identifier(server: Parameters) -> str:
+    return str(Server(server).main.value("select system_identifier from pg_control_system()") % (1 << 64))
 
 
 @command
@@ -99,9 +93,10 @@ def publish(server: Parameters) -> list[str]:
         session = primary.database(name)
         # A database that was restored from the time of an earlier upgrade still has these
         replication.unpublish(session, UPGRADE)
-        fence.allow_ddl(session)
-        fence.block_ddl(session)
+        ddl_block.allow_ddl(session)
+        ddl_block.block_ddl(session)
         replication.publish(session, UPGRADE, list_relations(session))
+        schema.record_expressions(session, UPGRADE, schema.list_expressions(session, UPGRADE))
     return databases
 
 
@@ -123,25 +118,51 @@ def convert(replica: bool, **arguments: Any) -> str:
 def subscribe(source: Parameters, server: Parameters, databases: Mapping[str, str], start: str = "") -> None:
     target = _exclusive(server)
     for name, slot in databases.items():
+        replication.set_publishing(target.database(name), UPGRADE, not fence.is_fenced(target))
         replication.subscribe(target.database(name), UPGRADE, Server(source).conninfo(name), slot, start)
 
 
 @command
 def analyze(server: Parameters) -> None:
-    """Collect the statistics that pg_upgrade does not keep, and update the extension that kbpg itself queries."""
+    """After pg_upgrade: update the extension that kbpg itself queries, record the schema, and collect statistics."""
     primary = Server(server)
     for name in list_databases(primary):
         if primary.database(name).rows("select from pg_extension where extname = 'pg_stat_statements'"):
             primary.database(name).run("alter extension pg_stat_statements update")
+        if schema.has_recorded_expressions(session := primary.database(name), UPGRADE):
+            schema.record_expressions(session, UPGRADE, schema.list_expressions(session, UPGRADE))
+    for name in list_databases(primary):
         _analyze(primary, name)
 
 
 @command
-def verify_upgrade(verified: str, **arguments: Any) -> dict[str, Any]:
+def verify_upgrade(skip_checksums: bool = False, **arguments: Any) -> dict[str, Any]:
     link = _upgrade_link(**arguments)
-    cutover.require_same_schema(link)
-    cutover.require_everything_replicated(link)
-    return _compare(link, verified)
+    for pair in link.pairs:
+        search_path.copy_to_functions(*pair)
+    # A role that still owns objects on the target cannot be dropped there; `verify` names them
+    with suppress(psycopg.errors.DependentObjectsStillExist):
+        cutover.require_everything_replicated(link)
+    return asdict(verify.verify(link, skip_checksums=skip_checksums))
+
+
+@command
+def stop_following(**arguments: Any) -> None:
+    """Prepare a `resync`, unless the schemas differ. A recreated slot must not be followed before that."""
+    link = _upgrade_link(**arguments)
+    if not fence.is_fenced(link.target):
+        raise AgentError("the other cluster is open to clients, so its rows are not overwritten")
+    for pair in link.pairs:
+        search_path.copy_to_functions(*pair)
+    verify.require_same_schema(link)
+    for _, target in link.pairs:
+        replication.set_publishing(target, UPGRADE, False)
+        replication.disable(target, UPGRADE)
+
+
+@command
+def resync_upgrade(**arguments: Any) -> int:
+    return resync.resync(_upgrade_link(**arguments))
 
 
 @command
@@ -152,9 +173,7 @@ def cut_over(verified: str, **arguments: Any) -> bool:
         _print({"result": "ready"})
         return bool(sys.stdin.readline())
 
-    link = _upgrade_link(**arguments)
-    _require_epoch(link, verified)
-    return cutover.cut_over(link, await_signal)
+    return cutover.cut_over(_upgrade_link(**arguments), verified, await_signal)
 
 
 @command
@@ -169,6 +188,8 @@ def open_cluster(server: Parameters, skip_sequence_values: bool = False) -> None
     for name in list_databases(primary) if skip_sequence_values else ():
         replication.unsubscribe(primary.database(name), UPGRADE)
         sequences.skip_used_values(primary.database(name))
+    for name in list_databases(primary):
+        replication.set_publishing(primary.database(name), UPGRADE, True)
     fence.unfence(primary)
 
 
@@ -188,19 +209,23 @@ def clean_up(server: Parameters) -> None:
         session = primary.database(name)
         replication.unsubscribe(session, UPGRADE)
         replication.unpublish(session, UPGRADE)
-        fence.allow_ddl(session)
+        ddl_block.allow_ddl(session)
 
 
 # --- Import ---
 
 
-def _import(source: Parameters, server: Parameters, into: str, slot: str) -> Import:
-    return Import(Server(source), Server(server), into, slot)
+def _import(source: Parameters, server: Parameters, into: str, slot: str, keep_roles: bool) -> Import:
+    return Import(Server(source), Server(server), into, slot, keep_roles)
 
 
 @command
 def check_import(
-    source: Parameters, server: Parameters, files: Mapping[str, str], **arguments: Any
+    source: Parameters,
+    server: Parameters,
+    files: Mapping[str, str],
+    image_files: Sequence[str],
+    **arguments: Any,
 ) -> dict[str, Any]:
     """`files` has the contents for the parameters that name a file, which is not on the host yet."""
     with tempfile.TemporaryDirectory() as directory:
@@ -210,7 +235,9 @@ def check_import(
                 file.write(content)
             paths[parameter] = file.name
         theirs = Server({**source, **paths})
-        found = [asdict(each) for each in obstacles.import_obstacles(theirs, Server(server), **arguments)]
+        ours = Server(server)
+        image = obstacles.Image(ours.main.major, image_files)
+        found = [asdict(each) for each in obstacles.import_obstacles(theirs, ours, image=image, **arguments)]
         return {
             "obstacles": found,
             "size": theirs.main.value("select pg_database_size(current_database())"),
@@ -219,26 +246,23 @@ def check_import(
 
 
 @command
-def copy(jobs: int, **arguments: Any) -> None:
+def copy(jobs: int, skip_checksums: bool = False, **arguments: Any) -> None:
     work = _import(**arguments)
-    work.copy(jobs)
-    _analyze(work.target, STAGING, jobs)
+    work.copy(jobs, skip_checksums=skip_checksums)
+    if work.slot:
+        _analyze(work.target, STAGING, jobs)
 
 
 @command
-def verify_import(verified: str, **arguments: Any) -> dict[str, Any]:
+def verify_import(skip_checksums: bool = False, **arguments: Any) -> dict[str, Any]:
     work = _import(**arguments)
-    if not work.slot:
-        return {"epoch": "", "tables": None, "warnings": verify.refresh_materialized_views(work.link)}
-    work.require_same_schema()
-    return _compare(work.link, verified)
+    work.target.stop_earlier_agents()
+    return asdict(work.verify(skip_checksums=skip_checksums))
 
 
 @command
-def close_source(verified: str, read_only: str | None, **arguments: Any) -> None:
-    work = _import(**arguments)
-    _require_epoch(work.link, verified)
-    work.close_source(read_only)
+def close_source(verified: str, read_only: str | None, **arguments: Any) -> float:
+    return _import(**arguments).close_source(verified, read_only)
 
 
 @command
@@ -260,9 +284,9 @@ def discard_copy(**arguments: Any) -> None:
 def clean_source(reopen: bool, read_only: str | None, **arguments: Any) -> None:
     work = _import(**arguments)
     work.source.stop_earlier_agents()
-    work.clean_source()
     if reopen:
         work.source.main.run(fence.set_read_only(work.database, read_only))
+    work.clean_source()
 
 
 def _print(result: Mapping[str, Any]) -> None:

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from kbpg.migration.agent import AgentError, fence, roles
-from kbpg.migration.agent.catalog import list_relations
-from kbpg.migration.agent.replication import Link, published_tables
+from kbpg.migration.agent.replication import Link, set_publishing
 from kbpg.migration.agent.sequences import SequenceCopy
 from kbpg.migration.agent.server import Server
+from kbpg.migration.agent.verify import Seal
 
 DRAIN_TIMEOUT = 5
 """Seconds for which the source may be closed before the cutover is given up."""
@@ -32,23 +32,6 @@ def deadline(seconds: int) -> Iterator[None]:
         yield
     finally:
         signal.alarm(0)
-
-
-def require_same_schema(link: Link) -> None:
-    """Raise `AgentError` if DDL may have passed the event triggers."""
-    problems = []
-    for name in link.databases:
-        source = link.source.database(name)
-        published = published_tables(source, link.name)
-        problems += [
-            f"table {each.name} in database {name} is new"
-            for each in list_relations(source)
-            if each.name not in published
-        ]
-        if not fence.is_ddl_blocked(source):
-            problems.append(f"the event triggers in database {name} were disabled or dropped")
-    if problems:
-        raise AgentError("the schema has changed since the upgrade began", problems, "revert these changes")
 
 
 def require_everything_replicated(link: Link) -> None:
@@ -80,7 +63,7 @@ def drain(link: Link, sequences: list[SequenceCopy]) -> None:
         each.copy_changes()
 
 
-def cut_over(link: Link, await_signal: Callable[[], bool]) -> bool:
+def cut_over(link: Link, verified: str, await_signal: Callable[[], bool]) -> bool:
     """Prepare, and cut over once `await_signal` returns true. Return whether the target is open.
 
     The commit that opens the target decides. After any earlier failure the source is opened again; after a failure
@@ -91,6 +74,10 @@ def cut_over(link: Link, await_signal: Callable[[], bool]) -> bool:
     sequences = [SequenceCopy(source, target, extensions=True) for source, target in link.pairs]
     for each in sequences:
         each.copy_changes()
+    seal = Seal(link)
+    seal.require_intact(verified)
+    for _, target in link.pairs:
+        set_publishing(target, link.name, True)
     link.catch_up()
     if not await_signal():
         return False
@@ -98,6 +85,7 @@ def cut_over(link: Link, await_signal: Callable[[], bool]) -> bool:
         with deadline(DRAIN_TIMEOUT):
             fence.fence(link.source)
             drain(link, sequences)
+            seal.require_intact(verified, source_only=True)
             require_everything_replicated(link)
             link.target.main.run("begin")
             fence.unfence(link.target)

@@ -1,6 +1,6 @@
-"""Close a cluster to writes and open it again, and block DDL in it.
+"""Close a cluster to writes and open it again.
 
-All of this is stored in the catalogs, so it also holds after a failover, a restart or a restore.
+This is stored in the catalogs, so it also holds after a failover, a restart or a restore.
 """
 
 from __future__ import annotations
@@ -10,55 +10,12 @@ from collections.abc import Sequence
 
 from psycopg.sql import SQL, Composable, Identifier
 
-from kbpg.migration.agent import UPGRADE
 from kbpg.migration.agent.catalog import list_databases
 from kbpg.migration.agent.server import APPLICATION, Server, Session
 
 FENCED = "kbpg.fenced"
 """A database setting that holds its connection limit and read-only default from before the fence."""
 READ_ONLY = "default_transaction_read_only"
-
-_BLOCK_DDL = f"""
-create schema {UPGRADE};
-create function {UPGRADE}.block_ddl() returns event_trigger language plpgsql
-  set search_path = pg_catalog, pg_temp set kbpg.database = {{}} as $$
-begin
-  if current_database() <> current_setting('kbpg.database') then  -- a copy that was restored under another name
-    return;
-  elsif tg_event = 'ddl_command_start' then  -- these commit before the other events fire
-    if tg_tag not in ('CREATE INDEX', 'DROP INDEX', 'ALTER TABLE') or current_query() !~* 'concurrently' then
-      return;
-    end if;
-  elsif tg_event = 'sql_drop' then
-    perform from pg_event_trigger_dropped_objects()
-      where original and not is_temporary and object_identity !~ 'kbpg_validate_[0-9a-f]+';
-    if not found then return; end if;
-  else
-    perform from pg_event_trigger_ddl_commands()
-      where schema_name is distinct from 'pg_temp' and coalesce(object_identity, '') !~ 'kbpg_validate_[0-9a-f]+'
-        and tg_tag not in ('REFRESH MATERIALIZED VIEW', 'REINDEX');
-    if not found then return; end if;
-  end if;
-  raise exception 'cannot run % during a major version upgrade', tg_tag
-    using errcode = 'object_not_in_prerequisite_state', hint = 'Run kbpg upgrade --finish or --undo first.';
-end $$;
-create event trigger {UPGRADE}_start on ddl_command_start execute function {UPGRADE}.block_ddl();
-create event trigger {UPGRADE}_end on ddl_command_end execute function {UPGRADE}.block_ddl();
-create event trigger {UPGRADE}_drop on sql_drop execute function {UPGRADE}.block_ddl();
-"""
-
-
-def block_ddl(session: Session) -> None:
-    session.run(_BLOCK_DDL, session.connection.info.dbname)
-
-
-def allow_ddl(session: Session) -> None:
-    session.run(f"drop schema if exists {UPGRADE} cascade")
-
-
-def is_ddl_blocked(session: Session) -> bool:
-    query = "select count(*) = 3 from pg_event_trigger where starts_with(evtname, {}) and evtenabled = 'O'"
-    return bool(session.value(query, UPGRADE))
 
 
 def database_settings(session: Session, name: str) -> dict[str, str]:
@@ -125,6 +82,7 @@ def disconnect_clients(server: Server, databases: Sequence[str]) -> bool:
     pids = server.main.column(
         "select pid from pg_stat_activity where datname = any({}::name[]) and usesysid is not null"
         " and coalesce(backend_type, 'client backend') ~ '^(client backend|pg_cron)' and application_name <> {}"
+        " and (application_name <> 'pg_cron scheduler' or current_setting('is_superuser')::bool)"
         " and not (datname = 'postgres' and application_name ~ '^(Patroni|kbpg|pgBackRest)')",
         list(databases),
         APPLICATION,

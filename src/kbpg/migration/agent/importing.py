@@ -1,68 +1,43 @@
-"""Copy a database into a staging database of this cluster, follow it, and put it in the target's place.
-
-pg_dump and pg_restore do the copying, through pipes: one pair for each large table and one for everything else, all
-in one snapshot. Indexes are built afterwards.
-"""
+"""Copy a database into a staging database of this cluster, follow it, and put it in the target's place."""
 
 from __future__ import annotations
 
-import hashlib
-import os
-import re
-import subprocess
-import tempfile
-from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+import json
+import time
 from contextlib import suppress
-from dataclasses import dataclass
-from pathlib import Path
+from dataclasses import asdict, dataclass
 
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kbpg.migration.agent import IMPORT, AgentError, fence, replication
-from kbpg.migration.agent.catalog import list_relations
+from kbpg.migration.agent import (
+    IMPORT,
+    AgentError,
+    dump,
+    fence,
+    privileges,
+    replication,
+    schema,
+    search_path,
+    table_triggers,
+    verify,
+)
+from kbpg.migration.agent.catalog import extension_data, list_relations
 from kbpg.migration.agent.cutover import DRAIN_TIMEOUT, deadline, drain
+from kbpg.migration.agent.import_roles import RoleImport, provisional_roles
 from kbpg.migration.agent.obstacles import user_data
 from kbpg.migration.agent.replication import Link
+from kbpg.migration.agent.resync import copy_differences
+from kbpg.migration.agent.rules import OWN_SUBSCRIPTIONS
 from kbpg.migration.agent.sequences import SequenceCopy
-from kbpg.migration.agent.server import APPLICATION, Server
+from kbpg.migration.agent.server import Server
+from kbpg.migration.agent.verify import Seal, Verified
 
 STAGING, REPLACED = IMPORT, f"{IMPORT}_replaced"
 """The database that receives the copy, and the empty target database after the cutover."""
-LARGE_TABLE = 16 << 20
 COPY_LOCK = int.from_bytes(b"kbpg-imp")
-_DUMP_OPTIONS = ("--no-password", "--no-publications", "--no-subscriptions", "--no-security-labels")
-_RESTORE_OPTIONS = ("--no-password", "--no-owner", "--no-privileges", "--no-tablespaces", "--exit-on-error")
-_NOT_RESTORED = re.compile(r"\d+; \d+ \d+ (COMMENT - )?(SCHEMA|EXTENSION|EVENT TRIGGER) ")
-"""Entries of the archive's table of contents: schemas and extensions are created first, by the superuser."""
-_ENVIRONMENT = {**os.environ, "PGAPPNAME": APPLICATION, "PGOPTIONS": ""}
-
-
-def _run(*commands: Sequence[str]) -> bytes:
-    """Run a pipeline and return its output."""
-    with tempfile.TemporaryFile() as errors:
-        processes: list[subprocess.Popen[bytes]] = []
-        for argv in commands:
-            previous = processes[-1].stdout if processes else None
-            processes.append(
-                subprocess.Popen(
-                    argv,
-                    stdin=previous or subprocess.DEVNULL,
-                    stdout=subprocess.PIPE,
-                    stderr=errors,
-                    env=_ENVIRONMENT,
-                )
-            )
-            if previous:
-                previous.close()
-        output = processes[-1].communicate()[0]
-        if [each for each in processes if each.wait()]:
-            errors.seek(0)
-            raise AgentError(
-                "could not copy the database", errors.read().decode(errors="replace").splitlines()[:12]
-            )
-    return output
+_FINAL_STATEMENTS = f"{IMPORT}.final_statements"
+"""A table in the copy, with the changes after which it no longer equals the source."""
 
 
 @dataclass(frozen=True)
@@ -73,6 +48,7 @@ class Import:
     target: Server
     into: str
     slot: str
+    keep_roles: bool = False
 
     @property
     def database(self) -> str:
@@ -80,57 +56,46 @@ class Import:
 
     @property
     def link(self) -> Link:
-        return Link(IMPORT, self.source, self.target, {self.database: STAGING})
+        return Link(IMPORT, self.source, self.target, {self.database: STAGING}, self.keep_roles)
 
-    def _dump(self, *options: str) -> list[str]:
-        return ["pg_dump", f"--dbname={self.source.conninfo(self.database)}", *_DUMP_OPTIONS, *options]
-
-    def _restore(self, *options: str) -> list[str]:
-        return ["pg_restore", f"--dbname={self.target.conninfo(STAGING)}", *_RESTORE_OPTIONS, *options]
-
-    def schema_digest(self, *options: str) -> str:
-        """Return a digest of the source's schema, without comment lines and the random key of \\restrict."""
-        lines = _run(self._dump("--schema-only", "--no-owner", "--no-privileges", *options)).splitlines()
-        return hashlib.sha256(
-            b"\n".join(each for each in lines if not each.startswith((b"--", b"\\")))
-        ).hexdigest()
-
-    def copied_schema(self) -> str | None:
-        """Return the digest of the schema that was copied; None unless the copy is complete."""
+    def _copy_result(self) -> str | None:
+        """Return the staging database's comment, which it gets once the copy is complete."""
         query = "select shobj_description(oid, 'pg_database') from pg_database where datname = {}"
         found: str | None = self.target.main.value(query, STAGING)
         return found
 
-    def copy(self, jobs: int) -> None:
-        """Make the copy, or wait for the one that an interrupted command left running."""
+    def copy(self, jobs: int, *, skip_checksums: bool = False) -> None:
+        """Make the copy, or wait for the one that an interrupted command left running.
+
+        An offline copy is verified here, because that needs its snapshot.
+        """
         self.target.main.run("select pg_advisory_lock({})", COPY_LOCK)
-        if self.copied_schema():
+        if self._copy_result():
             return
         self.discard_copy()
         self.clean_source()
         self._create_staging_database()
-        tables = list_relations(self.source.main, extensions=False)
+        source, staging, result = self.source.main, self.target.database(STAGING), "following"
         if self.slot:
-            replication.publish(self.source.main, IMPORT, tables)
-            holder = self.source.connect(self.database, replication="database")
-            create = SQL("CREATE_REPLICATION_SLOT {} LOGICAL pgoutput EXPORT_SNAPSHOT").format(
-                Identifier(self.slot)
-            )
-            holder.execute("set idle_in_transaction_session_timeout = 0")
-            snapshot = holder.execute(create).fetchall()[0][2]
-        else:
-            holder = self.source.open(self.database).connection
-            holder.execute("begin isolation level repeatable read")
-            snapshot = holder.execute("select pg_export_snapshot()").fetchall()[0][0]
-        large = [each.name for each in sorted(tables, key=lambda each: -each.size) if each.size > LARGE_TABLE]
-        with ThreadPoolExecutor(1) as pool:
-            digest = pool.submit(self.schema_digest, f"--snapshot={snapshot}")
-            self._transfer(f"--snapshot={snapshot}", large, jobs)
-        holder.close()
-        staging = self.target.database(STAGING)
+            table_triggers.block_truncate(source, IMPORT)
+            replication.publish(source, IMPORT, list_relations(source, extensions=False))
+        # Before the snapshot, so that no later DDL is taken for part of the copy
+        expressions = schema.list_expressions(source, IMPORT)
         if self.slot:
+            with self.source.connect(self.database, replication="database") as connection:
+                self._transfer(replication.create_slot(connection, self.slot)[1], expressions, jobs)
             replication.subscribe(staging, IMPORT, self.source.conninfo(self.database), self.slot)
-        self.target.main.run("comment on database {} is {}", Identifier(STAGING), digest.result())
+        else:
+            holder = self.source.open(self.database)
+            with holder.connection:
+                holder.run("begin isolation level repeatable read")
+                self._transfer(holder.value("select pg_export_snapshot()"), expressions, jobs)
+                staging.run("analyze")  # for the queries of materialized views
+                result = json.dumps(
+                    asdict(verify.verify_snapshot(self.link, holder, skip_checksums=skip_checksums))
+                )
+            self._record_final_statements()
+        self.target.main.run("comment on database {} is {}", Identifier(STAGING), result)
 
     def _owner(self) -> str:
         return str(
@@ -140,7 +105,7 @@ class Import:
         )
 
     def _create_staging_database(self) -> None:
-        """Create it like the target database, with the source's schemas and extensions. Only superusers connect."""
+        """Create it like the target database. Only superusers connect."""
         row = self.target.main.value("select to_jsonb(d) from pg_database d where datname = {}", self.into)
         provider = {"c": "libc", "i": "icu", "b": "builtin"}[row["datlocprovider"]]
         locale = row.get("datlocale") or row.get("daticulocale")
@@ -155,55 +120,72 @@ class Import:
             row["datctype"],
             SQL(f"{provider}_locale {{}}").format(locale) if locale else SQL(""),
         )
-        staging = self.target.database(STAGING)
-        schemas = (
-            "select nspname from pg_namespace n where nspname !~ '^pg_' and nspname <> "
-            "'information_schema' and not exists"
-            " (select from pg_depend where classid = 'pg_namespace'::regclass and objid = n.oid and deptype = 'e')"
-        )
-        for name in self.source.main.column(schemas):
-            staging.run("create schema if not exists {} authorization {}", Identifier(name), owner)
-        extensions = (
-            "select extname, nspname from pg_extension e, pg_namespace n where n.oid = extnamespace order by "
-            "e.oid"
-        )
-        for name, schema in self.source.main.rows(extensions):
-            staging.run(
-                "create extension if not exists {} schema {} cascade", Identifier(name), Identifier(schema)
-            )
 
-    def _transfer(self, snapshot: str, large: Sequence[str], jobs: int) -> None:
-        owner = self._owner()
-        with tempfile.TemporaryDirectory() as directory:
-            archive, contents = Path(directory, "schema"), Path(directory, "contents")
-            _run(self._dump(snapshot, "--schema-only", "--format=custom", f"--file={archive}"))
-            entries = (
-                _run(["pg_restore", "--list", str(archive)]).decode(errors="surrogateescape").splitlines()
-            )
-            contents.write_text(
-                "\n".join(each for each in entries if not _NOT_RESTORED.match(each)), errors="surrogateescape"
-            )
-            restore_schema = self._restore(f"--role={owner}", f"--use-list={contents}", str(archive))
-            _run([*restore_schema, "--section=pre-data"])
-            data = self._dump(snapshot, "--data-only", "--format=custom", "--compress=0")
-            parts = [[*data, f"--table={name}"] for name in large]
-            parts.insert(min(1, len(parts)), [*data, *(f"--exclude-table-data={name}" for name in large)])
-            with ThreadPoolExecutor(jobs) as pool:
-                try:
-                    list(pool.map(lambda dump: _run(dump, self._restore()), parts))
-                finally:
-                    pool.shutdown(cancel_futures=True)
-            _run([*restore_schema, "--section=post-data", f"--jobs={jobs}"])
-        staging = self.target.database(STAGING)
-        for oid in staging.column("select oid from pg_largeobject_metadata"):
-            staging.run("alter large object {} owner to {}", oid, Identifier(owner))
+    def _copy_roles(self) -> None:
+        if self.keep_roles:
+            roles = RoleImport(self.source.main, self.target.main)
+            if conflicts := roles.conflicts():
+                raise AgentError("roles have more privileges in this cluster than on the source", conflicts)
+            roles.copy()
 
-    def require_same_schema(self) -> None:
-        if self.schema_digest() != self.copied_schema():
-            raise AgentError(
-                "the source's schema has changed since it was copied, and DDL is not replicated",
-                hint="revert the change, or run kbpg import --abort and start again",
-            )
+    def _transfer(self, snapshot: str, expressions: list[str], jobs: int) -> None:
+        source, staging = self.source.main, self.target.database(STAGING)
+        owner = None if self.keep_roles else self._owner()
+        self._copy_roles()
+        dump.transfer(self.source, self.target, STAGING, snapshot, owner, jobs)
+        privileges.restrict_public(source, staging)
+        if owner:
+            privileges.restrict_defaults(source, staging, owner)
+        schema.record_expressions(staging, IMPORT, expressions + schema.list_expressions(staging, IMPORT))
+
+    def _record_final_statements(self) -> None:
+        source, staging = self.source.main, self.target.database(STAGING)
+        statements = list(replication.former_identities(source, IMPORT).values())
+        if self.keep_roles:
+            self._copy_roles()
+            statements += RoleImport(source, staging).final_statements(STAGING)
+        staging.run(
+            f"create schema if not exists {IMPORT}; drop table if exists {_FINAL_STATEMENTS};"
+            f" create table {_FINAL_STATEMENTS} as select {{}}::text",
+            ";".join(statements),
+        )
+
+    def _copy_extension_data(self) -> None:
+        """These tables belong to a superuser, so the source's user cannot publish them."""
+        source, staging = self.source.main, self.target.database(STAGING)
+        if conditions := extension_data(source):
+            with staging.connection.transaction():
+                for name, condition in conditions.items():
+                    for table in list_relations(source, only=name):
+                        copy_differences(source, staging, table, condition)
+
+    def _complete_earlier_copy(self) -> None:
+        """A kbpg that recorded no expressions omitted schema comments, and restored the identities at the cutover."""
+        source, staging = self.source.main, self.target.database(STAGING)
+        query = (
+            "select nspname, obj_description(oid, 'pg_namespace') from pg_namespace where nspname !~ '^pg_'"
+        )
+        present = dict(staging.rows(query))
+        for name, comment in source.rows(query):
+            if present.get(name, comment) != comment:
+                staging.run("comment on schema {} is {}", Identifier(name), comment)
+        for table in replication.former_identities(source, IMPORT):
+            staging.run(f"alter table only {table} replica identity full")
+
+    def verify(self, *, skip_checksums: bool = False) -> Verified:
+        """Copy the changes that kbpg carries over itself, and verify the result. Raises `AgentError`."""
+        staging = self.target.database(STAGING)
+        if not schema.has_recorded_expressions(staging, IMPORT):
+            self._complete_earlier_copy()
+        elif not self.slot:
+            return Verified(**json.loads(str(self._copy_result())))
+        self._copy_roles()
+        privileges.restrict_public(self.source.main, staging)
+        if not self.slot:  # its snapshot is gone
+            return verify.verify_snapshot(self.link, self.source.main, skip_checksums=True)
+        search_path.copy_to_functions(self.source.main, staging)
+        self._copy_extension_data()
+        return verify.verify(self.link, skip_checksums=skip_checksums)
 
     def _require_empty_target(self) -> None:
         if contents := user_data(self.target.database(self.into)):
@@ -220,18 +202,37 @@ class Import:
             raise AgentError(
                 "the source has large objects or prepared transactions, which are not replicated"
             )
+        if names := self.source.main.column(
+            f"select quote_ident(subname) {OWN_SUBSCRIPTIONS} and subenabled"
+        ):
+            raise AgentError(
+                "the source is a subscriber, and the rows that it receives after the cutover would be lost",
+                [f"ALTER SUBSCRIPTION {name} DISABLE;" for name in names],
+                "run this on the source, cut over, and then subscribe to the same slot in this cluster",
+            )
 
-    def close_source(self, read_only: str | None) -> None:
-        """Make the source read-only and drain it. After a failure its default is `read_only` again."""
+    def close_source(self, verified: str, read_only: str | None) -> float:
+        """Make the source read-only and drain it, and return the seconds since it was closed.
+
+        After a failure its default is `read_only` again.
+        """
         self._require_empty_target()
+        self._require_everything_replicated()
+        table_triggers.prepare_write_block(self.source.main)
+        seal = Seal(self.link)
+        seal.require_intact(verified)
         sequences = [SequenceCopy(*self.link.pairs[0], extensions=False)]
         sequences[0].copy_changes()
         self.link.catch_up()
+        started = time.monotonic()
         try:
             with deadline(DRAIN_TIMEOUT):
-                self.source.main.run(fence.set_read_only(self.database, "on"))
+                self.source.main.run(fence.set_read_only(self.database, table_triggers.IMPORTED))
                 drain(self.link, sequences)
+                seal.require_intact(verified, source_only=True)
                 self._require_everything_replicated()
+                self._copy_extension_data()
+            self._record_final_statements()
         except BaseException as error:
             source = Server(self.source.parameters)
             source.stop_earlier_agents()
@@ -242,9 +243,7 @@ class Import:
                     "the source has sessions that its user cannot terminate", hint=hint
                 ) from error
             raise
-        replication.restore_identities(
-            self.target.database(STAGING), replication.changed_identities(self.source.main, IMPORT)
-        )
+        return time.monotonic() - started
 
     def has_no_copy(self) -> bool:
         """Return whether there is no staging database: not yet, or because it has replaced the target."""
@@ -257,7 +256,10 @@ class Import:
         limit = main.value("select datconnlimit from pg_database where datname = {}", self.into)
         main.run("alter database {} allow_connections false", into)
         try:
-            replication.unsubscribe(self.target.database(STAGING), IMPORT)
+            staging = self.target.database(STAGING)
+            replication.unsubscribe(staging, IMPORT)
+            if staging.value("select to_regclass({})", _FINAL_STATEMENTS):
+                staging.run(f"{staging.value(f'table {_FINAL_STATEMENTS}')}; drop schema {IMPORT} cascade")
             for name in (STAGING, self.into):
                 self.target.close(name)
             terminate = "select pg_terminate_backend(pid) from pg_stat_activity where datname in ({}, {})"
@@ -274,15 +276,18 @@ class Import:
             main.run("alter database {} allow_connections true", into)
 
     def discard_copy(self) -> None:
-        """Drop the staging database, and the empty one that it has replaced."""
+        """Drop the staging database with its roles, or the empty database that it has replaced."""
         if not self.has_no_copy():
             replication.unsubscribe(self.target.database(STAGING), IMPORT)
             self.target.close(STAGING)
         for name in (STAGING, REPLACED):
             self.target.main.run("drop database if exists {} with (force)", Identifier(name))
+        for name in provisional_roles(self.target.main):
+            with suppress(psycopg.errors.DependentObjectsStillExist):  # it has been given other uses
+                self.target.main.run("drop role {}", Identifier(name))
 
     def clean_source(self) -> None:
-        """Drop the slot and the publication."""
+        """Drop the slot and the publication. The triggers that reject writes stay while the source is closed."""
         if not self.slot:
             return
         found = "from pg_replication_slots where slot_name = {}"
@@ -294,3 +299,10 @@ class Import:
         else:
             raise AgentError(f"slot {self.slot} on the source is still in use")
         replication.unpublish(self.source.main, IMPORT)
+        table_triggers.remove(self.source.main, table_triggers.TRUNCATE_BLOCK)
+        if (
+            fence.database_settings(self.source.main, fence.READ_ONLY).get(self.database)
+            != table_triggers.IMPORTED
+        ):
+            table_triggers.remove(self.source.main, table_triggers.WRITE_BLOCK)
+            self.source.main.run(f"drop schema if exists {IMPORT} cascade")

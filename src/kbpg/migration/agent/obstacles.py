@@ -2,209 +2,63 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 import psycopg
 
-from kbpg.migration.agent.catalog import IN_EXTENSION, USER_RELATIONS, list_databases, list_relations
+from kbpg.migration.agent import search_path
+from kbpg.migration.agent.catalog import IN_EXTENSION, list_databases, list_relations
+from kbpg.migration.agent.import_roles import RoleImport
+from kbpg.migration.agent.rules import (
+    DATABASE_RULES,
+    IMPORT,
+    IMPORTS,
+    IN_PLACE,
+    LIVE,
+    NOT_IN_EXTENSION,
+    ONE_OWNER_RULES,
+    REPLICATING,
+    SERVER_RULES,
+    Obstacle,
+    Rule,
+    select_tables,
+)
 from kbpg.migration.agent.server import Server, Session
 
-LIVE, IN_PLACE, IMPORT, OFFLINE = "live", "in-place", "import", "offline"
-UPGRADES, IMPORTS, REPLICATING = (LIVE, IN_PLACE), (IMPORT, OFFLINE), (LIVE, IMPORT)
 OLDEST_SOURCE = 13
+RESTRICTED_REFRESH_SINCE = 17
+"""From this version on, REFRESH MATERIALIZED VIEW ignores the session's search path."""
 
 
 @dataclass(frozen=True)
-class Obstacle:
-    """One that is not `blocking` only needs the user's attention."""
+class Image:
+    """The target's major version, and the names of its extension files and libraries."""
 
-    id: str
-    problem: str
-    fix: str
-    objects: Sequence[str] = ()
-    database: str = ""
-    blocking: bool = True
+    major: int
+    files: Sequence[str]
 
 
-@dataclass(frozen=True)
-class Rule:
-    """`query` lists the objects. `{other}` in `fix` is the option that does without logical replication."""
-
-    id: str
-    modes: Sequence[str]
-    problem: str
-    fix: str
-    query: str
-    blocking: bool = True
-
-    def check(self, session: Session, mode: str, database: str = "") -> Iterator[Obstacle]:
-        if mode in self.modes and (objects := session.column(self.query)):
-            fix = self.fix.format(other="--in-place" if mode == LIVE else "--offline")
-            yield Obstacle(self.id, self.problem, fix, sorted(objects), database, self.blocking)
-
-
-def _tables(condition: str) -> str:
-    return f"select c.oid::regclass::text from {USER_RELATIONS} c where {condition}"
-
-
-_OWN_TABLE = f"relkind = 'r' and not {IN_EXTENSION}"
-_REG_TYPES = "regcollation regconfig regdictionary regnamespace regoper regoperator regproc regprocedure"
-_REG_COLUMNS = f"""
-with recursive types (oid) as (
-  select unnest(string_to_array('{_REG_TYPES}', ' ')::regtype[])::oid
-  union select t.oid from types, pg_type t where types.oid in (t.typelem, t.typbasetype)
-      or exists (select from pg_attribute where attrelid = t.typrelid and t.oid >= 16384 and atttypid = types.oid))
-select c.oid::regclass || '.' || quote_ident(attname) from {USER_RELATIONS} c, pg_attribute
- where attrelid = c.oid and relkind in ('r', 'm') and not attisdropped and atttypid in (select oid from types)"""
-
-SERVER_RULES = (
-    Rule(
-        "prepared-transactions",
-        (*UPGRADES, IMPORT),
-        "prepared transactions are open",
-        "run COMMIT PREPARED or ROLLBACK PREPARED",
-        "select gid from pg_prepared_xacts",
-    ),
-    Rule(
-        "logical-slots",
-        UPGRADES,
-        "logical replication slots cannot be upgraded",
-        "let their consumers catch up, remove them from the inventory and run kbpg slots drop; add them "
-        "again afterwards",
-        "select slot_name::text from pg_replication_slots where slot_type = 'logical'",
-    ),
-    Rule(
-        "subscriptions",
-        UPGRADES,
-        "subscriptions would lose their position",
-        "run DROP SUBSCRIPTION and subscribe again afterwards",
-        "select subname::text from pg_subscription",
-    ),
-    Rule(
-        "tablespaces",
-        UPGRADES,
-        "clusters with tablespaces cannot be upgraded",
-        "move their contents to pg_default and drop them, or use kbpg import into a new cluster",
-        "select spcname::text from pg_tablespace where spcname !~ '^pg_'",
-    ),
-    Rule(
-        "closed-databases",
-        UPGRADES,
-        "databases do not allow connections",
-        "run ALTER DATABASE … ALLOW_CONNECTIONS true, or drop them",
-        "select datname::text from pg_database where datname <> 'template0' and (not datallowconn or "
-        "datconnlimit = -2)",
-    ),
-)
-DATABASE_RULES = (
-    Rule(
-        "reg-columns",
-        UPGRADES,
-        "pg_upgrade cannot convert columns of reg* types",
-        "change their type to text",
-        _REG_COLUMNS,
-    ),
-    Rule(
-        "large-objects",
-        REPLICATING,
-        "large objects are not replicated",
-        "store them as bytea, or use {other}",
-        "select count(*) || ' large objects' from pg_largeobject_metadata having count(*) > 0",
-    ),
-    Rule(
-        "unlogged-tables",
-        REPLICATING,
-        "unlogged tables are not replicated",
-        "run ALTER TABLE … SET LOGGED, or use {other}",
-        _tables("relkind = 'r' and relpersistence = 'u'"),
-    ),
-    Rule(
-        "forced-row-security",
-        (LIVE, *IMPORTS),
-        "row-level security is forced, so not even the owner can copy all rows",
-        "run ALTER TABLE … NO FORCE ROW LEVEL SECURITY until the end",
-        _tables("relkind = 'r' and relrowsecurity and relforcerowsecurity"),
-    ),
-    Rule(
-        "replica-triggers",
-        REPLICATING,
-        "triggers would fire again for replicated rows",
-        "run ALTER TABLE … ENABLE TRIGGER without ALWAYS or REPLICA, or use {other}",
-        "select quote_ident(tgname) || ' on ' || tgrelid::regclass from pg_trigger where tgenabled in ('A', 'R')",
-    ),
-    Rule(
-        "not-owner",
-        (IMPORT,),
-        "the user does not own these tables, so it cannot publish them",
-        "connect as their owner, or as a member of the owner's role",
-        _tables(f"{_OWN_TABLE} and not pg_has_role(relowner, 'usage')"),
-    ),
-    Rule(
-        "not-readable",
-        IMPORTS,
-        "the user cannot read these relations",
-        "grant it SELECT on them and USAGE on their schemas",
-        _tables(
-            f"relkind in ('r', 'p', 'S', 'm') and not {IN_EXTENSION} and not (has_table_privilege(c.oid, "
-            "'select') and has_schema_privilege(relnamespace, 'usage'))"
-        ),
-    ),
-    Rule(
-        "not-database-owner",
-        (IMPORT,),
-        "the user does not own the database, so it cannot make it read-only at the cutover",
-        "connect as its owner, or as a member of the owner's role",
-        "select datname::text from pg_database where datname = current_database() and not "
-        "pg_has_role(datdba, 'usage')",
-    ),
-    Rule(
-        "foreign-servers",
-        IMPORTS,
-        "foreign servers cannot be imported",
-        "drop them, and create them again after the import",
-        "select srvname::text from pg_foreign_server",
-    ),
-    Rule(
-        "event-triggers",
-        IMPORTS,
-        "event triggers are not imported",
-        "create them again after the import",
-        "select evtname::text from pg_event_trigger",
-        blocking=False,
-    ),
-    Rule(
-        "other-roles",
-        IMPORTS,
-        "the privileges of these roles are not imported; the target database's owner will own everything",
-        "add the roles and their grants to the inventory",
-        f"select distinct r::regrole::text from {USER_RELATIONS} c, aclexplode(coalesce(relacl, "
-        "acldefault('r', relowner))) a, lateral (select a.grantee) g (r) where r not in (0, (select oid "
-        f"from pg_roles where rolname = session_user)) and not {IN_EXTENSION}",
-        blocking=False,
-    ),
-    Rule(
-        "database-settings",
-        IMPORTS,
-        "the database's settings are not imported",
-        "add them to the database's settings in the inventory",
-        "select unnest(setconfig) from pg_db_role_setting, pg_database d where d.oid = setdatabase and "
-        "datname = current_database()",
-        blocking=False,
-    ),
-    Rule(
-        "logical-slots",
-        IMPORTS,
-        "logical replication slots are not imported",
-        "add them to the inventory, and let their consumers copy the data again",
-        "select slot_name::text from pg_replication_slots where database = current_database()",
-        blocking=False,
-    ),
-)
+def extension_versions(files: Iterable[str]) -> dict[str, list[str]]:
+    """Return the versions that an image can install or update from, by extension, given its file names."""
+    names = sorted(files)
+    known: dict[str, list[str]] = {
+        name.removesuffix(".control"): [] for name in names if name.endswith(".control")
+    }
+    for name in names:
+        extension, *versions = name.removesuffix(".sql").split("--")
+        if extension in known and name.endswith(".sql"):
+            known[extension] += [each for each in versions if each not in known[extension]]
+    return known
 
 
 def _keyless_tables(session: Session, database: str, mode: str, major: int) -> Iterator[Obstacle]:
-    keyless = [each for each in list_relations(session, extensions=mode == LIVE) if not each.keyed]
+    """`major` is the newest version that publishes. A subscriber uses the primary key whatever the identity is."""
+    primary = {
+        *session.column("select indrelid::regclass::text from pg_index where indisprimary and indimmediate")
+    }
+    tables = list_relations(session, extensions=mode == LIVE)
+    keyless = [each for each in tables if not each.keyed and each.name not in primary]
     incomparable = []
     for table in keyless:
         try:
@@ -224,7 +78,7 @@ def _keyless_tables(session: Session, database: str, mode: str, major: int) -> I
             "no-key", problem, "add a primary key to those that are large", others, database, blocking=False
         )
     if major >= 18:
-        query = _tables(
+        query = select_tables(
             "relkind = 'r' and exists (select from pg_attribute where attrelid = c.oid and attgenerated <> ''"
             " and coalesce((select bool_or(attnum = any(indkey)) from pg_index where indrelid = c.oid"
             " and case c.relreplident when 'd' then indisprimary and indimmediate when 'i' then "
@@ -233,12 +87,30 @@ def _keyless_tables(session: Session, database: str, mode: str, major: int) -> I
         problem = (
             "PostgreSQL 18 rejects updates of published tables whose replica identity has a generated column"
         )
-        rule = Rule("generated-key", REPLICATING, problem, "add a key without it, or use {other}", query)
+        fix = "use a key without it as the replica identity (not FULL), or use {other}"
+        rule = Rule("generated-key", REPLICATING, problem, fix, query)
         yield from rule.check(session, mode, database)
 
 
-def _extensions(session: Session, database: str, known: Mapping[str, Sequence[str]]) -> Iterator[Obstacle]:
-    installed = session.rows("select extname, extversion from pg_extension order by 1")
+def _extensions(session: Session, database: str, mode: str, image: Image) -> Iterator[Obstacle]:
+    libraries = session.rows(
+        "select oid::regprocedure::text, regexp_replace(probin, '^[$]libdir/|[.]so$', '', 'g') || '.so'"
+        f" from pg_proc o where probin is not null and {NOT_IN_EXTENSION}"
+    )
+    if functions := sorted(name for name, library in libraries if library not in image.files):
+        problem = "the target's image lacks the libraries of these functions"
+        yield Obstacle(
+            "library-missing",
+            problem,
+            "add their packages to the inventory, or drop them",
+            functions,
+            database,
+        )
+    known = extension_versions(image.files)
+    installed = session.rows(
+        "select extname, extversion from pg_extension where {} or extname <> 'pg_cron' order by 1",
+        mode not in IMPORTS,
+    )
     if missing := [name for name, _ in installed if name not in known]:
         fix = "add them to the database's extensions in the inventory, or run DROP EXTENSION"
         yield Obstacle("extension-missing", "the target's image lacks extensions", fix, missing, database)
@@ -263,20 +135,50 @@ def _too_low(session: Session, needed: Mapping[str, int]) -> list[str]:
     ]
 
 
-def _in_database(
-    session: Session, database: str, mode: str, major: int, extensions: Mapping[str, Sequence[str]]
-) -> Iterator[Obstacle]:
+def _settings_obstacle(changes: Sequence[str], other: str) -> Obstacle:
+    return Obstacle(
+        "wal-level",
+        "logical replication needs other settings in this cluster",
+        f"kbpg config set {' '.join(changes)}, which is one rolling restart; or use {other}",
+        changes,
+        inventory="postgresql:\n  parameters:\n"
+        + "".join(f"    {each.replace('=', ': ')}\n" for each in changes),
+    )
+
+
+def _subscriber_obstacles(target: Session) -> Iterator[Obstacle]:
+    origins, workers = target.rows(
+        "select (select count(*) from pg_replication_origin), (select count(*) from pg_subscription where subenabled)"
+    )[0]
+    needed = {
+        "max_active_replication_origins" if target.major >= 18 else "max_replication_slots": origins + 1,
+        "max_logical_replication_workers": workers + 1,
+        "max_worker_processes": workers + 2,
+    }
+    if changes := [each for each in _too_low(target, needed) if not each.startswith("wal_level")]:
+        yield _settings_obstacle(changes, "--offline")
+
+
+def _in_database(session: Session, database: str, mode: str, image: Image) -> Iterator[Obstacle]:
     for rule in DATABASE_RULES:
         yield from rule.check(session, mode, database)
-    yield from _extensions(session, database, extensions)
+    yield from _extensions(session, database, mode, image)
+    if functions := search_path.dependent_functions(
+        session, in_views=image.major >= RESTRICTED_REFRESH_SINCE
+    ):
+        yield Obstacle(
+            "search-path",
+            "functions in constraints, indexes, generated columns or materialized views depend on the search path",
+            "run ALTER FUNCTION … SET search_path FROM CURRENT",
+            functions,
+            database,
+            blocking=mode != IN_PLACE,
+        )
     if mode in REPLICATING:
-        yield from _keyless_tables(session, database, mode, major)
+        yield from _keyless_tables(session, database, mode, image.major if mode == LIVE else session.major)
 
 
-def upgrade_obstacles(
-    server: Server, mode: str, major: int, hosts: int, extensions: Mapping[str, Sequence[str]]
-) -> Iterator[Obstacle]:
-    """`major` is the new version, and `extensions` are the versions that its image knows."""
+def upgrade_obstacles(server: Server, mode: str, hosts: int, image: Image) -> Iterator[Obstacle]:
     databases = list_databases(server)
     count = len(databases)
     needed = {
@@ -286,12 +188,11 @@ def upgrade_obstacles(
         "max_wal_senders": count + hosts + 2,
     }
     if mode == LIVE and (changes := _too_low(server.main, needed)):
-        fix = f"kbpg config set {' '.join(changes)}, which is a rolling restart; or use --in-place"
-        yield Obstacle("wal-level", "logical replication needs other settings", fix, changes)
+        yield _settings_obstacle(changes, "--in-place")
     for rule in SERVER_RULES:
         yield from rule.check(server.main, mode)
     for name in databases:
-        yield from _in_database(server.database(name), name, mode, major, extensions)
+        yield from _in_database(server.database(name), name, mode, image)
 
 
 def _replication_obstacles(source: Server, database: str) -> Iterator[Obstacle]:
@@ -316,10 +217,10 @@ def _replication_obstacles(source: Server, database: str) -> Iterator[Obstacle]:
 
 
 def import_obstacles(
-    source: Server, target: Server, into: str, mode: str, extensions: Mapping[str, Sequence[str]]
+    source: Server, target: Server, into: str, mode: str, image: Image, *, keep_roles: bool = False
 ) -> Iterator[Obstacle]:
     database = source.parameters["dbname"]
-    theirs, ours = (each.main.connection.info.server_version // 10000 for each in (source, target))
+    theirs, ours = source.main.major, target.main.major
     if not OLDEST_SOURCE <= theirs <= ours:
         fix = f"upgrade {'the source' if theirs < OLDEST_SOURCE else 'this cluster'} first"
         yield Obstacle(
@@ -331,9 +232,16 @@ def import_obstacles(
         yield Obstacle("not-empty", "the target database is not empty", fix, contents, into)
     if mode == IMPORT:
         yield from _replication_obstacles(source, database)
+        yield from _subscriber_obstacles(target.main)
     for rule in SERVER_RULES:
         yield from rule.check(source.main, mode)
-    yield from _in_database(source.main, database, mode, theirs, extensions)
+    yield from _in_database(source.main, database, mode, image)
+    yield from _collations(source.main, target.database(into), database)
+    if keep_roles:
+        yield from RoleImport(source.main, target.main).obstacles()
+        return
+    for rule in ONE_OWNER_RULES:
+        yield from rule.check(source.main, mode, database)
     in_policies = "select distinct rolname::text from pg_policy, pg_roles r where r.oid = any(polroles)"
     if roles := set(source.main.column(in_policies)) - set(
         target.main.column("select rolname::text from pg_roles")
@@ -345,7 +253,6 @@ def import_obstacles(
             sorted(roles),
             database,
         )
-    yield from _collations(source.main, target.database(into), database)
 
 
 def _collations(source: Session, target: Session, database: str) -> Iterator[Obstacle]:
@@ -379,7 +286,7 @@ def _collations(source: Session, target: Session, database: str) -> Iterator[Obs
 def user_data(session: Session) -> list[str]:
     """Return the relations, functions and large objects of a database that no extension owns."""
     return session.column(f"""
-{_tables(f"relkind in ('r', 'p', 'm', 'v', 'f', 'S') and not {IN_EXTENSION}")}
+{select_tables(f"relkind in ('r', 'p', 'm', 'v', 'f', 'S') and not {IN_EXTENSION}")}
 union all select oid::regprocedure::text from pg_proc p where oid >= 16384
    and not exists (select from pg_depend where classid = 'pg_proc'::regclass and objid = p.oid and deptype = 'e')
 union all (select 'large objects' from pg_largeobject_metadata limit 1)""")

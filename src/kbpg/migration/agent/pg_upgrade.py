@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from kbpg.migration.agent import AgentError, fence
-from kbpg.migration.agent.server import Server
+from kbpg.migration.agent.server import ALLOW_DDL, Server
 
 DATA = Path(os.environ.get("PGDATA", "pgdata"))
 NEW, REPLACED = DATA.with_name("pgdata.upgrading"), DATA.with_name("pgdata.upgraded")
@@ -29,6 +29,7 @@ ISOLATED = (
     "max_logical_replication_workers=0",
     "cron.launch_active_jobs=off",
     "session_replication_role=replica",
+    f"{ALLOW_DDL}=on",
     "pg_stat_statements.track=none",
 )
 """Settings with which a server contacts nothing, starts no job, and records no password verifier."""
@@ -140,11 +141,15 @@ class Conversion:
             for line in lines
             if (name := line.partition(" ")[0].lower()) in {*known, "include"} or "." in name
         ]
+        if "max_active_replication_origins" in known:  # before 18, max_replication_slots was also this limit
+            origins = self.config["postgresql"]["parameters"].get("max_replication_slots", 10)
+            with (NEW / "postgresql.conf").open("a", encoding="utf-8") as base:
+                base.write(f"max_active_replication_origins = {int(origins)}\n")
         (NEW / "postgresql.conf").rename(NEW / "postgresql.base.conf")
         (NEW / "postgresql.conf").write_text("".join(kept), encoding="utf-8")
         for name in ("pg_hba.conf", "pg_ident.conf"):
             shutil.copyfile(DATA / name, NEW / name)
-        for name in ("postgresql.conf", "pg_hba.conf", "pg_ident.conf", "."):
+        for name in ("postgresql.conf", "postgresql.base.conf", "pg_hba.conf", "pg_ident.conf", "."):
             _fsync(NEW / name)
 
     def upgrade(self) -> None:

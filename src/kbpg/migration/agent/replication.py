@@ -9,11 +9,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import chain, islice
+from typing import Any
 
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kbpg.migration.agent import AgentError
+from kbpg.migration.agent import IMPORT, UPGRADE, AgentError
 from kbpg.migration.agent.catalog import Table
 from kbpg.migration.agent.server import POLL_INTERVAL, Server, Session
 from kbpg.wait import Poll
@@ -29,20 +30,24 @@ MAX_WORKER_FAILURES = 30
 TABLES_PER_STATEMENT = 200
 LOOKUP_TIMEOUT = 2.0
 """Seconds after which even a long statement is past its lookup of publications."""
+REMEDY = {
+    UPGRADE: "kbpg upgrade --resync copies the rows that differ, and resumes replication",
+    IMPORT: "run kbpg import --abort and start again",
+}
 
 
 def lock_attempts() -> Iterator[None]:
     return islice(Poll(math.inf, RETRY_INTERVAL), LOCK_ATTEMPTS)
 
 
-def run_with_short_lock(session: Session, table: str, action: str) -> None:
-    """Run ALTER TABLE, which needs an exclusive lock, without making clients wait for a long transaction."""
+def run_with_short_lock(session: Session, table: str, statement: str) -> None:
+    """Run a statement that needs a strong lock on a table, without making clients wait for a long transaction."""
     for _ in lock_attempts():
         with suppress(psycopg.errors.LockNotAvailable):
             with session.connection.transaction():
                 # This cancels autovacuum and blocks no query
                 session.run(f"lock table only {table} in share update exclusive mode")
-                session.run(f"set local lock_timeout = {LOCK_TIMEOUT_MS}; alter table only {table} {action}")
+                session.run(f"set local lock_timeout = {LOCK_TIMEOUT_MS}; {statement}")
             return
     raise AgentError(
         f"could not lock table {table}", hint="end the long transactions that use it, and try again"
@@ -55,7 +60,7 @@ def publish(session: Session, name: str, tables: Sequence[Table]) -> None:
     publication = Identifier(name)
     session.run("create publication {0}; comment on publication {0} is {1}", publication, json.dumps(keyless))
     for table in keyless:
-        run_with_short_lock(session, table, "replica identity full")
+        run_with_short_lock(session, table, f"alter table only {table} replica identity full")
     for start in range(0, len(tables), TABLES_PER_STATEMENT):
         batch = (SQL("only ") + each.sql for each in tables[start : start + TABLES_PER_STATEMENT])
         session.run("alter publication {} add table {}", publication, SQL(", ").join(batch))
@@ -69,25 +74,47 @@ def published_tables(session: Session, name: str) -> set[str]:
     return set(session.column(query, name))
 
 
-def changed_identities(session: Session, name: str) -> dict[str, str]:
-    """Return the former `relreplident` of the tables that `publish` changed."""
+def subscribed_tables(session: Session, name: str) -> set[str]:
+    query = "select srrelid::regclass::text from pg_subscription_rel where srsubid = {} and srsubstate = 'r'"
+    return set(session.column(query, subscription_id(session, name)))
+
+
+def set_publishing(session: Session, name: str, on: bool) -> None:
+    """A cluster publishes only while it serves clients, so that no change to the other one reaches them."""
+    if session.rows("select from pg_publication where pubname = {} and pubinsert <> {}", name, on):
+        actions = "insert, update, delete, truncate" if on else ""
+        session.run("alter publication {} set (publish = {})", Identifier(name), actions)
+
+
+def former_identities(session: Session, name: str) -> dict[str, str]:
+    """Return, by table, the statement that restores the replica identity that `publish` changed."""
     query = "select obj_description(oid, 'pg_publication') from pg_publication where pubname = {}"
-    return dict(json.loads(session.value(query, name) or "{}"))
+    return {
+        table: f"alter table only {table} replica identity {'nothing' if former == 'n' else 'default'}"
+        for table, former in json.loads(session.value(query, name) or "{}").items()
+        if session.value("select to_regclass({})", table)
+    }
 
 
-def restore_identities(session: Session, identities: Mapping[str, str]) -> None:
-    for table, former in identities.items():
-        if session.value("select to_regclass({})", table):
-            run_with_short_lock(
-                session, table, f"replica identity {'nothing' if former == 'n' else 'default'}"
-            )
+def create_slot(connection: psycopg.Connection[Any], name: str, kind: str = "") -> tuple[str, str]:
+    """Return a new slot's LSN, and a snapshot at that LSN that lasts as long as this replication connection."""
+    connection.execute(
+        "select pg_catalog.set_config(name, '0', false) from pg_catalog.pg_settings"
+        " where name ~ '^(idle_in_transaction_session|transaction|lock)_timeout$'"
+    )
+    create = SQL(f"CREATE_REPLICATION_SLOT {{}} {kind} LOGICAL pgoutput EXPORT_SNAPSHOT").format(
+        Identifier(name)
+    )
+    ((_, position, snapshot, _),) = connection.execute(create).fetchall()
+    return position, snapshot
 
 
 def unpublish(session: Session, name: str) -> None:
     """Undo `publish`. A published table without a replica identity would reject updates, hence the order."""
     if session.rows("select from pg_publication where pubname = {}", name):
-        session.run("alter publication {} set (publish = '')", Identifier(name))
-        restore_identities(session, changed_identities(session, name))
+        set_publishing(session, name, False)
+        for table, statement in former_identities(session, name).items():
+            run_with_short_lock(session, table, statement)
         _remove_tables(session, name)
         session.run("drop publication {}", Identifier(name))
 
@@ -124,7 +151,8 @@ def subscription_id(session: Session, name: str) -> int | None:
 def subscribe(session: Session, name: str, conninfo: str, slot: str, start: str = "") -> None:
     """Follow an existing slot, from the LSN `start` if given. An existing subscription only gets `conninfo`.
 
-    With `origin = none` the source does not send what it has received itself, so two servers can follow each other.
+    The two clusters of an upgrade follow each other, so neither sends what it has received. The source of an import
+    must send that too, in case it is a subscriber.
     """
     subscription = Identifier(name)
     if subscription_id(session, name):
@@ -133,16 +161,31 @@ def subscribe(session: Session, name: str, conninfo: str, slot: str, start: str 
         with session.connection.transaction():
             session.run(
                 "create subscription {0} connection {1} publication {0} with (slot_name = {2}, create_slot = false,"
-                " copy_data = false, enabled = false, streaming = off, origin = none)",
+                " copy_data = false, enabled = false, streaming = off, origin = {3})",
                 subscription,
                 conninfo,
                 slot,
+                "none" if name == UPGRADE else "any",
             )
-        if start:
-            session.run(
-                "select pg_replication_origin_advance({}, {})", f"pg_{subscription_id(session, name)}", start
-            )
-    session.run("alter subscription {} enable", subscription)
+        enable(session, name, start)
+
+
+def enable(session: Session, name: str, start: str) -> None:
+    if start:
+        origin = f"pg_{subscription_id(session, name)}"
+        Poll(WORKER_TIMEOUT, RETRY_INTERVAL).retry(
+            lambda: session.run("select pg_replication_origin_advance({}, {})", origin, start),
+            psycopg.errors.ObjectInUse,  # by a worker that is exiting
+        )
+    session.run("alter subscription {} enable", Identifier(name))
+
+
+def disable(session: Session, name: str) -> None:
+    session.run("alter subscription {} disable", Identifier(name))
+    workers = (
+        "select pg_terminate_backend(pid) from pg_stat_subscription where subid = {} and pid is not null"
+    )
+    session.repeat_until_no_rows(workers, subscription_id(session, name))
 
 
 def unsubscribe(session: Session, name: str) -> None:
@@ -164,6 +207,7 @@ class Link:
     source: Server
     target: Server
     databases: Mapping[str, str]
+    keeps_roles: bool = True
 
     @property
     def pairs(self) -> list[tuple[Session, Session]]:
@@ -196,7 +240,8 @@ class Link:
             failures.add(errors)
             if now - running > WORKER_TIMEOUT or len(failures) > MAX_WORKER_FAILURES:
                 raise AgentError(
-                    "logical replication has stopped", hint="the target's PostgreSQL log has the reason"
+                    "logical replication has stopped",
+                    hint=f"the target's PostgreSQL log has the reason; {REMEDY[self.name]}",
                 )
             if now - started > seconds:
                 break

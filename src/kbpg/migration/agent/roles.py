@@ -6,6 +6,7 @@ from typing import Any
 
 from psycopg.sql import SQL, Identifier
 
+from kbpg.migration.agent import UPGRADE
 from kbpg.migration.agent.fence import FENCED, READ_ONLY
 from kbpg.migration.agent.server import Server
 
@@ -17,15 +18,26 @@ _MEMBERSHIPS = """
 select pg_get_userbyid(roleid), pg_get_userbyid(member), pg_get_userbyid(grantor),
        admin_option, inherit_option, set_option
   from pg_auth_members where pg_get_userbyid(member) !~ '^pg_' order by oid"""
-_DATABASES = f"""
-select format('database %I with owner %s and privileges %s', datname, datdba::regrole,
-              array(select unnest(coalesce(datacl, acldefault('d', datdba)))::text order by 1))
-  from pg_database where datname not in ('template0', 'template1')
+_SHARED_OBJECTS = f"""
+with settings as (
+  select setdatabase, setrole, split_part(entry, '=', 1) as name, substr(entry, strpos(entry, '=') + 1) as value
+    from pg_db_role_setting, unnest(setconfig) entry)
+select format('database %I', datname),
+       row(datdba::regrole, array(select unnest(coalesce(datacl, acldefault('d', datdba)))::text order by 1),
+           datistemplate, datallowconn,
+           coalesce((select value::jsonb from settings where setdatabase = d.oid and name = '{FENCED}'),
+                    jsonb_build_array(datconnlimit, (select value from settings
+                      where setdatabase = d.oid and setrole = 0 and name = '{READ_ONLY}'))))::text
+  from pg_database d where datname not in ('template0', 'template1')
 union all
-select format('setting %s for role %s in database %s', entry, setrole::regrole, coalesce(datname, '-'))
-  from pg_db_role_setting left join pg_database d on d.oid = setdatabase, unnest(setconfig) entry
- where split_part(entry, '=', 1) not in ('{FENCED}', 'kbpg.versions')
-   and not (setrole = 0 and split_part(entry, '=', 1) = '{READ_ONLY}')"""
+select format('setting %s for role %s in database %s', name, setrole::regrole, coalesce(datname, '-')), value
+  from settings left join pg_database d on d.oid = setdatabase
+ where name not in ('{FENCED}', 'kbpg.versions') and not (setrole = 0 and name = '{READ_ONLY}')
+union all
+select 'privileges on parameter ' || parname, array(select unnest(paracl)::text order by 1)::text
+  from pg_parameter_acl
+union all select format('tablespace %I', spcname), '' from pg_tablespace
+union all select format('subscription %I', subname), '' from pg_subscription where subname <> '{UPGRADE}'"""
 
 
 def copy_roles(source: Server, target: Server) -> None:
@@ -49,9 +61,10 @@ def copy_roles(source: Server, target: Server) -> None:
 
 
 def database_differences(source: Server, target: Server) -> list[str]:
-    """Return the databases and settings that only one of the servers has."""
-    ours, theirs = set(source.main.column(_DATABASES)), set(target.main.column(_DATABASES))
+    """Return the databases, settings and other shared objects that differ. A setting's value may be a secret."""
+    ours, theirs = (dict(each.main.rows(_SHARED_OBJECTS)) for each in (source, target))
     return [
-        *(f"only on the cluster that serves clients: {each}" for each in sorted(ours - theirs)),
-        *(f"only on the other cluster: {each}" for each in sorted(theirs - ours)),
+        *(f"only on the cluster that serves clients: {each}" for each in sorted(ours.keys() - theirs.keys())),
+        *(f"only on the other cluster: {each}" for each in sorted(theirs.keys() - ours.keys())),
+        *(f"altered: {each}" for each in sorted(ours.keys() & theirs.keys()) if ours[each] != theirs[each]),
     ]

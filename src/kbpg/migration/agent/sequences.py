@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from kbpg.migration.agent.catalog import USER_RELATIONS, list_relations
+from kbpg.migration.agent import AgentError
+from kbpg.migration.agent.catalog import USER_RELATIONS, extension_data, list_relations
 from kbpg.migration.agent.server import Session
 
 SEQUENCES_PER_QUERY = 200
@@ -11,37 +12,41 @@ SAFETY_MARGIN = 100_000
 
 
 class SequenceCopy:
-    """Copies all sequences at first, and afterwards only those that have advanced, so that a cutover is short."""
+    """Copies all sequences at first, and afterwards only those that have changed, so that a cutover is short."""
 
     def __init__(self, source: Session, target: Session, *, extensions: bool) -> None:
         self._source, self._target = source, target
-        self._names = [each.name for each in list_relations(source, "S", extensions=extensions)]
-        self._oids = source.value("select {}::text[]::regclass[]::oid[]::text", self._names)
-        self._copied: dict[str, int | None] = {}
+        wanted = {each.name for each in list_relations(source, "S", extensions=extensions)}
+        wanted.update(extension_data(source))
+        self._names = [each.name for each in list_relations(source, "S") if each.name in wanted]
+        # pg_sequence_last_value() does not show the value after setval(…, false)
+        reads = [
+            f"select {number}, last_value, is_called from {name}" for number, name in enumerate(self._names)
+        ]
+        self._batches: list[tuple[str, str]] = []
+        for start in range(0, len(reads), SEQUENCES_PER_QUERY):
+            query = " union all ".join(reads[start : start + SEQUENCES_PER_QUERY])
+            self._batches.append((source.prepare(query), target.prepare(query)))
+        self._on_target = {read: set(target.rows(read)) for _, read in self._batches}
 
     def copy_changes(self) -> None:
-        # The function returns null for a sequence that has not been used since it was set
-        values = self._source.column(
-            "select pg_sequence_last_value(oid) from unnest({}::oid[]) oid", self._oids
-        )
-        current = dict(zip(self._names, values, strict=True))
-        changed = [
-            name for name, value in current.items() if name not in self._copied or self._copied[name] != value
-        ]
-        for start in range(0, len(changed), SEQUENCES_PER_QUERY):
-            names = changed[start : start + SEQUENCES_PER_QUERY]
-            query = " union all ".join(
-                f"select {n}, last_value, is_called from {name}" for n, name in enumerate(names)
-            )
-            _, last, called = zip(*sorted(self._source.rows(query)), strict=True)
-            self._target.run(
-                "select setval(name::regclass, value, called)"
-                " from unnest({}::text[], {}::bigint[], {}::boolean[]) as each (name, value, called)",
-                names,
-                list(last),
-                list(called),
-            )
-        self._copied = current
+        """Set the target's sequences, and read them back. Raises `AgentError`."""
+        for read_source, read_target in self._batches:
+            values = set(self._source.rows(read_source))
+            if changed := values - self._on_target[read_target]:
+                numbers, last, called = zip(*changed, strict=True)
+                self._target.run(
+                    "select setval(name::regclass, value, called)"
+                    " from unnest({}::text[], {}::bigint[], {}::boolean[]) as each (name, value, called)",
+                    [self._names[each] for each in numbers],
+                    list(last),
+                    list(called),
+                )
+                self._on_target[read_target] = set(self._target.rows(read_target))
+            if differing := [self._names[row[0]] for row in values - self._on_target[read_target]]:
+                raise AgentError(
+                    "sequences are in use on the target", differing, "run the same command again"
+                )
 
 
 def skip_used_values(session: Session) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
+from typing import Any, TypeVar
 
 import psycopg
 from psycopg.conninfo import make_conninfo
@@ -13,6 +14,8 @@ from psycopg.sql import SQL, Composable
 from kbpg.wait import Poll
 
 APPLICATION = "kbpg migration"
+ALLOW_DDL = "kbpg.allow_ddl"
+"""With this setting, a superuser passes the DDL block of an upgrade."""
 SETTINGS = {
     "search_path": "pg_catalog,pg_temp",
     "role": "none",
@@ -21,6 +24,11 @@ SETTINGS = {
     "statement_timeout": "0",
     "lock_timeout": "0",
     "idle_in_transaction_session_timeout": "0",
+    "idle_session_timeout": "0",
+    "transaction_timeout": "0",
+    "jit": "off",
+    "quote_all_identifiers": "off",
+    "standard_conforming_strings": "on",
     "client_min_messages": "error",
     "row_security": "off",
     # Both servers must print every value alike, for checksums
@@ -32,7 +40,8 @@ SETTINGS = {
     "lc_monetary": "C",
 }
 SUPERUSER_SETTINGS = {
-    "session_replication_role": "replica",  # event triggers, such as the one that blocks DDL, do not fire
+    "session_replication_role": "replica",  # the users' triggers do not fire
+    ALLOW_DDL: "on",
     "log_statement": "none",  # ALTER ROLE contains a password verifier
     "log_min_error_statement": "panic",
     "log_min_duration_statement": "-1",
@@ -45,7 +54,20 @@ NETWORK = {
     "keepalives_interval": "2",
     "keepalives_count": "3",
 }
+_SETTING_SINCE = {"idle_session_timeout": 14, "transaction_timeout": 17}
 POLL_INTERVAL = 0.002
+T = TypeVar("T")
+
+
+def on_each(items: Iterable[Any], function: Callable[..., T], *arguments: object) -> list[T]:
+    """Call `function(item, *arguments)` in parallel. An interruption does not wait for the calls."""
+    pool = ThreadPoolExecutor()
+    try:
+        jobs = [pool.submit(function, each, *arguments) for each in items]
+        wait(jobs)
+        return [job.result() for job in jobs]
+    finally:
+        pool.shutdown(wait=False)
 
 
 class Session:
@@ -53,6 +75,17 @@ class Session:
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self.connection = connection
+        self.database, self.major = connection.info.dbname, connection.info.server_version // 10000
+        self._prepared = 0
+
+    def format(self, statement: str, *values: Any) -> str:
+        return SQL(statement).format(*values).as_string(self.connection)
+
+    def prepare(self, query: str) -> str:
+        """Return a statement that runs the query, and plans it only the first time."""
+        self._prepared += 1
+        self.run(f"prepare query_{self._prepared} as {query}")
+        return f"execute query_{self._prepared}"
 
     def rows(self, statement: str | Composable, *values: Any) -> list[Any]:
         query = SQL(statement).format(*values) if isinstance(statement, str) and values else statement
@@ -91,7 +124,9 @@ class Server:
         settings = SETTINGS | (SUPERUSER_SETTINGS if superuser else {})
         session.run(
             SQL(";").join(
-                SQL("select pg_catalog.set_config({}, {}, false)").format(*pair) for pair in settings.items()
+                SQL("select pg_catalog.set_config({}, {}, false)").format(*pair)
+                for pair in settings.items()
+                if session.major >= _SETTING_SINCE.get(pair[0], 0)
             )
         )
         return session

@@ -1,115 +1,138 @@
-"""Compare the rows of every table on both servers, while clients keep writing."""
+"""Verify that the target equals the source, before each cutover of an upgrade or an import.
+
+Nothing here relies on the DDL block, or on replication being correct. The result has a seal, with which the cutover
+checks that there was no DDL and no failover since the verification began.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from typing import Any
+import hashlib
+from collections.abc import Iterator
+from dataclasses import dataclass
 
-import psycopg
+from kbpg.migration.agent import IMPORT, UPGRADE, AgentError, checksums, matviews, privileges, schema
+from kbpg.migration.agent.catalog import list_relations
+from kbpg.migration.agent.replication import REMEDY, Link, published_tables, subscribed_tables
+from kbpg.migration.agent.server import Session, on_each
 
-from kbpg.migration.agent import UPGRADE, AgentError
-from kbpg.migration.agent.catalog import Table, list_relations
-from kbpg.migration.agent.replication import LOCK_TIMEOUT_MS, Link, lock_attempts
-from kbpg.migration.agent.server import Session
-
-SMALL_TABLE = 4 << 20
-"""Bytes up to which a table is first compared without a lock, which suffices unless it changes meanwhile."""
-TABLES_PER_QUERY = 50
-APPLY_TIMEOUT = 0.2
-"""Seconds for the target to catch up while a table's writers wait."""
+_SCHEMA_REMEDY = {
+    UPGRADE: "revert these changes on the source, which is the version that serves clients; a superuser can run DDL "
+    "after SET kbpg.allow_ddl = on",
+    IMPORT: "revert these changes, or run kbpg import --abort and start again",
+}
 
 
-def _checksums(sessions: Sequence[Session], tables: Sequence[Table]) -> list[list[Any]]:
-    """Return, for each session, each table's number of rows and the sum of their hashes."""
-    encodings = {each.connection.info.parameter_status("server_encoding") for each in sessions}
-    text = "{}::text" if len(encodings) == 1 else "encode(convert_to({}::text, 'UTF8'), 'hex')"
-    query = " union all ".join(
-        f'select {number}, count(*), sum(hashtextextended({text.format(f"row({each.columns})")} collate "C", 0))'
-        f" from only {each.name}"
-        for number, each in enumerate(tables)
-    )
-    with ThreadPoolExecutor() as pool:
-        return list(pool.map(lambda session: sorted(session.rows(query)), sessions))
+@dataclass(frozen=True)
+class Verified:
+    """`tables` is the number of tables with equal rows; None if checksums were skipped."""
+
+    seal: str
+    tables: int | None
+    warnings: list[str]
 
 
-def _take_matching_snapshots(link: Link, locker: Session, sessions: Sequence[Session], table: Table) -> None:
-    """Begin a transaction on each server in which `table` has the same rows, by blocking its writers briefly."""
-    begin = "begin isolation level repeatable read; select"
-    for _ in lock_attempts():
-        with suppress(psycopg.errors.LockNotAvailable), locker.connection.transaction():
-            locker.run(f"lock table only {table.name} in share update exclusive mode")  # cancels autovacuum
-            link.catch_up()
-            locker.run(
-                f"set local lock_timeout = {LOCK_TIMEOUT_MS}; lock table only {table.name} in share mode"
+class Seal:
+    """Identifies both primaries, and the state of their catalogs."""
+
+    def __init__(self, link: Link) -> None:
+        self._servers = (link.source, link.target)
+        self._fingerprints = [
+            [schema.Fingerprint(session, link.name) for session in side]
+            for side in zip(*link.pairs, strict=True)
+        ]
+
+    def _read_side(self, side: int) -> str:
+        parts = [self._servers[side].epoch(), *on_each(self._fingerprints[side], schema.Fingerprint.read)]
+        return hashlib.sha256(" ".join(parts).encode()).hexdigest()[:16]
+
+    def read(self) -> str:
+        return " ".join(on_each((0, 1), self._read_side))
+
+    def require_intact(self, seal: str, *, source_only: bool = False) -> None:
+        if not seal.startswith(self._read_side(0) if source_only else self.read()):
+            raise AgentError(
+                "the schema or a primary has changed since the verification began",
+                hint="run the same command again",
             )
-            if link.catch_up(APPLY_TIMEOUT):
-                for session in sessions:
-                    session.run(begin)
-                return
-    raise AgentError(
-        f"could not compare table {table.name}: it is in a long transaction, or the target cannot keep up",
-        hint="try again when there are fewer writes",
-    )
 
 
-def _differences(link: Link, source: str, tables: Sequence[Table]) -> Iterator[str]:
-    # Sessions of their own, because `catch_up` uses the shared ones
-    locker, *sessions = (
-        link.source.open(source),
-        link.source.open(source),
-        link.target.open(link.databases[source]),
-    )
-    small = [each for each in tables if each.size <= SMALL_TABLE]
-    unsure = [each for each in tables if each.size > SMALL_TABLE]
-    for start in range(0, len(small), TABLES_PER_QUERY):
-        batch = small[start : start + TABLES_PER_QUERY]
-        ours, theirs = _checksums(sessions, batch)
-        unsure += [table for table, one, other in zip(batch, ours, theirs, strict=True) if one != other]
-    for table in unsure:
-        _take_matching_snapshots(link, locker, sessions, table)
-        (ours,), (theirs,) = _checksums(sessions, [table])
-        for session in sessions:
-            session.run("commit")
-        if ours != theirs:
-            yield f"table {table.name} in database {source}: {ours[1]} rows on the source, {theirs[1]} on the target"
-    for session in (locker, *sessions):
-        session.connection.close()
+def _unreplicated_tables(link: Link, source: Session, target: Session) -> Iterator[str]:
+    """A table that was dropped and created again has the same definition, but is no longer replicated."""
+    followed = published_tables(source, link.name) & subscribed_tables(target, link.name)
+    for table in list_relations(source, extensions=link.name == UPGRADE):
+        if table.name not in followed:
+            yield f"table {table.name}: not replicated, because it was created after the copy"
 
 
-def verify_rows(link: Link) -> int:
-    """Return the number of tables. Raises `AgentError` if any differs."""
-    link.catch_up()
-    count, differences = 0, list[str]()
-    for name in link.databases:
-        tables = list_relations(link.source.database(name), extensions=link.name == UPGRADE)
-        count += len(tables)
-        differences += _differences(link, name, tables)
-    if differences:
-        hint = (
-            "a failover can cause this; before the cutover, run kbpg upgrade --undo and start again; "
-            "after it, only kbpg upgrade --finish is possible"
-        )
-        raise AgentError(
-            "the rows on the source and the target differ", differences, hint if link.name == UPGRADE else ""
-        )
-    return count
-
-
-def refresh_materialized_views(link: Link) -> list[str]:
-    """Refresh the target's views that differ, since they are not replicated. Return a warning for each failure."""
-    warnings = []
+def require_same_schema(link: Link, *, following: bool = True) -> list[str]:
+    """Return warnings. Raises `AgentError`."""
+    problems, warnings = list[str](), list[str]()
     for source, target in link.pairs:
-        for view in list_relations(source, "m"):
-            with suppress(psycopg.errors.ObjectNotInPrerequisiteState):  # it has never been populated
-                ours, theirs = _checksums([source, target], [view])
-                if ours == theirs:
-                    continue
-            try:
-                target.run(f'set local search_path = "$user", public; refresh materialized view {view.name}')
-            except (psycopg.ProgrammingError, psycopg.DataError, psycopg.IntegrityError) as error:
-                warnings.append(
-                    f"could not refresh materialized view {view.name}: {error.diag.message_primary}"
-                )
+        found, unknown = schema.compare(source, target, link.name, owners=link.keeps_roles)
+        if link.name == IMPORT:
+            wider = privileges.wider_public_privileges(source, target)
+            found += [f"PUBLIC has {each} only on the target" for each in wider]
+        if following and not found:
+            found += _unreplicated_tables(link, source, target)
+        problems += [f"database {source.database}: {each}" for each in found]
+        warnings += [
+            f"{each} is printed differently on the target; the kbpg that made the copy did not record it"
+            for each in unknown
+        ]
+    if problems:
+        raise AgentError(
+            "the schema has changed since it was copied, or was not copied exactly",
+            problems,
+            _SCHEMA_REMEDY[link.name] if following else "stop the source's writers, and start again",
+        )
     return warnings
+
+
+def _refresh_views(link: Link) -> list[str]:
+    return [
+        f"materialized view {name} in database {source.database} was refreshed, and differs from the source's "
+        "last refresh"
+        for source, target in link.pairs
+        for name in matviews.refresh(source, target)
+    ]
+
+
+def _require_no_differences(differences: list[str], hint: str) -> None:
+    if differences:
+        raise AgentError("the rows on the source and the target differ", differences, hint)
+
+
+def verify(link: Link, *, skip_checksums: bool = False) -> Verified:
+    """Verify a target that follows the source. Raises `AgentError`."""
+    seal, count = Seal(link).read(), None
+    warnings = require_same_schema(link)
+    link.catch_up()
+    if not skip_checksums:
+        tables = {
+            name: list_relations(link.source.database(name), extensions=link.name == UPGRADE)
+            for name in link.databases
+        }
+        every = [table for each in tables.values() for table in each]
+        meter, count = checksums.Meter(every), len(every)
+        found = [
+            line for name in tables for line in checksums.live_differences(link, name, tables[name], meter)
+        ]
+        _require_no_differences(found, REMEDY[link.name])
+    return Verified(seal, count, warnings + _refresh_views(link))
+
+
+def verify_snapshot(link: Link, snapshot: Session, *, skip_checksums: bool = False) -> Verified:
+    """Verify an offline copy. `snapshot` is the source's session whose snapshot was copied. Raises `AgentError`."""
+    warnings, count = require_same_schema(link, following=False), None
+    if not skip_checksums:
+        ((_, target),) = link.pairs
+        tables = list_relations(snapshot, extensions=False)
+        found = checksums.differences(
+            (snapshot, target),
+            [*tables, checksums.LARGE_OBJECTS],
+            checksums.Meter(tables),
+            lambda _: target.connection.transaction(),
+        )
+        _require_no_differences(list(found), "")
+        count = len(tables)
+    return Verified("", count, warnings + _refresh_views(link))

@@ -17,6 +17,7 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.local import EncodingError, expand_tilde
+from kbpg.migration.cli.checksums import SkipChecksums, skipped_checksums_warning
 from kbpg.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.migration.operations.importing import Importer, Source, check_import
 from kbpg.migration.services.agent import password_file
@@ -62,6 +63,10 @@ def import_database(
     source_gone: Annotated[
         bool, typer.Option("--source-gone", help="End the import even if the source cannot be cleaned up.")
     ] = False,
+    keep_roles: Annotated[
+        bool, typer.Option("--keep-roles", help="Keep the source's roles, owners, grants and policies.")
+    ] = False,
+    skip_checksums: SkipChecksums = False,
 ) -> None:
     """Import a database from another server with PostgreSQL 13 or newer.
 
@@ -73,6 +78,8 @@ def import_database(
         raise UsageError("expected one of URI, --cutover and --abort", hint=f"kbpg import {URI_EXAMPLE}")
     if uri is None and (database or check_only or offline):
         raise UsageError("--database, --check and --offline require the source's URI")
+    if uri is None and keep_roles:
+        raise UsageError("--keep-roles requires the source's URI")
     if uri is not None and source_gone:
         raise UsageError("--source-gone requires --cutover or --abort")
     needs = READ_REACHABLE_HOSTS if check_only else CHANGE_ALL_HOSTS if uri else CHANGE_REACHABLE_HOSTS
@@ -89,19 +96,26 @@ def import_database(
             if uri is None:
                 if state is None:
                     raise Refused("no import is in progress")
-                _end_import(options, console, Importer(site, state, source_gone=source_gone), abort=abort)
+                _end_import(
+                    options,
+                    console,
+                    Importer(site, state, source_gone=source_gone, skip_checksums=skip_checksums),
+                    abort=abort,
+                )
                 return
             name = database or site.context.inventory.cluster.database
-            _require_same_import(site, state, source, name, offline=offline, check_only=check_only)
+            _require_same_import(
+                site, state, source, name, offline=offline, keep_roles=keep_roles, check_only=check_only
+            )
             if state is None:
-                state, obstacles = check_import(site, source, name, offline=offline)
+                state, obstacles = check_import(site, source, name, offline=offline, keep_roles=keep_roles)
                 if check_only:
                     raise typer.Exit(report_check(options, console, obstacles, "the import"))
                 require_no_obstacles(console, obstacles)
                 if not offline:
                     question = f"create a publication and a replication slot on {state.source_name}?"
                     require_confirmation(options, console, question)
-            _copy(options, console, Importer(site, state), source, jobs)
+            _copy(options, console, Importer(site, state, skip_checksums=skip_checksums), source, jobs)
 
 
 def parse_source(uri: str) -> dict[str, str]:
@@ -158,7 +172,14 @@ def _with_files(parameters: dict[str, str], password: Secret | None) -> tuple[di
 
 
 def _require_same_import(
-    site: Site, state: Import | None, source: Source, database: str, *, offline: bool, check_only: bool
+    site: Site,
+    state: Import | None,
+    source: Source,
+    database: str,
+    *,
+    offline: bool,
+    keep_roles: bool,
+    check_only: bool,
 ) -> None:
     if database not in site.context.inventory.database_names:
         raise UsageError(
@@ -166,9 +187,10 @@ def _require_same_import(
         )
     if state is None:
         return
-    same = source.parameters.items() <= state.source.items() and (database, offline) == (
+    same = source.parameters.items() <= state.source.items() and (database, offline, keep_roles) == (
         state.database,
         state.offline,
+        state.keep_roles,
     )
     if check_only or not same or state.phase not in (COPYING, FOLLOWING):
         raise Refused(
@@ -180,16 +202,15 @@ def _require_same_import(
 def _copy(options: Options, console: Console, importer: Importer, source: Source, jobs: int) -> None:
     importer.store_credentials(source)
     seconds = importer.copy(jobs, console.show_spinner)
-    state, tables = importer.state, None
+    state = importer.state
     if state.offline:
         importer.cut_over()
         lines = [Line(f"imported {state.source_name} into database {state.database}", Style.GOOD)]
     else:
         console.show_spinner("catching up, and comparing the rows")
-        tables = importer.verify()
-        compared = "" if tables is None else f"; all {tables} tables have the same rows"
+        importer.verify()
         lines = [
-            Line(f"the copy of {state.source_name} is following{compared}", Style.GOOD),
+            Line(f"the copy of {state.source_name} is following", Style.GOOD),
             Line(
                 "run no DDL on the source; kbpg import --cutover moves the database here, --abort gives up",
                 Style.HINT,
@@ -202,15 +223,17 @@ def _copy(options: Options, console: Console, importer: Importer, source: Source
                 "database": state.database,
                 "following": not state.offline,
                 "copy_seconds": round(seconds, 3),
-                "tables": tables,
+                "tables": importer.tables,
+                "rows_compared": importer.state.rows_compared,
             }
         )
     else:
-        console.print_result(lines)
+        console.print_result(lines + skipped_checksums_warning(importer.state.rows_compared))
 
 
 def _end_import(options: Options, console: Console, importer: Importer, *, abort: bool) -> None:
     state = importer.state
+    result: dict[str, object]
     if abort:
         require_confirmation(options, console, f"drop the copy of {state.source_name}?")
         console.show_spinner("import --abort")
@@ -222,13 +245,15 @@ def _end_import(options: Options, console: Console, importer: Importer, *, abort
         )
         console.show_spinner("import --cutover")
         seconds = importer.cut_over()
-        result = {"database": state.database}
+        compared = importer.state.rows_compared
+        result = {"database": state.database, "rows_compared": compared}
         lines = [
             Line(
-                f"database {state.database} has all data of {state.source_name}, which is now read-only "
-                f"({seconds:.1f} s)",
+                f"database {state.database} {'has all data of' if compared else 'replaces'} {state.source_name}, "
+                f"which is now read-only ({seconds:.1f} s)",
                 Style.GOOD,
             ),
+            *skipped_checksums_warning(compared),
             Line("point the applications to this cluster: kbpg uri", Style.HINT),
         ]
     console.stop_spinner()

@@ -9,7 +9,7 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused
-from kbpg.migration.agent.obstacles import Obstacle
+from kbpg.migration.agent.rules import Obstacle
 
 MAX_LISTED = 12
 
@@ -25,6 +25,9 @@ def format_obstacles(obstacles: Sequence[Obstacle]) -> list[Line]:
         if len(each.objects) > MAX_LISTED:
             lines.append(Line(f"  … and {len(each.objects) - MAX_LISTED} more, which --check --json lists"))
         lines.append(Line(f"  fix: {each.fix}", Style.HINT))
+    if snippet := "".join(each.inventory for each in obstacles):
+        lines.append(Line("all needed settings, to add to the inventory for one kbpg apply-all:"))
+        lines += [Line(each) for each in snippet.splitlines()]
     return lines
 
 

@@ -14,7 +14,8 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
-from kbpg.migration.agent.obstacles import Obstacle
+from kbpg.migration.agent.rules import Obstacle
+from kbpg.migration.cli.checksums import SkipChecksums, skipped_checksums_warning
 from kbpg.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.migration.operations import check, cutover, nodes, upgrade
 from kbpg.migration.operations.cutover import Waits
@@ -22,6 +23,7 @@ from kbpg.migration.operations.sides import Sides
 from kbpg.migration.services.state import (
     FINISHING,
     PREPARING,
+    RUNNING,
     UNDOING,
     Upgrade,
     find_upgrade,
@@ -63,6 +65,13 @@ def upgrade_cluster(
             "--finish", help="Convert the last host and update the inventory; there is no --undo afterwards."
         ),
     ] = False,
+    resync: Annotated[
+        bool,
+        typer.Option(
+            "--resync", help="Repair the version that follows: copy the rows that differ, and resume."
+        ),
+    ] = False,
+    skip_checksums: SkipChecksums = False,
 ) -> None:
     """Upgrade to a new major version of PostgreSQL.
 
@@ -70,8 +79,8 @@ def upgrade_cluster(
     during one short pause. The old version then follows the new one, until --finish or --undo.
     """
     options: Options = ctx.obj
-    if [to is not None, undo, finish].count(True) != 1:
-        raise UsageError("expected one of --to VERSION, --undo and --finish")
+    if [to is not None, undo, finish, resync].count(True) != 1:
+        raise UsageError("expected one of --to VERSION, --undo, --finish and --resync")
     if to is None and (check_only or prepare or in_place):
         raise UsageError("--check, --prepare and --in-place require --to VERSION")
     if to is not None and to not in SUPPORTED_POSTGRESQL:
@@ -94,7 +103,11 @@ def upgrade_cluster(
                     "no upgrade is in progress",
                     hint="kbpg apply-all completes one that was interrupted at its very end",
                 )
-            _end_upgrade(options, console, Sides(site, state), finish=finish, force=force)
+            sides = Sides(site, state, skip_checksums=skip_checksums)
+            if resync:
+                _resync(options, console, sides)
+            else:
+                _end_upgrade(options, console, sides, finish=finish, force=force)
             return
         _require_all_hosts(site)
         if check_only:
@@ -107,7 +120,16 @@ def upgrade_cluster(
         if state and state.phase in (PREPARING, UNDOING):
             site.say("rolling back an interrupted upgrade first")
             site, state = upgrade.undo(Sides(site, state))[0], None
-        _run_upgrade(options, console, site, state, to, in_place=in_place, prepare=prepare)
+        _run_upgrade(
+            options,
+            console,
+            site,
+            state,
+            to,
+            in_place=in_place,
+            prepare=prepare,
+            skip_checksums=skip_checksums,
+        )
 
 
 def _require_all_hosts(site: Site) -> None:
@@ -161,6 +183,7 @@ def _run_upgrade(
     *,
     in_place: bool,
     prepare: bool,
+    skip_checksums: bool,
 ) -> None:
     waits = Waits()
     if state is None:
@@ -170,7 +193,7 @@ def _run_upgrade(
         console.log(_announce(state, first))
         require_confirmation(options, console, f"upgrade to PostgreSQL {to}?")
         console.show_spinner("upgrade")
-        sides = Sides(site, state)
+        sides = Sides(site, state, skip_checksums=skip_checksums)
         waits = upgrade.start(sides, first)
     elif state.new.major != to or state.phase == FINISHING:
         raise Refused(
@@ -178,7 +201,7 @@ def _run_upgrade(
             hint="end it with kbpg upgrade --finish or --undo",
         )
     else:
-        sides = Sides(site, state)
+        sides = Sides(site, state, skip_checksums=skip_checksums)
         if state.serving != to and not prepare:
             console.log([_single_copy_warning(to, state.new.hosts[0])] * (len(state.new.hosts) == 1))
             require_confirmation(options, console, f"cut over to PostgreSQL {to}?")
@@ -201,6 +224,21 @@ def _run_upgrade(
     rest = f"converts {', '.join(sides.state.old.hosts)}" if sides.state.old.hosts else "removes the old data"
     hint = f"kbpg upgrade --finish {rest}; --undo returns to PostgreSQL {state.old.major}"
     _report(options, console, sides.state, waits, f"PostgreSQL {to} serves clients", hint)
+
+
+def _resync(options: Options, console: Console, sides: Sides) -> None:
+    state, other = sides.state, sides.state.other_side.major
+    if state.in_place or state.phase != RUNNING:
+        raise Refused(
+            "--resync needs a live upgrade in which one version follows the other", hint="kbpg status"
+        )
+    question = (
+        f"overwrite the rows of PostgreSQL {other} with those of {state.serving}, which serves clients?"
+    )
+    require_confirmation(options, console, question)
+    console.show_spinner("upgrade --resync")
+    upgrade.resync(sides)
+    _report(options, console, sides.state, {}, f"PostgreSQL {other} is following", "")
 
 
 def _end_upgrade(options: Options, console: Console, sides: Sides, *, finish: bool, force: bool) -> None:
@@ -229,7 +267,15 @@ def _report(options: Options, console: Console, state: Upgrade, waits: Waits, do
     console.stop_spinner()
     if options.json:
         hosts = {str(side.major): list(side.hosts) for side in (state.old, state.new) if side.hosts}
-        console.print_json({"serving": state.serving, "hosts": hosts, "waited": waits})
+        console.print_json(
+            {"serving": state.serving, "hosts": hosts, "waited": waits, "rows_compared": state.rows_compared}
+        )
         return
     waited = f"; clients waited {max(waits.values()):.1f} s" if waits else ""
-    console.print_result([Line(done + waited, Style.GOOD), *([Line(hint, Style.HINT)] if hint else [])])
+    console.print_result(
+        [
+            Line(done + waited, Style.GOOD),
+            *skipped_checksums_warning(state.rows_compared),
+            *([Line(hint, Style.HINT)] if hint else []),
+        ]
+    )

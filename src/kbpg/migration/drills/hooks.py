@@ -19,6 +19,7 @@ def _upgrade_and_undo(soak: Soak, random: Random) -> str:
     since = soak.server_time_after_commits()
     soak.kbpg("upgrade", "--to", str(major))
     soak.clients.await_commits()
+    soak.kbpg("upgrade", "--resync")
     soak.kbpg("upgrade", "--undo")
     soak.replayed.append((since, soak.server_time_after_commits()))
     checks.check_live_rows(soak)

@@ -17,6 +17,7 @@ from kbpg.migration.services.progress import (
     describe_import,
     describe_upgrade,
     import_problem,
+    restarting_workers_fact,
     upgrade_problem,
 )
 from kbpg.migration.services.state import CUTTING_OVER, FINISHING, RUNNING, find_import, find_upgrade
@@ -49,11 +50,17 @@ def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
 def check_upgrade_replication(snapshot: Snapshot) -> Iterable[Observation]:
     state = find_upgrade(snapshot.context, snapshot.facts)
     if state and state.phase == RUNNING and not state.in_place and snapshot.primary:
-        other = state.other_side
-        if problem := upgrade_problem(
-            state, snapshot.facts.get(SlotsFact(snapshot.context.superuser_login()), snapshot.primary)
-        ):
-            yield Observation(CLUSTER, f"PostgreSQL {other.major} on {', '.join(other.hosts)} {problem}")
+        other, login = state.other_side, snapshot.context.superuser_login()
+        problem = upgrade_problem(state, snapshot.facts.get(SlotsFact(login), snapshot.primary))
+        restarting = snapshot.on_primary(restarting_workers_fact(login))
+        if problem or restarting:
+            seen = f"PostgreSQL {other.major} on {', '.join(other.hosts)} {problem or 'is not following'}"
+            if other == state.old:
+                yield Observation(
+                    CLUSTER, f"{seen}, so the upgrade cannot be undone", severity=Severity.CRITICAL
+                )
+            else:
+                yield Observation(CLUSTER, seen)
 
 
 def check_import(snapshot: Snapshot) -> Iterable[Observation]:
@@ -85,10 +92,9 @@ MIGRATION_CHECKS = (
         "upgrade-not-following",
         "the other cluster of an upgrade is not following",
         Severity.WARNING,
-        "no lossless cutover to it is possible, and the primary retains WAL for it up to max_slot_wal_keep_size",
-        "start its hosts, run the last {kbpg} upgrade --to again, and read their PostgreSQL log; if it "
-        "has missed changes, give it up with {kbpg} upgrade "
-        "--finish, or with --undo before the cutover",
+        "no lossless cutover to it is possible, and the primary retains WAL for it up to max_slot_wal_keep_size; "
+        "its hosts are down, or their PostgreSQL log has the reason",
+        "{kbpg} upgrade --resync",
         check_upgrade_replication,
         explained_by=NO_SINGLE_PRIMARY,
     ),
@@ -106,7 +112,9 @@ MIGRATION_CHECKS = (
 
 def _facts(context: Context) -> FactsByHost:
     login = context.superuser_login()
-    return dict.fromkeys(context.db_names, (SlotsFact(login), ImportProgressFact(login)))
+    return dict.fromkeys(
+        context.db_names, (SlotsFact(login), ImportProgressFact(login), restarting_workers_fact(login))
+    )
 
 
 DIAGNOSIS = DiagnosisHooks(MIGRATION_CHECKS, _facts)

@@ -14,7 +14,7 @@ from kbpg.engine.model import Site, Status
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
-from kbpg.migration.agent.obstacles import IN_PLACE, LIVE, Obstacle
+from kbpg.migration.agent.rules import IN_PLACE, LIVE, Obstacle
 from kbpg.migration.services.agent import call_agent, local_server
 from kbpg.migration.services.state import find_import, read_state_files
 from kbpg.resources.collations import require_same_collations
@@ -31,19 +31,6 @@ CONVERSION_SPACE = 512 << 20
 
 def parse_obstacles(found: Iterable[Mapping[str, Any]]) -> list[Obstacle]:
     return [Obstacle(**each) for each in found]
-
-
-def extension_versions(files: Iterable[str]) -> dict[str, list[str]]:
-    """Return the versions that an image can install or update from, by extension, given its file names."""
-    names = sorted(files)
-    known: dict[str, list[str]] = {
-        name.removesuffix(".control"): [] for name in names if name.endswith(".control")
-    }
-    for name in names:
-        extension, *versions = name.removesuffix(".sql").split("--")
-        if extension in known and name.endswith(".sql"):
-            known[extension] += [each for each in versions if each not in known[extension]]
-    return known
 
 
 def read_disk_space(site: Site) -> dict[str, tuple[int, int]]:
@@ -150,7 +137,12 @@ def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool)
     if not in_place and not inventory.build.patch_patroni:
         problem = "replication slots survive a failover only with kbpg's patches to Patroni"
         found.append(
-            Obstacle("patroni-unpatched", problem, "set build.patch_patroni: true, or use --in-place")
+            Obstacle(
+                "patroni-unpatched",
+                problem,
+                "set build.patch_patroni: true, or use --in-place",
+                inventory="build:\n  patch_patroni: true\n",
+            )
         )
     answer = call_agent(
         site.hosts[primary],
@@ -159,7 +151,7 @@ def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool)
         mode=IN_PLACE if in_place else LIVE,
         major=major,
         hosts=len(inventory.db),
-        extensions=extension_versions(files),
+        files=sorted(files),
     )
     return sorted([*found, *parse_obstacles(answer)], key=lambda each: not each.blocking)
 

@@ -126,16 +126,12 @@ def require_writes_through_proxies(site: Site) -> None:
 
 
 def verify(sides: Sides) -> None:
-    """Compare both clusters, unless an earlier comparison still holds. Raises `KbpgError` if they differ."""
+    """Compare both clusters. Raises `KbpgError` if they differ."""
     sides.begin(UpgradePhase.VERIFY)
-    host = sides.hosts[await_primary(sides.serving)]
     sides.update_subscriptions()
-    found = agent.call_agent(host, "verify_upgrade", verified=sides.state.verified, **sides.link_arguments())
-    for warning in found["warnings"]:
-        sides.say(f"warning: {warning}")
-    if found["tables"] is not None:
-        sides.say(f"all {found['tables']} tables have the same rows")
-    sides.record(verified=found["epoch"])
+    found = sides.call_for_both("verify_upgrade", skip_checksums=sides.skip_checksums)
+    agent.report_verification(found, sides.say)
+    sides.record(verified=found["seal"], rows_compared=found["tables"] is not None)
 
 
 def cut_over(sides: Sides) -> Waits:

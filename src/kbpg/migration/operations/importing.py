@@ -13,11 +13,10 @@ from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, Refused
 from kbpg.migration.agent import IMPORT
-from kbpg.migration.agent.obstacles import IMPORT as FOLLOWING_MODE
-from kbpg.migration.agent.obstacles import OFFLINE, Obstacle
+from kbpg.migration.agent.rules import IMPORT as FOLLOWING_MODE
+from kbpg.migration.agent.rules import OFFLINE, Obstacle
 from kbpg.migration.operations.check import (
     disk_obstacles,
-    extension_versions,
     parse_obstacles,
     read_disk_space,
 )
@@ -50,7 +49,7 @@ class Source:
 
 
 def check_import(
-    site: Site, source: Source, database: str, *, offline: bool
+    site: Site, source: Source, database: str, *, offline: bool, keep_roles: bool
 ) -> tuple[Import, list[Obstacle]]:
     """Return the first state of an import, and the obstacles with the blocking ones first. Raises `KbpgError`."""
     primary = site.hosts[find_primary(site)]
@@ -62,7 +61,8 @@ def check_import(
         server=agent.local_server(site.context),
         into=database,
         mode=OFFLINE if offline else FOLLOWING_MODE,
-        extensions=extension_versions(list_extension_files(primary, patroni_image(site.context).name)),
+        keep_roles=keep_roles,
+        image_files=sorted(list_extension_files(primary, patroni_image(site.context).name)),
     )
     free = {name: space for name, (_, space) in read_disk_space(site).items()}
     obstacles = [
@@ -72,7 +72,13 @@ def check_import(
     paths = {key: f"{agent.CONTAINER_CONFIG_DIR}/{FILES[key]}" for key in source.files}
     stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"
     state = Import(
-        stamp, database, offline, found["size"], found["read_only"], {**source.parameters, **paths}
+        stamp,
+        database,
+        offline,
+        found["size"],
+        found["read_only"],
+        {**source.parameters, **paths},
+        keep_roles=keep_roles,
     )
     return state, sorted(obstacles, key=lambda each: not each.blocking)
 
@@ -80,22 +86,28 @@ def check_import(
 class Importer(MigrationProgress[Import]):
     """An import in progress. Each method can be repeated after an interruption, and raises `KbpgError`."""
 
-    def __init__(self, site: Site, state: Import, *, source_gone: bool = False) -> None:
+    def __init__(
+        self, site: Site, state: Import, *, source_gone: bool = False, skip_checksums: bool = False
+    ) -> None:
         super().__init__(site, IMPORT_STATE, state)
-        self._source_gone = source_gone
+        self._source_gone, self._skip_checksums = source_gone, skip_checksums
+        self.tables: int | None = None
+        """How many tables this command has found equal."""
         self._hosts = [site.hosts[name] for name in site.context.db_names if name in site.hosts]
 
+    def _arguments(self) -> dict[str, object]:
+        state = self.state
+        return {
+            "source": state.source,
+            "server": agent.local_server(self._site.context),
+            "into": state.database,
+            "slot": "" if state.offline else f"{IMPORT}_{state.stamp}",
+            "keep_roles": state.keep_roles,
+        }
+
     def _call(self, command: str, **arguments: object) -> Any:
-        site, state = self._site, self.state
-        return agent.call_agent(
-            site.hosts[await_primary(site)],
-            command,
-            source=state.source,
-            server=agent.local_server(site.context),
-            into=state.database,
-            slot="" if state.offline else f"{IMPORT}_{state.stamp}",
-            **arguments,
-        )
+        primary = self._site.hosts[await_primary(self._site)]
+        return agent.call_agent(primary, command, **self._arguments(), **arguments)
 
     def store_credentials(self, source: Source) -> None:
         """Give every db host the source's password, because any of them may become the primary."""
@@ -112,7 +124,7 @@ class Importer(MigrationProgress[Import]):
         site, fact = self._site, ImportProgressFact(self._site.context.superuser_login())
         primary = await_primary(site)
         pool = ThreadPoolExecutor(1)
-        job = pool.submit(self._call, "copy", jobs=jobs)
+        job = pool.submit(self._call, "copy", jobs=jobs, skip_checksums=self._skip_checksums)
         pool.shutdown(wait=False)
         while wait([job], PROGRESS_INTERVAL).not_done:
             progress(describe_import(self.state, site.read(fact, primary)))
@@ -134,14 +146,15 @@ class Importer(MigrationProgress[Import]):
         else:
             error.detail = (*error.detail, "the import was aborted, and left nothing on the source")
 
-    def verify(self) -> int | None:
-        """Return the number of tables that were compared; None if an earlier comparison holds, or offline."""
+    def verify(self) -> None:
         self.begin(ImportPhase.VERIFY)
-        found = self._call("verify_import", verified=self.state.verified)
-        for warning in found["warnings"]:
-            self.say(f"warning: {warning}")
-        self.record(verified=found["epoch"])
-        return None if found["tables"] is None else int(found["tables"])
+        primary = self._site.hosts[await_primary(self._site)]
+        found = agent.call_with_progress(
+            primary, "verify_import", self.say, skip_checksums=self._skip_checksums, **self._arguments()
+        )
+        agent.report_verification(found, self.say)
+        self.tables = found["tables"]
+        self.record(verified=found["seal"], rows_compared=self.tables is not None)
 
     def cut_over(self) -> float:
         """Close the source, and put the copy in place. Return the seconds from the one to the other."""
@@ -156,7 +169,10 @@ class Importer(MigrationProgress[Import]):
         if not self.has_reached(ImportPhase.REPLACE_TARGET):
             if not self.state.offline:
                 self.begin(ImportPhase.CLOSE_SOURCE, replace(self.state, reopen=True))
-                self._call("close_source", verified=self.state.verified, read_only=self.state.read_only)
+                closed = self._call(
+                    "close_source", verified=self.state.verified, read_only=self.state.read_only
+                )
+                started = time.monotonic() - closed
             self.begin(ImportPhase.COMMIT)
             self.begin(ImportPhase.REPLACE_TARGET)
         self._call("replace_target")

@@ -58,9 +58,9 @@ def apply_stages(site: Site, number: int, titles: Collection[str] = (), hosts: S
 class Sides(MigrationProgress[Upgrade]):
     """The two clusters of an upgrade, and the agent commands on their primaries."""
 
-    def __init__(self, site: Site, state: Upgrade) -> None:
+    def __init__(self, site: Site, state: Upgrade, *, skip_checksums: bool = False) -> None:
         super().__init__(site, UPGRADE_STATE, state)
-        self.hosts = site.hosts
+        self.hosts, self.skip_checksums = site.hosts, skip_checksums
 
     def site(self, major: int) -> Site:
         return replace(self._site, context=side_context(self._site.context, self.state, major))
@@ -79,6 +79,11 @@ class Sides(MigrationProgress[Upgrade]):
         return agent.call_agent(
             self.hosts[await_primary(site)], command, server=agent.local_server(site.context), **arguments
         )
+
+    def call_for_both(self, command: str, **arguments: object) -> Any:
+        """Run an agent command that concerns both clusters, on the serving primary's host."""
+        host = self.hosts[await_primary(self.serving)]
+        return agent.call_with_progress(host, command, self.say, **arguments, **self.link_arguments())
 
     def link_arguments(self) -> dict[str, object]:
         """Return the arguments of a command on the serving primary that concerns both clusters."""

@@ -84,12 +84,15 @@ def choose_first_host(site: Site, *, in_place: bool) -> str:
 # --- Start ---
 
 
+def _create_slot(site: Site, database: str, name: str) -> None:
+    slot = PermanentSlot(name, database, "pgoutput", None)
+    register_slot(site, read_slots(site), slot, NOT_CREATED_YET)
+    create_slot(site, slot)
+
+
 def _create_slots(sides: Sides, major: int) -> None:
-    site = sides.site(major)
     for database, name in sides.state.slots(major).items():
-        slot = PermanentSlot(name, database, "pgoutput", None)
-        register_slot(site, read_slots(site), slot, NOT_CREATED_YET)
-        create_slot(site, slot)
+        _create_slot(sides.site(major), database, name)
 
 
 def _await_replay(site: Site, replica: str) -> None:
@@ -173,6 +176,7 @@ def start(sides: Sides, first: str) -> Waits:
     with _rolled_back_on_error(sides):
         sides.begin(UpgradePhase.PREPARE)
         site = sides.serving
+        sides.record(old_identifier=sides.call(sides.state.old.major, "system_identifier"))
         apply_stages(site, 3)
         keepers = [host.name] if (host := site.context.inventory.repository_host) else []
         nodes.install_image(sides.other, list(dict.fromkeys([*site.context.db_names, *keepers])))
@@ -193,14 +197,36 @@ def start(sides: Sides, first: str) -> Waits:
 
 def complete_cutover(sides: Sides) -> None:
     """Give the new primary its replicas, and move the services that follow the primary to it. Safe to repeat."""
-    _update_monitoring(sides)
-    _add_hosts_to_new_cluster(sides, leave=1)
-    if sides.state.in_place:
+    if sides.state.in_place:  # clients are already running queries without them
         sides.say("collecting statistics")
         sides.call(sides.state.new.major, "analyze")
+    _update_monitoring(sides)
+    _add_hosts_to_new_cluster(sides, leave=1)
     sides.begin(UpgradePhase.UPDATE_SERVICES)
     for step in (2, 3, 7, 8):
         apply_stages(sides.serving, step)
+
+
+def _replace_lost_slots(sides: Sides) -> None:
+    site = sides.serving
+    found = read_slots(site)
+    for database, name in sides.state.slots(sides.state.serving).items():
+        if not found.on_primary.has_valid(name):
+            if name in found.permanent or name in found.on_primary.slots:
+                drop_slot(site, name, disconnect=True)
+            _create_slot(site, database, name)
+
+
+def resync(sides: Sides) -> None:
+    """Make the other cluster equal to the serving one, and let it follow again. Safe to repeat."""
+    sides.begin(UpgradePhase.STOP_FOLLOWING)
+    await_primary(sides.other)
+    sides.update_subscriptions()
+    sides.call_for_both("stop_following")
+    _replace_lost_slots(sides)
+    sides.begin(UpgradePhase.RESYNC, major=sides.state.other_side.major)
+    sides.call_for_both("resync_upgrade")
+    cutover.verify(sides)
 
 
 # --- End ---
@@ -224,8 +250,14 @@ def finish(sides: Sides) -> None:
     if state.phase != FINISHING and not state.in_place:
         with suppress(KbpgError):  # the new cluster has these commits too
             backups.check_wal_archiving(sides.other)
-    inventory_edit(sides.serving, state.new).write()
+    edit = inventory_edit(sides.serving, state.new)
     sides.begin(UpgradePhase.FINISH)
+    edit.write()
+    if state.old_identifier and sides.serving.context.inventory.backup:
+        try:
+            backups.record_predecessor(sides.serving, state.old_identifier)
+        except HostError as error:
+            sides.say(f"warning: the old version's backups will not expire: {error.message}")
     if not state.old.hosts:
         nodes.remove_previous_data(sides.serving, state.new.hosts[0])
     _unite(sides)
@@ -269,7 +301,7 @@ def _abandon_new_cluster(sides: Sides) -> None:
         sides.call(state.new.major, "close_cluster")
     if not state.old.hosts:
         state = state.with_host(state.new.hosts[0], state.old.major)
-    sides.begin(UpgradePhase.ABANDON, replace(state, serving=state.old.major, lossy=True))
+    sides.begin(UpgradePhase.ABANDON, replace(state, serving=state.old.major, lossy=True, rows_compared=None))
 
 
 def _open_old_cluster(sides: Sides) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import functools
 import json
 import zipfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from kbpg.errors import HostError
+from kbpg.errors import CommandFailed, HostError
 from kbpg.migration import agent
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.layout import OWNER, PATRONI, host_paths
@@ -61,6 +61,33 @@ def call_agent(host: Writer, command: str, container: str = PATRONI, /, **argume
     argv = [*install_agent(host, container), command]
     output = host.run(argv, stdin=json.dumps(arguments).encode(), timeout=TIMEOUT, check=False)
     return parse_result(host, output.stdout, output.stderr)
+
+
+def call_with_progress(host: Writer, command: str, say: Callable[[str], None], /, **arguments: object) -> Any:
+    """Like `call_agent`, and report the command's progress. The arguments must hold no secret."""
+    output, rest, errors = "", "", ""
+    try:
+        for chunk in host.stream([*install_agent(host), command, json.dumps(arguments)], timeout=TIMEOUT):
+            *lines, rest = (rest + chunk.decode(errors="replace")).split("\n")
+            for line in lines:
+                if line.startswith(agent.PROGRESS):
+                    say(json.loads(line.removeprefix(agent.PROGRESS)))
+                else:
+                    output += f"{line}\n"
+    except CommandFailed as error:
+        errors = "\n".join(error.detail)
+    return parse_result(host, output, errors)
+
+
+def report_verification(found: Mapping[str, Any], say: Callable[[str], None]) -> None:
+    for warning in found["warnings"]:
+        say(f"warning: {warning}")
+    rows = (
+        "no rows were compared"
+        if found["tables"] is None
+        else f"all {found['tables']} tables have the same rows"
+    )
+    say(f"the schema and privileges are verified, and {rows}")
 
 
 def local_server(context: Context) -> dict[str, str]:

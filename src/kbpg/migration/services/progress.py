@@ -9,8 +9,9 @@ from typing import Any
 from kbpg.cdc.services.slots import NodeSlots
 from kbpg.engine.facts import SqlFact
 from kbpg.hosts.sql import Login
-from kbpg.migration.agent import IMPORT
+from kbpg.migration.agent import IMPORT, UPGRADE
 from kbpg.migration.services.state import COPYING, FOLLOWING, RUNNING, Import, Upgrade
+from kbpg.services.sql_facts import RowsFact
 
 
 @dataclass(frozen=True)
@@ -43,6 +44,24 @@ select coalesce((select pg_database_size(oid) from pg_catalog.pg_database where 
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> ImportProgress:
         return ImportProgress(*rows[0])
+
+
+def restarting_workers_fact(login: Login) -> RowsFact:
+    """Return the fact that lists the upgrade's slots whose subscriber has just connected, and soon leaves again.
+
+    A worker that cannot apply a change reconnects twice a second, so its slot often looks active.
+    """
+    query = f"""
+with young as materialized (
+  select slot_name, active_pid from pg_catalog.pg_replication_slots left join pg_catalog.pg_stat_replication
+      on pid = active_pid
+   where starts_with(slot_name, '{UPGRADE}') and not pg_is_in_recovery()
+     and coalesce(backend_start > now() - interval '5 s', true)
+), waited as materialized (select pg_sleep(1) from young limit 1)
+select slot_name::text from young where case when exists (select from waited) then not exists (
+  select from pg_catalog.pg_replication_slots later where later.active_pid = young.active_pid) end
+"""  # noqa: S608 (a constant)
+    return RowsFact(login, "restarting workers", query, live=True)
 
 
 def _megabytes(size: int) -> str:

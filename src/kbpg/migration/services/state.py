@@ -39,6 +39,8 @@ class UpgradePhase(Phase):
     SUBSCRIBE = Begins()
     ANALYZE = Begins("{host}: collecting statistics")
     FOLLOW = Begins(recorded=RUNNING)
+    STOP_FOLLOWING = Begins()  # only with --resync, like the next
+    RESYNC = Begins("copying the rows that differ to PostgreSQL {major}")
     VERIFY = Begins("waiting for the other cluster to catch up, and comparing both")
     CUT_OVER = Begins(recorded=CUTTING_OVER)
     CLOSE_SOURCE = Begins()
@@ -85,8 +87,9 @@ class Side:
 class Upgrade:
     """`serving` is the major version that accepts writes; during a cutover, the one that did before it.
 
-    `verified` identifies the two primaries whose rows were last found equal. `lossy` is set once the other cluster
-    may have commits that the serving one lacks. The file with the highest `serial` is the current one.
+    `verified` is the seal of the last verification, and `rows_compared` whether it included checksums. `lossy` is
+    set once the other cluster may have commits that the serving one lacks. `old_identifier` is the old cluster's
+    system identifier. The file with the highest `serial` is the current one.
     """
 
     stamp: str
@@ -99,6 +102,8 @@ class Upgrade:
     verified: str = ""
     lossy: bool = False
     serial: int = 0
+    rows_compared: bool | None = None
+    old_identifier: str = ""
 
     @property
     def serving_side(self) -> Side:
@@ -145,6 +150,8 @@ class Import:
     verified: str = ""
     reopen: bool = False
     serial: int = 0
+    rows_compared: bool | None = None
+    keep_roles: bool = False
 
     @property
     def source_name(self) -> str:

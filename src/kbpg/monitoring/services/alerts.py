@@ -6,6 +6,7 @@ causes one alert. Most exclusions are in the expressions, because the user's own
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from string import Template
@@ -361,6 +362,21 @@ def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "kbpg diagnose",
             {"delay": inventory.haproxy.replica_max_delay},
         )
+    # From an upgrade's cutover on, the namespace has the time that is also in the names of its slots
+    upgraded = re.fullmatch(r"pg\d+-(\d+)", inventory.cluster.namespace or "")
+    yield AlertRule(
+        "UpgradeUndoLost",
+        MINUTE,
+        CRITICAL,
+        """
+        min(avg_over_time(pg_replication_slots_active{$here, slot_name=~"kbpg_upgrade_${stamp}_.*"}[1m])
+        and pg_replication_slots_active{$here} and on (host) patroni_primary{$here} == 1) < 0.6
+        """,
+        "The old PostgreSQL version has stopped following the new one, so the upgrade cannot be undone",
+        "its host is down, or it cannot apply a change; its PostgreSQL log has the reason",
+        "kbpg upgrade --resync",
+        {"stamp": int(upgraded[1]) if upgraded else 0},
+    )
     if inventory.slot_names:
         yield AlertRule(
             "SlotLagging",

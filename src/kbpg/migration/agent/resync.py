@@ -1,0 +1,81 @@
+"""Make the target's rows equal to the source's again, whatever made them differ."""
+
+from __future__ import annotations
+
+import re
+
+import psycopg
+
+from kbpg.migration.agent import AgentError, replication, report_progress
+from kbpg.migration.agent.catalog import Table, list_relations
+from kbpg.migration.agent.checksums import Meter, row_hash
+from kbpg.migration.agent.replication import Link
+from kbpg.migration.agent.server import Session, on_each
+
+BUCKETS = 1 << 16
+_WRITABLE_COLUMNS = """
+select coalesce(string_agg(quote_ident(attname), ', '), '') from pg_attribute
+ where attrelid = {}::regclass and attnum > 0 and not attisdropped and attgenerated = ''"""
+
+
+def copy_differences(source: Session, target: Session, table: Table, condition: str = "true") -> bool:
+    """Group the rows by their hash, and replace the groups that differ. Return whether there were any."""
+    hashed = row_hash((source, target), table)
+    bucket, rows = f"{hashed} & {BUCKETS - 1}", f"from only {table.name} where ({condition})"
+    ours, theirs = on_each(
+        (source, target), Session.rows, f"select {bucket}, count(*), sum({hashed}) {rows} group by 1"
+    )
+    differing = {str(row[0]) for row in set(ours) ^ set(theirs)}
+    if not differing:
+        return False
+    rows += f" and {bucket} = any('{{{','.join(differing)}}}'::bigint[])"
+    columns = source.value(_WRITABLE_COLUMNS, table.name)
+    target.run(f"delete {rows}")
+    with (
+        source.connection.cursor().copy(f"copy (select {columns} {rows}) to stdout") as reader,
+        target.connection.cursor().copy(
+            f"copy {table.name} {columns and f'({columns})'} from stdin"
+        ) as writer,
+    ):
+        for data in reader:
+            writer.write(data)
+    return True
+
+
+def _repair(source: Session, target: Session, table: Table) -> bool:
+    try:
+        return copy_differences(source, target, table)
+    except psycopg.ProgrammingError as error:  # its context may have a row's values
+        functions = re.findall(r"^\S+ function [^\s]+", error.diag.context or "", re.MULTILINE)
+        raise AgentError(
+            f"could not copy table {table.name} in database {source.database}: {error.diag.message_primary}",
+            functions,
+            "if a function needs the search path, run ALTER FUNCTION … SET search_path FROM CURRENT, and try again",
+        ) from error
+
+
+def resync(link: Link) -> int:
+    """Bring each database to a new snapshot of the source, and follow from there. Return how many tables differed.
+
+    A database is changed in one transaction, and its subscription stays disabled if that fails.
+    """
+    tables = {source: list_relations(source) for source, _ in link.pairs}
+    meter, count = Meter([table for each in tables.values() for table in each]), 0
+    for source, target in link.pairs:
+        replication.disable(target, link.name)
+        with link.source.connect(source.database, replication="database") as holder:
+            position, snapshot = replication.create_slot(
+                holder, f"kbpg_resync_{holder.info.backend_pid}", "TEMPORARY"
+            )
+            source.run("begin isolation level repeatable read; set transaction snapshot {}", snapshot)
+        with target.connection.transaction():
+            for table in tables[source]:
+                if _repair(source, target, table):
+                    report_progress(
+                        f"copied the differing rows of {table.name} in database {source.database}"
+                    )
+                    count += 1
+                meter.add(table.size)
+        source.run("commit")
+        replication.enable(target, link.name, position)
+    return count

@@ -1,0 +1,20 @@
+"""The option that skips the long part of the verification."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from kbpg.cli.console import Line, Style
+
+SkipChecksums = Annotated[
+    bool,
+    typer.Option("--skip-checksums", help="Verify the schema and privileges, but do not compare the rows."),
+]
+
+
+def skipped_checksums_warning(rows_compared: bool | None) -> list[Line]:
+    return [Line("warning: the rows were not compared (--skip-checksums)", Style.WARNING)] * (
+        rows_compared is False
+    )

@@ -1,0 +1,29 @@
+"""Run an earlier release of kbpg."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.lab.harness import DB, ENVIRONMENT, killed_on_exit
+
+FORMAT_1, FORMAT_2, FORMAT_3 = "76ffc42", "1d8b9d5", "60160ab"
+"""The last commit that wrote each format."""
+
+
+def running_with(source, cluster, *words):
+    argv = [sys.executable, "-m", "kbpg", "-i", cluster.inventory, *words]
+    environment = {**ENVIRONMENT, "PYTHONPATH": str(source / "src")}
+    return killed_on_exit(subprocess.Popen(argv, env=environment, cwd=source))
+
+
+def install_release(cluster, commit, source):
+    def remove_newer_keys(settings):
+        del settings["cluster"]["protect"], settings["roles"]
+
+    archive = subprocess.check_output(["git", "-C", Path(__file__).parents[2], "archive", commit])
+    subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
+    cluster.edited(cluster.inventory, remove_newer_keys)
+    with running_with(source, cluster, "apply-all") as process:
+        assert process.wait(600) == 0
+    assert not cluster.exists(DB[0], "/opt/keybuzz/kbpg/applied.json"), "the current source was run"
+    cluster.await_streaming(60)

@@ -1,0 +1,111 @@
+"""Failovers and stopped replication during a live upgrade, and migrations that an earlier release began."""
+
+import pytest
+import yaml
+from tests.lab.backups import PROXY, BackupCluster, until
+from tests.lab.faults import psql
+from tests.lab.harness import DB, ENVIRONMENT, PROXIES, REST
+from tests.lab.incidents import await_alert
+from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, TRACES, PlainServer, version, writable_hosts, writing
+from tests.lab.releases import FORMAT_3, install_release, running_with
+from tests.lab.stalls import run_as_printed
+
+pytestmark = pytest.mark.timeout(1500)
+
+UPGRADE = ("upgrade", "--to", "18")
+
+
+def fail_over(cluster, clients):
+    (primary,) = writable_hosts(cluster)
+    with cluster.powered_off(primary):
+        clients.check()
+    state = f"curl -s -m 3 {cluster.curl(primary, REST, '/patroni')}; true"
+    until(lambda: '"replication_state": "streaming"' in cluster.sh(primary, state), 120, "the node to rejoin")
+
+
+def cut_over(cluster, *words):
+    """A commit during a failover can reach the other version and no replica."""
+    ran = cluster.kbpg("--yes", *words, timeout=600)
+    print(ran.output)
+    if ran.code:
+        assert "kbpg upgrade --resync" in ran.err
+        cluster.json("upgrade", "--resync")
+        cluster.json(*words)
+
+
+def test_stopped_replication_and_a_failover_on_each_side_then_undo(bare):
+    cluster = BackupCluster(bare)
+    cluster.edit(monitoring={"server": PROXIES[0]})
+    cluster.set("postgresql", parameters={"wal_level": "logical"})
+    cluster.apply()
+    with cluster.connect(PROXY, 6432) as connection:
+        connection.execute(f"{SCHEMA}; create table conflict (n int primary key)")
+        connection.execute("create unique index on fixed (g)")
+    with writing(cluster) as clients:
+        cluster.json(*UPGRADE, "--prepare")
+        fail_over(cluster, clients)
+        cut_over(cluster, *UPGRADE)
+        cluster.sql("refresh materialized view concurrently fixed")
+
+        (old,) = (host for host in DB if cluster.rest(host)["server_version"] < 170000)
+        psql(
+            cluster,
+            old,
+            "set default_transaction_read_only = off; insert into conflict values (1)",
+            "keybuzz",
+        )
+        cluster.sql("insert into conflict values (1)")
+        await_alert(cluster, "UpgradeUndoLost")
+        for _ in range(3):
+            finding = cluster.findings()["upgrade-not-following"]
+            assert finding["severity"] == "critical"
+        print(cluster.kbpg("diagnose").output)
+        cluster.interrupt("upgrade.resync", "upgrade", "--resync")
+        cluster.sql(
+            "select pg_drop_replication_slot(slot_name) from pg_replication_slots where database = 'keybuzz'"
+        )
+        run_as_printed(finding)
+        assert "upgrade-not-following" not in cluster.findings()
+
+        fail_over(cluster, clients)
+        cut_over(cluster, "upgrade", "--undo")
+        clients.check()
+        print(len(clients.acknowledged), "acknowledged rows")
+    assert version(cluster) == 16
+
+
+def test_the_printed_settings_are_enough_for_twelve_databases(cluster):
+    cluster = BackupCluster(cluster)
+    for number in range(10):
+        cluster.sql(f"create database more_{number} strategy file_copy")
+    printed = cluster.kbpg(*UPGRADE, "--check").out
+    print(printed)
+    snippet = printed.partition("kbpg apply-all:\n")[2].rpartition("the upgrade")[0]
+    cluster.set("postgresql", **yaml.safe_load(snippet)["postgresql"])
+    cluster.apply()
+    ran = cluster.kbpg("--yes", *UPGRADE, "--skip-checksums", timeout=900)
+    print(ran.output)
+    assert (ran.code, version(cluster)) == (0, 18)
+    assert "the rows were not compared" in ran.out
+
+
+def test_an_import_and_an_upgrade_of_format_3_are_continued(bare, tmp_path, monkeypatch):
+    def earlier(*words):
+        with running_with(tmp_path, cluster, "--yes", *words) as process:
+            assert process.wait(600) == 0
+
+    cluster = BackupCluster(bare)
+    monkeypatch.setitem(ENVIRONMENT, "KBPG_SOURCE_PASSWORD", SOURCE_PASSWORD)
+    cluster.set("postgresql", parameters={"wal_level": "logical"})
+    install_release(cluster, FORMAT_3, tmp_path)
+    with PlainServer(cluster) as source:
+        with source.connect() as connection:
+            connection.execute(SCHEMA)
+        earlier("import", source.uri)
+        assert cluster.json("import", "--cutover")["rows_compared"]
+    earlier("apply-all")
+    with writing(cluster) as clients:
+        earlier(*UPGRADE)
+        assert cluster.json("upgrade", "--undo")["rows_compared"]
+        clients.check()
+    assert (version(cluster), cluster.sql(TRACES)) == (16, 0)

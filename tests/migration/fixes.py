@@ -1,0 +1,38 @@
+"""Remove from a database what `--check` names, and nothing else."""
+
+_FIXES = {
+    "column-order": "drop table if exists {} cascade",
+    "forced-row-security": "alter table {} no force row level security",
+    "generated-key": "drop table if exists {} cascade",
+    "foreign-servers": "drop server {} cascade",
+    "inherited-not-null": "drop table if exists {table} cascade",
+    "invalid-indexes": "drop index if exists {}",
+    "event-triggers": "drop event trigger {}",
+    "large-objects": "select lo_unlink(oid) from pg_largeobject_metadata",
+    "library-missing": "drop routine if exists {} cascade",
+    "no-key": "drop table if exists {} cascade",
+    "operator-families": "{}",
+    "reg-columns": "alter table {table} drop {column} cascade",
+    "replica-triggers": "alter table {on} enable trigger {trigger}",
+    "search-path": "alter function {} set search_path = public",
+    "system-privileges": "revoke all on {0} from current_user; grant all on {0} to current_user",
+    "unlogged-tables": "alter table if exists {} set logged",
+}
+
+
+NOT_EXACT = ("column-order", "event-triggers", "invalid-indexes", "system-privileges")
+"""Notes about objects that pg_dump shows differently afterwards."""
+
+
+def remove_obstacles(check, execute):
+    """`check` returns the objects by obstacle. One fix can take others' objects with it, so it is run again."""
+    before = None
+    while found := check():
+        assert found != before, "the fixes had no effect"
+        before = found
+        for kind, objects in sorted(found.items(), key=lambda each: _FIXES.get(each[0], "")):
+            print(f"refused, {kind} ({len(objects)}): {', '.join(objects)}")
+            for name in objects:
+                table, _, column = name.rpartition(".")
+                trigger, _, on = name.partition(" on ")
+                execute(_FIXES[kind].format(name, table=table, column=column, trigger=trigger, on=on))
