@@ -25,7 +25,7 @@ nav:
       - extensions.md
       - cdc.md
       - import.md
-      - Verification: migration-verification.md
+      - migration-verification.md
       - major-upgrade.md
       - layouts.md
       - growing.md

@@ -137,3 +137,45 @@ def test_a_database_with_pg_cron_is_imported_without_it(node):
     importing.prepare()
     importing.cut_over()
     assert importing.new.sql("table t") == [(1,)]
+
+
+def test_changes_to_an_extensions_tables_arrive(node):
+    directory = node(18, empty=True).directory / "extension"
+    directory.mkdir()
+    (directory / "units.control").write_text("default_version = 1")
+    (directory / "units--1.sql").write_text(
+        """create table units (id serial, own bool); insert into units (own) values (false);
+        select pg_extension_config_dump('units', 'WHERE own'); select pg_extension_config_dump('units_id_seq', '');
+        grant all on units, units_id_seq to public"""
+    )
+    importing = LiveImport(
+        *(node(18, options=f"-c extension_control_path={directory.parent}") for _ in range(2))
+    )
+    importing.new.image_files = lambda: [
+        "units.control",
+        "units--1.sql",
+        "plpgsql.control",
+        "plpgsql--1.0.sql",
+    ]
+    importing.old.admin("create extension units; insert into units (own) values (true)")
+    importing.prepare()
+    importing.cut_over(lambda: importing.old.sql("update units set id = default where own"))
+    assert importing.new.sql("select array_agg(id order by id), nextval('units_id_seq') from units") == [
+        ([1, 3], 4)
+    ]
+
+
+@pytest.mark.parametrize("keep_roles", [False, True])
+def test_objects_that_every_database_has_may_have_been_recreated(node, keep_roles):
+    importing = LiveImport(node(13), node(18))
+    importing.keep_roles = keep_roles
+    importing.old.admin(
+        """drop schema public; create schema public authorization owner; drop extension plpgsql;
+        create extension plpgsql; create extension btree_gist; create extension pg_stat_statements; set role owner;
+        create type span as range (subtype = float8); create collation bytes from "C";
+        create table t (n int primary key, s span, name text collate bytes, exclude using gist (n with =, s with &&))
+          with (fillfactor = 90); create statistics on_t on n, name from t; insert into t values (1, '[1,2]', 'ä')"""
+    )
+    importing.prepare()
+    assert importing.cut_over()["tables"] == 1
+    assert importing.new.sql("select has_schema_privilege('public', 'public', 'usage') from t") == [(False,)]

@@ -43,9 +43,12 @@ class ImportSimulation(Simulation):
                 self.staging, self.slot = self.source, True
             case "verify_import" | "close_source":
                 assert self.slot
+                assert self.source_open
                 assert self.staging
                 self.staging = self.source
                 self.source_open &= command != "close_source"
+            case "reopen_source":
+                self.source_open = True
             case "replace_target":
                 self.target, self.staging = self.staging or self.target, None
             case "discard_copy":

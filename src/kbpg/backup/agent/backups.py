@@ -70,7 +70,12 @@ def expire(repo: Repo, keep_full: int = 0) -> list[str]:
                 )
         until = datetime.now(UTC) if keep_full else oldest
         if any(each.usable and each.earliest_recovery_target <= until for each in before):
-            expired += _expire_predecessors(repo, host.settings().postgresql, until)
+            try:
+                expired += _expire_predecessors(repo, host.settings().postgresql, until)
+            except AgentError as error:  # this must not prevent the next backup
+                if keep_full:
+                    raise
+                host.log(f"could not expire the backups from before an upgrade: {error}")
     with suppress(AgentError):  # it may still be full
         ballast = repo.find_archived_files([BALLAST]).get(BALLAST)
         if not ballast or not ballast.size:

@@ -87,20 +87,19 @@ def _checksum(session: Session, table: Table, hashed: str, meter: Meter) -> tupl
 def _at_common_lsn(link: Link, locker: Session, sessions: Sequence[Session], table: Table) -> Iterator[None]:
     """Give each session a snapshot with the same commits to `table`, by blocking its writers briefly."""
     lock = f"lock table only {table.name} in"
+    begin, briefly = "begin isolation level repeatable read", f"set local lock_timeout = {LOCK_TIMEOUT_MS}"
     for _ in lock_attempts():
         with suppress(psycopg.errors.LockNotAvailable), locker.connection.transaction():
-            for session in sessions:  # TRUNCATE would empty the snapshot too
-                session.run("rollback; begin isolation level repeatable read")
-            sessions[0].run(f"{lock} access share mode")
-            locker.run(
-                f"set local lock_timeout = '5s'; {lock} share update exclusive mode"
-            )  # cancels autovacuum
+            locker.run(f"{lock} share update exclusive mode")  # cancels autovacuum
             link.catch_up()
-            locker.run(f"set local lock_timeout = {LOCK_TIMEOUT_MS}; {lock} share mode")
+            # TRUNCATE would empty the snapshot too
+            sessions[0].run(f"{begin}; {briefly}; {lock} access share mode")
+            locker.run(f"{briefly}; {lock} share mode")
             if link.catch_up(APPLY_TIMEOUT):
-                for session in sessions:
-                    session.run("select")
+                sessions[0].run("set local lock_timeout = 0; select")
+                sessions[1].run(f"{begin}; select")
                 break
+        sessions[0].run("rollback")
     else:
         raise AgentError(
             f"could not compare table {table.name}: it is in a long transaction, or the target cannot keep up",

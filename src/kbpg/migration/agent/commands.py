@@ -266,6 +266,13 @@ def close_source(verified: str, read_only: str | None, **arguments: Any) -> floa
 
 
 @command
+def reopen_source(read_only: str | None, **arguments: Any) -> None:
+    work = _import(**arguments)
+    work.source.stop_earlier_agents()
+    work.source.main.run(fence.set_read_only(work.database, read_only))
+
+
+@command
 def replace_target(**arguments: Any) -> None:
     work = _import(**arguments)
     work.target.stop_earlier_agents()

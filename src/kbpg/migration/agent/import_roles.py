@@ -82,6 +82,13 @@ class RoleImport:
             return member in self._new and not self._ours[role].privileged
         return role in self._new
 
+    def _settings(self) -> Iterator[tuple[str, str, str, bool]]:
+        """Yield the role, name and value of each setting, and whether it is copied."""
+        contexts = dict(self._target.rows("select name, context from pg_settings")) | {"role": "user"}
+        for name, setting, value in self._source.rows(_SETTINGS):
+            if name in self._used and not self._used[name].superuser:
+                yield name, setting, value, contexts.get(setting, "user" if "." in setting else "") == "user"
+
     def conflicts(self) -> list[str]:
         """Return why roles that exist on both servers could do more here."""
         ordinary = sorted(name for name in self._existing if not self._used[name].superuser)
@@ -110,6 +117,11 @@ class RoleImport:
                 "SUPERUSER, CREATEROLE, CREATEDB and REPLICATION are not imported, nor a superuser's login",
                 "grant what they need after the import, also for their views and SECURITY DEFINER functions",
             ): [name for name, role in self._new.items() if role.privileged],
+            (
+                "role-settings",
+                "settings that need a superuser are not imported",
+                "set them after the import",
+            ): [f"{setting} of {name}" for name, setting, _, is_copied in self._settings() if not is_copied],
             ("role-memberships", "these memberships are not imported", "add them to the inventory"): [
                 f"{member} in {role}"
                 for role, member in sorted(self._granted.keys() - self._present.keys())
@@ -165,9 +177,8 @@ class RoleImport:
             schemas = "select nspname from pg_namespace where pg_get_userbyid(nspowner) = 'pg_database_owner'"
             for schema in self._source.column(schemas):
                 yield quote("grant all on schema {} to {}", Identifier(schema), Identifier(former))
-        contexts = dict(self._target.rows("select name, context from pg_settings")) | {"role": "user"}
-        for name, setting, value in self._source.rows(_SETTINGS):
-            if name in self._used and contexts.get(setting, "user" if "." in setting else "") == "user":
+        for name, setting, value, is_copied in self._settings():
+            if is_copied:
                 alter = quote(
                     "alter role {} in database {} set {}", Identifier(name), copy, Identifier(setting)
                 )

@@ -144,6 +144,10 @@ class Import:
         if self.keep_roles:
             self._copy_roles()
             statements += RoleImport(source, staging).final_statements(STAGING)
+        with staging.connection.transaction(
+            force_rollback=True
+        ):  # they must not fail once the source is closed
+            staging.run(";".join(statements))
         staging.run(
             f"create schema if not exists {IMPORT}; drop table if exists {_FINAL_STATEMENTS};"
             f" create table {_FINAL_STATEMENTS} as select {{}}::text",
@@ -218,6 +222,7 @@ class Import:
         """
         self._require_empty_target()
         self._require_everything_replicated()
+        self._record_final_statements()
         table_triggers.prepare_write_block(self.source.main)
         seal = Seal(self.link)
         seal.require_intact(verified)

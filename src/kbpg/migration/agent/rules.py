@@ -200,7 +200,7 @@ DATABASE_RULES = (
     ),
     Rule(
         "operator-families",
-        (LIVE, *IMPORTS),
+        (*UPGRADES, *IMPORTS),
         "pg_dump and pg_upgrade omit what was added to built-in operator families",
         "run these statements, and add the members again afterwards",
         " union all ".join(
@@ -215,7 +215,7 @@ DATABASE_RULES = (
     ),
     Rule(
         "inherited-not-null",
-        (LIVE, *IMPORTS),
+        (*UPGRADES, *IMPORTS),
         "columns allow nulls although their parent's do not, which a dump cannot reproduce",
         "run ALTER TABLE … ALTER … SET NOT NULL",
         "select distinct inhrelid::regclass || '.' || quote_ident(child.attname)"

@@ -51,7 +51,8 @@ _CATALOGS = {
         " and attnum > 0 and not attisdropped and relkind not in ('i', 'I', 'S') order by attnum)"
     ),
     "pg_collation": Catalog(
-        details="coalesce(to_jsonb(t) ->> 'colllocale', to_jsonb(t) ->> 'colliculocale', collcollate::text)"
+        condition="collnamespace <> 'pg_catalog'::regnamespace",
+        details="coalesce(to_jsonb(t) ->> 'colllocale', to_jsonb(t) ->> 'colliculocale', collcollate::text)",
     ),
     # Only newer versions have rows for NOT NULL. The names of the foreign keys of partitions are generated
     "pg_constraint": Catalog(
@@ -70,7 +71,7 @@ _CATALOGS = {
         _part_of("pg_type", "enumtypid"),
         details="rank() over (partition by enumtypid order by enumsortorder)",
     ),
-    "pg_extension": Catalog(expression="extversion"),
+    "pg_extension": Catalog(condition="extname <> 'plpgsql'", expression="extversion"),
     "pg_foreign_table": Catalog(_part_of("pg_class", "ftrelid")),
     "pg_index": Catalog(
         _part_of("pg_class", "indexrelid"), expression="pg_get_indexdef(indexrelid), indisvalid"
@@ -290,12 +291,12 @@ class Fingerprint:
             catalog, version = _CATALOGS.get(table, Catalog()), "t.xmin"
             if table == "pg_class":  # TRUNCATE and REFRESH update its rows
                 version = ", ".join(column for each, column, _ in columns if each == table)
+            hashed = f'hashtextextended(row({catalog.address}, {version})::text collate "C", 0)'
             parts.append(
-                f"select {catalog.address}, row({version})::text as version from {table} t where {catalog.condition}"
+                f"select {catalog.address}, {hashed} as hash from {table} t where {catalog.condition}"
             )
-        result = 'sum(hashtextextended(version collate "C", id::bigint))'
         self._session = session
-        self._query = session.prepare(_user_objects(name, " union all ".join(parts), result))
+        self._query = session.prepare(_user_objects(name, " union all ".join(parts), "sum(hash)"))
 
     def read(self) -> str:
         return str(self._session.value(self._query))

@@ -164,6 +164,10 @@ class Importer(MigrationProgress[Import]):
                 hint="run kbpg import with the source's URI again, or with --abort",
             )
         if not self.has_reached(ImportPhase.REPLACE_TARGET):
+            if (
+                self.state.reopen
+            ):  # an interrupted cutover may have closed it, and the verification can take hours
+                self._call("reopen_source", read_only=self.state.read_only)
             self.verify()
         started = time.monotonic()
         if not self.has_reached(ImportPhase.REPLACE_TARGET):
