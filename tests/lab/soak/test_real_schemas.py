@@ -21,7 +21,9 @@ from kbpg.lab.images import ensure_base_images
 pytestmark = pytest.mark.timeout(1700)
 
 UPGRADE = ("upgrade", "--to", "18")
-ADDED_BY_KBPG = re.compile(r"$|--|\\(un)?restrict|.*kbpg_|.* REPLICA IDENTITY FULL;$")
+ADDED_BY_KBPG = re.compile(
+    r"$|--|\\(un)?restrict|.*kbpg_|.* REPLICA IDENTITY FULL;$|ALTER DEFAULT PRIVILEGES FOR ROLE kb_admin .* TO kb_app;"
+)
 
 
 def required(variable):
@@ -36,11 +38,16 @@ def lab(bare, monkeypatch):
     return BackupCluster(bare)
 
 
+def without_array_casts(line):
+    """After any dump and restore, `varchar IN (…)` is printed with a cast of each element instead of the array."""
+    return re.sub(r"[()]|::text(\[])?", "", line) if "::text = ANY (" in line else line
+
+
 def lines(argv, **more):
     output = subprocess.check_output(
         [*argv, "--exclude-schema=kbpg_*"], text=True, errors="surrogateescape", **more
     )
-    return Counter(each for each in output.split("\n") if not ADDED_BY_KBPG.match(each))
+    return Counter(without_array_casts(each) for each in output.split("\n") if not ADDED_BY_KBPG.match(each))
 
 
 def dump(login, *options):
@@ -83,6 +90,7 @@ def run_regression_suite(inside, user, directory):
     """`inside` is the command that enters the server's container."""
     archive = subprocess.check_output(["tar", "-C", required("KBPG_REGRESSION_SUITE"), "-c", "."])
     script = f"""mkdir {directory} && cd {directory} && tar -x &&
+export PGOPTIONS='-c random_page_cost=4 -c work_mem=4MB -c effective_cache_size=4GB -c compute_query_id=regress' &&
 /usr/lib/postgresql/17/lib/pgxs/src/test/regress/pg_regress --bindir= --user={user} --dlpath=. \
   --schedule=parallel_schedule --max-connections=2 | grep -E '^not ok|^#.* tests (passed|failed)'"""
     subprocess.run([*inside, "sh", "-c", script], input=archive, check=True)
@@ -92,6 +100,8 @@ def test_the_database_of_the_regression_suite(lab, monkeypatch):
     required("KBPG_REGRESSION_SUITE")
     ensure_base_images(print, 17)
     lab.set("versions", postgresql=17)
+    # Unlike the public images, the stand-in for 18 lacks the libraries of 17
+    lab.set("build", packages=["libpq5", "libicu76"])
     lab.edit(databases=[{"name": "copy", "owner": "kb_app"}])
     lab.apply(timeout=900)
     inside = ["docker", "exec", "-i", f"kbpg-{lab.leader()}", "docker", "exec", "-i", "patroni"]

@@ -9,7 +9,8 @@ from tests.fakes.small_cluster import context
 
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.errors import Refused
-from kbpg.migration.operations.check import base_image_for, extension_versions
+from kbpg.migration.agent.obstacles import extension_versions
+from kbpg.migration.operations.check import base_image_for
 from kbpg.migration.operations.nodes import new_dynamic_config
 from kbpg.migration.services.state import RUNNING, Side, Upgrade, find_upgrade, serving_context, side_context
 from kbpg.services.files import FileState

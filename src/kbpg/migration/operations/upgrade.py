@@ -330,7 +330,13 @@ def _unite(sides: Sides) -> Site:
     newest = state.other_side.hosts  # without a primary, any of them may have the latest data
     with suppress(Refused):
         newest = (find_primary(sides.other),)
-    for name in (*state.serving_side.hosts, *sorted(state.other_side.hosts, key=lambda each: each in newest)):
+    names = [*state.serving_side.hosts, *sorted(state.other_side.hosts, key=lambda each: each in newest)]
+    with suppress(
+        Refused
+    ):  # a container from an earlier kbpg is replaced, which needs a replica to take over
+        primary = find_primary(site)
+        names.sort(key=lambda each: each == primary)
+    for name in names:
         nodes.move_host(sides, name, state.serving, keep_data=state.lossy and name in newest)
     agent.remove_private_files(
         site.context,
