@@ -53,6 +53,8 @@ def _run(argv: Sequence[str | Path], logs: Sequence[Path] = ()) -> str:
             + "".join(each.read_text(errors="replace") for each in reports if each.exists())
         )
         lines = [line for line in text.splitlines() if line.strip() and not line.endswith(" ok")]
+        for log in NEW.glob("pg_upgrade_output.d/*/log/pg_upgrade_dump_*.log"):  # the rollback removes them
+            lines += [line for line in log.read_text(errors="replace").splitlines() if ": error: " in line]
         raise AgentError(f"{Path(argv[0]).name} failed", lines[-20:])
     return done.stdout
 
