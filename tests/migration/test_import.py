@@ -179,3 +179,10 @@ def test_objects_that_every_database_has_may_have_been_recreated(node, keep_role
     importing.prepare()
     assert importing.cut_over()["tables"] == 1
     assert importing.new.sql("select has_schema_privilege('public', 'public', 'usage') from t") == [(False,)]
+
+
+def test_the_column_versions_of_newer_minor_releases_are_no_difference(importing):
+    importing.old.sql("create table t (n int)")
+    importing.prepare()
+    importing.old.admin("update pg_attribute set attoptions = '{pg_attver=7}' where attname = 'n'")
+    assert importing.verify(skip_checksums=True)["warnings"] == []

@@ -6,7 +6,9 @@ import re
 import subprocess
 from collections import Counter
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 from tests.lab.applications import Synapse, Wagtail
@@ -16,11 +18,14 @@ from tests.lab.migration import SOURCE_PASSWORD, PlainServer
 from tests.migration.fixes import NOT_EXACT, remove_obstacles
 from tests.migration.servers import programs
 
+from kbpg.lab.docker import docker, inspect
 from kbpg.lab.images import ensure_base_images
+from kbpg.lab.standin_postgresql import PG16_14, build_pgvector_image
 
 pytestmark = pytest.mark.timeout(1700)
 
 UPGRADE = ("upgrade", "--to", "18")
+SUITE_IMAGE = "kbpg-regression:pg17"
 ADDED_BY_KBPG = re.compile(
     r"$|--|\\(un)?restrict|.*kbpg_|.* REPLICA IDENTITY FULL;$|ALTER DEFAULT PRIVILEGES FOR ROLE kb_admin .* TO kb_app;"
 )
@@ -86,6 +91,15 @@ def obstacles(lab, *words):
     return {each["id"]: each["objects"] for each in found if each["blocking"] or each["id"] in NOT_EXACT}
 
 
+def build_suite_images():
+    """The usual stand-in for 17 is a later release than the one for 18, and has other libraries."""
+    ensure_base_images(print, 18)
+    docker("tag", PlainServer.IMAGE.replace("pg15", "pg18"), SUITE_IMAGE.replace("17", "18"))
+    if not inspect("image", SUITE_IMAGE):
+        with patch("kbpg.lab.standin_postgresql.DEBIAN_MAJOR", 0):
+            build_pgvector_image(SUITE_IMAGE, replace(PG16_14, minor="17.10"))
+
+
 def run_regression_suite(inside, user, directory):
     """`inside` is the command that enters the server's container."""
     archive = subprocess.check_output(["tar", "-C", required("KBPG_REGRESSION_SUITE"), "-c", "."])
@@ -98,10 +112,9 @@ export PGOPTIONS='-c random_page_cost=4 -c work_mem=4MB -c effective_cache_size=
 
 def test_the_database_of_the_regression_suite(lab, monkeypatch):
     required("KBPG_REGRESSION_SUITE")
-    ensure_base_images(print, 17)
+    build_suite_images()
     lab.set("versions", postgresql=17)
-    # Unlike the public images, the stand-in for 18 lacks the libraries of 17
-    lab.set("build", packages=["libpq5", "libicu76"])
+    lab.set("build", images={"pgvector": SUITE_IMAGE})
     lab.edit(databases=[{"name": "copy", "owner": "kb_app"}])
     lab.apply(timeout=900)
     inside = ["docker", "exec", "-i", f"kbpg-{lab.leader()}", "docker", "exec", "-i", "patroni"]
@@ -112,7 +125,7 @@ def test_the_database_of_the_regression_suite(lab, monkeypatch):
         print(name, lab.json(*words))
         dumps[name] = dump(login_here(lab, "regression"))
 
-    monkeypatch.setattr(PlainServer, "IMAGE", PlainServer.IMAGE.replace("pg15", "pg17"))
+    monkeypatch.setattr(PlainServer, "IMAGE", SUITE_IMAGE)
     with PlainServer(lab) as source:
         run_regression_suite(["docker", "exec", "-i", source.NAME], "postgres", "/tmp/suite")
         source.admin("alter role shop superuser")

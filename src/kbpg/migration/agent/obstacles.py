@@ -227,6 +227,12 @@ def import_obstacles(
             "version", f"the source has PostgreSQL {theirs}; expected {OLDEST_SOURCE} to {ours}", fix
         )
         return
+    has_column_versions = "select from pg_attribute where attoptions::text ~ 'pg_attver=' limit 1"
+    if source.main.rows(has_column_versions) and not target.main.value(
+        "select to_regproc('binary_upgrade_set_next_attribute_versions')"
+    ):
+        problem = "the source is a newer minor release, whose columns this cluster's pg_dump cannot dump"
+        yield Obstacle("version", problem, "run kbpg images update")
     if contents := user_data(target.database(into)):
         fix = "choose an empty database with --database; kbpg app add creates one"
         yield Obstacle("not-empty", "the target database is not empty", fix, contents, into)

@@ -232,8 +232,10 @@ def _comparable_columns(source: Session, target: Session, *, owners: bool) -> di
                 if kind in ("oid", "regproc")
                 else f"array(select {name.format('item')} from unnest({column}) item {order})"
             )
-        elif column.endswith("options"):
-            values[column] = f"array(select unnest({column}) order by 1)"
+        elif column.endswith(
+            "options"
+        ):  # PostgreSQL's own, such as a column's pg_attver, differ in every copy
+            values[column] = f"array(select item from unnest({column}) item where item !~ '^pg_' order by 1)"
         elif kind != "oid":
             values[column] = column
     return found
