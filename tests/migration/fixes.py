@@ -1,5 +1,13 @@
 """Remove from a database what `--check` names, and nothing else."""
 
+_SET_LOGGED = """do $$ begin execute (
+with unlogged as (select oid::regclass from pg_class where relkind = 'r' and relpersistence = 'u'),
+     keys as (select * from pg_constraint where confrelid in (table unlogged))
+select concat(
+  (select string_agg(format('alter table %s drop constraint %I;', conrelid::regclass, conname), '') from keys),
+  (select string_agg(format('alter table %s set logged;', oid), '') from unlogged),
+  (select string_agg(format('alter table %s add constraint %I %s;', conrelid::regclass, conname,
+                            pg_get_constraintdef(oid)), '') from keys))); end $$"""
 _FIXES = {
     "column-order": "drop table if exists {} cascade",
     "forced-row-security": "alter table {} no force row level security",
@@ -16,7 +24,7 @@ _FIXES = {
     "replica-triggers": "alter table {on} enable trigger {trigger}",
     "search-path": "alter function {} set search_path = public",
     "system-privileges": "revoke all on {0} from current_user; grant all on {0} to current_user",
-    "unlogged-tables": "alter table if exists {} set logged",
+    "unlogged-tables": _SET_LOGGED,
 }
 
 

@@ -93,3 +93,12 @@ def test_what_pg_dump_or_the_import_omits_is_named_and_its_fix_works(importing):
     assert importing.check().keys() == {"operator-families"}
     assert importing.check(blocking=False) == {"system-privileges": ["table pg_authid"]}
     remove_obstacles(lambda: importing.check() | importing.check(blocking=False), importing.old.admin)
+
+
+def test_unlogged_tables_with_circular_foreign_keys_can_be_made_logged(importing):
+    importing.old.sql(
+        """create unlogged table a (n int primary key); create unlogged table b (n int primary key references a);
+        alter table a add foreign key (n) references b"""
+    )
+    assert importing.check() == {"unlogged-tables": ["public.a", "public.b"]}
+    remove_obstacles(importing.check, importing.old.sql)

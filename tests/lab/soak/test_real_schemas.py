@@ -27,7 +27,8 @@ pytestmark = pytest.mark.timeout(1700)
 UPGRADE = ("upgrade", "--to", "18")
 SUITE_IMAGE = "kbpg-regression:pg17"
 ADDED_BY_KBPG = re.compile(
-    r"$|--|\\(un)?restrict|.*kbpg_|.* REPLICA IDENTITY FULL;$|ALTER DEFAULT PRIVILEGES FOR ROLE kb_admin .* TO kb_app;"
+    r"$|--|\\(un)?restrict|.*kbpg_|.* REPLICA IDENTITY FULL;$"
+    r"|ALTER DEFAULT PRIVILEGES FOR ROLE kb_admin .* TO kb_app;"
 )
 
 

@@ -145,7 +145,7 @@ DATABASE_RULES = (
         "unlogged-tables",
         REPLICATING,
         "unlogged tables are not replicated",
-        "run ALTER TABLE … SET LOGGED, or use {other}",
+        "run ALTER TABLE … SET LOGGED (drop circular foreign keys meanwhile), or use {other}",
         select_tables("relkind = 'r' and relpersistence = 'u'"),
     ),
     Rule(
