@@ -106,7 +106,7 @@ def run_regression_suite(inside, user, directory):
     archive = subprocess.check_output(["tar", "-C", required("KBPG_REGRESSION_SUITE"), "-c", "."])
     script = f"""mkdir {directory} && cd {directory} && tar -x &&
 export PGOPTIONS='-c random_page_cost=4 -c work_mem=4MB -c effective_cache_size=4GB -c compute_query_id=regress' &&
-/usr/lib/postgresql/17/lib/pgxs/src/test/regress/pg_regress --bindir= --user={user} --dlpath=. \
+LD_LIBRARY_PATH=/usr/lib/postgresql/17/lib ./pg_regress --bindir= --user={user} --dlpath=. \
   --schedule=parallel_schedule --max-connections=2 | grep -E '^not ok|^#.* tests (passed|failed)'"""
     subprocess.run([*inside, "sh", "-c", script], input=archive, check=True)
 
