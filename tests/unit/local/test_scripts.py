@@ -241,7 +241,7 @@ def checkout(machine: Machine) -> Machine:
     script = machine.directory / "script"
     script.mkdir()
     shutil.copy(COMMON.with_name("test"), script)
-    stubs = "make_venv() { :; }; need_docker() { :; }; need_test_programs() { :; }"
+    stubs = "make_venv() { :; }; need_docker() { :; }; need_test_programs() { :; }; need_postgresql() { :; }"
     (script / "_common.sh").write_text(f"{COMMON.read_text()}\n{stubs}\n")
     (script / "lint").symlink_to("../bin/lint")
     (machine.directory / ".venv").symlink_to(".")
@@ -286,7 +286,6 @@ def test_no_lab_starts_after_a_failure_in_the_unit_shard(checkout: Machine, prog
 
 def test_a_failed_shard_fails_the_gate_after_the_others_have_run(checkout: Machine) -> None:
     checkout.has("pytest", 'case "$*" in *journey*) exit 1 ;; esac')
-    checkout.has("micromamba", "")
     ran = script_test(checkout, "release")
     outcomes = dict(line.split()[:2] for line in ran.said if line)
     assert (ran.code, outcomes["journey"], outcomes["docker"]) == (1, "FAILED", "passed")

@@ -16,7 +16,7 @@ URI = "postgresql://owner@old.example/shop"
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["upgrade"], "expected one of --to VERSION, --undo and --finish"),
+        (["upgrade"], "expected one of --to VERSION, --undo, --finish and --resync"),
         (["upgrade", "--to", "19"], "--to: expected 17 or 18, got 19"),
         (["upgrade", "--finish", "--force"], "--force requires --undo"),
         (["import", "--cutover", "--offline"], "require the source's URI"),

@@ -135,6 +135,7 @@ def read_haproxy(inventory: Inventory, lines: list[list[str]], tls: TlsState) ->
         ["defaults"],
         ["listen", "primary"],
         ["frontend", "reads"],
+        ["backend", "refused"],
         ["backend", "replicas"],
         ["frontend", "stats"],
     ]
