@@ -165,3 +165,18 @@ def test_a_copy_without_recorded_expressions_is_cut_over_with_a_warning(migratio
     on_target(migration, forget)
     (warning,) = migration.cut_over()["warnings"]
     assert "t_kind_check on public.t is printed differently" in warning
+
+
+def test_names_that_only_one_version_quotes(migration):
+    migration.old.sql(
+        """create table json (json serial primary key, doc json, docs json[]); insert into json default values;
+        create materialized view json_table as table json;
+        create function json_query(json, json[]) returns public.json language sql as 'table json';
+        revoke execute on function json_query from public"""
+    )
+    migration.prepare()
+    assert migration.cut_over()["warnings"] == []
+    assert migration.new.sql(
+        """select "json", has_function_privilege('public', 'public.json_query'::regproc, 'execute')
+        from public.json_table"""
+    ) == [(1, False)]

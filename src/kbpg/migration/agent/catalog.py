@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
 
 from psycopg.sql import SQL
@@ -21,6 +22,15 @@ IN_EXTENSION = (
 HAS_IDENTITY_INDEX = """exists (
 select from pg_index i where i.indrelid = c.oid and i.indisvalid and i.indimmediate
    and case c.relreplident when 'd' then i.indisprimary when 'i' then i.indisreplident end)"""
+
+
+QUOTED_COLUMN = """'"' || replace(attname, '"', '""') || '"'"""
+"""quote_ident() knows only the keywords of its own version."""
+
+
+def canonical(name: str) -> str:
+    """Spell names alike for all versions, which have different keywords, such as `json` since 17."""
+    return re.sub(r"\bpg_catalog\.(?=json\b)", "", re.sub(r'"([a-z_]+)"', r"\1", name))
 
 
 @dataclass(frozen=True)
@@ -44,7 +54,7 @@ def list_relations(
     """Return the tables, or other relations of this `relkind`, in the order of their creation."""
     query = f"""
 select c.oid::regclass::text, greatest(pg_table_size(c.oid), 0),
-       (select coalesce(string_agg(quote_ident(attname), ', ' order by attnum), '') from pg_attribute
+       (select coalesce(string_agg({QUOTED_COLUMN}, ', ' order by attnum), '') from pg_attribute
          where attrelid = c.oid and attnum > 0 and not attisdropped),
        c.relreplident::text, {HAS_IDENTITY_INDEX}
   from {USER_RELATIONS} c

@@ -8,7 +8,7 @@ from graphlib import CycleError, TopologicalSorter
 import psycopg
 
 from kbpg.migration.agent import AgentError, checksums
-from kbpg.migration.agent.catalog import Table, list_relations
+from kbpg.migration.agent.catalog import Table, canonical, list_relations
 from kbpg.migration.agent.server import Session
 
 _DEPENDENCIES = """
@@ -78,6 +78,6 @@ def refresh(source: Session, target: Session) -> list[str]:
             "on the source, fix the cause or run REFRESH MATERIALIZED VIEW … WITH NO DATA",
         )
     for view in list_relations(target, "m"):
-        if view.name not in views:
+        if canonical(view.name) not in map(canonical, views):
             target.run(f"refresh materialized view {view.name} with no data")
     return [each.name for each in pending]

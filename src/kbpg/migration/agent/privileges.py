@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from psycopg.sql import Identifier
 
+from kbpg.migration.agent.catalog import canonical
 from kbpg.migration.agent.server import Session
 
 _PUBLIC = """
@@ -25,12 +26,12 @@ select distinct case defaclobjtype when 'f' then 'functions' else 'types' end fr
 
 def wider_public_privileges(source: Session, target: Session) -> list[str]:
     """Return what PUBLIC has only on the target, in the syntax of GRANT. This includes built-in objects."""
-    changed = dict(source.rows(_PUBLIC, False))
+    changed = {canonical(name): held for name, held in source.rows(_PUBLIC, False)}
     return [
         f"{privilege} on {name}"
         for name, held in target.rows(_PUBLIC, True)
         for privilege in held
-        if privilege not in changed.get(name, held)
+        if privilege not in changed.get(canonical(name), held)
     ]
 
 

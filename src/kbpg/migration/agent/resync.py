@@ -7,15 +7,15 @@ import re
 import psycopg
 
 from kbpg.migration.agent import AgentError, replication, report_progress
-from kbpg.migration.agent.catalog import Table, list_relations
+from kbpg.migration.agent.catalog import QUOTED_COLUMN, Table, list_relations
 from kbpg.migration.agent.checksums import Meter, row_hash
 from kbpg.migration.agent.replication import Link
 from kbpg.migration.agent.server import Session, on_each
 
 BUCKETS = 1 << 16
-_WRITABLE_COLUMNS = """
-select coalesce(string_agg(quote_ident(attname), ', '), '') from pg_attribute
- where attrelid = {}::regclass and attnum > 0 and not attisdropped and attgenerated = ''"""
+_WRITABLE_COLUMNS = f"""
+select coalesce(string_agg({QUOTED_COLUMN}, ', '), '') from pg_attribute
+ where attrelid = {{}}::regclass and attnum > 0 and not attisdropped and attgenerated = ''"""
 
 
 def copy_differences(source: Session, target: Session, table: Table, condition: str = "true") -> bool:

@@ -7,6 +7,7 @@ from typing import Any
 from psycopg.sql import SQL, Identifier
 
 from kbpg.migration.agent import UPGRADE
+from kbpg.migration.agent.catalog import canonical
 from kbpg.migration.agent.fence import FENCED, READ_ONLY
 from kbpg.migration.agent.server import Server
 
@@ -23,7 +24,7 @@ with settings as (
   select setdatabase, setrole, split_part(entry, '=', 1) as name, substr(entry, strpos(entry, '=') + 1) as value
     from pg_db_role_setting, unnest(setconfig) entry)
 select format('database %I', datname),
-       row(datdba::regrole, array(select unnest(coalesce(datacl, acldefault('d', datdba)))::text order by 1),
+       row(pg_get_userbyid(datdba), array(select unnest(coalesce(datacl, acldefault('d', datdba)))::text order by 1),
            datistemplate, datallowconn,
            coalesce((select value::jsonb from settings where setdatabase = d.oid and name = '{FENCED}'),
                     jsonb_build_array(datconnlimit, (select value from settings
@@ -62,7 +63,10 @@ def copy_roles(source: Server, target: Server) -> None:
 
 def database_differences(source: Server, target: Server) -> list[str]:
     """Return the databases, settings and other shared objects that differ. A setting's value may be a secret."""
-    ours, theirs = (dict(each.main.rows(_SHARED_OBJECTS)) for each in (source, target))
+    ours, theirs = (
+        {canonical(name): value for name, value in each.main.rows(_SHARED_OBJECTS)}
+        for each in (source, target)
+    )
     return [
         *(f"only on the cluster that serves clients: {each}" for each in sorted(ours.keys() - theirs.keys())),
         *(f"only on the other cluster: {each}" for each in sorted(theirs.keys() - ours.keys())),

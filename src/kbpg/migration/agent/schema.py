@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kbpg.migration.agent import IMPORT, UPGRADE
-from kbpg.migration.agent.catalog import VALIDATION_TABLE
+from kbpg.migration.agent.catalog import VALIDATION_TABLE, canonical
 from kbpg.migration.agent.server import Session, on_each
 
 
@@ -29,7 +29,7 @@ class Catalog:
     address: str = "t.tableoid, t.oid, 0"
     condition: str = "true"
     expression: str = ""
-    details: str = ""
+    details: str = "null"
 
 
 def _part_of(catalog: str, column: str, number: str = "0") -> str:
@@ -163,6 +163,12 @@ select {result} from ({rows}) o (class, id, sub)
    and not exists (select from hidden h where h.class = o.class and h.id = o.id)"""
 
 
+def _canonical_values(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_canonical_values(each) for each in value]
+    return canonical(value) if isinstance(value, str) and ('"' in value or "json" in value) else value
+
+
 def _read(session: Session, name: str, table: str, values: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     """Return, for each object, the `values` of its rows in this catalog as JSON, and a digest of its expression."""
     catalog = _CATALOGS.get(table, Catalog())
@@ -175,7 +181,11 @@ def _read(session: Session, name: str, table: str, values: Mapping[str, str]) ->
     )
     found: dict[str, tuple[str, str]] = {}
     # A comment can outlive its object
-    existing = (row for row in session.rows(_user_objects(name, rows, result)) if row[0])
+    existing = (
+        (canonical(key), json.dumps(_canonical_values(json.loads(attributes))), expression)
+        for key, attributes, expression in session.rows(_user_objects(name, rows, result))
+        if key
+    )
     for key, attributes, expression in sorted(existing):
         digest = hashlib.sha256(f"{key} {expression}".encode()).hexdigest()[:32]
         found[key] = (f"{found[key][0]},{attributes}" if key in found else attributes, digest)
@@ -215,10 +225,11 @@ def _comparable_columns(source: Session, target: Session, *, owners: bool) -> di
         is_privilege = column.endswith(("owner", "acl")) or table == "pg_default_acl"
         if (table, column) not in theirs or (is_privilege and not owners):
             continue
-        values = found.setdefault(table, {"details": f"row({_CATALOGS.get(table, Catalog()).details})::text"})
+        values = found.setdefault(table, {"details": _CATALOGS.get(table, Catalog()).details})
         if kind == "aclitem[]":
             values["privileges"] = (
-                "array(select distinct concat_ws(' ', grantee::regrole, privilege_type, is_grantable) collate \"C\""
+                "array(select distinct concat_ws(' ', pg_get_userbyid(grantee), privilege_type, is_grantable)"
+                ' collate "C"'
                 f" from unnest(coalesce({column}, {_DEFAULT_PRIVILEGES.get(column, 'null')})) item,"
                 f" aclexplode(array[item]) where {has_maintain} or privilege_type <> 'MAINTAIN' order by 1)"
             )

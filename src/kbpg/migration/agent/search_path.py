@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from kbpg.migration.agent.catalog import canonical
 from kbpg.migration.agent.server import Session
 
 _OWN_PATH = "(select substr(entry, 13) from unnest(proconfig) entry where starts_with(entry, 'search_path='))"
@@ -61,9 +62,9 @@ def dependent_functions(session: Session, *, in_views: bool) -> list[str]:
 def copy_to_functions(source: Session, target: Session) -> None:
     """Repeat ALTER FUNCTION … SET search_path on the target, which is the fix for such a function."""
     query = f"select oid::regprocedure::text, {_OWN_PATH} from pg_proc where oid >= 16384"
-    present = dict(target.rows(query))
+    present = {canonical(signature): path for signature, path in target.rows(query)}
     for signature, path in source.rows(query):
-        if path is not None and present.get(signature, path) != path:
+        if path is not None and present.get(canonical(signature), path) != path:
             with target.connection.transaction():
                 target.run("select set_config('search_path', {}, true)", path)
                 target.run(f"alter routine {signature} set search_path from current")

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kbpg.migration.agent import IMPORT, UPGRADE, AgentError, checksums, matviews, privileges, schema
-from kbpg.migration.agent.catalog import list_relations
+from kbpg.migration.agent.catalog import canonical, list_relations
 from kbpg.migration.agent.replication import REMEDY, Link, published_tables, subscribed_tables
 from kbpg.migration.agent.server import Session, on_each
 
@@ -58,9 +58,10 @@ class Seal:
 
 def _unreplicated_tables(link: Link, source: Session, target: Session) -> Iterator[str]:
     """A table that was dropped and created again has the same definition, but is no longer replicated."""
-    followed = published_tables(source, link.name) & subscribed_tables(target, link.name)
+    followed = {*map(canonical, published_tables(source, link.name))}
+    followed &= {*map(canonical, subscribed_tables(target, link.name))}
     for table in list_relations(source, extensions=link.name == UPGRADE):
-        if table.name not in followed:
+        if canonical(table.name) not in followed:
             yield f"table {table.name}: not replicated, because it was created after the copy"
 
 
