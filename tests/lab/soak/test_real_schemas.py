@@ -121,10 +121,10 @@ def test_the_database_of_the_regression_suite(lab, monkeypatch):
     inside = ["docker", "exec", "-i", f"kbpg-{lab.leader()}", "docker", "exec", "-i", "patroni"]
     run_regression_suite(inside, "kb_admin", "/var/lib/postgresql/data/suite")
     remove_obstacles(partial(obstacles, lab, *UPGRADE), partial(lab.sql, database="regression"))
-    dumps = {"before": dump(login_here(lab, "regression"))}
+    before = dump(login_here(lab, "regression"))
     for name, words in {"upgrade": UPGRADE, "undo": ("upgrade", "--undo")}.items():
         print(name, lab.json(*words))
-        dumps[name] = dump(login_here(lab, "regression"))
+        assert_same(name, before, dump(login_here(lab, "regression")))
 
     monkeypatch.setattr(PlainServer, "IMAGE", SUITE_IMAGE)
     with PlainServer(lab) as source:
@@ -138,11 +138,9 @@ def test_the_database_of_the_regression_suite(lab, monkeypatch):
             "--keep-roles",
         )
         remove_obstacles(partial(obstacles, lab, *words), partial(source.admin, database="regression"))
-        dumps["source"] = dump(login_there(source, "regression"), "--no-publications")  # named by --check
+        before = dump(login_there(source, "regression"), "--no-publications")  # named by --check
         print("import", lab.json(*words), lab.json("import", "--cutover"))
-    assert_same("import", dumps["source"], dump(login_here(lab, "copy")))
-    for name in ("undo", "upgrade"):
-        assert_same(name, dumps["before"], dumps[name])
+    assert_same("import", before, dump(login_here(lab, "copy")))
 
 
 def import_under_writes(lab, source, name, application):

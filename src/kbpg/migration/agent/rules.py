@@ -70,7 +70,7 @@ _SUPERUSER_OBJECTS = {
     "pg_proc": "proleakproof or prokind <> 'a' and prolang in (select oid from pg_language where not lanpltrusted)",
     "pg_cast": "castmethod = 'b' or castsource < 16384 and casttarget < 16384",
     **dict.fromkeys(
-        ("pg_am", "pg_foreign_data_wrapper", "pg_language", "pg_opfamily", "pg_ts_parser", "pg_ts_template"),
+        ("pg_am", "pg_language", "pg_opfamily", "pg_ts_parser", "pg_ts_template"),
         "true",
     ),
 }
@@ -302,6 +302,13 @@ DATABASE_RULES = (
         "foreign servers cannot be imported",
         "drop them, and create them again after the import",
         "select srvname::text from pg_foreign_server",
+    ),
+    Rule(
+        "foreign-data-wrappers",
+        IMPORTS,
+        "foreign-data wrappers outside of extensions cannot be imported, because a superuser must own them",
+        "drop them, and create them again after the import",
+        f"select quote_ident(fdwname) from pg_foreign_data_wrapper o where {NOT_IN_EXTENSION}",
     ),
     Rule(
         "event-triggers",
