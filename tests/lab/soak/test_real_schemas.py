@@ -44,8 +44,10 @@ def lab(bare, monkeypatch):
     return BackupCluster(bare)
 
 
-def without_array_casts(line):
-    """After any dump and restore, `varchar IN (…)` is printed with a cast of each element instead of the array."""
+def respelled(line):
+    # 17 quotes this name, and 18 names NOT NULL constraints
+    line = re.sub(r" CONSTRAINT \w+_not_null\d*(?= NOT NULL)", "", line.replace('"json"', "json"))
+    # After any dump and restore, `varchar IN (…)` has a cast of each element instead of the array
     return re.sub(r"[()]|::text(\[])?", "", line) if "::text = ANY (" in line else line
 
 
@@ -53,7 +55,7 @@ def lines(argv, **more):
     output = subprocess.check_output(
         [*argv, "--exclude-schema=kbpg_*"], text=True, errors="surrogateescape", **more
     )
-    return Counter(without_array_casts(each) for each in output.split("\n") if not ADDED_BY_KBPG.match(each))
+    return Counter(respelled(each) for each in output.split("\n") if not ADDED_BY_KBPG.match(each))
 
 
 def dump(login, *options):
