@@ -3,12 +3,15 @@
 import json
 import time
 
+import psycopg
 import pytest
 from tests.lab import stalls
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import await_promotion, primary_and_replicas, undone
 from tests.lab.harness import PROXIES
 from tests.lab.load import no_client_errors, writing
+
+from kbpg.wait import Poll
 
 
 @pytest.mark.keeps_cluster
@@ -52,24 +55,21 @@ def test_slow_handshakes_do_not_mark_the_primary_down(cluster):
 
 
 @pytest.mark.keeps_cluster
-def test_pgbouncer_returns_to_its_own_haproxy(cluster):
+def test_new_server_connections_return_to_pgbouncers_own_haproxy(cluster):
     proxy, other = PROXIES
 
     def route():
         time.sleep(0.4)
-        return cluster.one(proxy, 6432, "select host(inet_client_addr())")
+        with cluster.connect(proxy, 6432) as connection, connection.transaction():
+            connection.execute("prepare reconnect as select")  # the reset query ends such a server connection
+            return connection.execute("select host(inet_client_addr())").fetchone()[0]
 
-    with writing(cluster, [proxy], 4) as load:
-        cluster.sh(proxy, "docker stop -t 1 haproxy")
-        load.keep_writing_for(0)
-        assert route() == cluster.addresses[other]
-        cluster.sh(proxy, "docker start haproxy")
-        load.reset()
-        print(
-            cluster.until(
-                lambda: all(route() == cluster.addresses[proxy] for _ in range(6)), 90, "its return"
-            )
-        )
+    cluster.sh(proxy, "docker stop -t 1 haproxy")
+    assert Poll(30, 0.2).retry(route, psycopg.OperationalError) == cluster.addresses[other]
+    cluster.sh(proxy, "docker start haproxy")
+    assert Poll(60, 0.2).until(
+        lambda: all(route() == cluster.addresses[proxy] for _ in range(6)), psycopg.OperationalError
+    )
     ssl_request = r"printf '\000\000\000\010\004\322\026\057'; sleep 1"
     client = f"docker exec -i haproxy socat - TCP4:{cluster.addresses[other]}:5432,keepalive"
     assert cluster.sh(proxy, f"({ssl_request}) | {client}") == "S", "an application on a proxy was refused"

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import shutil
 import urllib.parse
-from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -184,17 +183,9 @@ def test_failover_after_power_loss(cluster: Lab) -> None:
     assert cluster.leader() != primary
 
 
-def fill_pools(cluster: Lab) -> None:
-    """PgBouncer cannot open a server connection from the ALTER ROLE until the first login with the new password."""
-    with ExitStack() as stack:
-        for proxy in PROXIES * 6:
-            stack.enter_context(cluster.connect(proxy, 6432)).execute("begin")
-
-
 def test_password_rotation(cluster: Lab) -> None:
     old_uri = kbpg(cluster, "uri", "--show-password")["uri"]
     shutil.copytree(cluster.directory / "credentials", cluster.directory / "outdated", dirs_exist_ok=True)
-    fill_pools(cluster)
     with no_client_errors(cluster):
         assert kbpg(cluster, "credentials", "rotate", "app")["rotated"] == ["app"]
     assert orders(cluster) == ORDERS
