@@ -21,6 +21,7 @@ _FIXES = {
     "library-missing": "drop routine if exists {} cascade",
     "no-key": "drop table if exists {} cascade",
     "operator-families": "{}",
+    "public-create": "revoke create on schema {} from public",
     "reg-columns": "alter table {table} drop {column} cascade",
     "replica-triggers": "alter table {on} enable trigger {trigger}",
     "search-path": "alter function {} set search_path = public",
@@ -29,7 +30,7 @@ _FIXES = {
 }
 
 
-NOT_EXACT = ("column-order", "event-triggers", "invalid-indexes", "system-privileges")
+NOT_EXACT = ("column-order", "event-triggers", "invalid-indexes", "public-create", "system-privileges")
 """Notes about objects that pg_dump shows differently afterwards."""
 
 

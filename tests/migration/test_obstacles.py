@@ -86,12 +86,15 @@ def test_an_import_names_the_tables_whose_columns_change_their_order(importing):
 
 def test_what_pg_dump_or_the_import_omits_is_named_and_its_fix_works(importing):
     importing.old.admin(
-        """grant select (rolname) on pg_authid to admin;
+        """grant select (rolname) on pg_authid to admin; grant create on schema public to public;
         create operator === (function = int4eq, leftarg = int, rightarg = int);
         alter operator family text_ops using btree add operator 3 === (int, int)"""
     )
     assert importing.check().keys() == {"operator-families"}
-    assert importing.check(blocking=False) == {"system-privileges": ["table pg_authid"]}
+    assert importing.check(blocking=False) == {
+        "system-privileges": ["table pg_authid"],
+        "public-create": ["public"],
+    }
     remove_obstacles(lambda: importing.check() | importing.check(blocking=False), importing.old.admin)
 
 

@@ -9,7 +9,7 @@ from kbpg.hosts.trust import TlsState
 from kbpg.services.templates import render
 
 
-@pytest.mark.parametrize("isolation", ["idle", "transaction"])
+@pytest.mark.parametrize("isolation", ["idle", "strict"])
 def test_the_queries_that_reset_a_session_fit(isolation):
     inventory = context(f"pgbouncer: {{isolation: {isolation}}}\n").inventory
     ini = render(

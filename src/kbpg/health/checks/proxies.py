@@ -470,7 +470,7 @@ PGBOUNCER_CHECKS = (
         "PgBouncer uses another proxy's HAProxy",
         Severity.NOTICE,
         "it moved there when its own HAProxy was unavailable. If that host loses power, clients of both proxies "
-        "wait for up to a minute. Connections return by themselves when they are next used",
+        "wait for up to a minute. Connections return by themselves within an hour",
         "{kbpg} reconnect",
         check_pgbouncer_uses_local_haproxy,
         explained_by=(*CONTAINER_FAULT, *HAPROXY_FAULT),

@@ -264,6 +264,15 @@ DATABASE_RULES = (
         blocking=False,
     ),
     Rule(
+        "public-create",
+        IMPORTS,
+        "PUBLIC loses CREATE on this schema, as in every database of the inventory",
+        "grant it to the roles that need it",
+        "select nspname::text from pg_namespace"
+        " where nspname = 'public' and has_schema_privilege('public', oid, 'create')",
+        blocking=False,
+    ),
+    Rule(
         "cron-jobs",
         IMPORTS,
         "pg_cron's jobs are not imported",
