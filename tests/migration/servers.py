@@ -264,7 +264,9 @@ class LiveImport:
 
     def end(self, abort=False):
         self._call("discard_copy")
-        self._call("clean_source", reopen=abort, read_only=None)
+        if abort:
+            self._call("reopen_source", read_only=None)
+        self._call("clean_source")
 
 
 def refusal(action, *arguments, **options):

@@ -55,7 +55,6 @@ class ImportSimulation(Simulation):
                 self.staging = None
             case "clean_source":
                 self.slot = False
-                self.source_open |= arguments["reopen"]
         return 0.1 if command == "close_source" else {"warnings": [], "tables": 1, "seal": "e"}
 
     def importer(self, **options):

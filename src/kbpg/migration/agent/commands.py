@@ -288,11 +288,9 @@ def discard_copy(**arguments: Any) -> None:
 
 
 @command
-def clean_source(reopen: bool, read_only: str | None, **arguments: Any) -> None:
+def clean_source(**arguments: Any) -> None:
     work = _import(**arguments)
     work.source.stop_earlier_agents()
-    if reopen:
-        work.source.main.run(fence.set_read_only(work.database, read_only))
     work.clean_source()
 
 

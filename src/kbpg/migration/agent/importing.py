@@ -144,9 +144,8 @@ class Import:
         if self.keep_roles:
             self._copy_roles()
             statements += RoleImport(source, staging).final_statements(STAGING)
-        with staging.connection.transaction(
-            force_rollback=True
-        ):  # they must not fail once the source is closed
+        # A trial run, because they must not fail once the source is closed
+        with staging.connection.transaction(force_rollback=True):
             staging.run(";".join(statements))
         staging.run(
             f"create schema if not exists {IMPORT}; drop table if exists {_FINAL_STATEMENTS};"

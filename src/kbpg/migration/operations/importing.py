@@ -164,9 +164,8 @@ class Importer(MigrationProgress[Import]):
                 hint="run kbpg import with the source's URI again, or with --abort",
             )
         if not self.has_reached(ImportPhase.REPLACE_TARGET):
-            if (
-                self.state.reopen
-            ):  # an interrupted cutover may have closed it, and the verification can take hours
+            # An interrupted cutover may have closed the source, and the verification can take hours
+            if self.state.reopen:
                 self._call("reopen_source", read_only=self.state.read_only)
             self.verify()
         started = time.monotonic()
@@ -199,7 +198,9 @@ class Importer(MigrationProgress[Import]):
         if not self.state.offline:
             self.begin(ImportPhase.CLEAN_SOURCE)
             try:
-                self._call("clean_source", reopen=reopen, read_only=self.state.read_only)
+                if reopen:
+                    self._call("reopen_source", read_only=self.state.read_only)
+                self._call("clean_source")
             except KbpgError as error:
                 error.hint = (
                     "once the source is reachable, run the same command again; add --source-gone if it never "
