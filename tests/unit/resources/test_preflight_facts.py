@@ -44,11 +44,12 @@ NO_SYS_TIME = "000001fffdffffff"
 NO_SYS_RESOURCE = "00000004fcfeffff"
 
 
-def ask(fact: ShellFact[T], shell: str = "sh", path: str | None = None) -> T:
-    """Run the fact's script on this machine."""
+def ask(fact: ShellFact[T], shell: str = "sh", path: str | None = None, pid: int = 1) -> T:
+    """Run the fact's script on this machine. It finds only the process `pid`: other tests start fake daemons."""
+    script = fact.script.replace("for p in /proc/[0-9]*;", f"for p in /proc/{pid};")
     env = {**os.environ, **({"PATH": path} if path else {})}
     done = subprocess.run(
-        [str(shutil.which(shell)), "-c", fact.script],
+        [str(shutil.which(shell)), "-c", script],
         capture_output=True,
         text=True,
         env=env,
@@ -371,7 +372,7 @@ def test_each_time_service_is_detected_by_its_process(tmp_path: Path, shell: str
     shutil.copy(str(shutil.which("sleep")), program)
     with subprocess.Popen([program, "60"]) as process:
         try:
-            assert ask(SystemFact(), shell).time_service
+            assert ask(SystemFact(), shell, pid=process.pid).time_service == name[:15]
             assert Path(f"/proc/{process.pid}/comm").read_text().strip() in TIME_SERVICES
         finally:
             process.kill()
