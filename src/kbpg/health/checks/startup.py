@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections.abc import Mapping
 
@@ -19,6 +20,8 @@ _PARAMETERS_BY_TOPIC = {
     "cipher": "ssl_ciphers",
 }
 """For errors that do not name their parameter."""
+_BAD_OVERRIDE = re.compile(r'postgresql[.]auto[.]conf" line (\d+)')
+"""Patroni does not rewrite this file, and ALTER SYSTEM needs a running server."""
 
 
 def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
@@ -28,7 +31,11 @@ def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
     remedy, repair = f"{{kbpg}} logs {host} patroni", None
     names = _suspected_parameters(snapshot, " ".join(error).lower())
     changes = [found.change for _, found in snapshot.drifted_resources(StartupParameters) if found.change]
-    if any(not names or {*names} & {*change.changed_keys()} or _removes_any(change) for change in changes):
+    if lines := sorted(set(_BAD_OVERRIDE.findall(" ".join(error)))):
+        edits = ";".join(f"{number}s/^/#/" for number in lines)
+        file = shlex.quote(f"{snapshot.paths.pgdata}/postgresql.auto.conf")
+        remedy = snapshot.format_ssh_command(host, f'sed -i "{edits}" {file}')
+    elif any(not names or {*names} & {*change.changed_keys()} or _removes_any(change) for change in changes):
         remedy = "{kbpg} apply-all"
         will, risk = "set the inventory's parameters", "the other nodes may be restarted, one at a time"
         repair = step_repair("02", CLUSTER, will, risk)
