@@ -124,12 +124,12 @@ def stray_file(cluster):
     yield expected
 
 
-def await_alert(cluster, name):
-    def fires():
-        time.sleep(1)
-        found = json.loads(cluster.sh(cluster.proxies[0], "curl -sf http://127.0.0.1:9090/api/v1/alerts"))
-        return any(
-            (a["labels"]["alertname"], a["state"]) == (name, "firing") for a in found["data"]["alerts"]
-        )
+def firing_alerts(cluster):
+    time.sleep(1)
+    found = json.loads(cluster.sh(cluster.proxies[0], "curl -sf http://127.0.0.1:9090/api/v1/alerts"))
+    return {each["labels"]["alertname"] for each in found["data"]["alerts"] if each["state"] == "firing"}
 
-    print(f"{name} fired after another {cluster.until(fires, 200, name):.0f} s")
+
+def await_alert(cluster, name):
+    seconds = cluster.until(lambda: name in firing_alerts(cluster), 200, name)
+    print(f"{name} fired after another {seconds:.0f} s")

@@ -7,7 +7,7 @@ import pytest
 from tests.lab import incidents, stalls
 from tests.lab.faults import replica
 from tests.lab.faults_patroni import ask
-from tests.lab.incidents import Expected, age_a_table, await_alert, create_aging_table, execute
+from tests.lab.incidents import Expected, age_a_table, await_alert, create_aging_table, execute, firing_alerts
 from tests.lab.load import writing
 from tests.lab.stalls import DATA
 
@@ -17,17 +17,26 @@ pytestmark = pytest.mark.layout("monitored")
 def resolve(cluster, incident):
     with writing(cluster), incident(cluster) as expected:
         found = incidents.diagnosed(cluster, expected)
-        if expected.alert:
-            assert cluster.kbpg("monitoring", "watch", "--once").code == 0
-            await_alert(cluster, expected.alert)
+        assert cluster.kbpg("monitoring", "watch", "--once").code == 0
+        await_alert(cluster, expected.alert)
         stalls.run_as_printed(found)
         stalls.await_no_findings(cluster)
+        assert cluster.kbpg("monitoring", "watch", "--once").code == 0
+        cluster.until(lambda: expected.alert not in firing_alerts(cluster), 60, "the alert ends")
 
 
 @contextmanager
 def hung_receiver(cluster):
     cluster.sh(replica(cluster), "pkill -STOP -f '[p]ostgres: keybuzz: walreceiver'")
-    yield Expected("node-stalled", "WAL receiver", "")
+    yield Expected("node-stalled", "WAL receiver", "NodeStalled")
+
+
+@contextmanager
+def unstartable_replica(cluster):
+    cluster.sh(
+        replica(cluster), f"echo nonsense >> {DATA}/pgdata/postgresql.auto.conf; pkill -INT -o -x postgres"
+    )
+    yield Expected("postgres-down", "postgresql.auto.conf", "ReplicaMissing")
 
 
 @contextmanager
@@ -38,7 +47,9 @@ def old_multixacts(cluster):
         locks = """for n in 1..25000 loop perform from "Old Rows" for share; rollback; end loop"""
         execute(cluster, f"do $$ begin {locks}; end $$")
         yield Expected(
-            "freeze-overdue", f"multixact_freeze_max_age 10,000: pid {session.info.backend_pid} ", ""
+            "freeze-overdue",
+            f"multixact_freeze_max_age 10,000: pid {session.info.backend_pid} ",
+            "FreezeOverdue",
         )
 
 
@@ -53,6 +64,7 @@ def old_multixacts(cluster):
         incidents.used_sequence,
         incidents.hung_replay,
         hung_receiver,
+        unstartable_replica,
     ],
 )
 def test_incident(cluster, incident):
@@ -63,19 +75,11 @@ def test_a_stray_file_fills_the_primarys_disk(cluster):
     resolve(cluster, incidents.stray_file)
 
 
-def test_a_replica_cannot_start(cluster):
-    broken, file = replica(cluster), f"{DATA}/pgdata/postgresql.auto.conf"
-    with writing(cluster):
-        cluster.sh(broken, f"echo nonsense >> {file}; pkill -INT -o -x postgres")
-        stalls.await_first_finding(cluster, "postgres-down")
-        await_alert(cluster, "ReplicaMissing")
-
-
 @contextmanager
 def prepared_transaction(cluster):
     execute(cluster, """begin; insert into "Old Rows" values (4); prepare transaction 'it''s $HOME'""")
     age_a_table(cluster)
-    yield Expected("freeze-overdue", "prepared transaction", "")
+    yield Expected("freeze-overdue", "prepared transaction", "FreezeOverdue")
 
 
 @contextmanager
@@ -83,7 +87,7 @@ def standby_query(cluster):
     with closing(cluster.connect(cluster.proxies[0], 5433)) as session:
         session.execute("begin isolation level repeatable read; select 1")
         age_a_table(cluster)
-        yield Expected("freeze-overdue", f"for pid {session.info.backend_pid} ", "")
+        yield Expected("freeze-overdue", f"for pid {session.info.backend_pid} ", "FreezeOverdue")
 
 
 @contextmanager
@@ -92,7 +96,7 @@ def abandoned_slot(cluster):
     execute(cluster, "select pg_create_logical_replication_slot('forgotten', 'pgoutput')", admin=True)
     age_a_table(cluster)
     age_a_table(cluster)
-    yield Expected("freeze-overdue", "replication slot forgotten", "")
+    yield Expected("freeze-overdue", "replication slot forgotten", "FreezeOverdue")
 
 
 @pytest.mark.layout("default")
@@ -101,6 +105,7 @@ def test_other_holders_of_the_horizon(bare):
     bare.set(
         "postgresql", parameters={**settings, "autovacuum_freeze_max_age": 250000, "autovacuum_naptime": "3s"}
     )
+    bare.edit(monitoring={"server": bare.proxies[0]})
     bare.apply()
     ask(bare, bare.leader(), "PATCH", "/config", {"ignore_slots": [{"name": "forgotten"}]})
     create_aging_table(bare)

@@ -1,16 +1,11 @@
 """Ways to leave a primary that does not cooperate."""
 
-from itertools import count
-
 import pytest
-from tests.lab import snapshots, stalls
+from tests.lab import stalls
 from tests.lab.backups import BackupCluster
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import primary_and_replicas
 from tests.lab.load import Load, no_client_errors, writing
-
-from kbpg.drills.soak.events import EVENTS
-from kbpg.drills.soak.schedule import schedule
 
 
 @pytest.mark.keeps_cluster
@@ -44,15 +39,6 @@ def test_fencing_without_patroni_or_its_watchdog(cluster):
         assert cluster.json("failover", "--fence")["leader"] != primary
         cluster.json("resume")
         cluster.await_streaming(120)
-
-
-@pytest.mark.layout("backup")
-def test_the_soak_event(lab):
-    cluster = snapshots.restore(lab.directory, "backup")  # the soak test refuses a cluster with tables
-    seed = next(n for n in count() if next(iter(schedule(n, EVENTS))).event.name == "stall")
-    result = cluster.json("drill", "soak", "--seed", str(seed), "--events", "1", "--restores", "1")
-    print(result)
-    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok", "ok"]
 
 
 @pytest.mark.layout("backup")

@@ -1,11 +1,13 @@
 """Whole rounds of `kbpg drill soak`, with every event. They are not part of the release gate."""
 
 import json
+from itertools import count
 
 import pytest
 from tests.lab.snapshots import BACKUP
 
 from kbpg.drills.soak.events import EVENTS
+from kbpg.drills.soak.schedule import schedule
 from kbpg.lab.images import ensure_base_images
 
 pytestmark = pytest.mark.timeout(3600)
@@ -39,3 +41,17 @@ def test_restores_match_the_ledger(bare, seed):
     assert result["acknowledged"] > 0
     assert "pgdata.before" not in str(bare.everywhere("ls /opt/keybuzz/postgres/data", bare.db))
     bare.assert_healthy()
+
+
+@pytest.mark.layout("backup")
+@pytest.mark.parametrize("name", ["stall", "upgrade"])
+def test_one_event(bare, name):
+    for major in (17, 18):
+        ensure_base_images(print, major)
+    bare.apply(timeout=900)
+    bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
+    seed = next(n for n in count() if next(schedule(n, EVENTS)).event.name == name)
+    result = bare.json("drill", "soak", "--seed", str(seed), "--events", "1", "--restores", "1")
+    print(result)
+    assert result["events"][0]["name"] == name
+    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok", "ok"]
