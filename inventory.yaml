@@ -349,6 +349,7 @@ drills:
 
 # The hosts that run PostgreSQL: three or a larger odd number, or one without failover. The first is the initial primary.
 # The address is the one at which the other hosts reach it: an IPv4 address, not a name.
+# Further hosts can be read replicas or delayed replicas, and every host can name its zone (docs/replicas.md).
 db:
   - name: db-master-01
     address: 10.0.0.120

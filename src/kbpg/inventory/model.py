@@ -35,6 +35,7 @@ from kbpg.inventory.services import (
     Drills,
     Extension,
     Haproxy,
+    Parameters,
     Pgbouncer,
     Ports,
     Postgresql,
@@ -61,6 +62,7 @@ from kbpg.inventory.types import (
     LocalPath,
     Seconds,
     Section,
+    Size,
     SshPort,
     Text,
     UserName,
@@ -323,6 +325,11 @@ class Host(Section):
         description="IPv4 address in the cluster's network, at which the other hosts reach this one"
     )
     ssh: HostSsh = Field(HostSsh(), description="SSH overrides for this host")
+    zone: Text | None = Field(
+        None,
+        description="the rack, room or availability zone that can fail as a whole; plan warns if the cluster would "
+        "not survive that (null: no check)",
+    )
 
     def __str__(self) -> str:
         return self.name
@@ -332,6 +339,40 @@ class DbHost(Host):
     """A host that runs Patroni and PostgreSQL."""
 
     role: ClassVar[Role] = "db"
+
+    replica_only: bool | None = Field(
+        None,
+        description="whether this host never becomes the primary or a synchronous standby, and has no vote in the "
+        "consensus store; see docs/replicas.md (null: only with delay)",
+    )
+    reads: bool | None = Field(
+        None,
+        description="whether the read-only port uses this host while it is a replica (null: unless it has delay)",
+    )
+    delay: Annotated[Duration, Field(ge=1, le=7 * 86400)] | None = Field(
+        None,
+        description="seconds by which this replica's replay stays behind the primary, such as 1h (null: none)",
+    )
+    memory: Annotated[Size, Field(ge=256 << 20)] | None = Field(
+        None,
+        description="bytes of memory from which this replica's own settings are computed, such as 4GB; requires "
+        "replica_only (null: the cluster's settings)",
+    )
+    parameters: Parameters = Field(
+        {}, description="PostgreSQL settings for this replica, such as work_mem: 256MB; requires replica_only"
+    )
+
+    def __hash__(self) -> int:
+        return hash((self.name, self.address))
+
+    @property
+    def is_voter(self) -> bool:
+        """Whether it can become the primary or a synchronous standby, and counts towards the quorum."""
+        return not (self.replica_only or self.delay)
+
+    @property
+    def serves_reads(self) -> bool:
+        return self.reads is not False and not self.delay
 
 
 class ProxyHost(Host):
@@ -506,7 +547,7 @@ class Inventory(Section):
     drills: Drills = Field(Drills(), description="how kbpg drill powers hosts off and on")
     db: Annotated[tuple[DbHost, ...], Field(strict=False, json_schema_extra={"minItems": 1})] = Field(
         description="the hosts that run PostgreSQL: three or a larger odd number, or one without failover; the first "
-        "is the initial primary"
+        "is the initial primary. Those with replica_only or delay do not count"
     )
     proxies: Annotated[tuple[ProxyHost, ...], Field(strict=False, json_schema_extra={"minItems": 1})] = Field(
         description="the hosts that run HAProxy and PgBouncer: at least one, two for high availability. A db host "
@@ -575,8 +616,25 @@ class Inventory(Section):
         return self.repository_host is not None and self.repository_host.name == name
 
     @property
+    def voters(self) -> tuple[DbHost, ...]:
+        return tuple(host for host in self.db if host.is_voter)
+
+    def is_replica_only(self, name: str) -> bool:
+        return any(host.name == name and not host.is_voter for host in self.db)
+
+    def delay_of(self, name: str) -> int:
+        """Return the seconds by which a delayed replica stays behind; 0 for any other host."""
+        return next((host.delay or 0 for host in self.db if host.name == name), 0)
+
+    @property
+    def has_read_replica(self) -> bool:
+        """Whether a replica serves reads, whichever host is the primary."""
+        readers = [host for host in self.db if host.serves_reads]
+        return len(readers) > 1 or any(not host.is_voter for host in readers)
+
+    @property
     def has_failover(self) -> bool:
-        return len(self.db) > 1
+        return len(self.voters) > 1
 
     @property
     def has_synchronous_standby(self) -> bool:
@@ -631,7 +689,7 @@ class Inventory(Section):
     @property
     def first_db(self) -> DbHost:
         """The db host that is the primary after the first install."""
-        return self.db[0]
+        return self.voters[0]
 
     @property
     def images(self) -> BaseImages:

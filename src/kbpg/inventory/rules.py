@@ -11,6 +11,7 @@ from functools import partial
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from itertools import combinations, product
 
+from kbpg.inventory import replica_rules
 from kbpg.inventory.backup import DAY, HOUR, REPOSITORY_KEYS, Repository
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.document import (
@@ -69,8 +70,10 @@ SSH_PORT = 22
 
 @rule("db")
 def check_db_count(inventory: Inventory) -> Iterator[Violation]:
-    count = len(inventory.db)
-    if not count:
+    count = len(inventory.voters)
+    if count < len(inventory.db) and count % 2 == 0:
+        yield ("db",), f"expected an odd number of hosts without replica_only or delay, got {count}"
+    elif not count:
         yield ("db",), "expected three hosts, or one for a cluster without failover"
     elif count == 2:
         yield (
@@ -81,13 +84,21 @@ def check_db_count(inventory: Inventory) -> Iterator[Violation]:
     elif count % 2 == 0:
         yield (
             ("db",),
-            f"expected an odd number of hosts, got {count}: {count} tolerate no more failures than {count - 1}",
+            f"expected an odd number of hosts, got {count}: {count} tolerate no more failures than {count - 1}. "
+            "A host with replica_only: true does not count",
         )
+
+
+rule("db")(replica_rules.check_replica_settings)
+rule("db", "haproxy.read_fallback")(replica_rules.check_read_port_has_a_replica)
+rule("db", "proxies")(replica_rules.check_zones)
 
 
 @rule("db", "cluster.synchronous", "haproxy.read_fallback")
 def check_single_db_host(inventory: Inventory) -> Iterator[Violation]:
     """Refuse the settings that would wait for a replica forever."""
+    if len(inventory.voters) == 1 < len(inventory.db) and inventory.cluster.synchronous == "strict":
+        yield ("cluster", "synchronous"), "strict needs a replica without replica_only or delay"
     if len(inventory.db) != 1:
         return
     if inventory.cluster.synchronous == "strict":
