@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -20,6 +20,15 @@ if TYPE_CHECKING:
 
 UNLIMITED_LAG = 1 << 50
 """A lag in bytes that no replica ever reaches (1024 TB). Patroni has no value for "unlimited"."""
+HOT_STANDBY_LIMITS = {
+    "max_connections": (25, 100),
+    "max_wal_senders": (3, 10),
+    "max_prepared_transactions": (0, 0),
+    "max_locks_per_transaction": (32, 64),
+    "max_worker_processes": (2, 8),
+}
+"""What must be at least as high on a replica as on the primary, with Patroni's minimum and default (CMDLINE_OPTIONS
+in patroni/postgresql/config.py)."""
 
 
 def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Parameter]) -> dict[str, Any]:
@@ -124,7 +133,10 @@ class Progress:
     """What a node's probes report (templates/patroni/node_monitor.py). `stall` is a key of `STALLS`, or "".
 
     `no_failover` is why a stalled primary does not fence itself, and `fenced` why it has. `delay` is the seconds by
-    which a replica's data is out of date.
+    which a replica's data is out of date, beyond its `apply_delay`.
+
+    Only a `replica_only` node reports the rest (replica_guard.py). It is `isolated` while it cannot use the consensus
+    store. A delayed one is `replaying` while it has WAL that it has not applied yet.
     """
 
     stall: str = ""
@@ -134,6 +146,10 @@ class Progress:
     fenced: str = ""
     fencings: int = 0
     delay: float = 0.0
+    replica_only: bool = False
+    isolated: bool = False
+    apply_delay: int = 0
+    replaying: bool = False
 
     @property
     def blocks_writes(self) -> bool:
@@ -165,6 +181,13 @@ class NodeStatus:
     started: str = ""
     failsafe: bool = False
     progress: Progress = Progress()
+    replay_paused: bool = False
+    received_lsn: int = 0
+
+    @property
+    def is_replaying_backlog(self) -> bool:
+        """Return whether it is a delayed replica that streams again only when it has replayed its local WAL."""
+        return self.is_running and self.progress.replaying and not self.receiving
 
     @property
     def is_primary(self) -> bool:
@@ -207,7 +230,7 @@ class NodeFact(RestFact[NodeStatus]):
             timeline=int(body.get("timeline") or 0),
             version=str(body.get("patroni", {}).get("version", "unknown")),
             system_identifier=str(body.get("database_system_identifier") or ""),
-            pending_restart=bool(body.get("pending_restart")),
+            pending_restart=bool(body.get("pending_restart")) and not _awaits_lower_limits(body),
             paused=bool(body.get("pause")),
             receiving=body.get("replication_state") == "streaming",
             replicas=tuple(_parse_replicas(body.get("replication") or ())),
@@ -215,10 +238,21 @@ class NodeFact(RestFact[NodeStatus]):
             name=str(body.get("patroni", {}).get("name", "")),
             started=str(body.get("postmaster_start_time") or ""),
             failsafe=bool(body.get("failsafe_mode_is_active")),
+            replay_paused=bool(body.get("xlog", {}).get("paused")),
+            received_lsn=int(body.get("xlog", {}).get("received_location") or 0),
             progress=Progress(
                 **{k: v for k, v in body.get("kbpg", {}).items() if k in Progress.__annotations__}
             ),
         )
+
+
+def _awaits_lower_limits(body: Mapping[str, Any]) -> bool:
+    """A restart cannot lower a delayed replica's limits until it has replayed that change. Higher ones do no harm."""
+    reasons = body.get("pending_restart_reason")
+    return bool(reasons and body.get("kbpg", {}).get("apply_delay")) and all(
+        name in HOT_STANDBY_LIMITS and int(each["new_value"]) < int(each["old_value"])
+        for name, each in body["pending_restart_reason"].items()
+    )
 
 
 def _parse_replicas(rows: Iterable[Mapping[str, Any]]) -> Iterable[StreamingReplica]:
@@ -317,3 +351,9 @@ def is_receiving_wal(facts: Facts, fact: NodeFact, host: str) -> bool:
     """
     status = facts.get_or_none(fact, host)
     return bool(status and status.receiving)
+
+
+def following_replicas(facts: Facts, fact: NodeFact, leader: str, hosts: Sequence[str]) -> set[str]:
+    """Return the replicas that stream from `leader`, or that will after their delay. Raises `NotKnown`."""
+    waiting = {name for name in hosts if (s := facts.get_or_none(fact, name)) and s.is_replaying_backlog}
+    return waiting | streaming_replicas(facts, fact, leader, hosts).keys()

@@ -53,6 +53,10 @@ MONITOR_MODULES = (
 """Imported by `GUARD`, to detect stalls: docs/adr/0035-stall-detection.md."""
 PATRONI_SCRIPTS = (*MONITOR_MODULES, WATCHDOG, GUARD)
 """In the order of installation, in case the container restarts meanwhile."""
+REPLICA_GUARD = StartupScript(
+    "patroni/replica_guard.py", "7d2e0a2dd01366c60e24dd8a8ba42d602894cb71a7cc1ff5134e2c9eb61cf3a9"
+)
+"""Takes the place of `GUARD` on a replica-only host."""
 WAL_RECEIVER = StartupScript(
     "backup/stream.py", "cb3313236818cd5c709b1b82fb0fc30bf77ffb97bb74c351ffa3c6b0a4c8e529"
 )

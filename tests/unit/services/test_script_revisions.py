@@ -5,10 +5,10 @@ import hashlib
 import pytest
 
 from kbpg.services.files import combined_digest
-from kbpg.services.scripts import PATRONI_SCRIPTS, WAL_RECEIVER
+from kbpg.services.scripts import PATRONI_SCRIPTS, REPLICA_GUARD, WAL_RECEIVER
 
 REVIEWED = {
-    **{script: script.revision for script in PATRONI_SCRIPTS},
+    **{script: script.revision for script in (*PATRONI_SCRIPTS, REPLICA_GUARD)},
     WAL_RECEIVER: "ca98223e7ace863dbb5e89a1a53a1864c21f60c06f71b29dce9a309c702a519e",
 }
 
