@@ -223,8 +223,17 @@ pgbouncer:
 #     - {name: readers, login: false, grants: [{on: shop.sales, access: read}, {on: keybuzz, access: connect}]}
 #     - {name: reporting, member_of: [readers, pg_monitor], statement_timeout: 5min, idle_in_transaction_timeout: 60}
 #     - {name: monitoring, member_of: [pg_monitor], direct_from: [10.0.0.40]}
+#     - {name: shop_api, access: {databases: [shop], networks: [10.20.0.0/16], method: cert}}
 #databases: []
 #roles: []
+
+# Access rules, besides each role's own `access` (docs/access.md).
+access:
+  # The directory for roles with `access: ldap`, such as
+  # {servers: [ldap.example.com], user_dn: "uid={role},ou=people,dc=example,dc=com", ca_file: ldap-ca.crt}
+  #ldap: null
+  # Custom lines for pg_hba.conf, such as ["hostssl all +staff all ldap"].
+  #pg_hba: []
 
 # Encryption of all connections (docs/tls.md). `tls: require` is short for mode: require.
 tls:

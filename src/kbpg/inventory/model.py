@@ -22,6 +22,7 @@ from pydantic import (
 
 from kbpg.errors import UsageError
 from kbpg.inventory import document
+from kbpg.inventory.access import AccessSettings, RoleAccess
 from kbpg.inventory.backup import Backup
 from kbpg.inventory.cdc import Publication, Slot
 from kbpg.inventory.consensus import STORE_PROFILES, StoreProfile
@@ -243,6 +244,9 @@ class OwnRole(Section):
         (),
         description="networks and addresses from which the role may also connect directly to the db hosts, bypassing "
         "the proxies, such as [10.30.0.7]: for a client that must reach every node",
+    )
+    access: RoleAccess = Field(
+        RoleAccess(), description="the role's databases, client networks and method (docs/access.md)"
     )
 
 
@@ -528,6 +532,9 @@ class Inventory(Section):
         (),
         description="additional roles, and additions to cluster.app_user; a role that is removed here is reported, "
         "never dropped",
+    )
+    access: AccessSettings = Field(
+        AccessSettings(), description="the LDAP directory and custom pg_hba.conf lines (docs/access.md)"
     )
     backup: Backup | None = Field(
         None, description="backup repositories, schedule and retention (null: no backups)"

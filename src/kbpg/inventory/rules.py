@@ -12,6 +12,7 @@ from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from itertools import combinations, product
 
 from kbpg.inventory import replica_rules
+from kbpg.inventory.access_checks import check_access
 from kbpg.inventory.backup import DAY, HOUR, REPOSITORY_KEYS, Repository
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.document import (
@@ -1237,6 +1238,11 @@ def check_archive_parameters_unset(inventory: Inventory) -> Iterator[Violation]:
         if name in inventory.postgresql.parameters:
             more = _ARCHIVE_PARAMETER_HINTS.get(name, "")
             yield ("postgresql", "parameters", name), f"remove it, because the backup section sets it{more}"
+
+
+rule("access.ldap.servers", "access.ldap.user_dn", "access.ldap.ca_file", "roles", "databases", "tls.mode")(
+    check_access
+)
 
 
 def find_violations(inventory: Inventory, wrong: Iterable[Loc] = ()) -> Iterator[Violation]:
