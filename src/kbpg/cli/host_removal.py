@@ -76,7 +76,12 @@ def _open_removal(
 def _outcomes(removal: Removal, status: Status) -> list[ResourceOutcome]:
     return [
         ResourceOutcome(
-            STEP, each.name, RESOURCE, status, tuple(removal.describe(each)), removal.impact(each)
+            STEP,
+            each.name,
+            "removed vote" if each.unlisted.loses_vote else RESOURCE,
+            status,
+            tuple(removal.describe(each)),
+            removal.impact(each),
         )
         for each in removal.hosts
     ]
@@ -125,7 +130,7 @@ def remove_hosts(
         removal.require_safe()
         done = _outcomes(removal, Status.CHANGED)
         console.log([Line(f"{each.place}: {line}", Style.WARNING) for each in done for line in each.lines])
-        names = ", ".join(each.place for each in done)
+        names = ", ".join(f"the vote of {h.name}" if h.unlisted.loses_vote else h.name for h in removal.hosts)
         records, change = session.records, f"remove {names} from the cluster"
         confirmed = options.yes or (records and records.protected and records.confirm_guarded([change]))
         if console.prompter and not confirmed and not console.confirm(f"{change}?"):

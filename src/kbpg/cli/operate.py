@@ -22,7 +22,7 @@ from kbpg.cli.session_setup import (
 )
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PauseOptions
-from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.cluster.replicas import find_primary, list_switchover_candidates, require_voter
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.engine.model import Site
@@ -165,6 +165,7 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
     """Show what would be lost, promote `to` if the user agreed, and return the exit code."""
     context, _ = read_context(options, credentials_exist=True)
     context.inventory.require_db_host(context.inventory.host(to).name)
+    require_voter(context.inventory, to)
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(options, console, "failover") as site:
             seen = read_failover_state(site, to)

@@ -135,11 +135,13 @@ def _member_table_row(member: MemberStatus) -> Row:
         timeline,
         format_replication_lag(member),
     )
-    well = member.is_primary or member.state == "streaming"
+    well = member.is_primary or member.is_following
     return (Style.PLAIN if well and member.answers is not False else Style.WARNING), cells
 
 
 def _role_label(member: MemberStatus) -> str:
+    if member.replica_only and member.role == "replica" and not member.sync:
+        return "delayed" if member.delay_seconds else "replica only"
     return {
         "leader": "primary",
         "replica": "sync standby" if member.sync else "replica",

@@ -13,11 +13,13 @@ from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Site
 from kbpg.errors import Refused, UsageError
 from kbpg.hosts.host import Output
+from kbpg.inventory.model import Inventory
 from kbpg.services.consensus import member_status_fact
 from kbpg.services.data_directory import DataFact, Ownership, check_data_ownership, ownership_record_path
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import SHOW_SERVERS_STATE, parse_server_state_column
 from kbpg.services.layout import host_paths
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import (
     NodeFact,
     hosts_by_member,
@@ -138,11 +140,13 @@ def find_primary(site: Site) -> str:
 
 
 def list_switchover_candidates(site: Site, leaving: str) -> list[Candidate]:
-    """Return the other db hosts as the primary `leaving` sees them now, best candidate first."""
+    """Return the other voters as the primary `leaving` sees them now, best candidate first."""
     node, fact = _node_and_replication_facts(site.context)
     replay = _replay_progress_fact(site.context)
     wanted: dict[str, Sequence[Fact[object]]] = {
-        name: (node, fact if name == leaving else replay) for name in _connected_db_hosts(site)
+        name: (node, fact if name == leaving else replay)
+        for name in _connected_db_hosts(site)
+        if name in (leaving, *voter_names(site.context))
     }
     routes = {name: (SERVERS,) for name in site.context.proxy_names if name in site.hosts}
     facts = site.refresh_facts(merge_facts(wanted, routes))
@@ -166,7 +170,9 @@ def _candidates_from_facts(site: Site, facts: Facts, leaving: str) -> list[Candi
     hosts = hosts_by_member(facts, node, context.db_names)
     rows = {hosts.get(str(row[0]), str(row[0])): row for row in facts.get_or_none(fact, leaving) or ()}
     return [
-        _evaluate_candidate(context, facts, node, name, rows) for name in context.db_names if name != leaving
+        _evaluate_candidate(context, facts, node, name, rows)
+        for name in voter_names(context)
+        if name != leaving
     ]
 
 
@@ -177,11 +183,14 @@ def _connected_db_hosts(site: Site) -> list[str]:
 def _evaluate_candidate(
     context: Context, facts: Facts, node: NodeFact, name: str, rows: Mapping[str, Sequence[object]]
 ) -> Candidate:
-    answers = facts.get_or_none(node, name) is not None
+    status = facts.get_or_none(node, name)
+    answers = status is not None
     if name not in rows:
         return Candidate(name, "", "", None, NOT_STREAMING, passing=answers)
     _, state, sync, lag = rows[name]
     found = Candidate(name, str(state), str(sync), int(str(lag)) if lag is not None else None)
+    if status and status.progress.replica_only:
+        return replace(found, why_not="it has no vote yet (kbpg apply-all)")
     if (
         lasting := describe_missing_in_haproxy(context, facts, name)
         if answers
@@ -246,6 +255,15 @@ def candidate_timeout(context: Context) -> float:
     return REJOIN_SECONDS + CYCLES_UNTIL_SYNCHRONOUS * context.inventory.timers.loop_wait
 
 
+def require_voter(inventory: Inventory, name: str) -> None:
+    """Raise `Refused` if this host must not be promoted."""
+    if inventory.is_replica_only(name):
+        raise Refused(
+            f"{name} is replica-only, and never becomes the primary",
+            hint="see docs/replicas.md#change-a-hosts-role",
+        )
+
+
 def choose_switchover_candidate(site: Site, leaving: str, to: str = "") -> Candidate:
     """Return the replica to promote: `to`, or the best one. Waits up to `candidate_timeout` for transient problems.
 
@@ -254,6 +272,7 @@ def choose_switchover_candidate(site: Site, leaving: str, to: str = "") -> Candi
     """
     if to and to not in site.context.db_names:
         raise UsageError(f"{to} is not a db host", hint=f"db hosts: {', '.join(site.context.db_names)}")
+    require_voter(site.context.inventory, to)
     if to == leaving:
         raise UsageError(f"{to} is already the primary")
     found, told = list[Candidate](), False

@@ -131,7 +131,7 @@ def await_rewind(site: Site, host: str) -> None:
     for _ in site.poll(REWIND_TIMEOUT, each=[host]):
         facts = site.refresh_facts({host: (node, rewinding)})
         status = facts.get_or_none(node, host)
-        if status and status.receiving:
+        if status and (status.receiving or status.is_replaying_backlog):
             return
         if facts.get_or_none(rewinding, host):
             at_work = time.monotonic()

@@ -14,6 +14,7 @@ from kbpg.lab.docker import PREFIX
 from kbpg.local import load_host_script, parallel_map
 from kbpg.operations.patroni_pause import CRASH, FREEZE
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import ClusterFact
 from kbpg.wait import Poll
 
@@ -90,13 +91,15 @@ def create_replication_lag(ground: DrillCluster, target: str) -> None:
 
     From then on commits block, because no replica acknowledges them. Raises `KbpgError`.
     """
-    for name in _db_hosts_except_target(ground, target):
+    for name in _voters_except_target(ground, target):
         ground.links.call_on_host(name, pause_wal_receiver)
     ground.links.call_on_host(target, lambda host: _start_bulk_load(ground, host))
     cluster = ClusterFact(ground.context.inventory.ports.patroni)
     for _ in Poll(LAG_TIMEOUT, POLL_INTERVAL):
         members = ground.site.read(cluster, target) or ()
-        lags = {each.name: each.lag or 0 for each in members if each.name != target}
+        lags = {
+            each.name: each.lag or 0 for each in members if each.name in _voters_except_target(ground, target)
+        }
         if lags and min(lags.values()) >= TARGET_LAG_BYTES:
             ground.say(", ".join(f"{name} is {lag >> 20} MB behind" for name, lag in lags.items()))
             return
@@ -107,12 +110,12 @@ def create_replication_lag(ground: DrillCluster, target: str) -> None:
 
 def resume_replica_wal_receivers(ground: DrillCluster, target: str) -> None:
     """Resume the WAL receivers of all nodes but `target`, which is down by now. Raises `HostError`."""
-    for name in _db_hosts_except_target(ground, target):
+    for name in _voters_except_target(ground, target):
         ground.links.call_on_host(name, resume_wal_receiver)
 
 
-def _db_hosts_except_target(ground: DrillCluster, target: str) -> list[str]:
-    return [name for name in ground.context.db_names if name != target]
+def _voters_except_target(ground: DrillCluster, target: str) -> list[str]:
+    return [name for name in voter_names(ground.context) if name != target]
 
 
 def _start_bulk_load(ground: DrillCluster, host: Writer) -> None:

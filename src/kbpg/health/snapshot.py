@@ -93,6 +93,10 @@ class Snapshot:
         return [name for name in self.context.db_names if name not in self.unreachable]
 
     @property
+    def connected_voters(self) -> list[str]:
+        return [name for name in self.connected_db_hosts if not self.inventory.is_replica_only(name)]
+
+    @property
     def connected_proxies(self) -> list[str]:
         return [name for name in self.context.proxy_names if name not in self.unreachable]
 
@@ -216,7 +220,7 @@ class Snapshot:
     @property
     def streaming_replicas(self) -> set[str]:
         """Return the replicas that stream from the primary; empty unless there is exactly one primary."""
-        return {each.name for each in self.health.state.members if self.primary and each.state == "streaming"}
+        return {each.name for each in self.health.state.members if self.primary and each.is_following}
 
     @property
     def system_identifier(self) -> str:

@@ -22,7 +22,7 @@ from typing import Any
 
 from kbpg.cluster.patroni_change import require_quorum
 from kbpg.engine.compare import Report, ResourceOutcome
-from kbpg.engine.facts import Facts, NotKnown, ShellFact, SqlFact
+from kbpg.engine.facts import Facts, LoginRejected, NotKnown, ShellFact, SqlFact
 from kbpg.engine.model import Site, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged
@@ -34,7 +34,8 @@ from kbpg.resources.patroni import UNMANAGED_KEYS, desired_configuration, flatte
 from kbpg.services.files import content_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI
 from kbpg.services.machine import HardwareFact, minimum_hardware
-from kbpg.services.patroni import ConfigFact, NodeFact, primary_from_facts
+from kbpg.services.node_roles import node_parameters, sizing_names
+from kbpg.services.patroni import HOT_STANDBY_LIMITS, ConfigFact, NodeFact, primary_from_facts
 from kbpg.services.postgres import BLOCK_SIZE, KB, MB, MIN_WAL_KEEP_SIZE, PRELOAD_SETTING
 from kbpg.steps import ALL, settings
 
@@ -232,7 +233,9 @@ def validate_settings(site: Site, assignments: Sequence[SettingChange]) -> dict[
                 site, leader, next((v for e, v in values if e.name == PRELOAD_SETTING), "")
             )
         )
-        raise_if_problems(_check_memory_settings(found, minimum_hardware(facts, context.db_names).memory))
+        raise_if_problems(
+            _check_memory_settings(found, minimum_hardware(facts, sizing_names(context)).memory)
+        )
         raise_if_problems(_check_wal_keep_size(found))
     except NotKnown as silence:
         raise NotConverged(
@@ -368,16 +371,20 @@ def verify_effective_settings(site: Site, trials: Mapping[str, ValueValidation])
         try:
             found = facts.get(server, name)
         except NotKnown as error:
+            if context.inventory.delay_of(name) and isinstance(error, LoginRejected):
+                continue  # it gets kbpg's password late
             found = {}
             problems.append(f"{name}: {error.reason}")
+        own = {*node_parameters(context.inventory, name)}
+        own.update(HOT_STANDBY_LIMITS if context.inventory.delay_of(name) else ())
         in_force[name] = {key: s.shown for key in trials if (s := found.get(key))}
-        pending[name] = [s.name for s in found.values() if s.pending_restart]
+        pending[name] = [s.name for s in found.values() if s.pending_restart and s.name not in own]
         problems += [f"{name}: {key} is pending a restart" for key in pending[name]]
         problems += [f"{name}: {text}" for text in facts.get_or_none(errors, name) or ()]
         problems += [
             f"{name}: {key} is {s.shown}: {_describe_setting_source(s)}"
             for key, trial in trials.items()
-            if (s := found.get(key)) and _differs_from_expected(s, trial)
+            if key not in own and (s := found.get(key)) and _differs_from_expected(s, trial)
         ]
     return VerificationResult(in_force, pending, problems)
 

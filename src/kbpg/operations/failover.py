@@ -20,6 +20,7 @@ from kbpg.resources.wal_position import (
     read_wal_positions,
 )
 from kbpg.services.layout import PATRONI
+from kbpg.services.node_roles import replica_only_names
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.quorum import Consensus
 
@@ -39,6 +40,12 @@ class FailoverState:
     nodes: Mapping[str, NodeStatus | str]
     writable: tuple[str, ...]
     positions: Mapping[str, WalPosition | str]
+    replica_only: tuple[str, ...] = ()
+
+    @property
+    def best_candidate(self) -> str | None:
+        able = self.responding_nodes.keys() - self.replica_only
+        return most_advanced_host({name: found for name, found in self.positions.items() if name in able})
 
     @property
     def responding_nodes(self) -> dict[str, NodeStatus]:
@@ -64,11 +71,11 @@ class FailoverState:
 
     @property
     def nodes_with_unknown_position(self) -> dict[str, str]:
-        """Return the other nodes whose WAL position is unknown, with the reason."""
+        """Return the other voters whose WAL position is unknown, with the reason."""
         return {
             name: why
             for name, why in self.positions.items()
-            if isinstance(why, str) and why != NO_DATA and name != self.host
+            if isinstance(why, str) and why != NO_DATA and name not in (self.host, *self.replica_only)
         }
 
 
@@ -129,8 +136,7 @@ def _check_candidate(seen: FailoverState) -> Refused | None:
 
 
 def _suggest_other_candidate(seen: FailoverState) -> str:
-    able = {name: p for name, p in seen.positions.items() if name in seen.responding_nodes}
-    best = most_advanced_host(able)
+    best = seen.best_candidate
     return f"kbpg failover --to {best}" if best and best != seen.host else "kbpg diagnose"
 
 
@@ -164,7 +170,7 @@ def describe_possible_loss(seen: FailoverState, synchronous: str) -> list[str]:
 
 
 def data_loss_error(seen: FailoverState) -> Refused:
-    best = most_advanced_host({n: p for n, p in seen.positions.items() if n in seen.responding_nodes})
+    best = seen.best_candidate
     other = f"kbpg failover --to {best}, or " if best in seen.nodes_ahead_of_candidate else ""
     away = [name for name in seen.nodes_ahead_of_candidate if name not in seen.responding_nodes]
     back = f"start {', '.join(away)}, or " if away else ""
@@ -200,7 +206,7 @@ def _read_node_roles(site: Site, host: str) -> FailoverState:
     nodes = {name: _node_status_or_error(facts, node, name) for name in names}
     rows = {name: facts.get_or_none(self_, name) for name in names}
     writable = tuple(name for name, found in rows.items() if found and found[0][0] is False)
-    return FailoverState(host, consensus, nodes, writable, {})
+    return FailoverState(host, consensus, nodes, writable, {}, tuple(replica_only_names(context)))
 
 
 def _node_status_or_error(facts: Facts, node: NodeFact, name: str) -> NodeStatus | str:

@@ -17,6 +17,7 @@ from kbpg.local import load_host_script
 from kbpg.operations.failover import PROMOTION_TIMEOUT, fail_over, read_failover_state
 from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
 from kbpg.services.layout import PATRONI
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import (
     LEADER_ROLES,
     ClusterFact,
@@ -44,7 +45,10 @@ class FencePlan:
 
 def _read_nodes(site: Site) -> tuple[dict[str, NodeStatus], dict[str, dict[str, Member]]]:
     """Return each responding node's status, and its view of the members. All are keyed by inventory name."""
-    port, names = site.context.inventory.ports.patroni, {h.address: h.name for h in site.context.db_hosts}
+    port, names = (
+        site.context.inventory.ports.patroni,
+        {h.address: h.name for h in site.context.db_hosts if h.is_voter},
+    )
     node, cluster = NodeFact(port), ClusterFact(port)
     facts = site.refresh_facts({name: (node, cluster) for name in names.values() if name in site.hosts})
     nodes = {name: found for name in names.values() if (found := facts.get_or_none(node, name))}
@@ -59,7 +63,7 @@ def _lock_holders(views: Mapping[str, Mapping[str, Member]]) -> set[str]:
 
 def plan_fencing(site: Site) -> FencePlan:
     """Changes nothing. Raises `Refused`."""
-    (nodes, views), names = _read_nodes(site), site.context.db_names
+    (nodes, views), names = _read_nodes(site), voter_names(site.context)
     paused, holders = any(node.paused for node in nodes.values()), _lock_holders(views)
     if not holders and paused and any(node.receiving for node in nodes.values()):
         holders = (

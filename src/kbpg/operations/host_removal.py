@@ -1,5 +1,7 @@
 """Remove the hosts that the inventory no longer lists from a running cluster. Their data is kept.
 
+A voter that becomes replica-only leaves in the same way, and step 02 starts it again in its new role.
+
 This precedes the steps, which would lock those hosts out. It works on a context that has both the inventory's hosts
 and the unlisted ones, and every part of it can be repeated. See docs/adr/0032-changing-the-layout.md.
 """
@@ -26,11 +28,13 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, PGBACKREST_SERVER, host_paths
 from kbpg.services.membership import UnlistedHost, is_listening
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
 from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.virtual_ip import AddressesFact
+from kbpg.steps.consensus import member_directories
 
 SLOT_MARGIN = 40.0
 """Seconds, on top of `ttl`, for Patroni to drop a slot. That of a dead host stays active for wal_sender_timeout."""
@@ -55,11 +59,11 @@ class HostToRemove:
 
 def with_hosts_to_remove(inventory: Inventory, hosts: Sequence[HostToRemove]) -> Inventory:
     """Return the inventory with these hosts added in their former roles."""
-    db = [DbHost(**dict(each.entry)) for each in hosts if each.was_db]
-    proxies = [ProxyHost(**dict(each.entry)) for each in hosts if "proxy" in each.unlisted.roles]
-    return inventory.model_copy(
-        update={"db": (*inventory.db, *db), "proxies": (*inventory.proxies, *proxies)}
-    )
+    keys = {each.name: {key: getattr(each.entry, key) for key in Host.model_fields} for each in hosts}
+    db = [DbHost(**keys[each.name]) for each in hosts if each.was_db]
+    kept = [host for host in inventory.db if all(host.name != each.name for each in db)]
+    proxies = [ProxyHost(**keys[each.name]) for each in hosts if "proxy" in each.unlisted.roles]
+    return inventory.model_copy(update={"db": (*kept, *db), "proxies": (*inventory.proxies, *proxies)})
 
 
 class Removal:
@@ -99,9 +103,15 @@ class Removal:
     def _member_address(self, host: HostToRemove) -> str:
         return self._consensus.members[host.name]
 
+    def _has_member(self, host: HostToRemove) -> bool:
+        """The inventory no longer tells whether the host was replica-only, but the store does."""
+        seen = self._consensus
+        listed = seen.hosts_listing(self._member_address(host)) or host.name in seen.responding_members
+        return host.name in self._member_hosts and bool(listed or not seen.responding_members)
+
     def _is_connected_member(self, host: HostToRemove, seen: Consensus) -> bool:
         address = self._member_address(host)
-        if host.name not in self._member_hosts:
+        if not self._has_member(host):
             return self._is_patroni_listening(host.entry.address)
         return any(status.partners.get(address) for status in seen.responding_members.values())
 
@@ -127,7 +137,7 @@ class Removal:
     @property
     def must_wait(self) -> bool:
         """Whether the steps have to start the cluster first, because not all of its nodes are running."""
-        running = all(map(self._is_running, self._target.db_hosts))
+        running = all(map(self._is_running, self._target.inventory.voters))
         return (
             not running
             and not (self.primary and self._consensus.hosts_with_quorum_and_leader)
@@ -157,7 +167,13 @@ class Removal:
             )
         if not self.primary:
             raise Refused(f"cannot remove {names}: there is no primary", hint="kbpg diagnose")
-        current, wanted = self._nodes_with_data(), self._target.db_names
+        current, wanted = self._nodes_with_data(), voter_names(self._target)
+        voting = [name for name in current if not self._runs_without_vote(name)]
+        if self._alive and 2 * len(voting) <= len(wanted) < 2 * len(current):
+            raise Refused(
+                f"cannot remove {names}: only {len(voting)} of the inventory's {len(wanted)} voters have a vote yet",
+                hint="change the role of fewer hosts at a time",
+            )
         if self._alive and 2 * len(current) <= len(wanted):
             raise Refused(
                 f"cannot remove {names}: only {len(current)} of the {len(wanted)} db hosts in the inventory are "
@@ -165,10 +181,14 @@ class Removal:
                 hint="repair the others, or add the new hosts in one kbpg apply-all and remove these in the next",
             )
 
+    def _runs_without_vote(self, name: str) -> bool:
+        status = self._site.facts.get_or_none(NodeFact(self._target.inventory.ports.patroni), name)
+        return bool(status and status.progress.replica_only)
+
     def _nodes_with_data(self) -> list[str]:
         node, names = NodeFact(self._target.inventory.ports.patroni), self._site.context.db_names
         streaming = streaming_replicas(self._site.facts, node, self.primary, names)
-        return [name for name in self._target.db_names if name == self.primary or name in streaming]
+        return [name for name in voter_names(self._target) if name == self.primary or name in streaming]
 
     def impact(self, host: HostToRemove) -> Impact:
         if host.name == self.primary and host.was_db:
@@ -179,13 +199,19 @@ class Removal:
         paths, roles = host_paths(self._target), host.unlisted.roles
         if host.unlisted.moved:
             return [f"{host.unlisted.moved} no longer has the address {host.entry.address}"]
+        if host.unlisted.loses_vote:
+            return [
+                "it becomes replica-only: stop its Patroni, take away its vote, and start it again with its data",
+                *["it is the primary: switch over first"] * (self.impact(host) is Impact.SWITCHOVER),
+                *["it is no longer listed under proxies: remove those containers"] * ("proxy" in roles),
+            ]
         lines = [
             f"{host.entry.address} is no longer listed under {' or '.join(_LISTS[r] for r in sorted(roles))}"
         ]
         if self.impact(host) is Impact.SWITCHOVER:
             lines.append("it is the primary: switch over first")
         if host.was_db:
-            member = f"its {self._consensus.title} member and " if host.name in self._member_hosts else ""
+            member = f"its {self._consensus.title} member and " if self._has_member(host) else ""
             lines.append(f"remove {member}its replication slot; its data stays in {paths.data_mount}")
         if not self._reachable_as(host):
             return [
@@ -224,9 +250,9 @@ class Removal:
 
     def _hand_over(self) -> None:
         candidates = list_switchover_candidates(self._site, self.primary)
-        best = next(each for each in candidates if each.name in self._target.db_names)
+        best = next(each for each in candidates if each.name in voter_names(self._target))
         self.primary = switchover(self._site, leaving=self.primary, to=best.name).leader
-        if self.primary not in self._target.db_names:
+        if self.primary not in voter_names(self._target):
             raise NotConverged(
                 f"{self.primary} became the primary instead", hint="run the same command again"
             )
@@ -240,7 +266,7 @@ class Removal:
         site, address, reachable = self._site, self._member_address(host), self._reachable_as(host)
         if find_primary(site) == host.name:
             raise NotConverged(f"{host.name} has become the primary", hint="run the same command again")
-        site.say(f"{host.name}: removing it from the cluster")
+        site.say(f"{host.name}: removing {'its vote' if host.unlisted.loses_vote else 'it from the cluster'}")
         status = read_consensus(site).responding_members.get(self.primary)
         needed = status and address in status.partners and not status.keeps_quorum_without(address)
         if reachable and needed:
@@ -257,13 +283,18 @@ class Removal:
         if host.unlisted.moved or host.name not in self._site.hosts:
             return
         site, footprint = self._site, self._footprints[host.name]
-        site.say(f"{host.name}: removing its containers and configuration")
+        if not host.unlisted.loses_vote:
+            site.say(f"{host.name}: removing its containers and configuration")
         if host.was_db:  # it would remember the former members if it were added again
             move_raft_directory_aside(
                 site.hosts[host.name], host_paths(site.context).raft_dir, directory_timestamp()
             )
             discard_member(site.for_place(host.name))
-        if host.name in self._target.host_names:
+        if host.unlisted.loses_vote:
+            site.hosts[host.name].run(["rm", "-rf", *member_directories(site.context)])
+            if "proxy" in host.unlisted.roles:
+                uninstall.remove_roles(site, footprint, host.unlisted.roles - {"db"})
+        elif host.name in self._target.host_names:
             uninstall.remove_roles(site, footprint, host.unlisted.roles)
         else:
             uninstall.remove_host(site, footprint)

@@ -45,6 +45,7 @@ from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.node_roles import replica_only_names, voter_names
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
 from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time
@@ -318,7 +319,7 @@ class Rebuild:
 
     def __init__(self, site: Site, without: tuple[str, ...] = ()) -> None:
         self.site, self._context, self._without = site, site.context, without
-        self.names = [name for name in site.context.db_names if name in site.hosts]
+        self.names = [name for name in voter_names(site.context) if name in site.hosts]
         paths = host_paths(site.context)
         self._raft, self._config = paths.raft_dir, f"{paths.patroni_dir}/patroni.yml"
         self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
@@ -347,7 +348,7 @@ class Rebuild:
                 parse_json_object(record.text if record else None).get("system_identifier") or ""
             )
             started = started or rebuild_start_time(left)
-        lost = tuple(name for name in self._context.db_names if name not in self.names)
+        lost = tuple(name for name in voter_names(self._context) if name not in self.names)
         nodes = self._read_node_statuses()
         leaders = tuple(name for name, node in nodes.items() if node.is_primary)
         return BeforeRebuild(
@@ -427,9 +428,21 @@ class Rebuild:
         for name in self.names:
             if name != leader and name not in before.excluded_with_unknown_position:
                 self._start_and_join_member(name, leader, started)
+        self._restart_replica_only_nodes()
         RaftRebuildPhase.FINISH.begin()
         self._run_on_each_host(lambda name: RAFT_REBUILD_STATE.remove(self._context, self.site.hosts[name]))
         return leader
+
+    def _restart_replica_only_nodes(self) -> None:
+        """They have the old log in memory. The cluster does not need them, so a failure is only reported."""
+        restart = ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
+        for name in replica_only_names(self._context):
+            if name in self.site.hosts and name not in self._without:
+                self.site.say(f"{name}: restarting Patroni")
+                try:
+                    self.site.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60)
+                except HostError as error:
+                    self.site.say(f"warning: could not restart Patroni on {name}: {error.reason}")
 
     def _restart_from_most_advanced_node(self, started: str, before: BeforeRebuild) -> str:
         """Stop everything, choose the most advanced node, start it alone and return it."""

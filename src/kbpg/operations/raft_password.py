@@ -46,10 +46,12 @@ from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.local import detached_script, parallel_map
 from kbpg.operations.patroni_pause import FREEZE, find_pause_mismatches
+from kbpg.operations.reinit import await_streaming
 from kbpg.phases import Begins, Phase
 from kbpg.resources.container import read_log_tail
 from kbpg.services.consensus import member_addresses
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
+from kbpg.services.node_roles import replica_only_names, voter_names
 from kbpg.services.patroni import (
     NodeFact,
     StreamingReplica,
@@ -109,7 +111,7 @@ def read_raft_password_state(site: Site) -> RaftPasswordState:
         except (NotKnown, HostError) as silence:
             silent[name] = silence.reason
 
-    names = context.db_names
+    names = voter_names(context)
     parallel_map(query_or_record_error, names)
     return RaftPasswordState(
         {name: new[name] for name in names if name in new},
@@ -212,7 +214,7 @@ def _describe_non_streaming_replicas(site: Site) -> list[str]:
         leader, streaming = _read_primary_and_replicas(site)
     except NotKnown as reason:
         return [reason.reason]
-    return [f"{n} is not streaming" for n in site.context.db_names if n != leader and n not in streaming]
+    return [f"{n} is not streaming" for n in voter_names(site.context) if n != leader and n not in streaming]
 
 
 def rotate_raft_password(site: Site, write: WritePatroniFiles, pause_options: PauseOptions) -> list[str]:
@@ -246,7 +248,19 @@ def rotate_raft_password(site: Site, write: WritePatroniFiles, pause_options: Pa
     )
     if lines:
         lines.append(f"automatic failover was off for {time.monotonic() - began:.0f} s")
+    for name in replica_only_names(site.context):  # a client cannot be asked which password it has
+        await_rewind(site, name)
+        _restart_with_new_password(site, name, write)
+        await_streaming(site, name, seconds=REJOIN_TIMEOUT)
+        lines.append(f"{name} was restarted")
     return lines
+
+
+def _restart_with_new_password(site: Site, host: str, write: WritePatroniFiles) -> None:
+    write(host)
+    RaftPasswordPhase.RESTART_REPLICA.begin(site.say, host=host)
+    restart = ["docker", "restart", "-t", str(PATRONI_STOP_TIMEOUT), PATRONI]
+    site.hosts[host].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60.0)
 
 
 def _require_unpaused(site: Site) -> None:
@@ -299,11 +313,7 @@ def _restart_replica_with_new_password(
         _await_safe_to_restart(site, seen, host)
         if host not in _read_primary_and_replicas(site)[1]:
             await_rewind(site, host)
-    write(host)
-    RaftPasswordPhase.RESTART_REPLICA.begin(site.say, host=host)
-    site.hosts[host].run(
-        ["docker", "restart", "-t", str(PATRONI_STOP_TIMEOUT), PATRONI], timeout=PATRONI_STOP_TIMEOUT + 60.0
-    )
+    _restart_with_new_password(site, host, write)
     RaftPasswordPhase.AWAIT_REPLICA.begin()
     _await_condition(
         site,
@@ -322,7 +332,7 @@ def _await_safe_to_restart(site: Site, seen: RaftPasswordState, host: str) -> No
     A replica on the old side follows the primary that it last knew, which may have been demoted.
     """
     crossed = len(seen.new) >= seen.quorum_size
-    needed = set(seen.new if crossed else site.context.db_names) - {host}
+    needed = set(seen.new if crossed else voter_names(site.context)) - {host}
 
     def is_safe_to_restart() -> bool:
         leader, streaming = _read_primary_and_replicas(site)
@@ -390,7 +400,7 @@ def _await_condition(site: Site, what: str, seconds: float, check: Callable[[], 
 
     The rotation needs every member, so a lost connection to any of them raises `HostError`.
     """
-    if found := site.poll(seconds, each=site.context.db_names).until(check, NotKnown, HostError):
+    if found := site.poll(seconds, each=voter_names(site.context)).until(check, NotKnown, HostError):
         return found
     detail = read_log_tail(site, PATRONI, host) if host else ()
     raise NotConverged(

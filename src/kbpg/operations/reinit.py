@@ -29,7 +29,7 @@ from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
-from kbpg.services.patroni import NodeFact, streaming_replicas
+from kbpg.services.patroni import NodeFact, following_replicas
 from kbpg.services.raft import require_no_unfinished_rebuild
 
 CLONE_BASE_TIMEOUT = 180.0
@@ -206,7 +206,7 @@ def _require_disk_space(site: Site, seen: ReplicaState, *, keep: bool) -> int:
 
 
 def require_safe_to_stop_patroni(site: Site, watch: ReplicaInspector, seen: ReplicaState) -> None:
-    member = member_addresses(site.context)[seen.host]
+    member = member_addresses(site.context).get(seen.host, "")
     require_no_unfinished_rebuild(site, seen.host)
     store = consensus_store(site.context).title
     if why := why_not_stop_patroni(seen.host, member, seen.leaders, watch.member_statuses(site), store):
@@ -243,7 +243,7 @@ def await_streaming(
             if not leader or not leader.is_primary:
                 continue
             leads = name
-            if anew and host in streaming_replicas(facts, node, name, context.db_names):
+            if anew and host in following_replicas(facts, node, name, context.db_names):
                 return
         site.require_connected([leads])
     shown = f"Patroni reports `{found.state}`" if found else "Patroni is not responding"

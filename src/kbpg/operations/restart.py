@@ -12,6 +12,7 @@ from kbpg.engine.model import Impact, Site, StartFailed
 from kbpg.errors import Refused
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import RestartOrder
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import NodeFact
 
 
@@ -41,7 +42,8 @@ def restart_nodes(
     If there will be a switchover, `before_switchover` is called before the first restart, and may raise to cancel.
     """
     primary = find_primary(site)
-    missing = [name for name in site.context.db_names if name not in site.hosts]
+    needed = list(dict.fromkeys([*voter_names(site.context), *hosts]))
+    missing = [name for name in needed if name not in site.hosts]
     if missing:
         raise Refused(
             f"cannot restart while {', '.join(missing)} is unreachable: it may hold the only other copy of the data",
@@ -50,7 +52,7 @@ def restart_nodes(
     pause_options = replace(LENIENT_PAUSE, without=without)
     node, rollout = NodeFact(site.context.inventory.ports.patroni), RestartOrder(site.context, pause_options)
     facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (node, *rollout.facts)))
-    silent = [name for name in site.context.db_names if facts.get_or_none(node, name) is None]
+    silent = [name for name in needed if facts.get_or_none(node, name) is None]
     if silent:
         raise Refused(
             f"cannot restart: Patroni on {' and '.join(silent)} is not responding", hint="kbpg diagnose"

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
-from kbpg.cluster.replicas import ReplicaInspector, check_disk_space_for_clone
+from kbpg.cluster.replicas import ReplicaInspector, check_disk_space_for_clone, require_voter
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.local import load_host_script
@@ -51,6 +51,7 @@ def read_branches(site: Site) -> dict[str, Branch]:
 
 def plan_resolution(site: Site, primary: str) -> Resolution:
     """Changes nothing. Raises `Refused`."""
+    require_voter(site.context.inventory, primary)
     context, branches = site.context, read_branches(site)
     if primary not in branches or len(branches) < 2:
         raise Refused(

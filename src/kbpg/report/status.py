@@ -85,7 +85,7 @@ def _node_to_topology_entry(member: MemberStatus, leader: MemberStatus | None) -
         state, problem = "not responding", "PostgreSQL is not responding"
     elif problem is None and member.is_primary and member.read_only:
         state, problem = "read-only", "PostgreSQL is still read-only"
-    elif problem is None and leader and not member.is_primary and state != "streaming":
+    elif problem is None and leader and not member.is_primary and not member.is_following:
         state, problem = f"{state}, not streaming", "not streaming from the primary"
     return {
         "name": member.name,

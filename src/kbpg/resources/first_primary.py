@@ -24,6 +24,7 @@ from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact
 from kbpg.services.scripts import GUARD
 
@@ -63,14 +64,14 @@ class StoreInspector:
         self._data, self._record = DataFact(paths.data_mount), FileFact(ownership_record_path(paths.base))
         self._chosen, self._member_data = FileFact(paths.first_primary_file), self._store.data_fact()
         facts = (self._config, self._status, self._data, self._record, self._chosen, self._member_data)
-        self.facts: FactsByHost = {host.name: tuple(filter(None, facts)) for host in context.inventory.db}
+        self.facts: FactsByHost = {host.name: tuple(filter(None, facts)) for host in context.inventory.voters}
 
     def read_loss(self, site: Site) -> StoreLoss | None:
         return self.find_loss(site.refresh_facts(self.facts))
 
     def find_loss(self, facts: Facts) -> StoreLoss | None:
         nodes = [name for name in self.facts if self._has_node(facts, name)]
-        members, names = consensus_state(facts, self._context), self._context.db_names
+        members, names = consensus_state(facts, self._context), voter_names(self._context)
         prefix = key_prefix(self._context.inventory)
         chosen = next(
             (n for n in names if (f := facts.get_or_none(self._chosen, n)) and f.text == prefix), ""
@@ -114,7 +115,10 @@ def choose_first_primary(site: Site, without: Collection[str] = ()) -> str:
         raise Refused(f"{' and '.join(primaries)} are both running as the primary", hint="kbpg diagnose")
     if primaries:
         return primaries[0]
-    positions = {name: found for name, found in read_wal_positions(site).items() if found != NO_DATA}
+    voters = voter_names(context)
+    positions = {
+        n: found for n, found in read_wal_positions(site).items() if n in voters and found != NO_DATA
+    }
     if len(positions) == 1 and positions.keys() <= site.hosts.keys():
         return next(iter(positions))
     lines = [f"{name}: {position}" for name, position in positions.items()]
@@ -167,7 +171,11 @@ def prepare_empty_store(site: Site, chosen: str, *, reset: bool) -> None:
     for name in names:
         StoreRebuildPhase.RESET_HOST.begin()
         site.hosts[name].run(["rm", "-f", host_paths(context).first_primary_file])
-        if reset and (aside := store.reset_member(site.hosts[name], when)):
+        if (
+            reset
+            and not context.inventory.is_replica_only(name)
+            and (aside := store.reset_member(site.hosts[name], when))
+        ):
             site.say(f"{name}: the old {store.title} data is kept in {aside}")
     StoreRebuildPhase.ALLOW_PRIMARY.begin(site.say, host=chosen)
     allow_first_primary(context, site.hosts[chosen])
@@ -221,7 +229,8 @@ class FirstPrimary(Resource):
             return
         if loss.lost and (down := [name for name in self._inspector.facts if name not in site.hosts]):
             raise _may_be_ahead(down, [str(loss), f"{', '.join(down)}: host is unreachable"])
-        chosen, excluded = choose_first_primary(site), context.db_names_outside_limit
+        chosen = choose_first_primary(site)
+        excluded = [name for name in voter_names(context) if name not in context.scope]
         if chosen in excluded or (loss.lost and excluded):
             raise Refused(
                 f"{loss}, and {chosen} must be the primary", hint="run kbpg apply-all without --limit"

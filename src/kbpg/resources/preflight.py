@@ -424,9 +424,10 @@ def check_majority_has_data(subject: PreflightSubject) -> PreflightProblem | Non
     if not recorded or any(node.is_primary and node.system_identifier in recorded for node in nodes):
         return None
     states = subject.get_fact_by_host(data_directory_fact(inventory), db=True)
+    states = {name: state for name, state in states.items() if not inventory.is_replica_only(name)}
     without = [name for name, state in states.items() if state.system_identifier not in recorded]
     holding = [name for name in states if name not in without]
-    if 2 * len(without) < len(inventory.db):
+    if 2 * len(without) < len(inventory.voters):
         return None
     options = " ".join(f"--without {name}" for name in without)
     path = ownership_record_path(inventory.cluster.base_dir)
@@ -647,12 +648,14 @@ def check_memory(subject: PreflightSubject) -> PreflightProblem | None:
             f"the host has {format_rounded_size(have)} of memory, at least 512 MB is required",
             "use a larger host, or raise its cgroup limit",
         )
-    wanted = subject.inventory.postgresql.memory or 0
+    own = next((host.memory for host in subject.inventory.db if host.name == subject.host.name), None)
+    wanted, key = (
+        (own, "its key memory") if own else (subject.inventory.postgresql.memory or 0, "postgresql.memory")
+    )
     if subject.host.role == "db" and have < wanted * (1 - MEMORY_TOLERANCE):
         return PreflightProblem(
-            f"the host has {format_rounded_size(have)} of memory, but postgresql.memory is "
-            f"{format_rounded_size(wanted)}",
-            "lower postgresql.memory, or remove it to size PostgreSQL from the host's memory",
+            f"the host has {format_rounded_size(have)} of memory, but {key} is {format_rounded_size(wanted)}",
+            f"lower {key}, or remove it to size PostgreSQL from the host's memory",
         )
     return None
 

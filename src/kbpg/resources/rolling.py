@@ -67,7 +67,13 @@ class OneNodeAtATime:
             restarts = impacts[place] >= Impact.RESTART
             streams = restarts and is_receiving_wal(facts, self._node, place)
             current = restarts and health.is_current_replica(place)
-            return restarts, self._is_primary(facts, place), streams, current, self._members[place]
+            return (
+                restarts,
+                self._is_primary(facts, place),
+                streams,
+                current,
+                self._members.get(place, "replica-only"),
+            )
 
         started = [p for p, impact in impacts.items() if impact < Impact.RESTART]
         self._joining = any(facts.get_or_none(self._node, place) is None for place in started)
@@ -121,7 +127,8 @@ class OneNodeAtATime:
     def after_change(self, site: Site, impact: Impact) -> None:
         """After a restart, wait for a healthy cluster; after a start, for the node's member port."""
         if impact < Impact.RESTART:
-            self._wait_for_member_port(site)
+            if site.place in self._members:
+                self._wait_for_member_port(site)
             return
         self._wait_until_healthy(site)
 
@@ -168,7 +175,7 @@ class OneNodeAtATime:
         )
         for _ in site.poll(REJOIN_TIMEOUT, each=self._context.db_names):
             health = assess(self._context, site.refresh_facts(wanted), ask)
-            problems = [str(problem) for problem in health.blocking(Blocks.OTHER_NODES)]
+            problems = [str(problem) for problem in health.blocking_for(site.place, Blocks.OTHER_NODES)]
             if not problems:
                 return
             if fail_early:

@@ -24,7 +24,11 @@ def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[in
     to_db, to_proxy = inventory.is_db(target.name), inventory.is_proxy(target.name)
     return (
         *([ports.postgresql, ports.patroni] if to_db else []),
-        *(inventory.consensus_ports if from_db and to_db else []),
+        *(
+            inventory.consensus_ports
+            if from_db and to_db and not inventory.is_replica_only(target.name)
+            else []
+        ),
         *([ports.primary, ports.replicas, ports.pgbouncer] if from_proxy and to_proxy else []),
         *([ports.backup] if from_db and inventory.is_repository_host(target.name) else []),
     )

@@ -1,6 +1,6 @@
 """One interface to the consensus store: Raft inside Patroni, etcd in a container next to it, or an external etcd.
 
-The first two have one member on each db host. Higher layers add their part of the interface in `steps/consensus.py`
+The first two have one member on each voter. Higher layers add their part of the interface in `steps/consensus.py`
 and `operations/consensus.py`. No other module may ask which store is in use.
 """
 
@@ -21,6 +21,7 @@ from kbpg.services import etcd, external_etcd, raft
 from kbpg.services.external_etcd import NOT_MANAGED, ExternalConsensus, ExternalEtcdFact, key_prefix
 from kbpg.services.files import AnyEntryFact
 from kbpg.services.layout import ETCD, OWNER, PATRONI, host_paths
+from kbpg.services.node_roles import voter_names
 from kbpg.services.quorum import Consensus, ConsensusMember, ConsensusSummary, MemberFact
 
 NEW_CLUSTER_FLAG = "new-cluster"
@@ -49,7 +50,7 @@ class ConsensusStore(ABC):
     @property
     def member_hosts(self) -> list[str]:
         """The nodes that have a member on their host."""
-        return self.context.db_names
+        return voter_names(self.context)
 
     @property
     def nodes_to_stop_for_reset(self) -> list[str]:
@@ -69,7 +70,7 @@ class ConsensusStore(ABC):
     @property
     def partner_count(self) -> int:
         """The number of partners that each db host should report."""
-        return len(self.context.inventory.db) - 1
+        return len(self.context.inventory.voters) - 1
 
     @abstractmethod
     def status_fact(self) -> MemberFact: ...
@@ -125,7 +126,8 @@ class Raft(ConsensusStore):
 
     @property
     def nodes_to_stop_for_reset(self) -> list[str]:
-        return [host.name for host in self.context.inventory.db]
+        """A replica-only node has the log in memory. If it is left out, it restarts by itself."""
+        return [h.name for h in self.context.inventory.db if h.is_voter or h.name in self.context.scope]
 
     @property
     def member_port(self) -> int:
@@ -209,7 +211,7 @@ class Etcd(ConsensusStore):
 
     def bridge_settings(self, host: str) -> dict[str, object]:
         inventory, password = self.context.inventory, self.passwords[0]
-        nearest_first = sorted(inventory.db, key=lambda each: each.name != host)
+        nearest_first = sorted(inventory.voters, key=lambda each: each.name != host)
         files = {"ca_certs": CA_FILE, "cert_file": CERTIFICATE, "key_file": KEY}
         return {
             "urls": [f"https://{each.address}:{inventory.ports.etcd}" for each in nearest_first],
@@ -291,14 +293,14 @@ def member_status_fact(context: Context) -> MemberFact:
 def member_addresses(context: Context) -> dict[str, str]:
     """Return the "address:port" of the inventory's members by host name."""
     port = consensus_store(context).member_port
-    return {host.name: f"{host.address}:{port}" for host in context.inventory.db}
+    return {host.name: f"{host.address}:{port}" for host in context.inventory.voters}
 
 
 def consensus_state(facts: Facts, context: Context) -> Consensus:
     """Return the views of all members, from facts that were already gathered."""
     store, fact = consensus_store(context), member_status_fact(context)
     seen: dict[str, ConsensusMember | str] = {}
-    for name in context.db_names:
+    for name in voter_names(context):
         try:
             seen[name] = facts.get(fact, name)
         except NotKnown as reason:

@@ -20,6 +20,7 @@ from kbpg.services.consensus import consensus_state, member_status_fact
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
+from kbpg.services.node_roles import voter_names
 
 CRL_FILE = "rejected.crl"
 REJECTED = ""
@@ -34,13 +35,15 @@ class Revocations:
         self._context = context
         self.record = FileFact(f"{host_paths(context).etcd_data_dir}/certificates.json")
         self.sources: list[tuple[str, Fact[object]]] = [
-            (name, fact) for name in context.db_names for fact in (self.record, member_status_fact(context))
+            (name, fact)
+            for name in voter_names(context)
+            for fact in (self.record, member_status_fact(context))
         ]
 
     def _holders(self, facts: Facts) -> dict[str, str]:
         """Return the db host's address, or `REJECTED`, by serial number. A host counts until etcd has removed it."""
         context, found = self._context, dict[str, str]()
-        for file in (facts.get_or_none(self.record, name) for name in context.db_names):
+        for file in (facts.get_or_none(self.record, name) for name in voter_names(context)):
             for serial, address in parse_json_object(file.text if file else None).items():
                 if serial.isdecimal() and found.get(serial) != REJECTED:
                     found[serial] = str(address)
@@ -49,6 +52,7 @@ class Revocations:
             members = {
                 m.rpartition(":")[0] for m in (*store.members.values(), *store.members_not_in_inventory)
             }
+            members |= {host.address for host in context.inventory.db}
             found = {serial: address if address in members else REJECTED for serial, address in found.items()}
         serials = {name: _serial(leaf.certificate) for name, leaf in context.pki.hosts.items()}
         found = dict.fromkeys(serials.values(), REJECTED) | found

@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING
 
 from kbpg.errors import Refused
 from kbpg.services import postgres
+from kbpg.services.files import FileFact, FileState
+from kbpg.services.layout import host_paths
 from kbpg.services.scripts import PATRONI_SCRIPTS, REPLICA_GUARD, StartupScript
 
 if TYPE_CHECKING:
@@ -37,6 +39,14 @@ def undelayed_names(context: Context) -> list[str]:
 def sizing_names(context: Context) -> list[str]:
     """Return the nodes whose memory and cores limit the cluster's settings."""
     return [host.name for host in context.db_hosts if not host.memory]
+
+
+def patroni_config_fact(context: Context) -> FileFact:
+    return FileFact(f"{host_paths(context).patroni_dir}/patroni.yml")
+
+
+def is_configured_as_voter(config: FileState | None) -> bool:
+    return bool(config and config.text and "\n  nofailover: true\n" not in config.text)
 
 
 def require_only_voters(context: Context, action: str) -> None:

@@ -23,6 +23,7 @@ from kbpg.resources.files import Directory, File
 from kbpg.resources.first_primary import FirstPrimary
 from kbpg.resources.identity import RemovedFile
 from kbpg.resources.image import Images
+from kbpg.resources.node_roles import NoVote, ZoneWarnings
 from kbpg.services import external_etcd
 from kbpg.services.consensus import STORES
 from kbpg.services.consensus_record import IMPLIED_RECORD, find_record, record_facts
@@ -30,6 +31,7 @@ from kbpg.services.etcd import ROOT_PASSWORD_FILE
 from kbpg.services.etcd_revocation import CRL_FILE, Revocations
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import BRIDGE, ETCD, OWNER, RAFT_VOTER, host_paths
+from kbpg.services.node_roles import replica_only_names, require_only_voters, voter_names
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps.images import etcd_image
@@ -79,10 +81,12 @@ class EtcdStages(StoreStages):
         return paths.etcd_dir, paths.etcd_data_dir
 
     def members(self) -> Sequence[Stage]:
-        context, hosts = self.context, self.context.db_hosts
+        context, hosts = self.context, [host for host in self.context.db_hosts if host.is_voter]
         containers = tuple(Placed(h.name, _container(context, h)) for h in hosts)
         return (
-            Stage("etcd image", (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.db_names)),)),
+            Stage(
+                "etcd image", (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], voter_names(context))),)
+            ),
             Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
             Stage(MEMBERS, containers, OneMemberAtATime(context)),
             Stage(USER, (Placed(CLUSTER, EtcdUser(context)),)),
@@ -118,14 +122,29 @@ def _store(context: Context) -> StoreStages:
 
 def stages_before_nodes(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     if adopting:
+        require_only_voters(context, "adopt a cluster")
         return _store(context).for_adoption()
     return (
+        *_role_stages(context),
         *_store(context).access(),
         Stage("consensus record", tuple(Placed(name, _record_file(context)) for name in context.db_names)),
         _unused_store_stage(context),
         Stage("first primary", (Placed(CLUSTER, FirstPrimary(context)),)),
         *_store(context).members(),
     )
+
+
+def _role_stages(context: Context) -> Iterator[Stage]:
+    """Neither is marked as a requirement, which would have to be met before a vote can be taken away."""
+    if context.inventory.first_db.zone:
+        yield Stage("zones", (Placed(CLUSTER, ZoneWarnings(context)),))
+    if names := replica_only_names(context):
+        yield Stage("replica-only hosts", tuple(Placed(name, NoVote(context)) for name in names))
+
+
+def member_directories(context: Context) -> Sequence[str]:
+    """Return the store's directories on a voter. Step 02 writes again what a client needs."""
+    return _store(context).directories()
 
 
 def store_stages(context: Context) -> Sequence[Stage]:

@@ -29,6 +29,7 @@ from kbpg.resources.roles import (
     SessionDefaults,
     role_settings,
 )
+from kbpg.services.node_roles import undelayed_names
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.hooks import install_hooks
 from kbpg.steps.s04_pgbouncer import userlist_stage
@@ -165,10 +166,10 @@ def stages(context: Context) -> Sequence[Stage]:
         userlist_stage(context),
         *database_stages(context),
         *(stage for hooks in install_hooks() for stage in hooks.database_stages(context)),
-        Stage("recorded passwords", on_each(context.db_names, NoPasswordsInStatStatements(context))),
+        Stage("recorded passwords", on_each(undelayed_names(context), NoPasswordsInStatStatements(context))),
         Stage(
             "every node",
-            tuple(Placed(name, pgvector_version_probe(context, name)) for name in context.db_names),
+            tuple(Placed(name, pgvector_version_probe(context, name)) for name in undelayed_names(context)),
         ),
         Stage(
             "vector query",

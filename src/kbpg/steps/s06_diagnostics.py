@@ -19,6 +19,7 @@ from kbpg.resources.probe import Probe
 from kbpg.services import patroni
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
+from kbpg.services.node_roles import undelayed_names, voter_names
 from kbpg.services.patroni import ClusterFact, NodeFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.s03_haproxy import primary_route_probe
@@ -39,7 +40,11 @@ def stages(context: Context) -> Sequence[Stage]:
     nodes = [
         Placed(name, check(context, name))
         for name in context.db_names
-        for check in (_quorum_probe, pgvector_version_probe)
+        for check, names in (
+            (_quorum_probe, voter_names(context)),
+            (pgvector_version_probe, undelayed_names(context)),
+        )
+        if name in names
     ]
     proxies = [
         Placed(name, check(context, name))

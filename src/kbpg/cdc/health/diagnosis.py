@@ -63,7 +63,7 @@ def check_slot_headroom(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_slots_on_replicas(snapshot: Snapshot) -> Iterable[Observation]:
     permanent, on_primary = _slots_of_primary(snapshot)
-    for host in snapshot.connected_db_hosts:
+    for host in snapshot.connected_voters:
         for name in filter(on_primary.has_valid, permanent):
             found = snapshot.facts.get_or_none(SlotsFact(snapshot.context.superuser_login()), host)
             if found and not found.has_valid(name):

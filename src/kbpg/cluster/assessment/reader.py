@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from kbpg.cluster.assessment.queries import AssessmentQueries, PortFact
 from kbpg.cluster.assessment.state import (
+    REPLAYING,
     ClusterState,
     MemberStatus,
     PoolStatus,
@@ -17,9 +18,11 @@ from kbpg.cluster.assessment.state import (
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactTimeout, LoginRejected, NotKnown
-from kbpg.inventory.model import Host
+from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.inventory.model import DbHost, Host
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import (
     LEADER_ROLES,
     Member,
@@ -62,7 +65,10 @@ class StateReader:
         return ClusterState(
             leader=leader,
             problem=None if leader else self._describe_why_no_primary(),
-            members=tuple(self._with_lag(self._read_member(host)) for host in self._context.db_hosts),
+            members=tuple(
+                self._with_lag(self._with_role(self._read_member(host), host))
+                for host in self._context.db_hosts
+            ),
             proxies=tuple(self._read_proxy(host) for host in inventory.proxies if self._ask.haproxy),
             consensus=consensus_store(self._context).summarize(store.responding_members) if known else None,
             rpo_zero=self._is_rpo_zero(),
@@ -80,6 +86,7 @@ class StateReader:
             max_delay=inventory.haproxy.replica_max_delay,
             connections={name: each.connections for name, each in self._postgres.items()},
             direct=self._values(self._ask.direct, list(self._servers)),
+            without_reads=frozenset(host.name for host in inventory.db if not host.serves_reads),
             lock_waiters=self._postgres[leader].lock_waiters if leader in self._postgres else 0,
         )
 
@@ -133,6 +140,19 @@ class StateReader:
         )
         return self._with_postgres(member)
 
+    def _with_role(self, member: MemberStatus, host: DbHost) -> MemberStatus:
+        """A delayed replica gets kbpg's password late, so its Patroni's report has to suffice."""
+        member = replace(member, replica_only=not host.is_voter, delay_seconds=host.delay or 0)
+        node = self._nodes.get(host.name)
+        if not (host.delay and node):
+            return member
+        return replace(
+            member,
+            state=REPLAYING if node.is_replaying_backlog else member.state,
+            refused=None if AUTHENTICATION_FAILED in (member.refused or "") else member.refused,
+            replay_paused=node.replay_paused,
+        )
+
     def _with_postgres(self, member: MemberStatus) -> MemberStatus:
         if postgres := self._postgres.get(member.name):
             return replace(
@@ -178,11 +198,13 @@ class StateReader:
     # --- The consensus store ---
 
     def _read_store(self) -> Consensus:
+        """A node that is to get a vote has no member before its restart. The others report it as missing."""
         fact = self._ask.member
+        joining = {name for name, node in self._nodes.items() if node.progress.replica_only}
         seen: dict[str, ConsensusMember | str] = {
             name: self._reason(fact, name) or self._facts.get(fact, name)
-            for name in self._context.db_names
-            if fact
+            for name in voter_names(self._context)
+            if fact and not (name in joining and self._error(fact, name))
         }
         return consensus_store(self._context).combine(seen)
 

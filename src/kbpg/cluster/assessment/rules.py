@@ -18,6 +18,7 @@ from kbpg.cluster.assessment.state import (
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.engine.model import CLUSTER
 from kbpg.inventory.document import format_exact_size
+from kbpg.services.patroni import Progress
 
 
 def find_problems(state: ClusterState) -> Iterable[Problem]:
@@ -149,6 +150,14 @@ WRONG_TIMELINE = ProblemKind(
         "{kbpg} logs {host} patroni",
     ),
 )
+REPLICA_ISOLATED = ProblemKind(
+    ("replica-isolated",),
+    advice=Advice(
+        "a replica-only node cannot use the consensus store",
+        "it would not follow the next primary, and gets no changes of the configuration",
+        "{kbpg} logs {host} patroni",
+    ),
+)
 REPLICA_KINDS = (NOT_STREAMING, REPLAY_PAUSED, LAGGING, WRONG_TIMELINE)
 NO_SYNCHRONOUS_STANDBY = ProblemKind(("synchronous-missing",), Blocks.OTHER_NODES, SYNCHRONOUS_DEADLINE)
 COMMITS_DO_NOT_WAIT = ProblemKind(("synchronous-missing",))
@@ -166,11 +175,18 @@ def _replica_problems(member: MemberStatus, state: ClusterState) -> Iterable[Pro
         yield Problem(REPLAY_PAUSED, name, f"WAL replay is paused on {name}", detail)
     if leader is None or member.is_primary:
         return
-    if member.state != "streaming":
+    progress = state.progress.get(name, Progress())
+    if progress.isolated and state.store.hosts_with_quorum:
+        yield Problem(REPLICA_ISOLATED, name, f"{name} cannot use {state.store.title}")
+    if not member.is_following:
         down = bool(member.problem) or member.answers is False
         yield Problem(
             NOT_STREAMING, name, f"{name} is not streaming", f"its state is {member.state}", implied=down
         )
+    elif member.delay_seconds:
+        if progress.delay > MAX_REPLAY_LAG_SECONDS:
+            detail = f"{progress.delay:.0f} s more than its delay of {member.delay_seconds} s"
+            yield Problem(DELAYED, name, f"{name} is lagging", detail, implied=member.replay_paused)
     elif _is_lagging(member, limit, seconds):
         limits = f"limits {format_exact_size(limit)}, {seconds:g} s"
         detail = f"{format_replication_lag(member)} behind the primary; {limits}"
@@ -197,7 +213,9 @@ def _synchronous_problems(state: ClusterState) -> Iterable[Problem]:
         detail = "synchronous_commit lets commits return before a replica has them"
         yield Problem(COMMITS_DO_NOT_WAIT, CLUSTER, "RPO is not 0", detail)
     if "quorum" in state.sync_states.values():
-        for name in (m.name for m in state.members if m.state == "streaming" and not m.sync):
+        for name in (
+            m.name for m in state.members if m.state == "streaming" and not (m.sync or m.replica_only)
+        ):
             yield Problem(NOT_SYNCHRONOUS_YET, name, f"{name} is not synchronous yet")
 
 
@@ -335,7 +353,9 @@ def _haproxy_problems(proxy: ProxyStatus, state: ClusterState) -> Iterable[Probl
 def _read_routing_problems(proxy: ProxyStatus, state: ClusterState) -> Iterable[Problem]:
     servers = (each for each in state.servers.get(proxy.name, ()) if each.proxy == "replicas")
     down = {each.name for each in servers if not each.is_up and not each.is_coming_up}
-    for member in (each for each in state.members if each.name in down - {state.leader}):
+    for member in (
+        each for each in state.members if each.name in down - {state.leader} - state.without_reads
+    ):
         title = f"HAProxy on {proxy.name} sends no reads to {member.name}"
         implied = not state.leader or any(_replica_problems(member, state))
         yield Problem(REPLICA_MARKED_DOWN, proxy.name, title, peer=member.name, implied=implied)

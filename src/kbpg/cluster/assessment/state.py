@@ -9,6 +9,9 @@ from kbpg.services.haproxy import Server
 from kbpg.services.patroni import Progress
 from kbpg.services.quorum import Consensus, ConsensusSummary
 
+REPLAYING = "replaying"
+"""The state of a delayed replica after a restart or a failover, until it has replayed its local WAL and streams."""
+
 
 @dataclass(frozen=True)
 class MemberStatus:
@@ -17,7 +20,7 @@ class MemberStatus:
     `role` is `leader`, `replica` or `unknown`. `lag_bytes` and `lag_seconds` are the replay lag as seen by the
     primary, None if unknown; `sync` is whether it is a synchronous standby. `answers` is whether PostgreSQL responds,
     None if it was not queried or timed out; `refused` is why kbpg could not query it. `problem` is why Patroni could
-    not be queried; after a timeout, `state` is `late`.
+    not be queried; after a timeout, `state` is `late`. `replica_only` and `delay_seconds` are the inventory's.
     """
 
     name: str
@@ -36,6 +39,12 @@ class MemberStatus:
     replay_paused: bool = False
     pending_restart: bool = False
     problem: str | None = None
+    replica_only: bool = False
+    delay_seconds: int = 0
+
+    @property
+    def is_following(self) -> bool:
+        return self.state in ("streaming", REPLAYING)
 
     @property
     def is_primary(self) -> bool:
@@ -45,7 +54,7 @@ class MemberStatus:
     @property
     def is_unresponsive(self) -> bool:
         """Return whether it timed out or is unreachable, and so could be the primary."""
-        return self.role == "unknown" and self.state in ("late", "unreachable")
+        return self.role == "unknown" and self.state in ("late", "unreachable") and not self.replica_only
 
 
 @dataclass(frozen=True)
@@ -145,6 +154,8 @@ class ClusterState:
     direct: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """By proxy: the result of `DirectUsageFact`."""
     lock_waiters: int = 0
+    without_reads: frozenset[str] = frozenset()
+    """The nodes that the inventory leaves out of the read-only port."""
 
     @property
     def primary_stall(self) -> str:

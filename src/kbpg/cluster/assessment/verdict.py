@@ -10,7 +10,7 @@ from kbpg.cluster.assessment.problem import Blocks, Problem, ProblemKind
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.reader import StateReader
 from kbpg.cluster.assessment.rules import find_problems
-from kbpg.cluster.assessment.state import ClusterState, MemberStatus
+from kbpg.cluster.assessment.state import REPLAYING, ClusterState, MemberStatus
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.errors import HostError
@@ -55,6 +55,11 @@ class Assessment:
     def blocking(self, blocks: Blocks) -> list[Problem]:
         return [problem for problem in self.problems if problem.kind.blocks is blocks]
 
+    def blocking_for(self, node: str, blocks: Blocks) -> list[Problem]:
+        """Like `blocking`, without the problems of other replica-only nodes: nothing depends on those."""
+        others = {m.name for m in self.state.members if m.replica_only} - {node}
+        return [problem for problem in self.blocking(blocks) if problem.host not in others]
+
     def is_current_replica(self, node: str) -> bool:
         """Return whether the node streams, and replays what it receives."""
         stalled = {problem.host for problem in self.blocking(Blocks.CURRENT_REPLICAS)}
@@ -64,8 +69,14 @@ class Assessment:
 
     def restart_blockers(self, node: str) -> list[Problem]:
         """Return why `node` must not be stopped now. Its own problems do not count: the restart may remove them."""
-        found = [problem for problem in self.blocking(Blocks.OTHER_NODES) if not problem.involves(node)]
-        return found + self.blocking(Blocks.CURRENT_REPLICAS) if self.is_current_replica(node) else found
+        found = [
+            problem for problem in self.blocking_for(node, Blocks.OTHER_NODES) if not problem.involves(node)
+        ]
+        return (
+            found + self.blocking_for(node, Blocks.CURRENT_REPLICAS)
+            if self.is_current_replica(node)
+            else found
+        )
 
     @property
     def summary(self) -> str:
@@ -82,9 +93,12 @@ class Assessment:
             return f"{leader.name} is the primary but does not accept writes, {why}"
         streaming = sum(member.state == "streaming" for member in replicas)
         primary = f"{'reported ' if leader.problem else ''}primary {leader.name}"
-        if not state.failover:
+        if not state.failover and not replicas:
             return f"{primary}, no replica, no failover"
         parts = [primary, f"{streaming}/{len(replicas)} replicas streaming"]
+        if replaying := sum(member.state == REPLAYING for member in replicas):
+            parts.append(f"{replaying} replaying delayed WAL")
+        parts += ["no failover"] * (not state.failover)
         parts += {True: ["RPO 0"], False: ["RPO not 0"], None: []}[state.rpo_zero]
         return ", ".join(parts)
 

@@ -16,9 +16,11 @@ from kbpg.health.acceptance.check import (
 )
 from kbpg.health.acceptance.subject import AcceptanceSubject
 from kbpg.hosts import sql
+from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import HAPROXY, PGBOUNCER
+from kbpg.services.node_roles import undelayed_names
 from kbpg.services.patroni import hosts_by_member
 from kbpg.wait import Poll
 
@@ -39,6 +41,8 @@ def check_postgresql_nodes(subject: AcceptanceSubject) -> CheckVerdict:
     for name in subject.context.db_names:
         postgres, reason = subject.get_fact_or_error(subject.snapshot.ask.postgres, name)
         rows, no_identifier = subject.get_fact_or_error(subject.snapshot.ask.views.identifier, name)
+        if subject.context.inventory.delay_of(name) and AUTHENTICATION_FAILED in reason:
+            continue  # it gets kbpg's password late
         if not postgres or not rows:
             problems.append(f"{name}: {reason or no_identifier}")
             continue
@@ -77,7 +81,7 @@ def _describe_node_states(subject: AcceptanceSubject) -> list[str]:
 
 def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every replica is streaming and has replayed up to the primary's WAL position at the start."""
-    if not subject.context.inventory.has_failover:
+    if len(subject.context.inventory.db) == 1:
         return NO_REPLICA
     if problems := subject.problems(*rules.REPLICA_KINDS):
         return verdict_from_problems(problems, "", _describe_node_states(subject))
@@ -88,13 +92,13 @@ def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
         for _ in Poll(REPLICA_CATCH_UP_TIMEOUT, 0.05):
             rows = connection.execute(_REPLICATION_LAG_QUERY, (position,)).fetchall()
             late = [row for row in rows if row[1] == "streaming" and row[3] is not None and row[3] > 0]
-            if not late:
+            if all(subject.context.inventory.delay_of(row[0]) for row in late):
                 break
     facts, node = subject.snapshot.facts, subject.snapshot.ask.node
     hosts = hosts_by_member(facts, node, subject.context.db_names)
     found = {hosts.get(row[0]): row for row in rows}
     evidence = []
-    for other in (each for each in subject.context.db_names if each != name):
+    for other in (each for each in undelayed_names(subject.context) if each != name):
         _, state, how, lag, now = found.get(other, (other, "disconnected", "async", None, None))
         evidence.append(
             f"{other}: {state} ({how}), {lag} bytes left to replay up to {position}, current lag {now} bytes"
@@ -169,7 +173,7 @@ def check_application_database(subject: AcceptanceSubject) -> CheckVerdict:
             row = connection.execute(f"{query} where datname = %s".encode(), (name,)).fetchone()
         return f"{row[0]}, {row[1]}, {row[2] / 1e6:.1f} MB" if row else ""
 
-    found, problems = subject.try_on_hosts(subject.context.db_names, describe_database)
+    found, problems = subject.try_on_hosts(undelayed_names(subject.context), describe_database)
     problems += [f"{host}: database {name} does not exist" for host, text in found.items() if not text]
     problems += [
         f"{host}: encoding {t.split(',')[0]}" for host, t in found.items() if t and not t.startswith("UTF8")
@@ -182,7 +186,7 @@ def check_pgvector_extension(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every node has the expected pgvector version, and its extension files."""
     want, snapshot = subject.context.inventory.versions.pgvector, subject.snapshot
     problems, evidence = [], []
-    for name in subject.context.db_names:
+    for name in undelayed_names(subject.context):
         rows, reason = subject.get_fact_or_error(snapshot.ask.extensions, name)
         if rows is None:
             problems.append(f"{name}: {reason}")

@@ -16,6 +16,7 @@ from kbpg.resources.etcd import EtcdContainer
 from kbpg.resources.first_primary import StoreInspector
 from kbpg.services.consensus_record import describe_migration, find_record, is_migration_due
 from kbpg.services.layout import ETCD
+from kbpg.services.node_roles import voter_names
 
 MEMBER_FAULT = (*HOST_FAULT, "etcd-down", "certificate-expires")
 
@@ -29,7 +30,7 @@ def check_migration(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_store_lost(snapshot: Snapshot) -> Iterable[Observation]:
     if loss := StoreInspector(snapshot.context).find_loss(snapshot.facts):
-        down = [name for name in snapshot.context.db_names if name in snapshot.unreachable]
+        down = [name for name in voter_names(snapshot.context) if name in snapshot.unreachable]
         remedy = (
             f"bring {', '.join(down)} back, then: {{kbpg}} apply-all. If it is permanently lost and powered off, "
             f"give up any commits on it: {{kbpg}} consensus rebuild --without {' --without '.join(down)}"
@@ -40,7 +41,7 @@ def check_store_lost(snapshot: Snapshot) -> Iterable[Observation]:
 def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts whose member is not responding, or differs from the inventory."""
     drifted = {found.placed.place: found.lines for _, found in snapshot.drifted_resources(EtcdContainer)}
-    for host in snapshot.connected_db_hosts:
+    for host in snapshot.connected_voters:
         error, lines = snapshot.query_error(snapshot.ask.member, host), drifted.get(host, ())
         will = f"start {ETCD} on {host} as configured, and add it to the other members if necessary"
         repair = step_repair("02", host, will) if lines else None
@@ -54,7 +55,7 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_external_access(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the db hosts that can use no endpoint, or the cluster if that is true of all."""
-    views, hosts = snapshot.health.state.store.responding_members, snapshot.connected_db_hosts
+    views, hosts = snapshot.health.state.store.responding_members, snapshot.connected_voters
     failing = {host: view.endpoint_errors for host, view in views.items() if not view.has_quorum}
     failing |= {host: [error] for host in hosts if (error := snapshot.query_error(snapshot.ask.member, host))}
     if failing and len(failing) == len(hosts):

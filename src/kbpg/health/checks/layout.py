@@ -25,7 +25,8 @@ from kbpg.services.virtual_ip import (
 
 def check_single_db_host(snapshot: Snapshot) -> Iterable[Observation]:
     if not snapshot.inventory.has_failover:
-        yield Observation(CLUSTER, f"{snapshot.inventory.first_db.name} is the only db host")
+        which = " that can be the primary" * (len(snapshot.inventory.db) > 1)
+        yield Observation(CLUSTER, f"{snapshot.inventory.first_db.name} is the only db host{which}")
 
 
 def check_backups_on_another_host(snapshot: Snapshot) -> Iterable[Observation]:

@@ -34,6 +34,7 @@ from kbpg.migration.services.state import (
     side_inventory,
 )
 from kbpg.operations.consensus import store_operations
+from kbpg.services.node_roles import require_only_voters
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
 
@@ -46,6 +47,7 @@ def plan_upgrade(site: Site, major: int, *, in_place: bool) -> Upgrade:
     current, image = inventory.versions.postgresql, inventory.build.images.pgvector
     if major <= current:
         raise UsageError(f"--to: expected a version after {current}, which the inventory has, got {major}")
+    require_only_voters(site.context, "upgrade a cluster")
     if not in_place and not inventory.has_failover:
         raise Refused("a live upgrade needs a replica, but there is only one db host", hint="add --in-place")
     stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"

@@ -102,7 +102,7 @@ def host_exporters(context: Context, host: Host) -> list[Exporter]:
         POSTGRESQL_METRICS,
         "postgres",
         ports.postgresql_metrics,
-        "pg_up 1",
+        "pg_up " if context.inventory.delay_of(host.name) else "pg_up 1",  # the role arrives after the delay
         ("--collector.database_wraparound", "--collector.stat_statements"),
         files={"uri": uri.encode(), "password": password.encode()},
     )
