@@ -356,6 +356,13 @@ drills:
   #power_off: null
   #power_on: null
 
+# A standby cluster at a second site, or this cluster's source (docs/sites.md):
+#   site:
+#     name: frankfurt
+#     peer: ../helsinki/inventory.yaml
+#     max_lag: 60
+#site: null
+
 # The hosts that run PostgreSQL: three or a larger odd number, or one without failover. The first is the initial primary.
 # The address is the one at which the other hosts reach it: an IPv4 address, not a name.
 # Further hosts can be read replicas or delayed replicas, and every host can name its zone (docs/replicas.md).

@@ -81,8 +81,9 @@ REPLAY_SAMPLE_SECONDS = 0.2
 """Seconds over which the replay rate is measured if the backlog is larger than that."""
 
 _REPLICAS = (
-    "select application_name, state, sync_state,"
-    " pg_wal_lsn_diff(pg_current_wal_lsn(), greatest(write_lsn, replay_lsn))::bigint"
+    "select application_name, state, case when pg_is_in_recovery() then 'cascading' else sync_state end,"
+    " pg_wal_lsn_diff(case when pg_is_in_recovery() then pg_last_wal_replay_lsn() else pg_current_wal_lsn() end,"
+    " greatest(write_lsn, replay_lsn))::bigint"
     " from pg_stat_replication"
 )
 """Replication lag as Patroni computes it, from the larger of the received and the replayed position
@@ -219,7 +220,7 @@ def _why_not_promotable(context: Context, found: Candidate) -> str:
         limit, key = context.inventory.haproxy.replica_max_lag, "haproxy.replica_max_lag"
     if found.state != "streaming":
         return NOT_STREAMING
-    if synchronous_mode(context.inventory) and found.sync not in SYNCHRONOUS_STATES:
+    if synchronous_mode(context.inventory) and found.sync not in (*SYNCHRONOUS_STATES, "cascading"):
         return NOT_SYNCHRONOUS
     if found.lag is None:
         return "its replication lag is unknown"
@@ -518,10 +519,12 @@ class ReplicaInspector:
         facts, leader = site.facts, seen.single_primary
         if not leader:
             return seen
+        node = facts.get(self.node, leader)
         its, member = facts.get_or_none(self._self, leader), facts.get_or_none(self.member, leader)
         return replace(
             seen,
-            writable=bool(its and its[0][0] is False),
+            # A standby leader that streams stands for the other site's primary
+            writable=bool(its and its[0][0] is False) or (node.is_standby_leader and node.receiving),
             quorum=bool(member and member.has_quorum),
             leader_identifier=str(its[0][1]) if its else "",
             reaches_leader=self._can_connect_to_primary(site, leader),

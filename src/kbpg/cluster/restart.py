@@ -13,7 +13,7 @@ from kbpg.cluster.patroni_change import OutcomeUnknown, request_patroni_change
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import MIN_CLONE_RATE
 from kbpg.cluster.startup import raise_if_start_keeps_failing, read_startup_error, start_failure
-from kbpg.cluster.switchover import checkpoint, resume_when_writable
+from kbpg.cluster.switchover import checkpoint, is_standby_leader, resume_when_writable
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import HostError, NotConverged
@@ -182,6 +182,9 @@ def restart_primary_in_place(
     site: Site, restart: Callable[[], None], pause_options: PauseOptions = LENIENT_PAUSE
 ) -> dict[str, str]:
     """Call `restart` while clients are paused. For the result and the errors, see `restart_postgresql`."""
+    if is_standby_leader(site, site.place):  # its clients write to the other site
+        restart()
+        return {}
     checkpoint(site, site.place)
     with pause_clients(
         site, site.place, f"restart of PostgreSQL on {site.place}", pause_options, stays=True

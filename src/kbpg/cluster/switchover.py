@@ -263,6 +263,8 @@ def switchover(
     except Refused:
         _require_not_stalled(site, leaving)
         raise
+    if is_standby_leader(site, leaving):
+        return _switch_standby_leader(site, leaving, candidate.name)
     await_replicas_eligible(site, leaving)
     named = candidate.name if to or not can_leave_choice_to_patroni(site, leaving) else ""
     for capability in CAPABILITIES:
@@ -281,6 +283,23 @@ def switchover(
     SwitchoverPhase.CONFIRM.begin()
     _await_patroni_confirmation(site, leaving, done.leader)
     return done
+
+
+def is_standby_leader(site: Site, host: str) -> bool:
+    inventory = site.context.inventory
+    node = site.read(NodeFact(inventory.ports.patroni), host) if inventory.site else None
+    return bool(node and node.is_standby_leader)
+
+
+def _switch_standby_leader(site: Site, leaving: str, candidate: str) -> SwitchoverResult:
+    """No client is paused: they write to the other site."""
+    site.say(f"moving the standby leader from {leaving} to {candidate}")
+    refusals = list[HostError]()
+    _request_switchover(site, leaving, candidate, refusals, [], threading.Event())
+    if refusals:
+        raise refusals[0]
+    _await_patroni_confirmation(site, leaving, candidate)
+    return SwitchoverResult(leaving, find_primary(site), candidate=candidate)
 
 
 def _switch_over_while_paused(

@@ -46,6 +46,7 @@ from kbpg.inventory.services import (
     Tls,
     Versions,
 )
+from kbpg.inventory.site import SiteSettings
 from kbpg.inventory.types import (
     ALL_INTERFACES,
     LOOPBACK,
@@ -544,6 +545,9 @@ class Inventory(Section):
         description="metrics of all hosts and services, and alerts (null: only HAProxy's and Patroni's built-in "
         "metrics)",
     )
+    site: SiteSettings | None = Field(
+        None, description="pairs this cluster with a standby or source at a second site (docs/sites.md)"
+    )
     ssh: SshSettings = Field(
         SshSettings(), description="SSH settings for all hosts; a host may override them"
     )
@@ -562,6 +566,7 @@ class Inventory(Section):
     )
 
     _path: Path = PrivateAttr(default=Path("inventory.yaml"))
+    _peer: Inventory | None = PrivateAttr(default=None)
 
     @model_validator(mode="before")
     @classmethod
@@ -572,6 +577,15 @@ class Inventory(Section):
     def path(self) -> Path:
         """The path of the inventory file, as given."""
         return self._path
+
+    @property
+    def peer(self) -> Inventory | None:
+        """The other site's inventory, whose own `peer` is None."""
+        return self._peer
+
+    @property
+    def sites(self) -> tuple[Inventory, ...]:
+        return (self, self._peer) if self._peer else (self,)
 
     @property
     def directory(self) -> Path:

@@ -195,6 +195,11 @@ class NodeStatus:
         return self.role in LEADER_ROLES and self.state == "running"
 
     @property
+    def is_standby_leader(self) -> bool:
+        """Return whether it streams from the other site. Within its own site it counts as the primary."""
+        return self.role == "standby_leader"
+
+    @property
     def is_running(self) -> bool:
         """Return whether PostgreSQL just responded to Patroni; if not, the state is `unknown` (patroni/api.py)."""
         return self.state in ("running", "streaming", "in archive recovery")

@@ -140,6 +140,15 @@ def primary() -> dict[str, Any] | None:
     return next((m for m in members() if m.get("role") == "leader" and m.get("state") == "running"), None)
 
 
+def is_standby_site() -> bool:
+    """Return whether the other site archives. A standby, or a former source, must upload nothing."""
+    with suppress(OSError, ValueError, KeyError):
+        return (
+            "site" in _read_patroni_config("patroni.yml")["kbpg"] and not _call_patroni_api("/site")["active"]
+        )
+    return False
+
+
 def holds_leader_lock(timeout: float = 15.0) -> bool:
     """Wait for any primary, then return whether it is this node."""
     found = Poll(timeout, 0.5).until(primary)

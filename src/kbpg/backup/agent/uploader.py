@@ -71,7 +71,7 @@ class Uploader:
             repo.find_archived_files(each.name for each in (*ready, *spooled)) if ready or spooled else {}
         )
         if not primary:
-            for path in ready:
+            for path in (*ready, *spooled) if spooled and cluster.is_standby_site() else ready:
                 with suppress(KeyError, FileNotFoundError):
                     if archived[path.name].checksum in ("", checksum_of(path)):
                         spool.mark_stored(path.name, repo.number)
@@ -138,6 +138,8 @@ def upload_if_missing(repo: Repo, path: Path, archived: ArchivedFile | None) -> 
 def flush() -> None:
     """Upload this host's waiting WAL now, as far as possible. kbpg runs this on one host at a time."""
     spool = Spool(host.own_stanza())
+    if cluster.is_standby_site():
+        return
     if cluster.primary():
         Poll(3 * SPOOL_GRACE, 0.5).until(lambda: not spool.files())  # the uploaders are at work
         return

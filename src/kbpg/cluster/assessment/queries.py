@@ -80,7 +80,8 @@ class PostgresFact(SqlFact[PostgresStatus]):
 select recovering, current_setting('server_version'), current_setting('synchronous_standby_names'),
        current_setting('synchronous_commit'), case when recovering then pg_is_wal_replay_paused() end,
        application_name, state, sync_state,
-       case when not recovering then pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn)::bigint end,
+       case when recovering then greatest(pg_last_wal_replay_lsn() - replay_lsn, 0)
+            else pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn) end::bigint,
        extract(epoch from replay_lag)::float8, clients,
        current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int, waiters
   from pg_is_in_recovery() as recovering

@@ -71,7 +71,7 @@ class StateReader:
             ),
             proxies=tuple(self._read_proxy(host) for host in inventory.proxies if self._ask.haproxy),
             consensus=consensus_store(self._context).summarize(store.responding_members) if known else None,
-            rpo_zero=self._is_rpo_zero(),
+            rpo_zero=None if self._source_nodes() else self._is_rpo_zero(),
             synchronous=inventory.has_synchronous_standby,
             paused=any(node.paused for node in self._nodes.values()) if self._nodes else None,
             failover=inventory.has_failover,
@@ -87,10 +87,16 @@ class StateReader:
             connections={name: each.connections for name, each in self._postgres.items()},
             direct=self._values(self._ask.direct, list(self._servers)),
             without_reads=frozenset(host.name for host in inventory.db if not host.serves_reads),
+            source_nodes=self._source_nodes(),
             lock_waiters=self._postgres[leader].lock_waiters if leader in self._postgres else 0,
         )
 
     # --- db hosts ---
+
+    def _source_nodes(self) -> tuple[str, ...]:
+        peer = self._context.inventory.peer
+        standby = self._leader and self._nodes[self._leader].is_standby_leader
+        return tuple(host.name for host in peer.db) if peer and standby else ()
 
     def _primary_reported_by_others(self) -> str | None:
         """Return the primary as reported by others, if that node itself did not respond in time.

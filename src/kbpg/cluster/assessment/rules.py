@@ -60,7 +60,7 @@ def _primary_problems(state: ClusterState) -> Iterable[Problem]:
         yield Problem(SPLIT_BRAIN, CLUSTER, title, implied=leader is None)
     elif leader is None:
         yield Problem(NO_PRIMARY, CLUSTER, "there is no primary", implied=True)
-    elif leader.read_only:
+    elif leader.read_only and not state.source_nodes:
         title = f"PostgreSQL on {leader.name} does not accept writes"
         yield Problem(PRIMARY_READ_ONLY, CLUSTER, title, implied=True)
 
@@ -346,7 +346,7 @@ def _haproxy_problems(proxy: ProxyStatus, state: ClusterState) -> Iterable[Probl
         yield Problem(NO_WRITE_ROUTE, name, f"{subject} finds no primary", detail, implied=not state.leader)
     elif len(routes) > 1:
         yield Problem(WRONG_WRITE_ROUTE, name, f"{subject} finds several primaries", ", ".join(routes))
-    elif state.leader and routes != (state.leader,):
+    elif state.leader and routes[0] not in (state.source_nodes or (state.leader,)):
         yield Problem(WRONG_WRITE_ROUTE, name, f"{subject} routes to {routes[0]}")
 
 

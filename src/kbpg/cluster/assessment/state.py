@@ -154,6 +154,8 @@ class ClusterState:
     direct: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """By proxy: the result of `DirectUsageFact`."""
     lock_waiters: int = 0
+    source_nodes: tuple[str, ...] = ()
+    """At a standby site, where `leader` is the standby leader: the db hosts of the source."""
     without_reads: frozenset[str] = frozenset()
     """The nodes that the inventory leaves out of the read-only port."""
 
@@ -176,6 +178,12 @@ class ClusterState:
             and leader.answers is not False
             and not (leader.read_only or self.primary_stall)
         )
+
+    @property
+    def is_serving(self) -> bool:
+        """Return whether it accepts writes, or is a standby site whose leader responds."""
+        leader = self.primary_member
+        return self.accepts_writes or bool(self.source_nodes and leader and leader.answers)
 
     @property
     def acting_primaries(self) -> list[str]:

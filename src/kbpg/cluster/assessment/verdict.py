@@ -44,7 +44,7 @@ class Assessment:
     @property
     def verdict(self) -> ClusterVerdict:
         state = self.state
-        if state.accepts_writes:
+        if state.is_serving:
             degraded = any(problem.kind.findings for problem in self.problems)
             return ClusterVerdict.DEGRADED if degraded else ClusterVerdict.HEALTHY
         led = any(member.is_primary for member in state.members)
@@ -88,11 +88,13 @@ class Assessment:
             return "none of the responding nodes is the primary" if answered else str(state.problem)
         if leader is None:
             return _describe_primary_problem(state.members, state.problem)
-        if not state.accepts_writes:
+        if not state.is_serving:
             why = state.primary_stall or _describe_why_not_writable(leader)
             return f"{leader.name} is the primary but does not accept writes, {why}"
         streaming = sum(member.state == "streaming" for member in replicas)
         primary = f"{'reported ' if leader.problem else ''}primary {leader.name}"
+        if state.source_nodes:
+            return f"standby leader {leader.name}, {streaming}/{len(replicas)} replicas streaming"
         if not state.failover and not replicas:
             return f"{primary}, no replica, no failover"
         parts = [primary, f"{streaming}/{len(replicas)} replicas streaming"]
