@@ -29,6 +29,9 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
         CommandEntry(
             "credentials", "kbpg.cli.credentials", "show, rotate and recover passwords, renew certificates"
         ),
+        CommandEntry(
+            "access", "kbpg.cli.access", "explain access rules, issue and revoke client certificates"
+        ),
         CommandEntry("config", "kbpg.cli.config", "show and change PostgreSQL and Patroni settings"),
     ),
     "Connect and inspect": (

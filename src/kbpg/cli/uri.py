@@ -13,6 +13,10 @@ from kbpg.errors import UsageError
 
 app = command_group()
 
+METHOD_NOTES = {
+    "cert": "needs no password: add the sslcert and sslkey that kbpg access issue has written",
+    "ldap": "logs in with its password in the LDAP directory",
+}
 FormatOption = Annotated[
     str,
     typer.Option(
@@ -52,6 +56,7 @@ def uri(
 
     By default it is the application's, as a libpq URI.
     """
+    from kbpg.inventory.access_rules import access_of, default_database
     from kbpg.services.connection_strings import FORMATS, Endpoint, UriKind
     from kbpg.session import read_context
 
@@ -67,6 +72,19 @@ def uri(
     require_one_of("database", database, inventory.database_names)
     users = {credentials.app_user: "app", credentials.superuser: "superuser"}
     require_one_of("role", role, (*users, *inventory.login_roles))
+    name = role or credentials.app_user
+    access, database = access_of(inventory, name), database or default_database(inventory, name)
+    if access.method == "ldap" and kind is UriKind.POOLED and not pooled:
+        kind = UriKind.DIRECT
+    is_open = access.method != "ldap" if kind.is_pooled else access.allows_unpooled
+    if not is_open or database not in (access.databases or [database]):
+        raise UsageError(
+            f"the access rule of {name} rejects a {kind.value} connection to {database}",
+            hint=f"kbpg access explain {name} ADDRESS --database {database}",
+        )
+    if note := METHOD_NOTES.get(access.method):
+        typer.echo(f"note: {name} {note}", err=True)
+        show_password = False
     endpoint = Endpoint.from_inventory(
         inventory,
         credentials,

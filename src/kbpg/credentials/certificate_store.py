@@ -51,7 +51,7 @@ class Pki:
     keyed by host name; `client` is kbpg's client certificate. `fresh` lists the files that were just generated and
     have not been saved yet. `exposed` has the mode of each key, or of their directory, that other users can access,
     if that was tolerated. `notes` are warnings about user-supplied certificates that the cluster's services accept
-    but strict TLS clients reject.
+    but strict TLS clients reject. `ldap_ca` verifies the servers of `access.ldap`.
     """
 
     ca: bytes
@@ -61,6 +61,7 @@ class Pki:
     fresh: frozenset[str] = field(default=frozenset(), compare=False)
     exposed: Mapping[Path, int] = field(default_factory=dict, hash=False, compare=False)
     notes: tuple[str, ...] = field(default=(), compare=False)
+    ldap_ca: bytes = b""
 
     def private_keys(self) -> tuple[Secret, ...]:
         """Return every private key, so that they can be masked in output."""

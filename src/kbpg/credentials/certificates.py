@@ -6,7 +6,7 @@ import os
 import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
@@ -263,6 +263,19 @@ def issue_temporary_client_certificate(pki: Pki, name: str) -> LeafCertificate |
         key, name, CLIENT_ONLY, issuer, issuer_key, datetime.now(UTC), timedelta(days=7)
     )
     return LeafCertificate(certificate_pem(certificate), key_pem(key))
+
+
+def create_self_signed_client_certificate(
+    key: PrivateKey, name: x509.Name, now: datetime, life: timedelta
+) -> x509.Certificate:
+    """Return a certificate that cannot sign others, even where it is trusted."""
+    return (
+        _certificate_builder(name, name, key.public_key(), now, now + life)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_key_usage(signs_certificates=False), critical=True)
+        .add_extension(x509.ExtendedKeyUsage([CLIENT_USAGE]), critical=False)
+        .sign(key, SHA256())
+    )
 
 
 def _certificate_builder(
@@ -813,8 +826,19 @@ def pki_for_inventory(
     names = required_alt_names(inventory)
     if inventory.user_certificates_path:
         python = inventory.versions.python
-        return load_user_certificates(
+        pki = load_user_certificates(
             inventory.user_certificates_path, names, now=now, dates=early, lenient=lenient, python=python
         )
-    stored = load(inventory.pki_path, lenient=lenient)
-    return complete_pki(stored, names, inventory.cluster.name, now=now, renew=renew, early=early)
+    else:
+        stored = load(inventory.pki_path, lenient=lenient)
+        pki = complete_pki(stored, names, inventory.cluster.name, now=now, renew=renew, early=early)
+    ldap = inventory.access.ldap
+    return replace(pki, ldap_ca=_read_ldap_ca(inventory.resolve_path(ldap.ca_file))) if ldap else pki
+
+
+def _read_ldap_ca(path: Path) -> bytes:
+    try:
+        found = parse_certificates(read_file(path, follow=True, kind=".crt").reveal().encode())
+    except UnusablePemError as error:
+        raise CredentialsError(f"{path}: {error}", hint="correct access.ldap.ca_file") from error
+    return b"".join(map(certificate_pem, found))

@@ -12,7 +12,17 @@ from dataclasses import replace
 from functools import partial
 
 from kbpg.inventory.access import RoleAccess
-from kbpg.inventory.hba import ALL, CERT, EVERYWHERE, LDAP, REJECT, REPLICATION, SCRAM, HbaRecord, parse_record
+from kbpg.inventory.hba import (
+    ALL,
+    CERT,
+    EVERYWHERE,
+    LDAP,
+    REJECT,
+    REPLICATION,
+    SCRAM,
+    HbaRecord,
+    parse_record,
+)
 from kbpg.inventory.model import Inventory, OwnRole
 from kbpg.inventory.types import DRILL_DATABASE, LOOPBACK, METRICS_ROLE, STREAM_ROLE, read_only_database_name
 
@@ -42,6 +52,12 @@ def restricted_roles(inventory: Inventory) -> list[OwnRole]:
 
 def access_of(inventory: Inventory, name: str) -> RoleAccess:
     return next((role.access for role in inventory.roles if role.name == name), RoleAccess())
+
+
+def default_database(inventory: Inventory, name: str) -> str:
+    """Return the application database if the role may use it, or else the first that it may."""
+    own, allowed = inventory.cluster.database, access_of(inventory, name).databases
+    return allowed[0] if allowed and own not in allowed else own
 
 
 def application_needs_pooler(inventory: Inventory) -> bool:
@@ -74,7 +90,9 @@ def certificate_roles(inventory: Inventory) -> list[str]:
 def groups_of(inventory: Inventory, name: str) -> frozenset[str]:
     """Return the roles of which the inventory makes this one a member, directly or not."""
     found = {name}
-    while new := {group for role in inventory.roles if role.name in found for group in role.member_of} - found:
+    while (
+        new := {group for role in inventory.roles if role.name in found for group in role.member_of} - found
+    ):
         found |= new
     return frozenset(found - {name})
 
@@ -111,7 +129,16 @@ def pg_hba_sections(inventory: Inventory, kind: str) -> Iterator[tuple[str, list
     if inventory.backup and inventory.backup.stream_wal and (host := inventory.repository_host):
         yield (
             "The repository host streams WAL, and authenticates with its certificate.",
-            [HbaRecord("hostssl", (REPLICATION,), (STREAM_ROLE,), f"{host.address}/32", CERT, f"map={STREAM_ROLE}")],
+            [
+                HbaRecord(
+                    "hostssl",
+                    (REPLICATION,),
+                    (STREAM_ROLE,),
+                    f"{host.address}/32",
+                    CERT,
+                    f"map={STREAM_ROLE}",
+                )
+            ],
         )
     for role in restricted_roles(inventory):
         yield f"The access rule of {role.name}.", list(_server_records(inventory, role, kind, proxies))
@@ -132,7 +159,10 @@ def pg_hba_sections(inventory: Inventory, kind: str) -> Iterator[tuple[str, list
             what = "the metrics exporter on each node" if own else "a role with direct_from in the inventory"
             yield (
                 f"Exception: {what}.",
-                [HbaRecord(kind, (ALL,), (role.name,), each, SCRAM, origin=origin) for each in role.direct_from],
+                [
+                    HbaRecord(kind, (ALL,), (role.name,), each, SCRAM, origin=origin)
+                    for each in role.direct_from
+                ],
             )
 
 
@@ -140,12 +170,16 @@ def pg_hba_records(inventory: Inventory, kind: str) -> list[HbaRecord]:
     return [record for _, records in pg_hba_sections(inventory, kind) for record in records]
 
 
-def _server_records(inventory: Inventory, role: OwnRole, kind: str, proxies: list[str]) -> Iterator[HbaRecord]:
+def _server_records(
+    inventory: Inventory, role: OwnRole, kind: str, proxies: list[str]
+) -> Iterator[HbaRecord]:
     ldap = inventory.access.ldap if role.access.method == LDAP else None
     method = (LDAP, ldap.hba_options) if ldap else (SCRAM, "")
     encrypted = ldap or not role.access.allows_unpooled
     admit = partial(_role_record, role, "hostssl" if encrypted else kind, _databases(inventory, role))
-    pooler = (CERT, POOLER_BY_NAME) if role.name in roles_mapped_to_pooler(inventory) else (SCRAM, POOLER_BY_CA)
+    pooler = (
+        (CERT, POOLER_BY_NAME) if role.name in roles_mapped_to_pooler(inventory) else (SCRAM, POOLER_BY_CA)
+    )
     for proxy in proxies:
         if role.access.allows_unpooled:
             yield admit(proxy, *method)
@@ -161,7 +195,9 @@ def custom_records(inventory: Inventory) -> list[HbaRecord]:
     ldap, found = inventory.access.ldap, []
     for index, record in enumerate(map(parse_record, inventory.access.pg_hba)):
         more = ldap.hba_options if ldap and record.method == LDAP else ""
-        found.append(replace(record, options=f"{more} {record.options}".strip(), origin=f"access.pg_hba[{index}]"))
+        found.append(
+            replace(record, options=f"{more} {record.options}".strip(), origin=f"access.pg_hba[{index}]")
+        )
     return found
 
 
@@ -183,7 +219,9 @@ def pgbouncer_records(inventory: Inventory) -> list[HbaRecord]:
             names = _databases(inventory, role)
             names += tuple(alias for alias, name in pooled_databases(inventory).items() if name in names)
             method = CERT if role.access.method == CERT else SCRAM
-            found += [_role_record(role, "host", names, n, method) for n in role.access.networks or [EVERYWHERE]]
+            found += [
+                _role_record(role, "host", names, n, method) for n in role.access.networks or [EVERYWHERE]
+            ]
             if role.access.networks and method == SCRAM:
                 found += [
                     HbaRecord("host", names, (role.name,), f"{address}/32", SCRAM)

@@ -24,7 +24,9 @@ from kbpg.errors import HostError, NotConverged
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
+from kbpg.inventory.access_rules import default_database
 from kbpg.inventory.types import READ_SUFFIX
+from kbpg.operations.access import accepts_password_on_proxy
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer
@@ -81,6 +83,8 @@ def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
     return [
         f"{word}: the new password is accepted, the old one rejected ({counts[name]} endpoints)"
         if counts[name]
+        else f"{word}: the password has changed, but no proxy accepts a password for this role"
+        if _role_for_password_key(context.credentials, name)
         else f"{word}: the password has changed, but no service uses it"
         for name, word in zip(names, arguments_for_variables(names), strict=True)
     ]
@@ -152,7 +156,7 @@ def _role_for_password_key(own: Credentials, name: str) -> str:
 def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[LoginEndpoint]:
     """Yield the endpoints of a role: bypassing PgBouncer, and through each of the role's pools.
 
-    A pool outlives its database; such pools are skipped.
+    A pool outlives its database; such pools are skipped, as are logins that the access rules reject.
     """
     context = site.context
     inventory = context.inventory
@@ -166,9 +170,14 @@ def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[Lo
         # PgBouncer's manual, SHOW POOLS: database and user are the first two columns
         rows = facts.get_or_none(pools, proxy) or ()
         used = [row[0] for row in rows if row[1] == user and row[0].removesuffix(READ_SUFFIX) in existing]
-        yield _sql_endpoint(site, name, proxy, user, inventory.cluster.database, inventory.ports.primary)
-        for database in dict.fromkeys([inventory.cluster.database, *used]):
-            yield _sql_endpoint(site, name, proxy, user, database, inventory.ports.pgbouncer)
+        own = default_database(inventory, user)
+        routes = [
+            (own, inventory.ports.primary),
+            *((each, inventory.ports.pgbouncer) for each in (own, *used)),
+        ]
+        for database, port in dict.fromkeys(routes):
+            if accepts_password_on_proxy(inventory, proxy, port, user, database):
+                yield _sql_endpoint(site, name, proxy, user, database, port)
 
 
 def _sql_endpoint(

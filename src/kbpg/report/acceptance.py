@@ -18,6 +18,7 @@ from kbpg.engine.journal import Redactor
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.acceptance.subject import HaproxyVersionFact
 from kbpg.health.diagnose import run_checks
+from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.prediction import format_prediction, predict_data_loss, predict_recovery_times
 from kbpg.report.topology import build_narrow_diagram, build_wide_diagram
 from kbpg.secret import mask_json_strings
@@ -158,7 +159,8 @@ def _list_connection_strings(subject: AcceptanceSubject) -> list[Document]:
         return {"user": users[user], "kind": kind.value, "uri": format_libpq_uri(endpoint)}
 
     pooled = [entry("superuser", UriKind.POOLED)] if context.inventory.pgbouncer.superuser_access else []
-    return [*(entry("app", kind) for kind in UriKind), *pooled, entry("superuser", UriKind.DIRECT)]
+    kinds = [kind for kind in UriKind if kind.is_pooled or not application_needs_pooler(context.inventory)]
+    return [*(entry("app", kind) for kind in kinds), *pooled, entry("superuser", UriKind.DIRECT)]
 
 
 def _list_component_versions(subject: AcceptanceSubject) -> list[Document]:

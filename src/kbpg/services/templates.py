@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import yaml as pyyaml
 
 from kbpg.hosts.trust import OLD_SUFFIX
+from kbpg.inventory import access_rules
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_packages
 from kbpg.inventory.prediction import pgbouncer_login_timeout
@@ -192,6 +193,7 @@ def _jinja_environment() -> Environment:
     )
     environment.filters.update({each.__name__: each for each in filters})
     environment.globals.update(
+        access_rules=access_rules,
         auth_connections=postgres.AUTH_CONNECTIONS,
         database_connections=postgres.database_connections,
         drill_database=DRILL_DATABASE,

@@ -21,6 +21,7 @@ from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
 from kbpg.errors import CredentialsError, HostError
 from kbpg.hosts import rest
 from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
+from kbpg.inventory.access_rules import admitted_proxies, roles_mapped_to_pooler
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
     Container,
@@ -218,6 +219,7 @@ def is_or_are(names: list[str]) -> str:
 
 SECRETS_FILE = "secrets.yml"
 """The only file with passwords. Patroni merges all files in its configuration directory."""
+LDAP_CONFIG, LDAP_CA = "ldap.conf", f"{TLS_DIRECTORY}/ldap-ca.crt"
 RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
 IS_START_DELAYED = ("docker", "exec", PATRONI, "test", "-e", "/run/postgresql/waiting")
 """Succeeds while templates/patroni/guard.py keeps Patroni from starting."""
@@ -287,9 +289,19 @@ def _container_and_reload(context: Context, host: Host) -> tuple[Container, Load
 def _config_file_contents(context: Context, host: Host) -> dict[str, bytes]:
     """Return what Patroni reads at every reload, by file name."""
     return {
+        **_ldap_file_contents(context),
         "patroni.yml": render_patroni_config(context, host).encode(),
         SECRETS_FILE: render_patroni_secrets(context, host).encode(),
         **{script.name: script.content for script in PATRONI_SCRIPTS},
+    }
+
+
+def _ldap_file_contents(context: Context) -> dict[str, bytes]:
+    if not context.inventory.access.ldap:
+        return {}
+    return {
+        LDAP_CA: context.pki.ldap_ca,
+        LDAP_CONFIG: render("patroni/ldap.conf.j2", ca_file=LDAP_CA).encode(),
     }
 
 
@@ -301,6 +313,7 @@ def render_patroni_config(context: Context, host: Host) -> str:
         host=host,
         tls=context.tls,
         receiver=_receiver_common_name(context),
+        poolers=_pooler_common_names(context),
     )
 
 
@@ -312,14 +325,23 @@ def _receiver_common_name(context: Context) -> str:
     backup, keeper = context.inventory.backup, context.inventory.repository_host
     if not (backup and backup.stream_wal and keeper):
         return ""
-    if context.pki.ca_key is not None:
-        return keeper.name
-    name = common_name(parse_certificates(context.pki.hosts[keeper.name].certificate)[0])
-    if not name or '"' in name:
+    return _common_name(context, keeper.name, "the WAL receiver", "turn off backup.stream_wal")
+
+
+def _pooler_common_names(context: Context) -> list[str]:
+    proxies = admitted_proxies(context.inventory) if roles_mapped_to_pooler(context.inventory) else {}
+    return [_common_name(context, name, "PgBouncer", "remove the roles' access rules") for name in proxies]
+
+
+def _common_name(context: Context, host: str, client: str, alternative: str) -> str:
+    if context.pki.ca_key is not None or host not in context.pki.hosts:
+        return host
+    name = common_name(parse_certificates(context.pki.hosts[host].certificate)[0])
+    if not name or '"' in name or name.startswith("/") or not name.isprintable():
         raise CredentialsError(
-            f"the certificate of {keeper.name} has no common name that is valid in pg_ident.conf, which PostgreSQL "
-            "needs to authenticate the WAL receiver",
-            hint="reissue it with a common name, or turn off backup.stream_wal",
+            f"the certificate of {host} has no common name that is valid in pg_ident.conf, which PostgreSQL "
+            f"needs to authenticate {client}",
+            hint=f"reissue it with a common name, or {alternative}",
         )
     return name
 
@@ -347,6 +369,7 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
         image=image.name,
         inputs=image.inputs,
         command=(
+            *(("env", f"LDAPCONF=/etc/patroni/{LDAP_CONFIG}") if context.inventory.access.ldap else ()),
             "python3",
             f"/etc/patroni/{WATCHDOG.name}",
             "python3",

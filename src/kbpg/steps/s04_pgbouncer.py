@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from kbpg.cluster import pooler_reconnect
@@ -11,8 +11,11 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, StartFailed, State, on_each
 from kbpg.errors import HostError
+from kbpg.hosts.trust import BUNDLE
+from kbpg.inventory import access_rules
 from kbpg.inventory.model import Host, Inventory
 from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
+from kbpg.resources.client_certificates import REVOKED_FILE, TRUSTED_FILE, ClientCertificateList
 from kbpg.resources.container import (
     Container,
     ContainerSpec,
@@ -23,6 +26,7 @@ from kbpg.resources.container import (
     tmpfs_mount,
 )
 from kbpg.resources.databases import Role
+from kbpg.resources.files import File
 from kbpg.resources.image import Images
 from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.resources.probe import Probe
@@ -45,6 +49,7 @@ RELOAD_DEADLINE = 5.0
 """Seconds for a reload; it takes milliseconds."""
 PAUSE_ATTEMPTS = 3
 """How often to try pausing the clients if open transactions do not finish."""
+CERTIFICATE_SETTING = "server_tls_cert_file"
 STOP_TIMEOUT = 30
 """Seconds for transactions to finish after SIGINT."""
 START_SCRIPT = (
@@ -95,6 +100,7 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
     check = None if adopting else _validate_config  # it needs kbpg's own container
     files = [
         *directory.tls_files(),
+        *_access_files(directory),
         directory.file("pgbouncer.ini", ini.encode(), check=check),
         AuthUserEntry(context),
     ]
@@ -106,6 +112,28 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
     return [
         Placed(host.name, r) for r in (*files, container, limit, loaded, NoLeftoverPgBouncerPause(context))
     ]
+
+
+def _access_files(directory: ConfigDirectory) -> list[File]:
+    """Return the files of the access rules. Like any other, each removes the marker when it is written."""
+    context, inventory, found = directory.context, directory.context.inventory, list[File]()
+    if access_rules.pooler_only_roles(inventory):
+        found.append(own_certificate_file(context, directory.host))
+    if access_rules.certificate_roles(inventory):
+        found += [
+            ClientCertificateList(context, directory.host.name, name) for name in (REVOKED_FILE, TRUSTED_FILE)
+        ]
+    if access_rules.restricted_roles(inventory):
+        found.append(
+            directory.file("hba.conf", render("pgbouncer/hba.conf.j2", inventory=inventory).encode())
+        )
+    return found
+
+
+def own_certificate_file(context: Context, host: Host) -> File:
+    """Return the certificate and key that PgBouncer presents to PostgreSQL."""
+    directory = ConfigDirectory(context, host, PGBOUNCER, host_paths(context).pgbouncer_dir, bundle=True)
+    return next(file for file in directory.tls_files() if file.path.endswith(BUNDLE))
 
 
 def _validate_config(site: Site, content: bytes) -> None:
@@ -169,28 +197,35 @@ def required_open_files(inventory: Inventory) -> int:
 def _reload_pgbouncer(context: Context, site: Site) -> None:
     """Reload, and reopen every server connection once its transaction has ended. Raises `HostError`.
 
-    A connection keeps the password and TLS mode that it was opened with. If the TLS mode changes, a reload closes
+    A connection keeps the password and TLS mode that it was opened with. If a TLS setting changes, a reload closes
     connections that are logging in, and clients waiting for them get an error ("connect string changed" in 1.24.1).
     No connection is opened during a PAUSE, so in that case the reload is done while paused.
     """
     try:
-        encryption = _current_server_sslmode(context, site)
+        encryption = _current_server_tls(context, site)
     except HostError as error:
         if not pgbouncer.has_invalid_certificate(error):
             raise
         _reload_and_wait_for_sslmode(context, site)  # the console cannot be used for a pause
         return
-    if encryption == context.tls.pgbouncer_server_sslmode:
+    if encryption == (
+        context.tls.pgbouncer_server_sslmode,
+        bool(access_rules.pooler_only_roles(context.inventory)),
+    ):
         site.host.run(signal_container_command(PGBOUNCER, "HUP"))
         pooler_reconnect.reconnect_servers(context, site.host)
         return
+    reload_while_paused(site, partial(_reload_and_wait_for_sslmode, context, site))
+
+
+def reload_while_paused(site: Site, reload: Callable[[], None]) -> None:
     for _ in range(PAUSE_ATTEMPTS):
         with PoolerPause(site, [site.place], "a change of tls", lenient=True) as clients:
             if clients.pause():
-                _reload_and_wait_for_sslmode(context, site)
+                reload()
                 return
     site.say("open transactions did not finish, so some clients may see an error")
-    _reload_and_wait_for_sslmode(context, site)
+    reload()
 
 
 def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
@@ -198,7 +233,7 @@ def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
     site.host.run(signal_container_command(PGBOUNCER, "HUP"))
     for _ in Poll(RELOAD_DEADLINE, 0.05):
         try:
-            if _current_server_sslmode(context, site) == context.tls.pgbouncer_server_sslmode:
+            if _current_server_tls(context, site)[0] == context.tls.pgbouncer_server_sslmode:
                 pooler_reconnect.reconnect_servers(context, site.host)
                 return
         except HostError as error:
@@ -209,10 +244,10 @@ def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
     )
 
 
-def _current_server_sslmode(context: Context, site: Site) -> str:
-    """Return PgBouncer's current server_tls_sslmode; "" if it reports none."""
-    rows = pgbouncer.run_show_command(context, site.host, "CONFIG")
-    return next((str(row["value"]) for row in rows if row["key"] == "server_tls_sslmode"), "")
+def _current_server_tls(context: Context, site: Site) -> tuple[str, bool]:
+    """Return PgBouncer's current server_tls_sslmode, or "", and whether it presents a certificate."""
+    config = {row["key"]: row["value"] for row in pgbouncer.run_show_command(context, site.host, "CONFIG")}
+    return str(config.get("server_tls_sslmode", "")), bool(config.get(CERTIFICATE_SETTING))
 
 
 def pgbouncer_query_probe(context: Context, proxy: str) -> Probe:

@@ -29,6 +29,8 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import AUTHENTICATION_FAILED, Login
 from kbpg.hosts.tunnel import PortForward, wrap_with_tls
+from kbpg.inventory.access_rules import custom_records, restricted_roles
+from kbpg.inventory.hba import CERT, LDAP
 from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer
@@ -179,7 +181,9 @@ def make_login_check(kind: UriKind, *, admin: bool) -> Callable[[AcceptanceSubje
             kind is UriKind.POOLED and admin and not subject.context.inventory.pgbouncer.superuser_access
         )
         if refused:
-            return _check_superuser_rejected(subject, login)
+            return _check_rejected(subject, login, "pgbouncer.superuser_access")
+        if not admin and subject.rejects_application(port):
+            return _check_rejected(subject, subject.context.application_login(port), "its access rule")
         found, problems = _log_in_through_proxies(subject, login)
         wrong = [f"{p}: connected to a replica" for p, (_, replica) in found.items() if replica]
         wrong += [f"{p}: logged in as {who}" for p, (who, _) in found.items() if who != login.user]
@@ -216,15 +220,13 @@ def _log_in_through_proxies(
     return subject.try_on_hosts(subject.context.proxy_names, query_user_and_recovery_state)
 
 
-def _check_superuser_rejected(subject: AcceptanceSubject, login: Login) -> CheckVerdict:
-    """Check that PgBouncer rejects the superuser, as `pgbouncer.superuser_access: false` requires."""
+def _check_rejected(subject: AcceptanceSubject, login: Login, setting: str) -> CheckVerdict:
+    """Check that every proxy rejects a login that `setting` forbids."""
     found, reasons = _log_in_through_proxies(subject, login)
     problems = [
         f"{proxy}: {who} can log in, which the inventory forbids" for proxy, (who, _) in found.items()
     ]
-    return verdict_from_problems(
-        problems, f"{login.user} is refused, as set by pgbouncer.superuser_access", reasons
-    )
+    return verdict_from_problems(problems, f"{login.user} is refused, as set by {setting}", reasons)
 
 
 def check_credentials_file(subject: AcceptanceSubject) -> CheckVerdict:
@@ -286,13 +288,13 @@ def check_scram_only(subject: AcceptanceSubject) -> CheckVerdict:
     for proxy in subject.context.proxy_names:
         config, reason = subject.get_fact_or_error(subject.pgbouncer_config_fact, proxy)
         kind = config.get("auth_type") if config else None
-        if kind != "scram-sha-256":
+        if kind != ("hba" if restricted_roles(subject.context.inventory) else "scram-sha-256"):
             problems.append(f"{proxy}: PgBouncer's auth_type is {kind or f'unknown: {reason}'}")
         else:
             evidence.append(f"{proxy}: PgBouncer's auth_type is {kind}")
-    return verdict_from_problems(
-        problems, "every server offers only SCRAM-SHA-256 and refuses a plaintext password", evidence
-    )
+    summary = "every server offers only SCRAM-SHA-256 and refuses a plaintext password"
+    exception = ", except for LDAP roles over TLS" if subject.context.inventory.access.ldap else ""
+    return verdict_from_problems(problems, summary + exception, evidence)
 
 
 def _check_hba_rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
@@ -309,6 +311,7 @@ def _check_hba_rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
             f"{name}: pg_hba.conf allows {row[4]} authentication for {row[2]} from {row[3] or row[0]}"
             for row in rows
             if row[4] in WEAK_AUTH_METHODS
+            and not (subject.context.inventory.access.ldap and (row[0], row[4]) == ("hostssl", LDAP))
         ]
         counted = ", ".join(f"{methods.count(each)} {each}" for each in sorted(set(methods)))
         evidence.append(f"{name}: pg_hba_file_rules: {counted}")
@@ -318,9 +321,12 @@ def _check_hba_rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
 def _check_offered_auth_methods(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
     """Return problems for the servers that offer anything but SCRAM, and evidence for the others."""
     ports, names = subject.context.inventory.ports, subject.context.proxy_names
-    database, user = subject.context.inventory.cluster.database, subject.context.credentials.app_user
-    admin = subject.context.credentials.superuser
-    places = [Place(name, port, user) for name in names for port in (ports.primary, ports.pgbouncer)]
+    database, admin = subject.context.inventory.cluster.database, subject.context.credentials.superuser
+    places = [
+        Place(name, port, subject.login_for_port(port).user)
+        for name in names
+        for port in (ports.primary, ports.pgbouncer)
+    ]
     places += [Place(name, ports.postgresql, admin) for name in subject.context.db_names]
     offers, problems = subject.try_on_ports(
         places, lambda place: probe_auth_method(subject.hosts[place.host], place.port, place.user, database)
@@ -339,6 +345,8 @@ def _check_password_verifiers(subject: AcceptanceSubject) -> tuple[list[str], li
     able = {name: str(role["verifier"] or "") for name, role in roles.items() if role["login"]}
     if not able.get(STREAM_ROLE):  # it logs in with a certificate
         able.pop(STREAM_ROLE, None)
+    if any(record.method in (CERT, LDAP) for record in custom_records(subject.context.inventory)):
+        able = {name: verifier for name, verifier in able.items() if verifier}
     weak = [name for name, verifier in able.items() if not verifier.startswith("SCRAM-SHA-256$")]
     problems = [f"role {name} has no SCRAM password" for name in weak]
     return problems, [f"{len(able) - len(weak)} of {len(able)} login roles have a SCRAM verifier"]

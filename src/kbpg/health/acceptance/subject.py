@@ -18,6 +18,7 @@ from kbpg.health.diagnose import run_checks_with_logs
 from kbpg.health.snapshot import Snapshot, take_snapshot
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
+from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.types import read_only_database_name
 from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store
@@ -115,11 +116,15 @@ class AcceptanceSubject:
         reason = self.snapshot.query_error(fact, host)
         return (None, reason) if reason else (self.snapshot.facts.get(fact, host), "")
 
+    def rejects_application(self, port: int) -> bool:
+        inventory = self.context.inventory
+        return port != inventory.ports.pgbouncer and application_needs_pooler(inventory)
+
     def login_for_port(self, port: int, *, admin: bool = False, database: str | None = None) -> Login:
-        """Return the login of the application user, or of the superuser if `admin`, for `port`."""
+        """Return the login of the application user, or of the superuser if `admin` or if `port` rejects the former."""
         own = self.context.credentials
         name = database or self.context.inventory.cluster.database
-        if admin:
+        if admin or self.rejects_application(port):
             return self.context.make_login(own.superuser, "superuser_password", name, port)
         return self.context.make_login(own.app_user, "app_password", name, port)
 

@@ -1,0 +1,80 @@
+"""The stages that access rules add to step 02; none for an inventory without rules."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Resource, Site, Stage, Want, on_each
+from kbpg.inventory.access_rules import pooler_only_roles, restricted_roles
+from kbpg.resources.access import AccessLimits, ImageSupportsLdap, PgHbaWritten, PoolerCanPresentCertificate
+from kbpg.services import pgbouncer
+from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
+from kbpg.services.files import FileFact
+from kbpg.services.layout import OWNER, PGBOUNCER, host_paths
+from kbpg.services.sql_facts import RowsFact
+from kbpg.services.templates import render
+from kbpg.steps.images import patroni_image
+from kbpg.steps.s04_pgbouncer import CERTIFICATE_SETTING, own_certificate_file, reload_while_paused
+
+
+def stages_before_nodes(context: Context, *, adopting: bool) -> Iterator[Stage]:
+    inventory, proxies = context.inventory, context.proxy_names
+    if inventory.access.ldap:
+        image = patroni_image(context)
+        support = ImageSupportsLdap(image.name, image.inputs, inventory.versions.postgresql)
+        first = next((name for name in context.db_names if name in context.scope), context.db_names[0])
+        yield Stage("LDAP support", (Placed(first, support),))
+    if pooler_only_roles(inventory):
+        possible = PoolerCanPresentCertificate(context, adopting=adopting)
+        yield Stage("PgBouncer uses TLS", on_each(proxies, possible), requirement=True)
+        yield Stage("PgBouncer's certificate", on_each(proxies, PoolerPresentsCertificate(context)))
+
+
+def stages_after_nodes(context: Context) -> Iterator[Stage]:
+    if restricted_roles(context.inventory) or context.inventory.access.pg_hba:
+        notes = Placed(CLUSTER, AccessLimits(context.inventory))
+        yield Stage("access rules", (*on_each(context.db_names, PgHbaWritten(context)), notes))
+
+
+class PoolerPresentsCertificate(Resource):
+    """A running PgBouncer presents its certificate before pg_hba.conf requires it. Step 04 would be too late."""
+
+    id = "pgbouncer:client certificate"
+
+    def __init__(self, context: Context) -> None:
+        self._ini = FileFact(f"{host_paths(context).pgbouncer_dir}/pgbouncer.ini")
+        self._loaded = RowsFact(
+            pgbouncer.console_login(context), "settings", "show config", pooled=True, live=True
+        )
+        self.facts = (PROXY_CONTAINERS, self._ini, self._loaded)
+
+    def want(self, facts: Facts) -> Want:
+        return {"presented to PostgreSQL": True}
+
+    def have(self, facts: Facts) -> Want:
+        """A PgBouncer whose console does not respond is left to step 04, which may be the cure."""
+        rows = facts.get_or_none(self._loaded)
+        if not (
+            rows and facts.get(self._ini) and is_container_running(facts.get(PROXY_CONTAINERS), PGBOUNCER)
+        ):
+            return self.want(facts)
+        return {"presented to PostgreSQL": any(row[0] == CERTIFICATE_SETTING and row[1] for row in rows)}
+
+    def impact(self, change: Change, facts: Facts) -> Impact:
+        return Impact.RELOAD
+
+    def fix(self, site: Site, change: Change) -> None:
+        context, ini = site.context, site.facts.get(self._ini)
+        bundle, text = (
+            own_certificate_file(context, context.inventory.host(site.place)),
+            (ini and ini.text) or "",
+        )
+        site.host.write(bundle.path, bundle.desired_content(site.facts), owner=OWNER, mode=bundle.mode)
+        if CERTIFICATE_SETTING not in text:
+            text = text.replace(
+                "\n[pgbouncer]\n", f"\n[pgbouncer]\n{render('pgbouncer/own_certificate.ini.j2')}", 1
+            )
+            site.host.write(self._ini.path, text.encode(), owner=OWNER, mode=0o600)
+        reload_while_paused(site, lambda: pgbouncer.run_console_command(context, site.host, "RELOAD"))
