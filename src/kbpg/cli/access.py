@@ -170,7 +170,7 @@ def _describe(each: ClientCertificate, known: ClientCertificates) -> dict[str, A
 def _write_private_file(path: Path, content: bytes) -> None:
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as stream:
+        with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as stream:
             stream.write(content)
     except OSError as error:
         raise UsageError(f"{path}: cannot be written: {describe_os_error(error)}") from error

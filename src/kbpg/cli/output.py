@@ -13,6 +13,7 @@ from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Stage, StartFailed, Status, Step
 from kbpg.errors import HostError, WriteOutage
+from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.local import format_kbpg_command
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import host_paths
@@ -302,6 +303,7 @@ def masked_connection_strings(context: Context) -> dict[str, str]:
     return {
         name: format_libpq_uri(Endpoint.from_inventory(context.inventory, context.credentials, kind))
         for kind, name in URI_KIND_LABELS.items()
+        if kind.is_pooled or not application_needs_pooler(context.inventory)
     }
 
 

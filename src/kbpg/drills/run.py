@@ -33,6 +33,7 @@ from kbpg.drills.workload import (
 )
 from kbpg.errors import KbpgError, Unreachable, UsageError
 from kbpg.hosts import sql
+from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 
@@ -63,6 +64,11 @@ class DrillRequest:
 
 def require_lab_or_confirmation(inventory: Inventory, i_mean_it: str) -> bool:
     """Return whether the hosts are lab hosts. If not, raise `UsageError` unless the cluster's name was given."""
+    if application_needs_pooler(inventory):
+        raise UsageError(
+            f"a drill logs in as {inventory.cluster.app_user} on every port, which its access rule forbids",
+            hint="remove its access.networks and run kbpg apply-all; restore them after the drill",
+        )
     lab = host_faults.is_lab_inventory(inventory)
     if not lab and i_mean_it != inventory.cluster.name:
         raise UsageError(

@@ -20,7 +20,7 @@ def check_access(inventory: Inventory) -> Iterator[tuple[Loc, str]]:
         if role.access.is_restricted and (problem := next(_role_problems(inventory, role), None)):
             yield ("roles", index, "access"), problem
     problems = dict[int, str]()
-    for index, problem in (*_line_problems(inventory), *_lockouts(inventory)):
+    for index, problem in (*_lockouts(inventory), *_line_problems(inventory)):
         problems.setdefault(index, problem)
     yield from ((("access", "pg_hba", index), problem) for index, problem in problems.items())
 
@@ -35,7 +35,9 @@ def _role_problems(inventory: Inventory, role: OwnRole) -> Iterator[str]:
         if name not in (*inventory.database_names, "postgres"):
             yield f"database {name} is not in the inventory"
     if role.name == cluster.app_user and (
-        access.method != "scram" or role.replication or cluster.database not in (access.databases or [cluster.database])
+        access.method != "scram"
+        or role.replication
+        or cluster.database not in (access.databases or [cluster.database])
     ):
         yield (
             f"would lock out kbpg, which logs in to {cluster.database} as {role.name} with its password: use another "
@@ -53,7 +55,9 @@ def _role_problems(inventory: Inventory, role: OwnRole) -> Iterator[str]:
             "replication roles. Remove networks, or add direct_from"
         )
     for direct in role.direct_from:
-        if access.networks and not any(IPv4Network(direct).subnet_of(IPv4Network(n)) for n in access.networks):
+        if access.networks and not any(
+            IPv4Network(direct).subnet_of(IPv4Network(n)) for n in access.networks
+        ):
             yield f"{direct} in direct_from is not within one of networks"
 
 
@@ -63,6 +67,11 @@ def _line_problems(inventory: Inventory) -> Iterator[tuple[int, str]]:
             yield index, _NEEDS_DIRECTORY
         if inventory.tls.mode == "require" and record.type != "hostssl" and record.method != REJECT:
             yield index, "would accept connections without TLS, against tls: require; use the type hostssl"
+        for (
+            name
+        ) in access_rules.NODE_ROLES:  # services/membership.py takes their lines for the cluster's hosts
+            if name in record.roles:
+                yield index, f"{name} is reserved for the nodes: add a role with replication: true"
         for role in access_rules.restricted_roles(inventory):
             if role.name in record.roles:
                 yield index, f"has no effect on {role.name}, whose own access rule comes first"

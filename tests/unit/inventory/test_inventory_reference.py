@@ -35,7 +35,7 @@ def keys(model: type[Section], prefix: str = "") -> set[str]:
         inner = section_model_of(field.annotation)
         if name in {"db", "proxies"}:
             continue
-        if name in {"databases", "roles", "repositories", "extension_packages", "external_etcd"}:
+        if name in {"databases", "roles", "repositories", "extension_packages", "external_etcd", "ldap"}:
             found.add(prefix + name)
             continue
         found |= keys(inner, f"{prefix}{name}.") if inner else {prefix + name}

@@ -144,6 +144,11 @@ CORE_EVENTS = (
         "shrink-and-grow", inventory_changes.shrink_and_grow, inventory_changes.skip_reason_for_shrinking
     ),
     Event.without_faults(
+        "access-rule",
+        inventory_changes.add_and_remove_access_rule,
+        inventory_changes.skip_reason_for_access_rule,
+    ),
+    Event.without_faults(
         "outdated-files",
         partial(outdated_files.apply_outdated_files, _rotate_passwords),
         outdated_files.skip_reason,

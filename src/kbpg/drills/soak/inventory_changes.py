@@ -32,6 +32,23 @@ def shrink_and_grow(soak: Soak, random: Random) -> str:
     return f"to {names[index]} alone, and back"
 
 
+def add_and_remove_access_rule(soak: Soak, random: Random) -> str:
+    inventory = soak.ground.context.inventory
+    name, access = inventory.cluster.app_user, {"databases": [*inventory.database_names, "postgres"]}
+
+    def restrict(settings: Any) -> object:
+        roles = {role["name"]: role for role in settings.get("roles") or ()}
+        roles[name] = {**roles.get(name, {}), "name": name, "access": access}
+        return {**settings, "roles": list(roles.values())}
+
+    _apply_and_revert(soak, restrict)
+    return f"for {name}, and back"
+
+
+def skip_reason_for_access_rule(inventory: Inventory, lab: bool) -> str:
+    return "" if lab else "it could reject the application's own clients"
+
+
 def skip_reason_for_migration(inventory: Inventory, lab: bool) -> str:
     return "" if lab else "it would need the ports and images of the other consensus store"
 

@@ -121,7 +121,7 @@ class AcceptanceSubject:
         return port != inventory.ports.pgbouncer and application_needs_pooler(inventory)
 
     def login_for_port(self, port: int, *, admin: bool = False, database: str | None = None) -> Login:
-        """Return the login of the application user, or of the superuser if `admin` or if `port` rejects the former."""
+        """Return the application's login, or the superuser's if `admin` or if `port` rejects the former."""
         own = self.context.credentials
         name = database or self.context.inventory.cluster.database
         if admin or self.rejects_application(port):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime
+from datetime import datetime
 
 from kbpg.credentials.certificate_store import WARN_BEFORE
 from kbpg.credentials.client_certificates import ClientCertificates
@@ -14,9 +14,9 @@ from kbpg.inventory.access_rules import certificate_roles
 from kbpg.resources.client_certificates import merged_with_proxies
 
 
-def check_client_certificate_expiry(snapshot: Snapshot) -> Iterable[Observation]:
+def expiring_client_certificates(snapshot: Snapshot, now: datetime) -> Iterable[Observation]:
     """Yield the certificates that expire soon and are not revoked. Step 04's drift check reads the lists."""
-    roles, now = certificate_roles(snapshot.inventory), datetime.now(UTC)
+    roles = certificate_roles(snapshot.inventory)
     if not roles:
         return
     for each in sorted(merged_with_proxies(ClientCertificates(), snapshot.context, snapshot.facts).trusted):
@@ -26,5 +26,6 @@ def check_client_certificate_expiry(snapshot: Snapshot) -> Iterable[Observation]
                 f"client {each} {'expires' if each.expires > now else 'expired'} on {each.expires:%Y-%m-%d}",
                 remedy=f"{{kbpg}} access issue {each.role} DIRECTORY; once the application uses the new one, "
                 f"{{kbpg}} access revoke {each.id}",
+                why="once it has expired, the application that uses it can no longer connect",
                 subject=each.id,
             )

@@ -13,6 +13,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import CONTROLLER
 from kbpg.errors import AccessDenied, HostKeyError
 from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
+from kbpg.health.checks.access import expiring_client_certificates
 from kbpg.health.checks.containers import build_preflight_subject, last_log_lines
 from kbpg.health.checks.disk import check_disk_space
 from kbpg.health.checks.remedies import (
@@ -67,6 +68,7 @@ def check_certificate_expiry(snapshot: Snapshot) -> Iterable[Observation]:
     if snapshot.taken is None:
         return
     now = datetime.fromtimestamp(snapshot.taken, UTC)
+    yield from expiring_client_certificates(snapshot, now)
     ends = certificate_expiry_times(snapshot)
     last = ends.get(CA)
     bound = last is not None and last - now < WARN_BEFORE
