@@ -24,12 +24,24 @@ RUN apt-get update && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-ins
 """
 LDAP_PASSWORD = "only-in-the-directory"
 PEOPLE = ("ann", "bob")
-SLAPD_CONF = "include /etc/ldap/schema/core.schema\nTLSCertificateFile /ldap/pem\nTLSCertificateKeyFile /ldap/pem\n" + "".join(
-    f"database ldif\ndirectory /tmp\nsuffix uid={name},dc=lab\nrootdn uid={name},dc=lab\nrootpw {LDAP_PASSWORD}\n"
-    for name in PEOPLE
+SLAPD_CONF = (
+    "include /etc/ldap/schema/core.schema\nTLSCertificateFile /ldap/pem\nTLSCertificateKeyFile /ldap/pem\n"
+    + "".join(
+        f"database ldif\ndirectory /tmp\nsuffix uid={name},dc=lab\nrootdn uid={name},dc=lab\nrootpw {LDAP_PASSWORD}\n"
+        for name in PEOPLE
+    )
 )
-START = "until [ -e /ldap/conf ]; do sleep 0.1; done; exec slapd -d none -f /ldap/conf -h 'ldaps:/// ldap:///'"
-REFUSALS = ("pg_hba.conf", "login rejected", "authentication failed", "valid client certificate", "unknown ca", "no such user")
+START = (
+    "until [ -e /ldap/conf ]; do sleep 0.1; done; exec slapd -d none -f /ldap/conf -h 'ldaps:/// ldap:///'"
+)
+REFUSALS = (
+    "pg_hba.conf",
+    "login rejected",
+    "authentication failed",
+    "valid client certificate",
+    "unknown ca",
+    "no such user",
+)
 """Any other error, such as a timeout, says nothing about the rules."""
 
 
@@ -45,7 +57,11 @@ class Clients:
 
     @property
     def ldap(self):
-        return {"servers": [self.inside], "user_dn": "uid={role},dc=lab", "ca_file": str(self.directory / "ca.crt")}
+        return {
+            "servers": [self.inside],
+            "user_dn": "uid={role},dc=lab",
+            "ca_file": str(self.directory / "ca.crt"),
+        }
 
     def password(self, role):
         name = "POSTGRES_APP_PASS" if role == "kb_app" else f"POSTGRES_ROLE_{role.upper()}_PASS"
@@ -60,15 +76,34 @@ class Clients:
         """Return the keys of those `attempts`, each a host, port, database and login, that can run a query."""
         script = ""
         for host, port, database, login in attempts.values():
-            words = f"host={self.lab.addresses[host]} port={port} dbname={database} {login} connect_timeout=15"
+            words = (
+                f"host={self.lab.addresses[host]} port={port} dbname={database} {login} connect_timeout=15"
+            )
             words += f" sslmode=verify-full sslrootcert={self.lab.ca} gssencmode=disable"
             script += f"echo $(psql -XAtw {shlex.quote(words)} -c 'select 1' 2>&1 </dev/null)\n"
         network = f"container:{self.slapd}" if address == self.inside else "host"
-        options = ["--network", network, "--user", "0", *(f"-v{p}:{p}:ro" for p in (self.directory, self.lab.ca))]
-        ran = docker("run", "--rm", "-i", *options, f"patroni-pg{MAJOR}-raft", "sh", stdin=script.encode(), deadline=120)
+        options = [
+            "--network",
+            network,
+            "--user",
+            "0",
+            *(f"-v{p}:{p}:ro" for p in (self.directory, self.lab.ca)),
+        ]
+        ran = docker(
+            "run",
+            "--rm",
+            "-i",
+            *options,
+            f"patroni-pg{MAJOR}-raft",
+            "sh",
+            stdin=script.encode(),
+            deadline=120,
+        )
         assert ran.returncode == 0, ran.stderr
         said = dict(zip(attempts, ran.stdout.decode().splitlines(), strict=True))
-        odd = {key: text for key, text in said.items() if text != "1" and not any(r in text for r in REFUSALS)}
+        odd = {
+            key: text for key, text in said.items() if text != "1" and not any(r in text for r in REFUSALS)
+        }
         assert not odd, odd
         return {key for key, text in said.items() if text == "1"}
 
@@ -82,7 +117,9 @@ def clients_and_directory(lab, directory):
     ensure_base_images(print, MAJOR)
     lab.set("versions", postgresql=MAJOR)
     if docker("image", "inspect", IMAGE).returncode:
-        built = docker("build", "--network", "host", "-t", IMAGE, "-", stdin=DOCKERFILE.encode(), deadline=300)
+        built = docker(
+            "build", "--network", "host", "-t", IMAGE, "-", stdin=DOCKERFILE.encode(), deadline=300
+        )
         assert built.returncode == 0, built.stdout + built.stderr
     with container(IMAGE, ("sh", "-c", START), {}, f"-v{directory}:/ldap:ro", network=NETWORK) as slapd:
         docker("start", slapd)
@@ -98,12 +135,20 @@ def clients_and_directory(lab, directory):
 def _write_certificates(directory, address):
     now, ca_key, key = datetime.now(UTC), certificates.new_key(), certificates.new_key()
     ca = certificates.create_ca_certificate(ca_key, "directory", now)
-    purpose = certificates.CertificateRequirements(SubjectAltNames.from_strings([address]), (certificates.SERVER,))
+    purpose = certificates.CertificateRequirements(
+        SubjectAltNames.from_strings([address]), (certificates.SERVER,)
+    )
     leaf = certificates.issue_leaf_certificate(key, "ldap", purpose, ca, ca_key, now)
     (directory / "ca.crt").write_bytes(certificates.certificate_pem(ca))
-    (directory / "pem").write_bytes(certificates.certificate_pem(leaf) + certificates.key_pem(key).reveal().encode())
+    (directory / "pem").write_bytes(
+        certificates.certificate_pem(leaf) + certificates.key_pem(key).reveal().encode()
+    )
 
 
 def role(name, **more):
     """PostgreSQL's privileges let it connect to both databases, so only an access rule can reject it."""
-    return {"name": name, "grants": [{"on": each, "access": "connect"} for each in ("keybuzz", "shop")], **more}
+    return {
+        "name": name,
+        "grants": [{"on": each, "access": "connect"} for each in ("keybuzz", "shop")],
+        **more,
+    }

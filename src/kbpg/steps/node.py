@@ -43,9 +43,10 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS, signal_container_command
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.node_roles import node_parameters, node_scripts, node_shm_size, node_startup_settings
 from kbpg.services.patroni import REST_USER, NodeFact
-from kbpg.services.postgres import container_shm_size, max_connections
-from kbpg.services.scripts import GUARD, PATRONI_SCRIPTS, WATCHDOG
+from kbpg.services.postgres import max_connections
+from kbpg.services.scripts import WATCHDOG
 from kbpg.services.templates import render
 from kbpg.steps.hooks import install_hooks
 from kbpg.steps.images import patroni_image
@@ -158,12 +159,14 @@ def cluster_healthy_probe(context: Context) -> Probe:
     def is_following(facts: Facts, name: str, leader: str) -> bool:
         """A replica that still streams an earlier timeline is about to stop for the switch."""
         status = facts.get_or_none(node, name)
+        if status and context.inventory.delay_of(name):
+            return status.receiving or status.is_replaying_backlog
         return bool(status and status.receiving and status.timeline >= facts.get(node, leader).timeline)
 
     def replicas_not_streaming(facts: Facts) -> list[str]:
         """Return the replicas that are not streaming. Raises `NotKnown`."""
         leader = patroni.primary_from_facts(facts, node, names)
-        streaming = patroni.streaming_replicas(facts, node, leader, names)
+        streaming = patroni.following_replicas(facts, node, leader, names)
         receiving = [name for name in names if name in left or is_following(facts, name, leader)]
         return [name for name in names if name != leader and not (name in streaming and name in receiving)]
 
@@ -292,7 +295,7 @@ def _config_file_contents(context: Context, host: Host) -> dict[str, bytes]:
         **_ldap_file_contents(context),
         "patroni.yml": render_patroni_config(context, host).encode(),
         SECRETS_FILE: render_patroni_secrets(context, host).encode(),
-        **{script.name: script.content for script in PATRONI_SCRIPTS},
+        **{script.name: script.content for script in node_scripts(context.inventory, host.name)},
     }
 
 
@@ -313,6 +316,7 @@ def render_patroni_config(context: Context, host: Host) -> str:
         host=host,
         tls=context.tls,
         receiver=_receiver_common_name(context),
+        node_parameters=node_parameters(context.inventory, host.name),
         poolers=_pooler_common_names(context),
     )
 
@@ -373,7 +377,7 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
             "python3",
             f"/etc/patroni/{WATCHDOG.name}",
             "python3",
-            f"/etc/patroni/{GUARD.name}",
+            f"/etc/patroni/{node_scripts(context.inventory, host.name)[-1].name}",
             "patroni",
             "/etc/patroni",
         ),
@@ -389,7 +393,7 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
             ),
         ),
         stop_timeout=PATRONI_STOP_TIMEOUT,
-        shm_size=container_shm_size(context.inventory),
+        shm_size=node_shm_size(context.inventory, host.name),
         # /run/postgresql: the socket, and the password files of Patroni and `kbpg psql`. /tmp: the temporary files
         # of initdb, patronictl and Python.
         tmpfs=(tmpfs_mount("/run/postgresql", 16, "0755"), tmpfs_mount("/tmp", 64, "1777")),  # noqa: S108
@@ -422,7 +426,8 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
         host.address,
         ports.patroni,
         *context.inventory.consensus_ports,
-        *(script.revision for script in PATRONI_SCRIPTS),
+        *(script.revision for script in node_scripts(context.inventory, host.name)),
+        *node_startup_settings(context.inventory, host.name),
         *consensus_store(context).startup_settings,
     ]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]

@@ -23,7 +23,10 @@ def test_rules_hold_on_every_port_before_and_after_a_failover(bare, tmp_path):
         bare.edit(
             failover="instant",
             databases=[{"name": "shop"}],
-            access={"ldap": clients.ldap, "pg_hba": ["hostssl shop +staff all ldap", "host all +staff all reject"]},
+            access={
+                "ldap": clients.ldap,
+                "pg_hba": ["hostssl shop +staff all ldap", "host all +staff all reject"],
+            },
             roles=[
                 role("free"),
                 role("shopper", access={"databases": ["shop"]}),
@@ -68,7 +71,9 @@ def test_rules_hold_on_every_port_before_and_after_a_failover(bare, tmp_path):
 
         _, renewed = clients.issue("service", "new")
         address = bare.addresses[bare.proxies[0]]
-        with psycopg.connect(f"{service} host={address} port=6432 dbname=keybuzz", autocommit=True) as session:
+        with psycopg.connect(
+            f"{service} host={address} port=6432 dbname=keybuzz", autocommit=True
+        ) as session:
             bare.json("access", "revoke", old, "--disconnect")
             with pytest.raises(psycopg.OperationalError):
                 session.execute("select 1")
@@ -81,11 +86,17 @@ def test_rules_hold_on_every_port_before_and_after_a_failover(bare, tmp_path):
 
 def admitted(clients, logins, proxy):
     ports = dict(zip(POOLED + UNPOOLED, (6432, 6432, 5432, 5433), strict=True))
-    routes = {route: (proxy, port) for route, port in ports.items()} | {"db hosts": (clients.lab.leader(), 5432)}
+    routes = {route: (proxy, port) for route, port in ports.items()} | {
+        "db hosts": (clients.lab.leader(), 5432)
+    }
     found = set()
     for address in (clients.inside, clients.outside):
         attempts = {
-            (name, address, database, route): (*routes[route], database + "_ro" * (route == POOLED[1]), logins[name])
+            (name, address, database, route): (
+                *routes[route],
+                database + "_ro" * (route == POOLED[1]),
+                logins[name],
+            )
             for name, database, route in product(logins, DATABASES, routes)
         }
         found |= clients.admitted(address, attempts)

@@ -97,7 +97,11 @@ def test_a_rule_that_cannot_hold_is_refused(text, said):
         (settings(NEAR), {"pooled"}, set()),
         (settings(NEAR, "hostssl all all all scram-sha-256"), {"pooled"}, set()),
         (settings(f"{NEAR}, direct_from: [{INSIDE}], replication: true"), {"db hosts"}, set()),
-        (settings("access: {method: ldap, networks: [192.0.0.0/5]}, direct_from: [192.0.0.0/5]"), {"db hosts"}, set()),
+        (
+            settings("access: {method: ldap, networks: [192.0.0.0/5]}, direct_from: [192.0.0.0/5]"),
+            {"db hosts"},
+            set(),
+        ),
         (settings("access: cert"), {"pooled"}, {"pooled"}),
         (settings("access: ldap"), PROXIED - {"pooled"}, PROXIED - {"pooled"}),
         (settings(f"access: {{databases: [postgres]}}, direct_from: [{INSIDE}]"), set(), set()),
@@ -109,17 +113,25 @@ def test_a_rule_that_cannot_hold_is_refused(text, said):
 def test_the_routes_that_admit_a_role(text, inside, outside):
     inventory = context(text).inventory
     for address, expected in ((INSIDE, inside), (OUTSIDE, outside)):
-        assert {r.route for r in explain(inventory, "ann", "keybuzz", address) if r.decision.method} == expected
+        assert {
+            r.route for r in explain(inventory, "ann", "keybuzz", address) if r.decision.method
+        } == expected
 
 
-@pytest.mark.parametrize(("role", "ports"), [("", [5432, 6432]), (NEAR, [6432]), ("access: cert", []), ("access: ldap", [])])
+@pytest.mark.parametrize(
+    ("role", "ports"), [("", [5432, 6432]), (NEAR, [6432]), ("access: cert", []), ("access: ldap", [])]
+)
 def test_a_rotation_logs_in_only_where_a_password_is_enough(role, ports):
     inventory = context(settings(role)).inventory
-    assert [p for p in (5432, 6432) if accepts_password_on_proxy(inventory, "px-1", p, "ann", "keybuzz")] == ports
+    assert [
+        p for p in (5432, 6432) if accepts_password_on_proxy(inventory, "px-1", p, "ann", "keybuzz")
+    ] == ports
 
 
 def test_plan_names_what_a_port_cannot_enforce():
-    inventory = context(settings(NEAR, "hostssl all bob 192.0.2.0/24 ldap", f"host all bob {NETWORK} reject")).inventory
+    inventory = context(
+        settings(NEAR, "hostssl all bob 192.0.2.0/24 ldap", f"host all bob {NETWORK} reject")
+    ).inventory
     assert list(describe_limits(inventory)) == [
         "ports 5432 and 5433 reject ann: they cannot check its address",
         "access.pg_hba[0] applies to every client of px-1, px-2, whatever its address",

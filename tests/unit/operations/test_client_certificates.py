@@ -40,7 +40,9 @@ def site(tmp_path, monkeypatch):
         host.programs |= dict.fromkeys(("date", "docker"), lambda *_: Output(0, "", ""))
         host.write(MARKER, b"loaded", owner="0:0", mode=0o600)
     made = context("roles: [{name: service, access: cert}]\n")
-    found = looking(hosts, replace(made, pki=pki_for_inventory(made.inventory)), lambda name: files_of(hosts[name]))
+    found = looking(
+        hosts, replace(made, pki=pki_for_inventory(made.inventory)), lambda name: files_of(hosts[name])
+    )
     read_known(found)
     return found
 
@@ -58,7 +60,9 @@ def test_a_proxy_that_missed_a_revocation_learns_of_it_even_from_an_outdated_che
 
 
 def test_a_failed_reload_is_reported_and_left_for_step_04(site):
-    site.hosts["px-1"].programs["docker"] = lambda *_: Output(0, "", "TLS configuration could not be reloaded")
+    site.hosts["px-1"].programs["docker"] = lambda *_: Output(
+        0, "", "TLS configuration could not be reloaded"
+    )
     with pytest.raises(NotConverged, match="not in effect on px-1"):
         publish(site, REVOKED, "revoked")
     assert [MARKER in host.files for host in site.hosts.values()] == [False, True]
@@ -69,7 +73,10 @@ def test_neither_a_ca_nor_a_hosts_certificate_becomes_trusted(site):
     assert store.parse_bundle((pki.ca + pki.hosts["px-1"].certificate + NEW.pem).decode()) == {NEW}
 
 
-@pytest.mark.parametrize(("mode", "adopting", "refused"), [("disable", False, True), ("verify-ca", True, True), ("verify-ca", False, False)])
+@pytest.mark.parametrize(
+    ("mode", "adopting", "refused"),
+    [("disable", False, True), ("verify-ca", True, True), ("verify-ca", False, False)],
+)
 def test_rules_wait_until_pgbouncer_can_present_a_certificate(site, mode, adopting, refused):
     requirement = PoolerCanPresentCertificate(site.context, adopting=adopting)
     ini = FileState("", 0, "", f"[pgbouncer]\nserver_tls_sslmode = {mode}\n")
