@@ -127,6 +127,14 @@ def _call_patroni_api(path: str, body: bytes | None = None, headers: dict[str, s
         return json.load(response)
 
 
+def node_status() -> dict[str, Any]:
+    """Return the local Patroni's status. Unlike `local_status`, this needs no password."""
+    try:
+        return dict(_call_patroni_api("/patroni"))
+    except (OSError, ValueError) as error:
+        raise AgentError(f"PostgreSQL or Patroni on this host is not responding: {error}") from error
+
+
 def members() -> list[dict[str, Any]]:
     """Return the cluster's members as the local Patroni knows them; none if it does not respond."""
     try:

@@ -50,8 +50,17 @@ def with_disk_space_guard(progress: Progress, percent: int, least: int = host.SM
     return report
 
 
-def recover(copy: Instance, sources: WalSources, plan: RecoveryPlan, progress: Progress) -> dict[str, Any]:
-    """Restore into the empty directory of `copy`, leave it running on a new timeline, and return what it reached."""
+def recover(
+    copy: Instance,
+    sources: WalSources,
+    plan: RecoveryPlan,
+    progress: Progress,
+    copy_files: Callable[[Instance, SeenBackup, Progress], None] | None = None,
+) -> dict[str, Any]:
+    """Restore into the empty directory of `copy`, leave it running on a new timeline, and return what it reached.
+
+    `copy_files` provides a backup that is in no repository.
+    """
     backup = next(
         (b for b in sources.catalog.backups if (b.label, b.repository) == (plan.backup, plan.repository)),
         None,
@@ -59,7 +68,10 @@ def recover(copy: Instance, sources: WalSources, plan: RecoveryPlan, progress: P
     if backup is None:
         raise AgentError("; ".join([f"backup {plan.backup} is no longer available", *sources.errors]))
     history = sources.catalog.history(plan.timeline)
-    _restore_files(copy, Repo(backup.repository, sources.stanza), backup, progress)
+    if copy_files:
+        copy_files(copy, backup, progress)
+    else:
+        _restore_files(copy, Repo(backup.repository, sources.stanza), backup, progress)
     _replay_wal(copy, sources, backup, plan, progress)
     reached = _correct_timeline_history(copy).forks[-1]
     expected = max(plan.lsn - PAGE_HEADER * plan.exclusive, backup.stop_lsn)
@@ -70,7 +82,9 @@ def recover(copy: Instance, sources: WalSources, plan: RecoveryPlan, progress: P
         # DROP DATABASE takes effect before its commit record. Stop right after the previous commit instead
         last = sources.planner.last_commit(history, reached.lsn)
         datadirs.force_delete_copy(copy.path)
-        return recover(copy, sources, replace(plan, lsn=last.lsn, exclusive=False, time=""), progress)
+        return recover(
+            copy, sources, replace(plan, lsn=last.lsn, exclusive=False, time=""), progress, copy_files
+        )
     return {
         "backup": backup.label,
         "timeline": reached.timeline,

@@ -10,6 +10,7 @@ from typing import Any
 
 from kbpg.backup.agent import AgentError, cluster, datadirs, host, partial, promotion, tablespaces
 from kbpg.backup.agent.catalog import EPOCH, Cutover, Position, SeenBackup
+from kbpg.backup.agent.delayed import PausedReplica
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.jobs import DONE, FAILED, RUNNING, Job
 from kbpg.backup.agent.planner import RecoveryPlan, Target
@@ -19,12 +20,14 @@ from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool
 from kbpg.backup.agent.uploader import HEARTBEAT_INTERVAL
 from kbpg.wait import Poll
+from kbpg.wal import format_lsn
 
 ARCHIVE_IDLE_TIMEOUT = 2 * HEARTBEAT_INTERVAL + 5
 """Seconds without an upload after which a cluster counts as lost."""
 Request = dict[str, Any]
 """`target`; `now`, a commit that the primary has just made, if there is one; `stanza` unless it is this
-cluster's; `down`, the repositories not to wait for again."""
+cluster's; `down`, the repositories not to wait for again; `replica`, to start from this delayed replica, with
+`use_archive` if it lacks the latest WAL."""
 
 
 def _restored_instance() -> Instance:
@@ -36,6 +39,14 @@ def _wal_sources_for(request: Request) -> WalSources:
     if not request.get("now"):
         sources.add_partial_segments()
     return sources
+
+
+def _starting_point(request: Request) -> tuple[WalSources, PausedReplica | None]:
+    if not request.get("replica"):
+        return _wal_sources_for(request), None
+    replica = PausedReplica.read()
+    replica.require_before(Target(**request["target"]))
+    return replica.wal_sources(use_archive=request["use_archive"]), replica
 
 
 def list_backups() -> dict[str, Any]:
@@ -81,7 +92,7 @@ def _require_same_major_version(repo: Repo) -> None:
 
 def plan_restore(request: Request) -> dict[str, Any]:
     """Return the recovery plan, the bytes that it needs on the data disk, and the repositories it had to skip."""
-    sources, now = _wal_sources_for(request), None
+    (sources, replica), now = _starting_point(request), None
     if request.get("stanza") and sources.repos:
         _require_same_major_version(sources.repos[0])
     if given := request.get("now"):
@@ -90,7 +101,8 @@ def plan_restore(request: Request) -> dict[str, Any]:
     try:
         found = sources.planner.plan(Target(**request["target"]), timeline, now)
     except AgentError as error:
-        raise AgentError("; ".join([str(error), *sources.errors])) from error
+        reason = str(error).replace("the oldest backup", "the replica's position") if replica else str(error)
+        raise AgentError("; ".join([reason, *sources.errors])) from error
     size = max(found.size - tablespaces.bytes_on_mounts(), 0)
     down = [repo.number for repo in repos(sources.stanza) if repo not in sources.repos]
     return {
@@ -152,7 +164,13 @@ def run_restore(job: Job, request: Request) -> dict[str, Any]:
     copy, progress = _restored_instance(), with_disk_space_guard(job.report, 1, 32 << 20)
     datadirs.force_delete_copy(copy.path)
     try:
-        return recover(copy, _wal_sources_for(request), RecoveryPlan(**request["plan"]), progress)
+        (sources, replica), plan = _starting_point(request), RecoveryPlan(**request["plan"])
+        if replica is None:
+            return recover(copy, sources, plan, progress)
+        replica.require_before(
+            Target("time", plan.time) if plan.time else Target("lsn", format_lsn(plan.lsn + 1))
+        )
+        return recover(copy, sources, plan, progress, replica.copy_files) | {"backup": None}
     except BaseException:
         datadirs.force_delete_copy(copy.path)
         raise

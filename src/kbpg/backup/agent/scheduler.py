@@ -226,7 +226,10 @@ def schedule_restore_test(status: LocalStatus | None) -> None:
         if time.time() - last["finished"] < max(POLL_INTERVAL, 20 * (last["finished"] - last["started"])):
             return
         due.sort(key=lambda number: number == last["request"].get("repository"))
-    replicas = sorted(each["name"] for each in cluster.members() if each.get("state") == "streaming")
+    streaming = [each for each in cluster.members() if each.get("state") == "streaming"]
+    # A replica-only host may be smaller, or need its disk for a restore
+    voters = [each for each in streaming if not each.get("tags", {}).get("nofailover")]
+    replicas = sorted(each["name"] for each in voters or streaming)
     in_use = any(host.DATA.parent.glob("pgdata.before-*/postmaster.pid")) or Job("restore").is_running()
     if (
         replicas[:1] == [cluster.local_node_name()]

@@ -72,9 +72,9 @@ class WalSources:
     @classmethod
     def from_all_sources(cls, stanza: str, skip: Collection[int] = ()) -> WalSources:
         """Return the reachable repositories, except those to `skip`, plus the spool and pg_wal."""
-        sources, wal = cls(stanza), host.DATA / "pg_wal"
+        sources = cls(stanza)
         # Listed before the repositories: a file that is uploaded and removed meanwhile is in one of the lists
-        local = sources._without_invalid_segments([*Spool(stanza).files(), *wal.glob("[0-9A-F]*")])
+        local = sources.local_files()
         sources.add_files(each for each in local if each.suffix == ".history")
         sources.add_repositories([repo for repo in repos(stanza) if repo.number not in skip])
         sources.add_files(local)
@@ -116,7 +116,9 @@ class WalSources:
         catalog.backups = sorted([*catalog.backups, *backups], key=lambda each: each.stop_lsn)
         self.repos.append(repo)
 
-    def _without_invalid_segments(self, paths: Iterable[Path]) -> list[Path]:
+    def local_files(self) -> list[Path]:
+        """Return the spool and pg_wal, without recycled segments."""
+        paths = [*Spool(self.stanza).files(), *host.DATA.glob("pg_wal/[0-9A-F]*")]
         return [
             path for path in paths if not is_segment(path.name) or contains_named_segment(path, self.stanza)
         ]

@@ -65,6 +65,12 @@ def _version_directory(directory: Path) -> str:
     return f"PG_{version}_{host.control_data(directory).catalog_version}"
 
 
+def live_directories() -> Iterator[tuple[str, Path, Path]]:
+    """Yield each live tablespace's OID and location, and the directory with its files."""
+    for link, location, now in _tablespace_links(host.DATA):
+        yield link.name, location, now / _version_directory(host.DATA)
+
+
 def _relink(link: Path, target: Path) -> None:
     link.unlink(missing_ok=True)
     link.symlink_to(target)

@@ -11,9 +11,10 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.backup.agent.planner import Target
 from kbpg.backup.cli.backup import progress_callback
 from kbpg.backup.cli.recovery_target import parse_target
-from kbpg.backup.operations import backups, restore, restore_copy, restore_undo
+from kbpg.backup.operations import backups, delayed_replica, restore, restore_copy, restore_undo
 from kbpg.backup.operations.restore import CutoverResult
 from kbpg.backup.operations.restore_copy import CopyRequest, RestoredCopy
 from kbpg.backup.operations.restore_placement import CopyPlacement
@@ -30,8 +31,10 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
+from kbpg.inventory.load import load
 from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import repository_path
+from kbpg.services.node_roles import delayed_names
 from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, read_context
 
 app = command_group()
@@ -73,6 +76,15 @@ def restore_cluster(
             help="Restore one database under a new name. With --table or --schema: the database they are in.",
         ),
     ] = None,
+    replica: Annotated[
+        str,
+        typer.Option(
+            "--from-replica",
+            metavar="HOST",
+            show_default=False,
+            help="With --table, --schema or --database: start from this delayed replica instead of a backup.",
+        ),
+    ] = "",
     from_nothing: Annotated[
         bool,
         typer.Option("--from-nothing", help="Disaster recovery: rebuild this cluster on empty db hosts."),
@@ -127,6 +139,8 @@ def restore_cluster(
     _validate_table_and_schema(table, schema)
     text = (to or "latest").strip()
     target = parse_target(text, exclusive=exclusive, allow_damaged=allow_damaged)
+    if replica:
+        _validate_replica(options, replica, target, partial=bool(part or database))
     if new_cluster:
         raise typer.Exit(
             _build_cluster_from_backup(options, InitialData(text, target, cluster or ""), source)
@@ -150,8 +164,21 @@ def restore_cluster(
         else:
             where = database or (site.context.inventory.cluster.database if part else "")
             _restore_to_target(
-                options, console, site, CopyRequest(text, target, where, part), show, make_room=make_room
+                options,
+                console,
+                site,
+                CopyRequest(text, target, where, part, replica),
+                show,
+                make_room=make_room,
             )
+
+
+def _validate_replica(options: Options, replica: str, target: Target, *, partial: bool) -> None:
+    if not partial:
+        raise UsageError("--from-replica requires --table, --schema or --database")
+    if target.kind == "backup":
+        raise UsageError("--from-replica uses no backup: give --to a time, lsn:, xid: or name:")
+    delayed_replica.require_delayed(load(options.inventory_path), replica)
 
 
 def _validate_table_and_schema(table: str | None, schema: str | None) -> None:
@@ -255,6 +282,8 @@ def _restore_to_target(
         if request.database:
             _load_partial_restore(options, console, site, copy, request)
             return
+        for name in delayed_names(site.context):
+            console.log([Line(f"the delayed replica {name} will be cloned again", Style.WARNING)])
         require_confirmation(
             options, console, "cut over to this copy? later writes are kept for --undo, but not served"
         )
@@ -290,6 +319,7 @@ def _load_partial_restore(
     console.show_spinner(f"loading {part or database} into the primary")
     loaded = restore_copy.load_partial_restore(site, copy, request)
     restore_copy.discard_copy(site, copy.change.to)
+    delayed_replica.resume_replay(site)
     console.stop_spinner()
     target, rows = loaded["target"], loaded["rows"]
     if options.json:

@@ -19,6 +19,8 @@ REACH_REPOSITORY, START_REPOSITORY = "reach-repository", "start-repository"
 """Types of undo step."""
 MAX_OUTAGE_SECONDS = 120.0
 """Seconds that an outage is expected to last at most; `host_faults.block_outgoing_ports` adds its own margin."""
+MIN_DELAY = 60
+"""Seconds. A replica with less could pass the target before the restore has paused it."""
 _MARKER = "kbpg-drill:stopped"
 # It starts the server again when its standard input closes
 _SERVER_GUARD = f"""
@@ -66,7 +68,9 @@ def _backup(soak: Soak, random: Random) -> str:
 
 
 def _restore(soak: Soak, random: Random) -> str:
-    """Restore the cluster to a point before the last password rotation."""
+    """Restore a table from each delayed replica, then the cluster to a point before the last password rotation."""
+    for host in (each for each in soak.ground.context.db_hosts if (each.delay or 0) >= MIN_DELAY):
+        checks.check_restore(soak, soak.server_time_after_commits(), "--from-replica", host.name)
     if soak.cutovers:
         soak.kbpg("restore", "--discard")  # a long test would fill the disks
     checks.check_recovery_window(soak)

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from kbpg.backup.agent.planner import MISSING_WAL, Target
+from kbpg.backup.operations.delayed_replica import pause_replay
 from kbpg.backup.operations.restore_placement import (
     CopyPlacement,
     has_placeholder,
@@ -41,6 +42,7 @@ from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.operations.reinit import start_container
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.wal import parse_lsn, timeline_of
@@ -48,6 +50,7 @@ from kbpg.wal import parse_lsn, timeline_of
 ELECTION_TIMEOUT = 60.0
 """Seconds for another node to be promoted after the primary's host was lost."""
 COPY_START_TIMEOUT = 600
+DELAYED_WAL_TIMEOUT = 30.0
 
 
 @dataclass(frozen=True)
@@ -55,12 +58,14 @@ class CopyRequest:
     """A restore to `target`, which the user wrote as `text`.
 
     With a `database` it is a partial restore: of `part` (SCHEMA.TABLE or a schema), or of that whole database.
+    Only that can start from a delayed `replica` instead of a backup.
     """
 
     text: str
     target: Target
     database: str = ""
     part: str = ""
+    replica: str = ""
 
 
 @dataclass(frozen=True)
@@ -77,6 +82,8 @@ def restore_or_reuse_copy(
     site: Site, request: CopyRequest, confirm: Callable[[CopyPlacement], None], progress: agent.OnProgress
 ) -> RestoredCopy:
     """Reuse or restore a copy. `confirm` is called if that costs a replica. Raises `KbpgError`."""
+    if request.replica:
+        pause_replay(site, request.replica)
     primary, timeline = _await_primary(site, required=bool(request.database))
     change = pending_restore(site)
     earlier = (
@@ -84,6 +91,7 @@ def restore_or_reuse_copy(
     )
     # After a failover the copy and the new primary may have the same timeline number
     valid = change and (request.database or (change.leaving, change.timeline) == (primary, timeline))
+    valid = valid and change and (request.database or change.to in voter_names(site.context))
     if change and valid and is_reusable(earlier, request):
         site.say(f"{change.to}: reusing the copy of the restore that began at {change.stamp}")
         target, job = Target(**earlier["request"]["target"]), None
@@ -101,7 +109,7 @@ def restore_or_reuse_copy(
 
 def is_reusable(job: Mapping[str, Any], request: CopyRequest) -> bool:
     """Return whether the copy of an earlier `job` answers this request."""
-    if not job:
+    if not job or job["request"].get("replica", "") != request.replica:
         return False
     if (used := job.get("selection")) and (used["database"], used["part"]) != (
         request.database,
@@ -128,7 +136,7 @@ def current_primary(site: Site) -> tuple[str, int]:
 
 def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
     """Return the primary and its timeline once a failover in progress has finished; ("", 0) if there is none."""
-    names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
+    names, node = voter_names(site.context), NodeFact(site.context.inventory.ports.patroni)
     found = current_primary(site)
     for name in (
         each for each in names if not found[0] and not required and not site.facts.get_or_none(node, each)
@@ -152,8 +160,14 @@ def _plan_and_reserve_host(
 ) -> tuple[Cutover, dict[str, Any]]:
     """Plan the recovery and reserve a host for it. Return its state file and the job's request."""
     job: dict[str, Any] = {"text": request.text, "target": asdict(request.target)}
-    has_replica = bool(primary) and site.context.inventory.has_failover
-    if has_replica:
+    has_replica = bool(primary) and site.context.inventory.has_failover and not request.replica
+    if request.replica:
+        host, job["now"] = request.replica, commit_and_switch_wal(site, primary)
+        job |= {
+            "replica": host,
+            "use_archive": not _await_wal_for_delayed_replica(site, host, primary, job["now"]),
+        }
+    elif has_replica:
         rooms = read_primary_and_replica_disk_space(site, primary)
         host = max(rooms.keys() - {primary}, key=lambda name: (rooms[name].free, name))
         job["now"] = commit_and_switch_wal(site, primary)
@@ -183,8 +197,23 @@ def _plan_and_reserve_host(
     restore_progress(site, change).begin(RestorePhase.RESERVE_HOST)
     if ground.vacated:
         replace_data_with_placeholder(site, ground.host)
-    RestorePhase.RECOVER.begin(site.say, host=ground.host, backup=job["plan"]["backup"])
+    source = "its delayed data" if request.replica else f"backup {job['plan']['backup']}"
+    RestorePhase.RECOVER.begin(site.say, host=ground.host, source=source)
     return change, job
+
+
+def _await_wal_for_delayed_replica(site: Site, replica: str, primary: str, now: Mapping[str, Any]) -> bool:
+    """Return whether it has received the commit `now`. If not, give that commit time to reach the archive."""
+    node = NodeFact(site.context.inventory.ports.patroni)
+    for _ in site.poll(DELAYED_WAL_TIMEOUT, each=[replica]):
+        status = site.read(node, replica)
+        if not (status and status.receiving):
+            break
+        if status.received_lsn >= now["switched"]:
+            return True
+    with suppress(NotConverged):  # the target may not need that WAL
+        await_archived(site, primary, now["segment"], DELAYED_WAL_TIMEOUT)
+    return False
 
 
 def _plan_recovery(site: Site, host: str, job: Mapping[str, Any], *, flushed: bool = False) -> dict[str, Any]:
@@ -192,7 +221,8 @@ def _plan_recovery(site: Site, host: str, job: Mapping[str, Any], *, flushed: bo
         found = dict(agent.call_agent(site.hosts[host], "plan", data=job, timeout=agent.LONG_COMMAND_TIMEOUT))
     except agent.AgentFailed as error:
         if flushed or MISSING_WAL not in error.reason:
-            raise Refused(error.reason, hint="kbpg backup list shows the recovery window") from error
+            other = "omit --from-replica to restore from a backup; " * ("replica" in job)
+            raise Refused(error.reason, hint=f"{other}kbpg backup list shows the recovery window") from error
         for name in connected_db_hosts(site):
             with suppress(HostError):
                 agent.call_agent(site.hosts[name], "flush", timeout=agent.LONG_COMMAND_TIMEOUT)
@@ -204,7 +234,7 @@ def _plan_recovery(site: Site, host: str, job: Mapping[str, Any], *, flushed: bo
 
 def _most_advanced_host(site: Site) -> str:
     """Return the db host whose own WAL extends the archive furthest."""
-    names = site.context.db_names
+    names = voter_names(site.context)
     ends = {
         name: agent.call_agent(site.hosts[name], "end-of-wal", timeout=agent.LONG_COMMAND_TIMEOUT)
         for name in names

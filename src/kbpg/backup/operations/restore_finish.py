@@ -8,7 +8,11 @@ from contextlib import contextmanager, nullcontext, suppress
 from kbpg.backup.operations.restore_placement import (
     add_placeholder_if_disk_full,
 )
-from kbpg.backup.operations.restore_replicas import await_replicas, restart_pending_replicas
+from kbpg.backup.operations.restore_replicas import (
+    await_replicas,
+    clone_delayed_replicas,
+    restart_pending_replicas,
+)
 from kbpg.backup.operations.restore_stop import (
     is_old_data_set_aside,
     move_data_aside_command,
@@ -56,6 +60,7 @@ def finish_cutover(site: Site, change: Cutover, *, set_aside: bool = False) -> N
     RestorePhase.REJOIN_REPLICAS.begin()
     with nullcontext() if set_aside else reported_only(site):
         await_replicas(site)
+        clone_delayed_replicas(site)
     call_agent(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
     RestorePhase.CLEAN_UP.begin()
     remove_state_files(site, change.to)

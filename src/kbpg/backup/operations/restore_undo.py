@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from kbpg.backup.operations.delayed_replica import resume_replay
 from kbpg.backup.operations.restore_copy import (
     current_primary,
     discard_pending_copy,
@@ -19,7 +20,7 @@ from kbpg.backup.services.restore_state import (
     Cutover,
     connected_db_hosts,
 )
-from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.replicas import find_primary, require_voter
 from kbpg.engine.model import Site
 from kbpg.errors import Refused
 from kbpg.services.files import directory_timestamp
@@ -45,6 +46,7 @@ def discard_pre_restore_data(site: Site) -> dict[str, list[str]]:
     Raises `Refused` if there is no primary, `HostError` and `NotConverged`.
     """
     removed = {host: [f"copy-{COPY}"]} if (host := discard_pending_copy(site)) else {}
+    resume_replay(site)
     for name in list_pre_restore_data(site):
         find_primary(site)
         removed.setdefault(name, []).extend(
@@ -69,6 +71,7 @@ def prepare_undo(site: Site) -> Cutover:
             hint="kbpg restore --to recovers to any point in time",
         )
     host = max(found, key=lambda name: found[name][-1])
+    require_voter(site.context.inventory, host)
     leading, timeline = current_primary(site)
     if leading == host and site.context.inventory.has_failover:
         raise Refused(

@@ -31,7 +31,7 @@ class RestorePhase(Phase):
     """An interrupted cutover is rolled back before `RESUME_CLIENTS`, and finished from there on."""
 
     RESERVE_HOST = Begins(recorded=COPYING)
-    RECOVER = Begins("{host}: restoring a copy from backup {backup}")
+    RECOVER = Begins("{host}: restoring a copy from {source}")
     LOAD = Begins()  # a partial restore ends with this
     PREPARE_COPY = Begins()
     PAUSE_PATRONI = Begins(recorded=CUTTING_OVER)

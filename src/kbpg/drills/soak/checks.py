@@ -36,10 +36,10 @@ def check_live_rows(soak: Soak) -> None:
         raise KbpgError(f"table public.{TABLE} on the primary does not match the ledger", detail=mismatches)
 
 
-def check_restore(soak: Soak, target: float) -> int:
-    """Restore the table to a target, compare it with the ledger and return its row count. Clients have stopped."""
+def check_restore(soak: Soak, target: float, *options: str) -> int:
+    """Restore the table to a target, compare it with the ledger and return its row count."""
     table = ("--database", DRILL_DATABASE, "--table", f"public.{TABLE}")
-    result = soak.kbpg("restore", "--to", format_recovery_target(target), *table)
+    result = soak.kbpg("restore", "--to", format_recovery_target(target), *table, *options)
     rows = cluster.read_rows(soak.ground, result["schema"])
     if mismatches := soak.ledger().mismatches(rows, target, target):
         raise KbpgError(

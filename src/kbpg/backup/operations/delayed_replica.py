@@ -1,0 +1,75 @@
+"""Pause a delayed replica for a partial restore, and resume it.
+
+Replay stays paused until the restore has succeeded or is discarded: otherwise the replica could apply the mistake
+between two attempts. These statements use the socket, because the replica gets kbpg's password late.
+"""
+
+from __future__ import annotations
+
+import shlex
+
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, Refused, UsageError
+from kbpg.inventory.model import Inventory
+from kbpg.operations.attach import superuser_psql_command
+from kbpg.services.layout import PATRONI
+from kbpg.services.node_roles import delayed_names
+from kbpg.services.patroni import NodeFact
+
+MARKER = "/run/postgresql/paused-for-restore"
+"""The LSN at which a restore has paused replay. Any other pause is the user's own."""
+RESTARTPOINT_TIMEOUT = 3600.0
+RESUME = "select pg_wal_replay_resume()"
+_RECORD_PAUSE = f"copy (select pg_last_wal_replay_lsn()) to '{MARKER}'"
+_END_OWN_PAUSE = f"{RESUME} where pg_read_file('{MARKER}', true) = pg_last_wal_replay_lsn()::text || chr(10)"
+
+
+def require_delayed(inventory: Inventory, name: str) -> None:
+    """Raises `UsageError`."""
+    if not inventory.delay_of(name):
+        names = ", ".join(host.name for host in inventory.db if host.delay)
+        raise UsageError(
+            f"--from-replica: {name} is not a delayed replica",
+            hint=f"delayed replicas: {names}" if names else "omit the option to restore from a backup",
+        )
+
+
+def _execute(site: Site, name: str, statement: str) -> None:
+    argv = superuser_psql_command(site.context, ["-X", "-d", "postgres", "-c", statement], terminal=None)
+    site.hosts[name].run(argv, timeout=RESTARTPOINT_TIMEOUT)
+
+
+def pause_replay(site: Site, name: str) -> None:
+    """Raises `Refused`, `HostError`."""
+    status = site.read(NodeFact(site.context.inventory.ports.patroni), name)
+    if not (status and status.is_running and status.progress.apply_delay):
+        raise Refused(
+            f"{name} is not running as a delayed replica",
+            hint="kbpg diagnose; or omit --from-replica to restore from a backup",
+        )
+    if not status.replay_paused:
+        _execute(site, name, "select pg_wal_replay_pause()")
+        site.say(f"{name}: WAL replay is paused until this restore succeeds, or kbpg restore --discard")
+        _execute(site, name, _RECORD_PAUSE)
+    _execute(site, name, "checkpoint")
+
+
+def resume_replay(site: Site) -> None:
+    """End the pauses that restores began, and report any that remain."""
+
+    def is_paused(name: str) -> bool:
+        status = site.read(NodeFact(site.context.inventory.ports.patroni), name)
+        return bool(status and status.replay_paused)
+
+    for name in filter(is_paused, delayed_names(site.context)):
+        try:
+            _execute(site, name, _END_OWN_PAUSE)
+            site.hosts[name].run(["docker", "exec", PATRONI, "rm", "-f", MARKER])
+        except HostError as error:
+            site.say(f"warning: could not resume WAL replay on {name}: {error.reason}")
+            continue
+        command = shlex.join(["kbpg", "psql", "--host", name, "-c", RESUME])
+        site.say(
+            f"{name}: WAL replay "
+            + (f"stays paused; to resume it: {command}" if is_paused(name) else "is resumed")
+        )
