@@ -42,7 +42,7 @@ def test_admitted_clients_see_no_error_and_kbpg_keeps_working(bare, tmp_path):
         bare.sh(bare.db[1], "sed -i /reject/d /opt/keybuzz/postgres/data/pgdata/pg_hba.conf")
         assert "pg_hba.conf" in run(bare, "plan", code=3).out
         run(bare, "step", "02")
-        run(bare, "credentials", "rotate", "app", "role:service", "role:ann", "role:near", "--yes")
+        run(bare, "credentials", "rotate", "app", "role", "service", "role", "ann", "role", "near", "--yes")
         run(bare, "psql", "--pooled", "-c", "select 1")
         run(bare, "validate")
         bare.assert_healthy()
