@@ -89,7 +89,7 @@ def format_plan(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> list[L
         for outcomes, show in ((unmet, _format_unmet_requirement), (differing, _format_planned_change)):
             lines += _format_grouped_by_host([each for each in outcomes if each.step.label == label], show)
         lines.append(Line())
-    notes = [Line(f"note: {text}", Style.QUIET) for text in notes_of_unchanged_resources(report)]
+    notes = [_format_note(text) for text in notes_of_unchanged_resources(report)]
     return [*lines, *notes, *([Line()] if notes else []), format_plan_summary(report, unmet)]
 
 
@@ -108,9 +108,13 @@ def format_first_installation_plan(report: Report) -> list[Line]:
         texts = (text for each in changes if each.step == step for text in each.lines)
         warnings = dict.fromkeys(text for text in texts if text.startswith(("warning:", "hint:")))
         lines += [Line(f"  {text}", Style.WARNING) for text in warnings]
-    lines += [Line(f"note: {text}", Style.QUIET) for text in notes_of_unchanged_resources(report)]
+    lines += [_format_note(text) for text in notes_of_unchanged_resources(report)]
     total = f"plan: a first installation of {format_count(len(changes), 'resource')}; -v lists them"
     return [*lines, Line(), Line(total, Style.WARNING)]
+
+
+def _format_note(text: str) -> Line:
+    return Line(text, Style.WARNING) if text.startswith("warning: ") else Line(f"note: {text}", Style.QUIET)
 
 
 def notes_of_unchanged_resources(report: Report) -> list[str]:
@@ -284,7 +288,7 @@ def format_apply_summary(report: Report, context: Context, seconds: float, *, wh
     if not changed:
         lines.append(Line("no changes were needed", Style.GOOD))
     if changed or context.scope.is_limited:
-        lines += [Line(f"note: {text}", Style.QUIET) for text in notes_of_unchanged_resources(report)]
+        lines += [_format_note(text) for text in notes_of_unchanged_resources(report)]
     if not whole:
         return lines
     return [

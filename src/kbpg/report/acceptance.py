@@ -59,7 +59,7 @@ def build_topology(subject: AcceptanceSubject) -> dict[str, Any]:
 
 
 def _build_node_entry(member: MemberStatus, sync_state: str | None) -> dict[str, Any]:
-    working = member.is_primary or member.state == "streaming"
+    working = member.is_primary or member.is_following
     return {
         "name": member.name,
         "address": member.address,
