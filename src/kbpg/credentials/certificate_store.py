@@ -125,11 +125,16 @@ def required_alt_names(inventory: Inventory) -> dict[str, SubjectAltNames]:
     certificate. A db host's certificate must therefore cover every name that a client may use. A proxy's certificate
     is seen only by clients of that proxy.
     """
-    shared = [each for each in (inventory.cluster.load_balancer, inventory.cluster.virtual_ip) if each]
-    proxies = [text for proxy in inventory.proxies for text in (proxy.name, proxy.address)]
+
+    def shared(site: Inventory) -> list[str]:
+        return [each for each in (site.cluster.load_balancer, site.cluster.virtual_ip) if each]
+
+    entrances = []
+    for site in inventory.sites:
+        entrances += [text for proxy in site.proxies for text in (proxy.name, proxy.address)] + shared(site)
     found = {}
     for host in inventory.hosts:
-        others = [*proxies, *shared] if inventory.is_db(host.name) else shared
+        others = entrances if inventory.is_db(host.name) else shared(inventory)
         found[host.name] = SubjectAltNames.from_strings((host.name, host.address, *LOOPBACK_NAMES, *others))
     return found
 

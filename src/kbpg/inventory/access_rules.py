@@ -35,12 +35,12 @@ POOLER_BY_CA, POOLER_BY_NAME = "clientcert=verify-ca", f"map={POOLER_MAP}"
 
 def admitted_db_addresses(inventory: Inventory) -> list[str]:
     """Return the addresses from which PostgreSQL accepts replication and administration."""
-    return [host.address for host in inventory.db]
+    return [host.address for site in inventory.sites for host in site.db]
 
 
 def admitted_proxies(inventory: Inventory) -> dict[str, str]:
     """Return the address, by host name, of each proxy from which PostgreSQL accepts applications."""
-    return {host.name: host.address for host in inventory.proxies}
+    return {host.name: host.address for site in inventory.sites for host in site.proxies}
 
 
 # --- Roles ---

@@ -14,13 +14,14 @@ from functools import partial
 
 from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
 from kbpg.cluster.restart import restart_primary_in_place
-from kbpg.credentials.certificates import common_name, parse_certificates
+from kbpg.credentials.certificate_store import LeafCertificate
+from kbpg.credentials.certificates import common_name, load_user_leaf, parse_certificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
 from kbpg.errors import CredentialsError, HostError
 from kbpg.hosts import rest
-from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
+from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.inventory.access_rules import admitted_proxies, roles_mapped_to_pooler
 from kbpg.inventory.model import Host
 from kbpg.resources.container import (
@@ -338,9 +339,10 @@ def _pooler_common_names(context: Context) -> list[str]:
 
 
 def _common_name(context: Context, host: str, client: str, alternative: str) -> str:
-    if context.pki.ca_key is not None or host not in context.pki.hosts:
+    if context.pki.ca_key is not None:
         return host
-    name = common_name(parse_certificates(context.pki.hosts[host].certificate)[0])
+    leaf = context.pki.hosts.get(host) or _peer_certificate(context, host)
+    name = common_name(parse_certificates(leaf.certificate)[0])
     if not name or '"' in name or name.startswith("/") or not name.isprintable():
         raise CredentialsError(
             f"the certificate of {host} has no common name that is valid in pg_ident.conf, which PostgreSQL "
@@ -348,6 +350,15 @@ def _common_name(context: Context, host: str, client: str, alternative: str) -> 
             hint=f"reissue it with a common name, or {alternative}",
         )
     return name
+
+
+def _peer_certificate(context: Context, host: str) -> LeafCertificate:
+    try:
+        return load_user_leaf(certificate_directory(context.inventory.sites[-1]), host)
+    except OSError as error:
+        raise CredentialsError(
+            f"could not read the certificate of {host}, at the other site: {error}"
+        ) from error
 
 
 def render_patroni_secrets(context: Context, host: Host) -> str:
