@@ -1,0 +1,62 @@
+"""Everyday operations on a cluster with replica-only hosts."""
+
+import pytest
+from tests.lab import replicas
+from tests.lab.commands import run
+from tests.lab.harness import DB, HOSTS, Diagnosis
+from tests.lab.load import no_client_errors
+from tests.lab.replicas import DELAYED, READER, query
+
+REPLICA = {"replica_only": True}
+ROLES = {READER: REPLICA, DELAYED: {"delay": "1h"}}
+
+
+def test_a_delayed_replica_with_old_passwords_on_an_old_timeline(bare):
+    lab = bare
+    replicas.install(lab, ROLES, monitoring={"server": READER})
+    replicas.await_healthy(lab)
+    run(lab, "credentials", "rotate", "superuser", "replication", "pgbouncer", "raft", "--yes")
+    replicas.await_healthy(lab)
+    run(lab, "switchover", "--yes")
+    replicas.await_healthy(lab)
+    lab.until(lambda: lab.kbpg("diagnose").code == 0, 40, Diagnosis(lab))
+    run(lab, "plan")
+    run(lab, "validate")
+
+    time = replicas.create_and_drop_table(lab)
+    assert "already past" in run(lab, *replicas.restore_command("2h"), code=1).err
+    assert "WAL replay is resumed" in run(lab, "restore", "--discard").output
+    lab.interrupt("restore.load", *replicas.restore_command(time))
+    assert lab.rest(DELAYED)["xlog"]["paused"]
+    assert replicas.assert_table_is_restored(lab, time)["reused"]
+    assert not lab.rest(DELAYED)["xlog"]["paused"]
+
+    run(lab, "restore", "--to", time, "--yes")
+    replicas.await_healthy(lab)
+    assert query(lab, DELAYED, "select count(*) from public.orders", "keybuzz") == "1000"
+
+
+@pytest.mark.parametrize("store", ["raft", "etcd"])
+def test_roles_change_while_clients_write(bare, store):
+    lab, voters = bare, (*DB[1:], DELAYED)
+    replicas.install(lab, ROLES, consensus=store)
+    replicas.await_healthy(lab)
+    roles = {DB[0]: {"delay": "1h"}, READER: REPLICA}
+    with no_client_errors(lab, [READER], 1):
+        replicas.set_roles(lab, roles)
+        assert "it is the primary: switch over first" in run(lab, "plan", code=3).out
+        assert "still has a vote" in run(lab, "step", "02", "--yes", code=1).err
+        run(lab, "apply-all", "--yes")
+        replicas.await_healthy(lab, voters)
+    assert query(lab, DB[0], "show recovery_min_apply_delay") == "1h"
+    assert query(lab, DELAYED, "show recovery_min_apply_delay") == "0"
+    run(lab, "plan")
+
+    lab.everywhere("docker kill patroni etcd; cd /opt/keybuzz/postgres && rm -rf raft/* etcd/data", voters)
+    run(lab, "apply-all", "--yes")
+    replicas.await_healthy(lab, voters)
+
+    replicas.set_roles(lab, roles, HOSTS[1:])
+    run(lab, "apply-all", "--yes")
+    replicas.await_healthy(lab, voters)
+    assert "patroni" not in lab.containers(DB[0])

@@ -1,0 +1,54 @@
+"""The monitor of a replica-only node (templates/patroni/replica_guard.py), in simulated time."""
+
+import importlib
+from unittest.mock import Mock
+
+import pytest
+from tests.unit.services.test_node_monitor import Node
+
+
+@pytest.fixture
+def node(monkeypatch, tmp_path):
+    node = Node(monkeypatch, tmp_path)
+    node.script = importlib.import_module("replica_guard")
+    node.ha.patroni.config.get = {"kbpg": {"apply_delay": 60}, "raft": {"partner_addrs": []}}.get
+    node.monitor = node.script.ReplicaMonitor(node.ha, node.clock)
+    node.run(1)
+    return node
+
+
+def test_only_lag_beyond_the_delay_counts(node):
+    node.follow(60, 200, 200, 100, replay_held=True)
+    assert node.monitor.report()["delay"] == 0
+    node.follow(21, 300, 300, 100, replay_held=True)
+    assert node.monitor.report()["delay"] == 20
+    node.follow(1, 300, 300, 200, replay_held=True)
+    assert node.monitor.report()["delay"] == 0
+
+
+def test_wal_that_a_failover_has_lost_is_not_expected(node):
+    node.follow(5, 900, 100, 100)
+    node.follow(90, 100, 100, 100)
+    assert (node.monitor.report()["delay"], node.monitor.report()["stall"]) == (0, "")
+
+
+def test_at_the_end_of_its_wal_it_must_stream_or_be_rewound(node):
+    node.sample = node.probes.Sample(0, 100, replay_held=True)
+    node.run(30)
+    assert "\nkbpg_node_replaying_delayed_wal 1\n" in node.script.format_metrics(node.monitor)
+    node.sample = node.probes.Sample(0, 200)
+    node.run(10)
+    assert not node.monitor.report()["replaying"]
+    node.ha._rewind.trigger_check_diverged_lsn.assert_called_once()
+
+
+@pytest.mark.parametrize(("quorum", "restarts"), [(True, True), (False, False)])
+def test_it_restarts_only_for_a_quorum_that_it_cannot_use(node, monkeypatch, quorum, restarts):
+    monkeypatch.setattr(node.script, "os", Mock())
+    monkeypatch.setattr(node.script.guard, "ask_partners", lambda *_: [quorum])
+    node.ha._async_executor.busy = False
+    for _ in range(12):
+        node.run(5)
+        node.monitor.restart_if_left_behind()
+    assert node.monitor.report()["isolated"]
+    assert node.script.os.kill.called is restarts
