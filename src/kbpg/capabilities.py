@@ -7,5 +7,6 @@ from kbpg.capability import Capability
 from kbpg.cdc.capability import Cdc
 from kbpg.migration.capability import Migration
 from kbpg.monitoring.capability import Monitoring
+from kbpg.sites.capability import Sites
 
-CAPABILITIES: tuple[Capability, ...] = (Backup(), Monitoring(), Migration(), Cdc())
+CAPABILITIES: tuple[Capability, ...] = (Backup(), Monitoring(), Migration(), Cdc(), Sites())

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from kbpg.health.status_hooks import StatusHooks
     from kbpg.operations.hooks import OperationHooks
     from kbpg.steps.hooks import InstallHooks
-    from kbpg.workflow import Workflow
+    from kbpg.workflow import OpeningSession, Workflow
 
 
 @dataclass(frozen=True)
@@ -78,6 +78,9 @@ class Capability:
     def slot_names(self, config: Mapping[str, Any]) -> Sequence[str]:
         """Return its slots in Patroni's dynamic configuration, which the replication limits must allow for."""
         return ()
+
+    def before_command(self, opening: OpeningSession, doing: str) -> None:
+        """Raise `Refused` if this command, which writes to the cluster or its hosts, must not run."""
 
     def before_switchover(self, site: Site, candidate: str) -> None:
         """Raise `Refused` unless `candidate`, or any replica if it is "", can safely become the primary."""

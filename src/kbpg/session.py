@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import rotation
 from kbpg.credentials.file import (
     ParsedCredentialsFile,
@@ -194,6 +195,8 @@ COMMANDS_THAT_APPLY_NOTHING = frozenset(
         "reinit",
         "restart",
         "resume",
+        "site promote",
+        "site switchover",
         "switchover",
     }
 )
@@ -205,7 +208,7 @@ BACKGROUND_READ_TIMEOUT = 2.0
 
 
 def _applies_inventory(doing: str, needs: SessionRequirements) -> bool:
-    return needs.lock and doing.partition(" ")[0] not in COMMANDS_THAT_APPLY_NOTHING
+    return needs.lock and not {doing, doing.partition(" ")[0]} & COMMANDS_THAT_APPLY_NOTHING
 
 
 def _check_local_files(
@@ -490,6 +493,8 @@ def open_session(
                 f"kbpg {doing} cannot run during a major version upgrade",
                 hint="end it with kbpg upgrade --finish or --undo",
             )
+        for capability in CAPABILITIES if needs.lock or doing == "validate" else ():
+            capability.before_command(replace(opening, context=context), doing)
         if needs.lock:
             finish_unfinished_work(replace(opening, context=context), left, interrupted)
         if needs.lock and context.sibling:  # an interrupted cutover may have ended either way

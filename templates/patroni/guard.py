@@ -6,8 +6,8 @@
    elect a member whose log is outdated.
 3. A host that was removed while it was down does not join again.
 
-See docs/adr/0034-first-primary.md. It also adds stall detection (node_hooks.py). These scripts run in the Patroni
-container and cannot import kbpg.
+See docs/adr/0034-first-primary.md. It also adds stall detection (node_hooks.py) and a second site
+(node_site_hooks.py). These scripts run in the Patroni container and cannot import kbpg.
 """
 
 from __future__ import annotations
@@ -164,6 +164,7 @@ def main() -> None:
     del sys.argv[0]
 
     import node_hooks
+    import node_site_hooks
     from patroni.__main__ import main as run_patroni
     from patroni.api import RestApiHandler, check_access
     from patroni.config import Config
@@ -179,6 +180,8 @@ def main() -> None:
     extend_ha(Ha)
     node_hooks.extend_ha(Ha)
     node_hooks.extend_api(RestApiHandler, check_access)
+    node_site_hooks.extend_ha(Ha)
+    node_site_hooks.extend_api(RestApiHandler)
     run_patroni()
 
 

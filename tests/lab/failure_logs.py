@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from tests.conftest import LAB
-from tests.lab.harness import HOSTS
+from tests.lab.harness import VIRTUAL, host_addresses
 
 FAILED = pytest.StashKey[bool]()
 LOGS = """
@@ -26,7 +26,7 @@ for file in /opt/keybuzz/kbpg/logs/*; do echo "=== $file"; zcat -f "$file" | tai
 def save_logs(directory: Path) -> None:
     """Write one log per host, and copy kbpg's journal. For a host that is down, the log has Docker's error."""
     directory.mkdir(parents=True, exist_ok=True)
-    for host in HOSTS:
+    for host in host_addresses(LAB).keys() - {VIRTUAL}:
         with (directory / f"{host}.log").open("w") as file:
             argv = ["docker", "exec", f"kbpg-{host}", "timeout", "30", "sh", "-c", LOGS]
             subprocess.run(argv, stdout=file, stderr=file, check=False)

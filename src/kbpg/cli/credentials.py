@@ -36,6 +36,8 @@ from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
+from kbpg.inventory.site_rules import REMOVE_STANDBY
+from kbpg.local import format_kbpg_command
 from kbpg.operations import credential_recovery, password_rotation
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
 from kbpg.operations.password_rotation import PasswordRotationPhase
@@ -303,6 +305,12 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
     """Rotate the passwords that `words` name, or finish an interrupted rotation. Return the exit code."""
     context, found = read_context(options, credentials_exist=True)
     names = _parse_password_names(context, words, resume=resume)
+    peer = context.inventory.peer
+    if peer and ROTATED_SEPARATELY in names:
+        raise Refused(
+            "the consensus password cannot be rotated with a second site; nothing was changed",
+            hint=f"name only the other passwords, or {REMOVE_STANDBY}",
+        )
     if resume and context.credentials.previous is None:
         return _report_nothing_to_resume(options)
     if context.credentials.previous is not None and found is not None:
@@ -317,6 +325,11 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
             besides=lambda context, hosts, controller: [ROTATION_NEEDS_ALL_HOSTS],
         ) as session,
     ):
+        if peer:
+            command = format_kbpg_command(peer.path, "apply-all")
+            console.log_line(
+                f"afterwards run {command}; until then, logins at that site may fail", Style.WARNING
+            )
         return _RotationRunner(session, console).rotate_and_report(options, names, cut=cut)
 
 

@@ -29,11 +29,20 @@ def up(
     postgresql: Annotated[
         int | None, typer.Option(help="PostgreSQL version: 16 (the default), 17 or 18.", metavar="MAJOR")
     ] = None,
+    standby: Annotated[
+        bool, typer.Option("--standby", help="Add four hosts for a standby site to the installed lab.")
+    ] = False,
 ) -> None:
     """Start five hosts as containers and write an inventory for them."""
     from kbpg.lab import lab
     from kbpg.lab.docker import parse_subnet
 
+    if standby:
+        from kbpg.lab.standby import add_standby_site
+
+        commands = (f"kbpg -i {each} apply-all" for each in add_standby_site(directory, _print_progress))
+        _print_progress(f"the second site is up; try: {' && '.join(commands)}")
+        return
     wanted = parse_subnet(subnet) if subnet else None
     inventory = lab.up(directory, subnet=wanted, major=postgresql, report=_print_progress)
     _print_progress(f"the lab is up; try: kbpg -i {inventory} apply-all")

@@ -229,7 +229,7 @@ def _show_status_once(console: Console, session: Session, options: Options, page
         console.print_json(status_to_json(status))
     else:
         console.print_result(format_status_screen(status))
-    return int(Exit.OK if status.health.state.accepts_writes else Exit.FAILED)
+    return int(Exit.OK if status.health.state.is_serving else Exit.FAILED)
 
 
 def _watch_status(

@@ -29,6 +29,7 @@ CONTAINER_FAULT = (
 """Findings that explain why a service on the host is not responding."""
 REPLICA_HOST_FAULT = (
     *CONTAINER_FAULT,
+    "site-fenced",
     "patroni-silent",
     "data-permissions",
     "data-foreign",
@@ -48,6 +49,8 @@ NODE_FAULT = (
 UNFINISHED_OPERATION = ("raft-rebuild-unfinished", "cluster-unmanaged")
 """Findings that explain widespread differences from the inventory."""
 NO_SINGLE_PRIMARY = (
+    "site-switchover-unfinished",
+    "site-source-lost",
     "raft-rebuild-unfinished",
     "raft-no-quorum",
     "etcd-no-quorum",

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ValidationError
 
 from kbpg.errors import InventoryError, describe_os_error
-from kbpg.inventory import document, rules
+from kbpg.inventory import document, rules, site_rules
 from kbpg.inventory.backup import KEY_ALIASES
 from kbpg.inventory.document import (
     DocumentError,
@@ -177,7 +177,7 @@ _CHECK_HINT = "correct the file, then: kbpg inventory check"
 def load(path: str | os.PathLike[str]) -> Inventory:
     """Return the inventory in the file `path`; raises InventoryError with all its problems.
 
-    No host is contacted and no other file is read.
+    No host is contacted, and no other file is read but the other site's inventory.
     """
     return parse(read_inventory_bytes(path), path)
 
@@ -202,6 +202,27 @@ def read_inventory_bytes(path: str | os.PathLike[str]) -> bytes:
 
 def parse(data: bytes | str, path: str | os.PathLike[str]) -> Inventory:
     """Return the inventory in `data` as if it had been read from `path`; raises InventoryError."""
+    inventory = _parse_one_site(data, path)
+    if inventory.site:
+        file = inventory.resolve_path(inventory.site.peer)
+        file = Path(os.path.realpath(file.parent), file.name)
+        try:
+            inventory._peer = _parse_one_site(read_inventory_bytes(file), file)
+        except InventoryError as error:
+            error.hint = f"site.peer in {path} names this file: both sites' inventories are needed"
+            raise
+        found = [
+            *site_rules.find_unsupported_settings(inventory),
+            *site_rules.find_mismatches(*inventory.sites),
+        ]
+        if found:
+            root = document.parse_yaml(data)[0]
+            problems = [InventoryProblem(root.find(loc)[0], loc, text) for loc, text in found]
+            raise InventoryError(format_problems(os.fspath(path), problems), hint=_CHECK_HINT)
+    return inventory
+
+
+def _parse_one_site(data: bytes | str, path: str | os.PathLike[str]) -> Inventory:
     inventory, problems = parse_and_validate(data)
     if problems or inventory is None:
         raise InventoryError(format_problems(os.fspath(path), problems), hint=_CHECK_HINT)

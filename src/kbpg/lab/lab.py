@@ -61,6 +61,7 @@ SSH_KEY_FILE = "id_ed25519"
 KNOWN_HOSTS = "known_hosts"
 INVENTORY = "inventory.yaml"
 CREDENTIALS = "credentials"
+STANDBY_INVENTORY = f"standby/{INVENTORY}"
 
 
 def ensure_ssh_key(directory: Path) -> str:
@@ -118,7 +119,7 @@ def write_file_atomically(path: Path, text: str, mode: int) -> None:
 
 def remove_inventory_and_credentials(directory: Path) -> None:
     """Remove the files that are stale without the hosts: inventory, host keys, credentials. The SSH key stays."""
-    for name in (INVENTORY, KNOWN_HOSTS):
+    for name in (INVENTORY, STANDBY_INVENTORY, KNOWN_HOSTS):
         (directory / name).unlink(missing_ok=True)
     shutil.rmtree(directory / CREDENTIALS, ignore_errors=True)
 

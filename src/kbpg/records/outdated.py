@@ -97,6 +97,8 @@ def guarded_parts(inventory: Inventory) -> dict[str, str]:
         found[f"backup {each.type} {place}"] = f"stop the backups to the {each.type} repository ({place})"
     if address := inventory.cluster.virtual_ip:
         found[f"virtual IP {address}"] = f"remove the virtual IP address {address}"
+    if inventory.site:
+        found["site"] = "disconnect this cluster from its second site"
     if inventory.cluster.protect:
         found[PROTECTION] = "turn cluster.protect off"
     return {**found, f"consensus {inventory.consensus}": describe_store_change(inventory)}

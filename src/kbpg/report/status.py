@@ -56,7 +56,7 @@ def render_html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: f
 def describe_outage_advice(status: ClusterStatus) -> str:
     """Return what to expect and what to do when the cluster does not accept writes; "" if it does."""
     state = status.health.state
-    if state.accepts_writes:
+    if state.is_serving:
         return ""
     if state.leader is None and any(member.is_primary for member in state.members):
         return "More than one node is a primary. Run kbpg diagnose to compare them."

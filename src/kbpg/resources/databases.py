@@ -11,7 +11,7 @@ from kbpg.credentials import scram
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Condition, Fact, Facts, NotKnown
 from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
-from kbpg.errors import NotConverged, Refused
+from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
 from kbpg.inventory.extensions import extension_catalog
@@ -79,10 +79,19 @@ class PrimaryResource(Resource):
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return [*change.diff_lines(), *self.plan_notes(facts)]
 
+    def is_on_standby_site(self, facts: Facts) -> bool:
+        return not self._future_primary and self.on_primary(facts, self._node).is_standby_leader
+
     def execute(self, site: Site, *statements: SQL | Composed, login: Login | None = None) -> None:
         """Run statements on the primary, by default in the resource's database. Raises `HostError`."""
         from psycopg.sql import SQL
 
+        if self.is_on_standby_site(site.facts):
+            raise HostError(
+                self.find_primary(site.facts),
+                "this site is the standby, which gets its roles and databases from the source",
+                hint="run kbpg apply-all on the source first",
+            )
         if self._future_primary:  # it has no replicas yet
             statements = (SQL("SET synchronous_commit = local"), *statements)
         sql.execute(site.hosts[self.find_primary(site.facts)], login or self._login, *statements)

@@ -97,7 +97,7 @@ def port_rules(inventory: Inventory, host: Host) -> tuple[PortRule, ...]:
     The hosts' own addresses are in every set that they need: kbpg's tunnels end on the host itself, and packets to
     its own address have that address as their source (and arrive on the loopback interface, which is always open).
     """
-    everywhere = [ip_network(each.address) for each in inventory.hosts]
+    everywhere = [ip_network(each.address) for site in inventory.sites for each in site.hosts]
     return (
         *(_db_port_rules(inventory, everywhere) if inventory.is_db(host.name) else ()),
         *(_proxy_port_rules(inventory, host, everywhere) if inventory.is_proxy(host.name) else ()),

@@ -17,6 +17,7 @@ from kbpg.engine.model import Change, Impact, Requirement, Resource, Site, State
 from kbpg.errors import NotConverged
 from kbpg.inventory.prediction import Fault, predict_recovery_time
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
+from kbpg.inventory.site import SITE_KEY, SITE_SLOT
 from kbpg.resources.extensions import preloaded_libraries, require_safe_preload_change
 from kbpg.services import patroni, postgres
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
@@ -26,6 +27,7 @@ from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact, p
 from kbpg.services.raft import rebuild_start_time
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
+from kbpg.services.standby_site import site_slots
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE
 from kbpg.services.templates import sql_literal
 
@@ -283,8 +285,8 @@ def build_config_patch(have: Mapping[str, Any], want: Mapping[str, Any]) -> dict
     return found
 
 
-UNMANAGED_KEYS = frozenset({"pause", "slots", "ignore_slots", "standby_cluster"})
-"""Keys of the dynamic configuration that the administrator owns, except for the entries of the inventory's slots."""
+UNMANAGED_KEYS = frozenset({"pause", "slots", "ignore_slots", "standby_cluster", SITE_KEY})
+"""Keys of the dynamic configuration that the inventory does not determine, except for the entries of its slots."""
 
 
 class DynamicConfig(Resource):
@@ -323,7 +325,15 @@ class DynamicConfig(Resource):
             if self._context.db_names_outside_limit:
                 raise
             present = None  # no primary yet, but the desired configuration can still be computed
-        return desired_configuration(self._context, facts, present)
+        desired, inventory = desired_configuration(self._context, facts, present), self._context.inventory
+        if (
+            inventory.site
+        ):  # either site may be the standby, which cannot run with lower limits than the source
+            parameters, in_force = desired["postgresql"]["parameters"], self._leader.current_values(facts)
+            parameters |= {
+                name: int(in_force[name]) for name in compare_standby_limits(in_force, parameters).shrinks
+            }
+        return {**desired, "slots": site_slots(inventory)}
 
     def plan_notes(self, facts: Facts) -> list[str]:
         """Return what was not compared, and which inventory settings cannot be applied as written."""
@@ -360,7 +370,8 @@ class DynamicConfig(Resource):
     def _current_config(self, facts: Facts) -> dict[str, Any]:
         found = self._complete_config(facts)
         theirs = UNMANAGED_KEYS | ({UNCONFIRMED_PAUSE_KEY} if found.get("pause") else set())
-        return {key: value for key, value in found.items() if key not in theirs}
+        slots = {name: slot for name, slot in (found.get("slots") or {}).items() if name == SITE_SLOT}
+        return {key: value for key, value in found.items() if key not in theirs} | {"slots": slots}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
         """Return the overall impact, including restarts in a later stage; RELOAD if none is needed.

@@ -81,6 +81,8 @@ class RecordedVersions(PrimaryResource):
         return _versions_state(parse_versions(self.on_primary(facts, self._fact)).now)
 
     def have(self, facts: Facts) -> Want:
+        if self.is_on_standby_site(facts):  # its images may differ, but it writes no data
+            return self.want(facts)
         noted = parse_versions(self.on_primary(facts, self._fact)).noted
         return _versions_state(noted[-1]) if noted else ABSENT
 

@@ -21,6 +21,7 @@ from kbpg.services.quorum import MemberFact
 # These match what templates/patroni/patroni.yml.j2 renders
 _OWN_ADDRESS = re.compile(r"^  connect_address: \W?([0-9.]+):", re.MULTILINE)
 _DB_ADDRESS = re.compile(r" replication replicator (?!127\.0\.0\.1/)([0-9.]+)/32 ")
+_OTHER_SITE = re.compile(r"^    peer_(?:db|proxies): \W?([0-9. ]+)", re.MULTILINE)
 _PROXY_ADDRESS = re.compile(r" all replicator,rewind_user ([0-9.]+)/32 reject")
 
 
@@ -56,8 +57,9 @@ def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
         found = facts.get_or_none(_config_fact(context), host.name)
         text = (found.text if found else None) or ""
         if f"scope: {inventory.cluster.name}\n" in text.replace('"', "").replace("'", ""):
-            db.update(_DB_ADDRESS.findall(text))
-            proxies.update(_PROXY_ADDRESS.findall(text))
+            other_site = " ".join(_OTHER_SITE.findall(text)).split()
+            db.update(set(_DB_ADDRESS.findall(text)).difference(other_site))
+            proxies.update(set(_PROXY_ADDRESS.findall(text)).difference(other_site))
             moved |= {own: host.name for own in _OWN_ADDRESS.findall(text) if own != host.address}
     for name in consensus_store(context).member_hosts:
         if status := facts.get_or_none(_member_fact(context), name):

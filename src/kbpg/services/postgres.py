@@ -251,8 +251,13 @@ def max_connections(inventory: Inventory, present: int | None = None) -> int:
     return _round_up_connections(needed + spare)
 
 
+def _proxy_count(inventory: Inventory) -> int:
+    """Those of a standby site forward their clients to the same primary."""
+    return sum(len(site.proxies) for site in inventory.sites)
+
+
 def _spare_connections(inventory: Inventory) -> int:
-    return len(inventory.proxies) * SPARE_CONNECTIONS
+    return _proxy_count(inventory) * SPARE_CONNECTIONS
 
 
 def _round_up_connections(connections: int) -> int:
@@ -282,7 +287,7 @@ def connections_needed(inventory: Inventory) -> int:
     own = database_connections(inventory) + inventory.pgbouncer.read_pool_size
     named = sum(2 * database.pool_size for database in inventory.other_databases)
     one = own + named + 2 * maintenance_connections(inventory) + UNLISTED_CONNECTIONS
-    return len(inventory.proxies) * one + DIRECT_CONNECTIONS + RESERVED_CONNECTIONS
+    return _proxy_count(inventory) * one + DIRECT_CONNECTIONS + RESERVED_CONNECTIONS
 
 
 def direct_connections(inventory: Inventory, present: int | None = None) -> int:
@@ -293,7 +298,8 @@ def direct_connections(inventory: Inventory, present: int | None = None) -> int:
     """
     total = max_connections(inventory, present)
     free = total - (connections_needed(inventory) - DIRECT_CONNECTIONS) - INTERNAL_CONNECTIONS
-    return max(1, max(free, total // 5) // (1 if inventory.cluster.virtual_ip else len(inventory.proxies)))
+    entries = sum(1 if site.cluster.virtual_ip else len(site.proxies) for site in inventory.sites)
+    return max(1, max(free, total // 5) // entries)
 
 
 def database_connections(inventory: Inventory) -> int:
@@ -358,7 +364,8 @@ def _replication_parameters(
 ) -> dict[str, Parameter]:
     # Per replica one stream and one more for pg_basebackup, plus four spare. Logical slots are counted in tens,
     # because a change needs a restart.
-    senders = max(10, 2 * (len(inventory.db) - 1) + 4) + math.ceil(len(slots) / 10) * 10
+    replicas = max(len(site.db) for site in inventory.sites) - 1 + bool(inventory.site)
+    senders = max(10, 2 * replicas + 4) + math.ceil(len(slots) / 10) * 10
     if present is not None and senders < present < senders + 10:  # lowering it would restart the primary
         senders = present
     logical = slots or any(each.publications for each in inventory.databases)

@@ -31,7 +31,7 @@ WATCHDOG = StartupScript(
     "patroni/watchdog.py", "a3f6540a7755a84f788a833ccba33ec707be707e6ba0ad79f536a0489b01d482"
 )
 """Starts Patroni, and kills a primary whose Patroni hangs: docs/adr/0016-watchdog.md."""
-GUARD = StartupScript("patroni/guard.py", "7c2dddd64110d1b3dacdb9815bf6c13a92d6a4c7840db3d5e1e10271f8b0e653")
+GUARD = StartupScript("patroni/guard.py", "dfc3bbacf4e160dde3b33542c9a678f4ddffad7215b6359b854df50fb9c27a1e")
 """Keeps outdated and removed nodes from becoming the primary: docs/adr/0034-first-primary.md."""
 MONITOR_MODULES = (
     StartupScript(
@@ -51,7 +51,15 @@ MONITOR_MODULES = (
     ),
 )
 """Imported by `GUARD`, to detect stalls: docs/adr/0035-stall-detection.md."""
-PATRONI_SCRIPTS = (*MONITOR_MODULES, WATCHDOG, GUARD)
+SITE_MODULES = (
+    StartupScript("patroni/node_peer.py", "7e4a0f4a7c9ab24a0791503049d977164327ad70cc4f21a42755d20d6a563407"),
+    StartupScript("patroni/node_site.py", "a2ff3ea8ed70d687077e36122dbe495ce553f84f2e6c22d3ff761a280da48652"),
+    StartupScript(
+        "patroni/node_site_hooks.py", "87e2f17a19d8b2d5cd12af854fd99ee4366f4d029d6402282442911fe9bb7de9"
+    ),
+)
+"""Imported by `GUARD`, for a second site: docs/adr/0036-two-sites.md."""
+PATRONI_SCRIPTS = (*MONITOR_MODULES, *SITE_MODULES, WATCHDOG, GUARD)
 """In the order of installation, in case the container restarts meanwhile."""
 REPLICA_GUARD = StartupScript(
     "patroni/replica_guard.py", "7d2e0a2dd01366c60e24dd8a8ba42d602894cb71a7cc1ff5134e2c9eb61cf3a9"

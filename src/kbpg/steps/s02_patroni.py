@@ -48,6 +48,7 @@ from kbpg.resources.rolling import RestartOrder
 from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.patroni import NodeFact
+from kbpg.services.standby_site import first_site_config
 from kbpg.services.templates import render
 from kbpg.steps import consensus
 from kbpg.steps.hooks import install_hooks
@@ -177,7 +178,7 @@ def _bootstrap_file(context: Context) -> File:
     """
 
     def render_bootstrap(facts: Facts) -> bytes:
-        dynamic = desired_configuration(context, facts)
+        dynamic = desired_configuration(context, facts) | first_site_config(context.inventory)
         if is_disaster_recovery(context, facts):
             for hooks in install_hooks():
                 dynamic |= hooks.recovery_config(context.inventory)

@@ -30,7 +30,7 @@ def check_archiving_stuck(snapshot: Snapshot) -> Iterable[Observation]:
         state = backup_state(snapshot, host)
         if archiver is None:
             continue
-        is_primary = host == snapshot.primary
+        is_primary = host == snapshot.primary and not snapshot.health.state.source_nodes
         if reason := archiver.stuck_reason(state) if is_primary else archiver.standby_stuck_reason(state):
             waiting = archiver.waiting + (state.archive.spooled if state else 0)
             yield Observation(

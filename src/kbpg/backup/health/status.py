@@ -14,6 +14,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import CLUSTER
 from kbpg.health.status_hooks import StatusHooks, StatusSection
+from kbpg.services.patroni import NodeFact
 
 ARCHIVING_STUCK = ProblemKind(("archive-failing", "archive-conflict"))
 ARCHIVE_GAP = ProblemKind(("backup-gap",))
@@ -72,6 +73,9 @@ def _why_archiving_is_stuck(context: Context, facts: Facts) -> str:
     if state and state.archive.conflicts:
         return str(state.archive.conflicts[0])
     archiver = facts.get_or_none(ArchiverFact(context.superuser_login()))
+    node = facts.get_or_none(NodeFact(context.inventory.ports.patroni))
+    if archiver and node and node.is_standby_leader:
+        return archiver.standby_stuck_reason(state)
     return archiver.stuck_reason(state) if archiver else ""
 
 

@@ -40,7 +40,7 @@ CONFIG_FILE = "pgbackrest.conf"
 AGENT_LAUNCHER, AGENT_ZIP = "backup.py", "agent.zip"
 """The backup agent's launcher and its code."""
 AGENT_SETTINGS_FILE = "backup.json"
-PUBLIC_FILES = frozenset({"archive.sh", "archive.env", AGENT_LAUNCHER, AGENT_SETTINGS_FILE})
+PUBLIC_FILES = frozenset({"archive.sh", "restore.sh", "archive.env", AGENT_LAUNCHER, AGENT_SETTINGS_FILE})
 """Text files without secrets, whose diff may be shown."""
 CONTAINER_REPOSITORY_DIR = "/repository"
 """Where a proxy's repository is mounted in its container."""
@@ -108,7 +108,7 @@ def render_backup_files(
     found[AGENT_ZIP] = _agent_zip()
     found |= {
         name: (templates_directory() / "backup" / name).read_bytes()
-        for name in (AGENT_LAUNCHER, "archive.sh")
+        for name in (AGENT_LAUNCHER, "archive.sh", *["restore.sh"] * bool(inventory.site))
     }
     found["archive.env"] = (
         f"REPOSITORIES='{' '.join(map(str, numbers))}'\n"

@@ -218,7 +218,8 @@ def repositories_reachable_probe(context: Context) -> Probe:
     def read_state(facts: Facts) -> State:
         leader = primary_from_facts(facts, node, context.db_names)
         found = facts.get(state, leader)
-        if found is None or not found.leads or found.configuration != configured[leader]:
+        standby = facts.get(node, leader).is_standby_leader
+        if found is None or not (found.leads or standby) or found.configuration != configured[leader]:
             raise NotKnown(f"{leader} has not checked the repositories yet")
         return {
             "repositories": found.error

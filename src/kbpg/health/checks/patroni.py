@@ -217,6 +217,7 @@ PATRONI_CHECKS = (
         explained_by=(
             *CONTAINER_FAULT,
             "raft-rebuild-unfinished",
+            "site-fenced",
             "data-permissions",
             "data-foreign",
             "data-unreadable",

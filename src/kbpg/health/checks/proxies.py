@@ -116,7 +116,7 @@ def check_read_write_routing(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 proxy, f"port {port} routes to {where}, which is read-only", _format_server_states(up)
             )
-        elif rows and snapshot.primary and where != snapshot.primary:
+        elif rows and snapshot.primary not in (None, where) and not snapshot.health.state.source_nodes:
             yield Observation(
                 proxy,
                 f"port {port} routes to {where}, but {snapshot.primary} is the primary",

@@ -327,6 +327,7 @@ def alert_rules(inventory: Inventory) -> Iterator[AlertRule]:
             *_replication_alerts(inventory),
             *_consensus_alerts(inventory),
             *_backup_alerts(inventory),
+            *_site_alerts(inventory),
             _finding_alert(inventory),
         ],
         key=lambda alarm: alarm.severity != CRITICAL,
@@ -396,12 +397,46 @@ def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "NoSyncStandby",
             2 * MINUTE,
             CRITICAL,
-            'sum({__name__=~"patroni_(quorum|sync)_standby", $here}) == 0',
+            'sum({__name__=~"patroni_(quorum|sync)_standby", $here}) == 0'
+            + " unless max(kbpg_site_standby{$here}) == 1" * bool(inventory.site),
             "There is no synchronous standby",
             "all replicas are down or lagging: new commits exist only on the primary, or block (with "
             "cluster.synchronous: strict)",
             "kbpg diagnose",
         )
+
+
+def _site_alerts(inventory: Inventory) -> Iterator[AlertRule]:
+    if not inventory.site:
+        return
+    yield AlertRule(
+        "SiteFenced",
+        30,
+        CRITICAL,
+        "max(kbpg_site_fenced{$here}) == 1",
+        "PostgreSQL is stopped at this site, because the other site was promoted",
+        "this site has returned after a disaster, and may have commits that the other lacks",
+        "kbpg site rejoin",
+    )
+    yield AlertRule(
+        "SiteNotStreaming",
+        MINUTE,
+        WARNING,
+        "max(kbpg_site_streaming{$here}) == 0",
+        "The standby site is not streaming from the source",
+        "one of the sites, or the network between them, is down",
+        "kbpg diagnose, at both sites",
+    )
+    yield AlertRule(
+        "SiteLag",
+        30,
+        WARNING,
+        "max(kbpg_site_lag_seconds{$here}) > $lag",
+        "The standby site is {{ $value | humanizeDuration }} behind the source",
+        "it is not streaming, or the network or its disk is too slow; a promotion may lose that much",
+        "kbpg diagnose, at both sites",
+        {"lag": inventory.site.max_lag},
+    )
 
 
 def _consensus_alerts(inventory: Inventory) -> Iterator[AlertRule]:

@@ -1,0 +1,82 @@
+"""What the inventories of two sites must have in common, and what each must not use."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from operator import attrgetter
+
+from kbpg.inventory.document import Loc, version_tuple
+from kbpg.inventory.model import Inventory
+from kbpg.inventory.types import METRICS_ROLE
+
+Violations = Iterator[tuple[Loc, str]]
+SHARED_KEYS = (
+    *("cluster.name", "cluster.database", "cluster.superuser", "cluster.app_user", "cluster.base_dir"),
+    *("versions.postgresql", "postgresql.mounts", "postgresql.locale", "ports.primary", "ports.pgbouncer"),
+    *("pgbouncer.pool_size", "pgbouncer.reserve_pool_size", "pgbouncer.read_pool_size"),
+    *("databases", "access.pg_hba"),
+)
+REMOVE_STANDBY = (
+    "run kbpg destroy --with-data on the standby, remove `site:` from the source's inventory and run kbpg apply-all; "
+    "add the standby again afterwards (docs/sites.md)"
+)
+
+
+def find_unsupported_settings(inventory: Inventory) -> Violations:
+    if inventory.tls.mode != "require":
+        yield ("tls",), f"two sites need tls: require. To replace the CA, {REMOVE_STANDBY}"
+    if version_tuple(inventory.versions.patroni) < (4, 1):
+        yield ("versions", "patroni"), "two sites need Patroni 4.1 or newer"
+    if inventory.repository_host:
+        yield (
+            ("backup", "repositories"),
+            "type host is lost with its site: use storage that both sites can reach",
+        )
+    if inventory.slot_names:
+        yield (
+            ("databases",),
+            "logical replication slots do not move to the other site: remove them, or `site`",
+        )
+    if str(inventory.postgresql.parameters.get("max_slot_wal_keep_size", "")).startswith("-"):
+        key = ("postgresql", "parameters", "max_slot_wal_keep_size")
+        yield key, "without a limit, a standby that is down fills the source's disk"
+
+
+def find_mismatches(own: Inventory, peer: Inventory) -> Violations:
+    back = peer.resolve_path(peer.site.peer) if peer.site else None
+    if os.path.realpath(own.directory) == os.path.realpath(peer.directory):
+        yield ("site", "peer"), "each site's inventory needs a directory of its own"
+        return
+    if not back or os.path.realpath(back) != os.path.realpath(own.path):
+        yield ("site", "peer"), f"site.peer in {peer.path} must name this file"
+    if own.site and peer.site and own.site.name == peer.site.name:
+        yield ("site", "name"), f"is also the name in {peer.path}"
+    theirs = _shared_settings(peer)
+    for key, value in _shared_settings(own).items():
+        if value != theirs[key]:
+            yield tuple(key.split(".")), f"must be the same as in {peer.path}"
+    if used := sorted(_host_identities(own) & _host_identities(peer)):
+        yield ("site", "peer"), f"both sites have {', '.join(used)}: host names and addresses must differ"
+    if _external_store(own) & _external_store(peer):
+        yield ("external_etcd",), f"is also used by {peer.path}: each site needs its own consensus store"
+
+
+def _shared_settings(inventory: Inventory) -> dict[str, object]:
+    backup, certificates = inventory.backup, inventory.user_certificates_path
+    return {
+        **{key: attrgetter(key)(inventory) for key in SHARED_KEYS},
+        "credentials": os.path.realpath(inventory.credentials_path),
+        "tls.certificates": certificates and os.path.realpath(certificates),
+        "roles": [role for role in inventory.roles if role.name != METRICS_ROLE],
+        "monitoring": inventory.monitoring is not None,
+        "backup": backup and backup.model_dump(exclude={"repositories": {"__all__": {"key", "ca"}}}),
+    }
+
+
+def _host_identities(inventory: Inventory) -> set[str]:
+    return {text.lower() for host in inventory.hosts for text in (host.name, host.address)}
+
+
+def _external_store(inventory: Inventory) -> set[str]:
+    return set(inventory.external_etcd.endpoints if inventory.external_etcd else ())

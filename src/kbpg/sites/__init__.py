@@ -1,0 +1,1 @@
+"""A standby cluster at a second site."""

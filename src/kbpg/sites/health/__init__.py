@@ -1,0 +1,1 @@
+"""Replication between the sites in status and diagnose."""

@@ -1,0 +1,85 @@
+"""The findings about a second site."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from kbpg.health.check import Check, Observation, observe_problems
+from kbpg.health.diagnosis_hooks import DiagnosisHooks
+from kbpg.health.finding import Severity
+from kbpg.health.snapshot import Snapshot
+from kbpg.local import format_kbpg_command
+from kbpg.sites.health import status
+from kbpg.sites.services.state import peer_of, site_name, site_report
+
+
+def check_switchover(snapshot: Snapshot) -> Iterable[Observation]:
+    for seen in observe_problems(status.SWITCHOVER_UNFINISHED)(snapshot):
+        advice = "if the other site is lost, use kbpg site promote --force instead"
+        yield replace(
+            seen, evidence=(advice,), remedy=f"{{kbpg}} site switchover --to {site_name(snapshot.inventory)}"
+        )
+
+
+def check_streaming(snapshot: Snapshot) -> Iterable[Observation]:
+    report = site_report(snapshot.context, snapshot.facts)
+    for seen in observe_problems(status.NOT_STREAMING)(snapshot):
+        if report and report.standby:
+            advice = (
+                f"kbpg logs {snapshot.primary} patroni has the cause; wait if the lag is shrinking",
+                "the remedy clones the source again, as is needed after a restore there or the loss of WAL",
+            )
+            yield replace(seen, evidence=advice)
+        else:
+            yield replace(seen, remedy=format_kbpg_command(peer_of(snapshot.inventory).path, "diagnose"))
+
+
+OUTAGE_CHECKS = (
+    Check(
+        "site-fenced",
+        "this site is fenced",
+        Severity.CRITICAL,
+        "PostgreSQL stays stopped here, with any commits that the other site lacks; clients are forwarded there",
+        "{kbpg} site rejoin",
+        observe_problems(status.FENCED),
+        explained_by=(),
+    ),
+    Check(
+        "site-switchover-unfinished",
+        "a switchover between the sites has not finished",
+        Severity.CRITICAL,
+        "this site has stopped accepting writes, and the other is not known to have begun",
+        "{kbpg} site switchover --to SITE",
+        check_switchover,
+        explained_by=(),
+    ),
+    Check(
+        "site-source-lost",
+        "the standby cannot reach a primary at the source",
+        Severity.CRITICAL,
+        "the source or the network is down. Sites never fail over automatically: promote only if it stays down",
+        "{kbpg} site promote",
+        observe_problems(status.SOURCE_LOST),
+        explained_by=(),
+    ),
+)
+REPLICATION_CHECKS = (
+    Check(
+        "site-not-streaming",
+        "the standby site is not streaming",
+        Severity.WARNING,
+        "a promotion would lose recent commits; the source retains WAL only up to max_slot_wal_keep_size",
+        "{kbpg} site rejoin",
+        check_streaming,
+    ),
+    Check(
+        "site-lag",
+        "the standby site is lagging",
+        Severity.WARNING,
+        "the network or the standby's disk is too slow, or a query delays its replay; a promotion may lose that much",
+        "{kbpg} status --watch",
+        observe_problems(status.LAGGING),
+    ),
+)
+DIAGNOSIS = DiagnosisHooks(REPLICATION_CHECKS, operation_checks=OUTAGE_CHECKS)

@@ -1,0 +1,1 @@
+"""Switchover, promotion and rejoining of a site."""

@@ -1,0 +1,92 @@
+"""Read and change the role of one site's cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kbpg.cluster.patroni_change import patch_dynamic_config
+from kbpg.cluster.switchover import write_directly
+from kbpg.engine.model import Site
+from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.inventory.site import SITE_KEY
+from kbpg.local import format_kbpg_command
+from kbpg.services.patroni import NodeFact
+from kbpg.services.standby_site import standby_cluster_config
+from kbpg.sites.services.state import SiteReport, site_fact, site_name, site_reports
+
+TIMEOUT = 120.0
+"""Seconds for a site to act on a change of its role."""
+
+
+def next_epoch(*reports: SiteReport) -> int:
+    """The time orders promotions that did not know of each other."""
+    return max(int(time.time()), *(each.highest_epoch + 1 for each in reports))
+
+
+@dataclass(frozen=True)
+class SiteCluster:
+    site: Site
+
+    @property
+    def name(self) -> str:
+        return site_name(self.site.context.inventory)
+
+    def command(self, *words: str) -> str:
+        return format_kbpg_command(self.site.context.inventory.path, *words)
+
+    def reports(self) -> dict[str, SiteReport]:
+        context = self.site.context
+        names = [name for name in context.db_names if name in self.site.hosts]
+        return site_reports(context, self.site.refresh_facts(dict.fromkeys(names, (site_fact(context),))))
+
+    def read(self) -> tuple[str, SiteReport]:
+        """Return the leader and its report, or those of another node. Raises `Refused` if none responds."""
+        for found in self.reports().items():
+            return found
+        raise Refused(f"no node of site {self.name} is responding", hint=self.command("diagnose"))
+
+    @property
+    def state(self) -> SiteReport:
+        return self.read()[1]
+
+    def await_leader(
+        self, what: str, condition: Callable[[SiteReport], object], seconds: float = TIMEOUT
+    ) -> tuple[str, SiteReport]:
+        for _ in self.site.poll(seconds, some=self.site.context.db_names):
+            for host, report in self.reports().items():
+                if report.leader and condition(report):
+                    return host, report
+        raise NotConverged(
+            f"timed out after {seconds:.0f} s waiting for site {self.name} to {what}",
+            hint=self.command("diagnose"),
+        )
+
+    def await_writable(self) -> str:
+        """Return the primary, once it has committed a write."""
+        host, _ = self.await_leader("accept writes", lambda report: report.writable and not report.standby)
+        site = self.site
+        site.poll(TIMEOUT, each=[host]).retry(
+            lambda: write_directly(site.context, site.hosts[host]), HostError
+        )
+        return host
+
+    def require_not_paused(self) -> None:
+        node = self.site.read(NodeFact(self.site.context.inventory.ports.patroni), self.read()[0])
+        if node and node.paused:
+            raise Refused(f"Patroni is paused at site {self.name}", hint=self.command("resume"))
+
+    def patch(self, body: Mapping[str, Any]) -> None:
+        patch_dynamic_config(self.site, self.read()[0], body)
+
+    def record(self, **state: int | str | None) -> None:
+        self.patch({SITE_KEY: state})
+
+    def standby_patch(self, **state: int | str | None) -> dict[str, Any]:
+        return {"standby_cluster": standby_cluster_config(self.site.context.inventory), SITE_KEY: state}
+
+    def make_source(self, epoch: int) -> None:
+        cleared = dict.fromkeys(("expects", "releasing", "superseded_by", "cloning"))
+        self.patch({"standby_cluster": None, SITE_KEY: {"epoch": epoch, **cleared}})

@@ -1,0 +1,158 @@
+"""Make a fenced or outdated site the standby with a new clone, and keep its data until the user discards it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from kbpg.cluster.clone_size import read_data_size
+from kbpg.cluster.replicas import MIN_CLONE_RATE, RoomFact, disk_space_for_clone
+from kbpg.engine.model import Site
+from kbpg.engine.run import Run
+from kbpg.errors import NotConverged, Refused
+from kbpg.operations.reinit import await_streaming
+from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
+from kbpg.phases import Begins, Phase
+from kbpg.services.docker import signal_container_command
+from kbpg.services.files import directory_timestamp
+from kbpg.services.layout import PATRONI, host_paths
+from kbpg.services.patroni import NodeFact
+from kbpg.sites.operations.cluster import TIMEOUT, SiteCluster
+from kbpg.sites.services.state import site_fact
+from kbpg.steps import PATRONI as PATRONI_STEP
+from kbpg.steps.settings import select_stages
+
+KEPT_SUFFIX = ".diverged-"
+_MOVE = '[ ! -e "$0" ] || mv -T "$0" "$1"'
+
+
+class SiteRejoinPhase(Phase):
+    """The site's consensus store holds the state: `rejoining`, then `cloning`."""
+
+    STOP = Begins("stopping PostgreSQL at site {name}")
+    MOVE_DATA = Begins()
+    CLONE = Begins("cloning site {source}")
+    CONFIRM = Begins()
+
+
+def needs_clone(own: SiteCluster) -> bool:
+    state = own.state
+    if state.role == "source":
+        raise Refused(
+            f"site {own.name} is the source, and its data is never replaced",
+            hint="if the other site was promoted, repair the network between them: this one then fences itself",
+        )
+    return state.fenced or not (state.streaming or state.cloning)
+
+
+def check_source(own: SiteCluster, source: SiteCluster) -> str:
+    """Return its primary. Raises `Refused` unless that accepts writes, and belongs to this cluster."""
+    theirs, ours = source.state, own.state
+    if not theirs.writable or theirs.role != "source":
+        raise Refused(
+            f"site {source.name} has no primary, so site {own.name} may have the best remaining data",
+            hint=source.command("diagnose"),
+        )
+    if theirs.identifier != ours.identifier:
+        raise Refused(
+            f"the sites have different system identifiers: {ours.identifier} and {theirs.identifier}"
+        )
+    return source.await_writable()
+
+
+def rejoin(own: SiteCluster, source: SiteCluster) -> str:
+    """Return the standby leader. Repeating it after an interruption or a success is safe."""
+    site, primary = own.site, check_source(own, source)
+    size = read_data_size(source.site, primary)
+    if needs_clone(own):
+        _require_ready(own, size)
+        _update_passwords(site)
+        SiteRejoinPhase.STOP.begin(site.say, name=own.name)
+        stamp = own.state.rejoining or directory_timestamp()
+        own.record(rejoining=stamp)
+        tablespaces = read_tablespace_locations(source.site, primary)
+        for name in site.context.db_names:
+            SiteRejoinPhase.MOVE_DATA.begin()
+            _move_data_aside(site, name, stamp, tablespaces)
+        SiteRejoinPhase.CLONE.begin(site.say, source=source.name)
+        cleared = dict.fromkeys(("rejoining", "superseded_by", "releasing", "expects"))
+        own.patch(own.standby_patch(cloning=site.context.inventory.first_db.name, **cleared))
+    SiteRejoinPhase.CONFIRM.begin()
+    leader, _ = own.await_leader("stream", lambda report: report.streaming, TIMEOUT + size / MIN_CLONE_RATE)
+    own.record(cloning=None)
+    for name in (each for each in site.context.db_names if each != leader):
+        await_streaming(site, name, clone=size)
+    return leader
+
+
+def _require_ready(own: SiteCluster, size: int) -> None:
+    """A node that is left out would be rewound later, and lose the data that is to be kept."""
+    own.require_not_paused()
+    site, reports, paths = own.site, own.reports(), host_paths(own.site.context)
+    for name in site.context.db_names:
+        if name not in reports:
+            raise Refused(f"Patroni on {name} is not responding", hint=own.command("diagnose"))
+        _, free = site.read(RoomFact(paths.data_mount, paths.pgdata), name) or (0, 0)
+        if free < (needed := disk_space_for_clone(size)):
+            raise Refused(
+                f"a clone needs {needed >> 20} MB on {name} next to the existing data, but {free >> 20} MB are free",
+                hint=f"free disk space, or give up this site's data: "
+                f"{own.command('destroy', '--with-data')}, then apply-all",
+            )
+    own.site.poll(TIMEOUT / 10).until(lambda: own.state.peer_writable)
+    if not own.state.peer_writable:
+        raise Refused(
+            f"site {own.name} cannot reach the other site's primary", hint="check the network between them"
+        )
+
+
+def _update_passwords(site: Site) -> None:
+    """They may have been rotated while this site was down."""
+    step = replace(
+        PATRONI_STEP, stages=lambda context: select_stages(PATRONI_STEP.stages(context), ["files"])
+    )
+    if Run(site.context, site.hosts, site.controller, watched=False).apply([step]).has_failures:
+        raise NotConverged("could not update Patroni's configuration files", hint="kbpg diagnose")
+    for name in site.context.db_names:
+        site.hosts[name].run(signal_container_command(PATRONI, "HUP"))
+
+
+def _move_data_aside(site: Site, name: str, stamp: str, tablespaces: list[str]) -> None:
+    inventory, host, path = site.context.inventory, site.hosts[name], host_paths(site.context).pgdata
+    if not (
+        site.wait_for(site_fact(site.context), name, TIMEOUT, lambda report: report.rejoining == stamp)
+        and site.wait_for(
+            NodeFact(inventory.ports.patroni), name, TIMEOUT, lambda node: node.state == "stopped"
+        )
+    ):
+        raise NotConverged(f"PostgreSQL on {name} has not stopped", hint="run the same command again")
+    aside = f"{path}{KEPT_SUFFIX}{stamp}"
+    host.run(["sh", "-c", _MOVE, path, aside])
+    clear_tablespaces(
+        host,
+        aside,
+        tablespaces,
+        inventory.postgresql.mounts,
+        version=inventory.versions.postgresql,
+        keep=True,
+    )
+
+
+def list_kept_data(site: Site) -> dict[str, list[str]]:
+    """Return the kept data directories by host, each after its kept tablespaces."""
+    kept = {}
+    for name in site.context.db_names:
+        host, mount = site.hosts[name], host_paths(site.context).data_mount
+        found = host.run(["find", mount, "-maxdepth", "1", "-name", f"pgdata{KEPT_SUFFIX}*", "-print0"])
+        if directories := sorted(found.stdout.split("\0")[:-1]):
+            links = [f"{each}/pg_tblspc" for each in directories]
+            found = host.run(
+                ["find", *links, "-maxdepth", "1", "-lname", f"/*{KEPT_SUFFIX}*", "-printf", "%l\\0"],
+                check=False,
+            )
+            kept[name] = [*found.stdout.split("\0")[:-1], *directories]
+    return kept
+
+
+def discard(site: Site, kept: dict[str, list[str]]) -> None:
+    for name, paths in kept.items():
+        site.hosts[name].run(["rm", "-rf", "--", *paths], timeout=FILE_OPERATION_TIMEOUT)

@@ -1,0 +1,155 @@
+"""Make the standby the source and the source its standby, while the clients of both sites are paused."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+
+from kbpg.cluster.assessment.problem import Blocks
+from kbpg.cluster.assessment.queries import AssessmentQueries
+from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.patroni_change import request_patroni_change, require_quorum
+from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
+from kbpg.cluster.replicas import SERVERS, describe_missing_in_haproxy
+from kbpg.cluster.rewinds import await_rewinds
+from kbpg.cluster.switchover import await_first_promoted, checkpoint, resume_when_writable
+from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.model import Site
+from kbpg.errors import KbpgError, NotConverged, Refused
+from kbpg.phases import Begins, Phase
+from kbpg.services.state_file import IMPORT_STATE
+from kbpg.sites.operations.cluster import SiteCluster, next_epoch
+
+MAX_LAG = 5.0
+"""Seconds; clients wait while the standby replays the rest."""
+READY_TIMEOUT = 30.0
+
+
+class SiteSwitchoverPhase(Phase):
+    """The sites' consensus stores hold the state. Once the source is demoted, the nodes finish without kbpg."""
+
+    ANNOUNCE = Begins("switchover from site {old} to site {new}")
+    DEMOTE = Begins()
+    AWAIT_PROMOTION = Begins()
+    RESUME_CLIENTS = Begins()
+    CONFIRM = Begins("waiting for site {old} to stream")
+
+
+@dataclass
+class SiteSwitchover:
+    """`waited` is how long the clients of each proxy were paused, and `problems` why some may wait longer."""
+
+    source: str
+    standby: str
+    leader: str = ""
+    changed: bool = False
+    waited: dict[str, float] = field(default_factory=dict)
+    problems: dict[str, str] = field(default_factory=dict)
+
+
+def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions) -> SiteSwitchover:
+    """Repeating it after an interruption or a success is safe."""
+    for each in (old, new):
+        if each.state.fenced:
+            raise Refused(f"site {each.name} is fenced", hint=each.command("site", "rejoin"))
+        each.require_not_paused()
+    for former, successor in ((old, new), (new, old)):
+        if successor.state.standby and (epoch := former.state.releasing or successor.state.expects):
+            _cancel_unless_promoted(former, successor, epoch)
+    done = SiteSwitchover(new.name, old.name, changed=new.state.standby)
+    if done.changed:
+        _switch(old, new, pause_options, done)
+    SiteSwitchoverPhase.CONFIRM.begin(old.site.say, old=old.name)
+    done.leader = new.await_writable()
+    old.await_leader("stream", lambda report: report.standby and report.streaming and not report.releasing)
+    return done
+
+
+def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, done: SiteSwitchover) -> None:
+    both = _combine(old.site, new.site)
+    primary = _require_ready(old, new, both)
+    epoch = next_epoch(old.state, new.state)
+    SiteSwitchoverPhase.ANNOUNCE.begin(both.say, old=old.name, new=new.name)
+    checkpoint(old.site, primary)
+    try:
+        new.record(expects=epoch)
+        new.await_leader("expect the switchover", lambda report: report.expects == epoch, READY_TIMEOUT)
+        with pause_clients(both, primary, f"switchover to site {new.name}", pause_options) as clients:
+            ends = clients.since + pause_time_limit(both.context)
+            SiteSwitchoverPhase.DEMOTE.begin()
+            demotion = old.standby_patch(releasing=epoch)
+            request_patroni_change(old.site.context, old.site.hosts[primary], "PATCH", "/config", demotion)
+            SiteSwitchoverPhase.AWAIT_PROMOTION.begin()
+            nodes = [name for name in new.site.context.db_names if name in new.site.hosts]
+            if not (leader := await_first_promoted(new.site, nodes, ends, threading.Event())):
+                raise NotConverged(
+                    f"site {new.name} did not confirm in time that it has the last WAL of {primary}"
+                )
+            SiteSwitchoverPhase.RESUME_CLIENTS.begin()
+            done.problems = resume_when_writable(both, leader, clients, ends, done.waited)
+        done.problems |= clients.problems
+    except KbpgError as error:
+        outcome = f"writes may have stopped: run {old.command('diagnose')}"
+        with suppress(KbpgError):
+            outcome = (
+                f"site {_cancel_unless_promoted(old, new, epoch).name} is the source, and accepts writes"
+            )
+        error.detail = (*error.detail, outcome)
+        raise
+
+
+def _cancel_unless_promoted(old: SiteCluster, new: SiteCluster, epoch: int) -> SiteCluster:
+    """Return the site that accepts writes. The cancellation and the promotion write the same key, so one is first."""
+    new.record(expects=None, cancelled=epoch)
+    _, state = new.await_leader(
+        "cancel the switchover", lambda report: report.cancelled == epoch, READY_TIMEOUT
+    )
+    if state.standby:
+        old.make_source(next_epoch(old.state, state))
+    source = old if state.standby else new
+    source.await_writable()
+    return source
+
+
+def _require_ready(old: SiteCluster, new: SiteCluster, both: Site) -> str:
+    """Return the primary."""
+    primary, state = old.read()
+    if not state.writable:
+        raise Refused(
+            f"site {old.name} has no primary", hint=f"if it is lost: {new.command('site', 'promote')}"
+        )
+    if IMPORT_STATE.hosts_having(old.site.context, IMPORT_STATE.read_all(old.site)):
+        raise Refused(f"site {old.name} has an unfinished import", hint=old.command("status"))
+    require_quorum(old.site)
+    new.await_leader(
+        "catch up", lambda report: report.streaming and (report.lag or 0) < MAX_LAG, READY_TIMEOUT
+    )
+    context = new.site.context
+    ask = AssessmentQueries.for_nodes(context)
+    for _ in new.site.poll(READY_TIMEOUT):
+        health = assess(context, new.site.refresh_facts(ask.by_host(context)), ask)
+        if not (problems := health.blocking(Blocks.OTHER_NODES)):
+            break
+    else:
+        raise Refused(
+            f"site {new.name} is not healthy", detail=list(map(str, problems)), hint=new.command("diagnose")
+        )
+    facts = both.refresh_facts(dict.fromkeys(both.context.proxy_names, (SERVERS,)))
+    for name in context.db_names:
+        if missing := describe_missing_in_haproxy(both.context, facts, name):
+            raise Refused(f"{name} cannot take over: {missing}", hint="run kbpg apply-all at both sites")
+    await_rewinds(old.site, primary)
+    return primary
+
+
+def _combine(old: Site, new: Site) -> Site:
+    """Return the hosts of both sites as one cluster, to pause and resume all proxies together."""
+    first, second = old.context.inventory, new.context.inventory
+    inventory = first.model_copy(
+        update={"db": first.db + second.db, "proxies": first.proxies + second.proxies}
+    )
+    context = replace(old.context, inventory=inventory)
+    return make_cluster_site(
+        context, {**old.hosts, **new.hosts}, old.controller, lambda _, text: old.say(text)
+    )

@@ -1,0 +1,1 @@
+"""What a second site adds to the installation."""
