@@ -23,7 +23,14 @@ from kbpg.services import patroni, postgres
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware, smallest_disk_size
-from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact, primary_from_facts
+from kbpg.services.node_roles import sizing_names, voter_names
+from kbpg.services.patroni import (
+    HOT_STANDBY_LIMITS,
+    UNCONFIRMED_PAUSE_KEY,
+    ConfigFact,
+    NodeFact,
+    primary_from_facts,
+)
 from kbpg.services.raft import rebuild_start_time
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
@@ -36,16 +43,6 @@ from kbpg.services.templates import sql_literal
 # the primary first. Patroni follows that: on a replica it starts PostgreSQL with the larger of its configuration and
 # pg_controldata (`effective_configuration`, patroni/postgresql/config.py), and a replica's pg_controldata value
 # decreases only when the primary is restarted as the primary.
-
-
-HOT_STANDBY_LIMITS = {
-    "max_connections": (25, 100),
-    "max_wal_senders": (3, 10),
-    "max_prepared_transactions": (0, 0),
-    "max_locks_per_transaction": (32, 64),
-    "max_worker_processes": (2, 8),
-}
-"""Name → (Patroni's minimum, Patroni's default), from CMDLINE_OPTIONS in the same module."""
 
 
 @dataclass(frozen=True)
@@ -153,10 +150,14 @@ class SameRaftPassword(Requirement):
             each.raft_password for each in (context.credentials, context.credentials.previous) if each
         ]
         self._written = WrittenSecretsFact(f"{host_paths(context).patroni_dir}/secrets.yml")
-        self._members = context.db_names
+        self._members = voter_names(context)
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        return [(place, DB_CONTAINERS), *((name, self._written) for name in self._members)]
+        return [
+            (place, DB_CONTAINERS),
+            (place, self._written),
+            *((name, self._written) for name in self._members),
+        ]
 
     def problem(self, facts: Facts) -> list[str]:
         """No password is in use on a host where Patroni has never been started."""
@@ -196,7 +197,7 @@ def desired_configuration(
     host that `--limit` excludes is unreachable, the smallest host is unknown, so settings derived from it are kept.
     """
     inventory, away = context.inventory, _unreachable_excluded_hosts(context, facts) if present else []
-    hardware = minimum_hardware(facts, [name for name in context.db_names if name not in away])
+    hardware = minimum_hardware(facts, [name for name in sizing_names(context) if name not in away])
     memory = _memory_for_postgresql(context, hardware)
     disk = smallest_disk_size(facts, context.db_names, inventory.cluster.base_dir)
     found = ((present or {}).get("postgresql") or {}).get("parameters") or {}
@@ -235,7 +236,7 @@ def _memory_for_postgresql(context: Context, hardware: Hardware) -> int:
 
 def describe_adjusted_parameters(context: Context, facts: Facts) -> list[str]:
     """Return which of the inventory's parameters get a different value, and why. Raises `NotKnown`."""
-    asked = [name for name in context.db_names if facts.get_or_none(HardwareFact(), name) is not None]
+    asked = [name for name in sizing_names(context) if facts.get_or_none(HardwareFact(), name) is not None]
     if not asked:
         return []
     found = postgres.adjusted_parameters(

@@ -14,8 +14,7 @@ from kbpg.engine.facts import Facts, FactsByHost, merge_facts
 from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Role
 from kbpg.services.consensus import consensus_store, member_status_fact
-from kbpg.services.files import FileFact
-from kbpg.services.layout import host_paths
+from kbpg.services.node_roles import is_configured_as_voter, patroni_config_fact
 from kbpg.services.quorum import MemberFact
 
 # These match what templates/patroni/patroni.yml.j2 renders
@@ -27,15 +26,15 @@ _PROXY_ADDRESS = re.compile(r" all replicator,rewind_user ([0-9.]+)/32 reject")
 
 @dataclass(frozen=True)
 class UnlistedHost:
-    """The `roles` that an address no longer has. `moved` is the inventory's host that had this address before."""
+    """The `roles` that an address no longer has. `moved` is the inventory's host that had this address before.
+
+    One that `loses_vote` is still a db host, but has become replica-only.
+    """
 
     address: str
     roles: frozenset[Role]
     moved: str = ""
-
-
-def _config_fact(context: Context) -> FileFact:
-    return FileFact(f"{host_paths(context).patroni_dir}/patroni.yml")
+    loses_vote: bool = False
 
 
 def _member_fact(context: Context) -> MemberFact:
@@ -44,7 +43,7 @@ def _member_fact(context: Context) -> MemberFact:
 
 def membership_facts(context: Context) -> FactsByHost:
     return merge_facts(
-        dict.fromkeys(context.host_names, (_config_fact(context),)),
+        dict.fromkeys(context.host_names, (patroni_config_fact(context),)),
         dict.fromkeys(consensus_store(context).member_hosts, (_member_fact(context),)),
     )
 
@@ -53,24 +52,31 @@ def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
     """Return the unlisted hosts, sorted by address, from the results of `membership_facts`."""
     inventory = context.inventory
     db, proxies, moved = set[str](), set[str](), dict[str, str]()
+    voting = set[str]()
     for host in context.hosts:
-        found = facts.get_or_none(_config_fact(context), host.name)
+        found = facts.get_or_none(patroni_config_fact(context), host.name)
         text = (found.text if found else None) or ""
         if f"scope: {inventory.cluster.name}\n" in text.replace('"', "").replace("'", ""):
             other_site = " ".join(_OTHER_SITE.findall(text)).split()
             db.update(set(_DB_ADDRESS.findall(text)).difference(other_site))
             proxies.update(set(_PROXY_ADDRESS.findall(text)).difference(other_site))
+            voting.update(_OWN_ADDRESS.findall(text) if is_configured_as_voter(found) else ())
             moved |= {own: host.name for own in _OWN_ADDRESS.findall(text) if own != host.address}
     for name in consensus_store(context).member_hosts:
         if status := facts.get_or_none(_member_fact(context), name):
-            db.update(partner.rpartition(":")[0] for partner in status.partners)
+            partners = {partner.rpartition(":")[0] for partner in status.partners}
+            db, voting = db | partners, voting | partners
+    demoted = voting & {host.address for host in inventory.db if not host.is_voter}
     left: dict[Role, set[str]] = {
-        "db": db - {host.address for host in inventory.db},
+        "db": demoted | db - {host.address for host in inventory.db},
         "proxy": proxies - {host.address for host in inventory.proxies},
     }
     return [
         UnlistedHost(
-            address, frozenset(role for role in left if address in left[role]), moved.get(address, "")
+            address,
+            frozenset(role for role in left if address in left[role]),
+            moved.get(address, ""),
+            address in demoted,
         )
         for address in sorted(left["db"] | left["proxy"])
     ]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from string import Template
 from typing import TYPE_CHECKING, Any
 
@@ -317,11 +317,17 @@ COMMON_ALERTS = (
     ),
 )
 """The alerts that every cluster has."""
+DELAYED_REPLICA_EXCEPTIONS = {
+    "ReplicaMissing": "kbpg_node_replaying_delayed_wal{$here} == 1",
+    "ReplicaLag": "kbpg_node_apply_delay_seconds{$here} > 0",
+    "ExporterCannotConnect": "kbpg_node_apply_delay_seconds{$here} > 0",
+}
+"""By alert: the hosts on which its condition is normal. ReplicaStale reports lag beyond the delay."""
 
 
 def alert_rules(inventory: Inventory) -> Iterator[AlertRule]:
     """Yield the alerts for this cluster, critical ones first."""
-    yield from sorted(
+    rules = sorted(
         [
             *COMMON_ALERTS,
             *_replication_alerts(inventory),
@@ -332,6 +338,10 @@ def alert_rules(inventory: Inventory) -> Iterator[AlertRule]:
         ],
         key=lambda alarm: alarm.severity != CRITICAL,
     )
+    exceptions = DELAYED_REPLICA_EXCEPTIONS if any(host.delay for host in inventory.db) else {}
+    for each in rules:
+        unless = exceptions.get(each.name)
+        yield replace(each, when=f"({each.when}) unless on (host) {unless}") if unless else each
 
 
 def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
