@@ -26,6 +26,7 @@ from kbpg.errors import HostError, WriteOutage
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
+from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.prediction import Fault, predict_recovery_time
 from kbpg.local import parallel_map
 from kbpg.wait import Poll
@@ -221,9 +222,9 @@ class WriteCanary:
         for proxy in self._proxies:
             for port, pooled in ((ports.pgbouncer, True), (ports.primary, False)):
                 superuser = context.make_login(user, "superuser_password", "postgres", port)
-                found.append(
-                    [Route(proxy, each, pooled) for each in (context.application_login(port), superuser)]
-                )
+                rejected = not pooled and application_needs_pooler(context.inventory)  # perhaps by this run
+                logins = [superuser] if rejected else [context.application_login(port), superuser]
+                found.append([Route(proxy, each, pooled) for each in logins])
         return found
 
     def _find_writable_route(self, ways: Sequence[Route], found: list[Route]) -> None:

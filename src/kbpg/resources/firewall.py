@@ -23,6 +23,7 @@ from kbpg.engine.facts import Facts, NotKnown, ShellFact
 from kbpg.engine.model import ABSENT, Absent, Change, Resource, Site, Undo, Want
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
+from kbpg.inventory.access_rules import direct_networks
 from kbpg.inventory.model import Host, Inventory
 from kbpg.local import load_host_script
 from kbpg.services.files import content_digest
@@ -116,7 +117,7 @@ def _scraper_networks(inventory: Inventory) -> list[Network]:
 def _db_port_rules(inventory: Inventory, everywhere: Sequence[Network]) -> tuple[PortRule, ...]:
     ports = inventory.ports
     consensus = {ports.raft: "Raft", **inventory.consensus_ports}  # a migration uses both stores
-    direct = [ip_network(each) for role in inventory.roles for each in role.direct_from]
+    direct = [ip_network(each) for each in direct_networks(inventory)]
     return (
         *(PortRule(port, what, _networks(inventory.db)) for port, what in consensus.items()),
         # Scrapers read only public data; changes need more than network access (patroni.yml.j2, allowlist)

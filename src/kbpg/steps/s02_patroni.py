@@ -50,7 +50,7 @@ from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, 
 from kbpg.services.patroni import NodeFact
 from kbpg.services.standby_site import first_site_config
 from kbpg.services.templates import render
-from kbpg.steps import consensus
+from kbpg.steps import access, consensus
 from kbpg.steps.hooks import install_hooks
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import (
@@ -98,6 +98,7 @@ def stages(
             if needed
             else ()
         ),
+        *access.stages_before_nodes(context, adopting=adopting),
         *consensus.stages_before_nodes(context, adopting=adopting),
         *first_data,
         *(_adoption_stages(context, rollout) if adopting else _managed_node_stages(context, rollout)),
@@ -108,6 +109,7 @@ def stages(
             (Placed(context.inventory.first_db.name, RemovedFile(_bootstrap_file(context).path)),),
         ),
         *consensus.stages_after_nodes(context),
+        *access.stages_after_nodes(context),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),  # before any stage that logs in
         *(stage for hooks in install_hooks() for stage in hooks.cleanup_stages(context)),
         Stage(CONFIGURATION, (Placed(CLUSTER, config),)),
