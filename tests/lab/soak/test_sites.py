@@ -1,0 +1,257 @@
+"""A source and its standby site. Each test leaves both healthy, with either as the source."""
+
+import statistics
+import time
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
+
+import psycopg
+import pytest
+from tests.lab import stalls
+from tests.lab.backups import DATA, REPOSITORY_HOST, until
+from tests.lab.every_node import writing_directly
+from tests.lab.faults import psql
+from tests.lab.incidents import await_alert, execute, firing_alerts
+from tests.lab.latency import delayed
+from tests.lab.layouts import power
+from tests.lab.load import no_client_errors, writing
+from tests.lab.sites import install_first_site, open_sites, remove_second_site, source_and_standby
+
+from kbpg.sites.operations.rejoin import SiteRejoinPhase
+from kbpg.sites.operations.switchover import SiteSwitchoverPhase
+
+pytestmark = pytest.mark.timeout(1500)
+
+
+def pair(first, second):
+    assert "can only become the standby" in second.fails("apply-all")
+    with no_client_errors(first):
+        first.apply(timeout=900)
+    second.apply(timeout=900)
+
+
+@pytest.fixture(scope="module")
+def sites(lab):
+    try:
+        install_first_site(lab.directory)
+        pair(*(both := open_sites(lab.directory)))
+        yield both
+    finally:
+        remove_second_site()
+
+
+def assert_replicates(source, standby):
+    table = source.create_table(1)
+    for host in standby.db:
+        standby.await_rows_on(host, table, [1])
+    until(lambda: standby.rest(standby.leader()).get("replication_state") == "streaming", 60, "streaming")
+
+
+@contextmanager
+def cut_off(site, hosts):
+    addresses = ",".join(site.addresses[each] for each in hosts)
+    site.everywhere(f"iptables -I INPUT -s {addresses} -j DROP", site.hosts)
+    try:
+        yield
+    finally:
+        site.everywhere(f"iptables -D INPUT -s {addresses} -j DROP", site.hosts)
+
+
+def test_the_standby_serves_reads_and_forwards_writes(sites):
+    source, standby = source_and_standby(sites)
+    server = "select host(inet_server_addr())"
+    assert standby.query(server, 6432) == source.addresses[source.leader()]
+    assert standby.query(server, 5433) in {standby.addresses[host] for host in standby.db}
+    assert "sslmode=verify-full" in psql(
+        standby, standby.leader(), "select conninfo from pg_stat_wal_receiver"
+    )
+    for site, role in ((source, "source"), (standby, "standby")):
+        print(site.kbpg("status").output)
+        site.assert_healthy()
+        found = site.status()["site"]
+        assert (found["role"], found["streaming"], found["lag_seconds"] < 10) == (role, True, True)
+    assert "accepts writes" in standby.fails("site", "promote", "--force")
+    assert "never replaced" in source.fails("site", "rejoin")
+    assert "is the standby" in standby.fails("backup")
+    assert "second site" in source.fails("upgrade", "--to", "18")
+
+
+def test_switch_there_and_back_with_30_ms_between_the_sites(sites, rounds=5):
+    source, standby = source_and_standby(sites)
+    inodes, waits = f"stat -c %i {DATA}/pgdata/PG_VERSION", []
+    before = source.everywhere(inodes, source.db + standby.db)
+    with (
+        delayed(standby, standby.hosts, source.hosts, 0.03),
+        no_client_errors(source, source.proxies + standby.proxies, 4) as load,
+    ):
+        for target in (standby, source) * rounds:
+            load.reset()
+            print(source.json("site", "switchover", "--to", target.name))
+            load.keep_writing_for(1)
+            print(seen := load.seen())
+            assert not seen.errors
+            assert source_and_standby(sites)[0] is target
+            waits.append(seen.worst)
+    print(f"longest waits: median {statistics.median(waits):.2f} s, worst {max(waits):.2f} s")
+    assert source.everywhere(inodes, source.db + standby.db) == before
+    for site in sites:
+        site.assert_healthy()
+
+
+def test_a_killed_switchover_resumes(sites):
+    first, second = sites
+    with (
+        delayed(second, second.hosts, first.hosts, 0.03),
+        writing(first),
+        writing_directly(first, first.db + second.db) as await_writes,
+    ):
+        for phase in SiteSwitchoverPhase:
+            command = ("site", "switchover", "--to", (target := source_and_standby(sites)[1]).name)
+            first.interrupt(phase.failpoint, *command)
+            await_writes()
+            first.json(*command)
+            assert source_and_standby(sites)[0] is target
+
+
+def test_a_switchover_is_rolled_back_if_the_standby_does_not_replay(sites):
+    source, standby = source_and_standby(sites)
+    leader = standby.leader()
+    with writing(source), source.start("--yes", "site", "switchover", "--to", standby.name) as process:
+        source.until(lambda: "expects" in standby.rest(leader, "/site"), 60, "the announcement")
+        psql(standby, leader, "select pg_wal_replay_pause()")
+        assert f"site {source.name} is the source, and accepts writes" in process.communicate(timeout=200)[1]
+    psql(standby, leader, "select pg_wal_replay_resume()")
+    assert_replicates(source, standby)
+
+
+def test_a_failover_inside_each_site(sites):
+    source, standby = source_and_standby(sites)
+    with writing(source) as load:
+        for site in (source, standby):
+            power("kill", lost := site.leader())
+            try:
+                load.keep_writing_for(1)
+                table = source.create_table(1)
+                for host in set(standby.db) - {lost}:
+                    standby.await_rows_on(host, table, [1])
+                until(lambda: standby.status()["site"]["streaming"], 60, "streaming while the host is down")
+            finally:
+                power("start", lost)
+            site.await_streaming(120)
+    assert_replicates(source, standby)
+
+
+def test_a_standby_that_is_cut_off_reads_the_archive_and_does_not_fill_the_source(sites):
+    source, standby = source_and_standby(sites)
+    slot = "select restart_lsn from pg_replication_slots where slot_name = 'kbpg_site'"
+    with cut_off(standby, source.hosts):
+        until(lambda: not source.query(slot.replace("restart_lsn", "active")), 60, "the stream to end")
+        table, held = source.create_table(1), source.query(slot)
+        for _ in range(14):
+            source.switch_wal()
+        source.sql("checkpoint")
+        assert source.query(slot) != held
+        standby.await_rows_on(standby.leader(), table, [1])
+        assert standby.query("select pg_is_in_recovery()", 5433)
+        assert "lag " in stalls.await_first_finding(source, "site-not-streaming")["seen"]
+        stalls.await_first_finding(standby, "site-source-lost")
+        assert "accepts writes" in standby.fails("site", "promote", "--force")
+    assert_replicates(source, standby)
+
+
+def lose_the_source(source, standby):
+    """Return a time before the promotion."""
+    execute(
+        source,
+        "create table orders (n int, at timestamptz default clock_timestamp()); insert into orders values (0)",
+    )
+    before, times = source.now(), {}
+    with source.connect(source.proxies[0], 6432) as connection, ExitStack() as stack:
+        for n in range(1, 41):
+            if n == 21:
+                source.everywhere(
+                    f"iptables -I OUTPUT -d {source.addresses[REPOSITORY_HOST]} -j DROP", source.db
+                )
+                stack.enter_context(cut_off(standby, source.hosts))
+            (times[n],) = connection.execute("insert into orders values (%s) returning at", (n,)).fetchone()
+            time.sleep(0.02)
+        for host in source.hosts:
+            power("kill", host)
+    print(refusal := standby.fails("site", "promote"))
+    assert "cannot tell" in refusal
+    announced = datetime.fromisoformat(
+        refusal.partition("last replayed commit: ")[2].partition(" UTC")[0] + "Z"
+    )
+    assert datetime.fromisoformat(standby.json("site", "promote", "--force")["last_commit"]) == announced
+    lost = set(times) - set(standby.query("select array_agg(n) from orders", 6432))
+    assert lost == {n for n, at in times.items() if at > announced} == set(range(21, 41))
+    return before
+
+
+def return_and_rejoin(old, new):
+    with writing_directly(new, old.db + new.db, synchronous=False):
+        for host in old.hosts:
+            power("start", host)
+        until(lambda: list(old.roles().values()) == ["demoted"] * 3, 120, "the old site to fence itself")
+        finding = stalls.await_first_finding(old, "site-fenced")
+    for host in old.db:
+        with pytest.raises(psycopg.OperationalError, match="refused"):
+            old.connect(host, 5432)
+    assert old.query("select count(*) from orders", 6432) == 21
+    for phase in SiteRejoinPhase:
+        old.interrupt(phase.failpoint + ":2" * (phase is SiteRejoinPhase.MOVE_DATA), "site", "rejoin")
+    stalls.run_as_printed(finding)
+    assert_replicates(new, old)
+
+
+def read_and_discard_the_kept_data(old):
+    single = "cp -a $PGDATA.diverged-* $PGDATA.copy; cd $PGDATA.copy; rm -f standby.signal postmaster.pid;"
+    single += ' echo "select count(*) from orders" | postgres --single -D . keybuzz; rm -r $PGDATA.copy'
+    assert 'count = "41"' in str(old.everywhere(f"docker exec patroni sh -c '{single}'", old.db))
+    assert set(old.json("site", "discard")["removed"]) == set(old.db)
+    assert "diverged" not in str(old.everywhere(f"ls {DATA}", old.db))
+
+
+def restore_across_the_promotion(old, new, before):
+    new.insert("orders", 100)
+    after = new.now()
+    new.insert("orders", 101)
+    assert new.restored_rows("orders", after) == [*range(21), 100]
+    new.json("restore", "--to", before)
+    assert new.query("select array_agg(n) from orders") == [0]
+    old.json("site", "rejoin")
+    assert_replicates(new, old)
+    new.json("restore", "--discard")
+
+
+def test_the_loss_of_a_site(sites):
+    old, new = source_and_standby(sites)
+    before = lose_the_source(old, new)
+    return_and_rejoin(old, new)
+    read_and_discard_the_kept_data(old)
+    restore_across_the_promotion(old, new, before)
+    for site in sites:
+        site.assert_healthy()
+
+
+def test_password_rotation_and_a_rolling_restart_of_the_standby(sites):
+    source, standby = source_and_standby(sites)
+    source.json("credentials", "rotate", "app", "superuser", "replication", "pgbouncer")
+    standby.apply()
+    with no_client_errors(standby):
+        standby.json("restart")
+    assert_replicates(source, standby)
+
+
+def test_alerts_at_both_sites(sites):
+    source, standby = source_and_standby(sites)
+    for site in sites:
+        site.edit(monitoring={"server": site.proxies[0]})
+    for site in (source, standby):
+        site.apply(timeout=900)
+    with cut_off(standby, (*source.hosts, REPOSITORY_HOST)):
+        for site in sites:
+            await_alert(site, "SiteNotStreaming")
+            await_alert(site, "SiteLag")
+    for site in sites:
+        until(lambda site=site: not firing_alerts(site), 90, "the alerts to end")
