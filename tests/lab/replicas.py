@@ -59,5 +59,5 @@ def restore_command(time):
 def assert_table_is_restored(lab, time):
     result = lab.json(*restore_command(time))
     assert result["recovered"]["backup"] is None
-    assert lab.one(READER, 6432, f"select sum(n) from {result['schema']}.orders") == 500_500
+    assert lab.one(READER, 6432, f"select sum(n) from {result['schema']}.orders") == 500_500  # noqa: S608
     return result

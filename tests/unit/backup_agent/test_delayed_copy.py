@@ -11,11 +11,10 @@ from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
 
 
 @pytest.fixture
-def wal(monkeypatch):
+def wal(disk, monkeypatch):
     found = {"paused": True, "replayed_location": 0x100, "replayed_timestamp": str(at(5))}
     monkeypatch.setattr(cluster, "node_status", lambda: {"timeline": 1, "xlog": found})
-    if not host.DATA.exists():
-        data(host.DATA)
+    data(host.DATA)
     return found
 
 
