@@ -64,6 +64,10 @@ class CloneAwareTimeout(WaitTimeout):
         if cloned:
             self._extend_for_clone(cloned)
         restoring = [name for name, status in statuses.items() if status and status.state in RESTORING_STATES]
+        if self._site.context.inventory.site and not any(
+            each and each.is_primary for each in statuses.values()
+        ):
+            restoring += cloned  # from the other site
         if restoring and time.monotonic() >= self._says_at:
             self._says_at = time.monotonic() + PROGRESS_INTERVAL
             self._extend_for_restore(restoring[0])
@@ -76,7 +80,7 @@ class CloneAwareTimeout(WaitTimeout):
             return
         self._restored = size
         self.seconds = time.monotonic() - self._began + PROGRESS_INTERVAL + self._after
-        self._site.say(f"{host} is restoring the initial data from a backup, {size >> 20} MB so far")
+        self._site.say(f"{host} is restoring the initial data, {size >> 20} MB so far")
 
     def _extend_for_clone(self, cloned: list[str]) -> None:
         names = self._site.context.db_names
