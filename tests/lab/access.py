@@ -43,6 +43,8 @@ REFUSALS = (
     "no such user",
 )
 """Any other error, such as a timeout, says nothing about the rules."""
+CLOSED = ("SSL SYSCALL error", "server closed the connection")
+"""With TLS 1.3, the client is already sending when its certificate is rejected, and may miss the alert."""
 
 
 @dataclass
@@ -103,6 +105,11 @@ class Clients:
         said = dict(zip(attempts, ran.stdout.decode().splitlines(), strict=True))
         odd = {
             key: text for key, text in said.items() if text != "1" and not any(r in text for r in REFUSALS)
+        }
+        odd = {
+            k: text
+            for k, text in odd.items()
+            if not ("sslcert" in attempts[k][3] and any(c in text for c in CLOSED))
         }
         assert not odd, odd
         return {key for key, text in said.items() if text == "1"}
