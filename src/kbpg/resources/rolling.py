@@ -24,6 +24,7 @@ from kbpg.resources.parameter_recovery import StartupParameters, unapplied_param
 from kbpg.resources.patroni import DynamicConfig, PrimarySettings
 from kbpg.resources.probe import Probe
 from kbpg.services.consensus import consensus_store, member_addresses
+from kbpg.services.node_roles import node_parameters
 from kbpg.services.patroni import (
     is_receiving_wal,
 )
@@ -88,7 +89,10 @@ class OneNodeAtATime:
         if impact < Impact.RESTART:
             return
         fact = unapplied_parameters_fact(self._context)
-        self._unapplied = site.refresh_facts({site.place: (fact,)}).get_or_none(fact) or ()
+        rows = site.refresh_facts({site.place: (fact,)}).get_or_none(fact) or ()
+        # A rollback is for all nodes, so it must not spread a replica's own values
+        own = node_parameters(self._context.inventory, site.place)
+        self._unapplied = [row for row in rows if row[0] not in own]
         if not self._context.inventory.has_failover:
             return
         self._require_safe_restart(site)
