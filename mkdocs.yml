@@ -29,16 +29,20 @@ nav:
       - major-upgrade.md
       - layouts.md
       - growing.md
+      - replicas.md
       - virtual-ip.md
       - etcd.md
       - adopting.md
       - backup.md
       - restore.md
+      - sites.md
+      - disaster-recovery.md
       - monitoring.md
       - drills.md
       - teams.md
       - credentials.md
       - tls.md
+      - access.md
       - firewall.md
   - Concepts:
       - concepts.md

@@ -21,6 +21,7 @@ from kbpg.sites.operations.rejoin import SiteRejoinPhase
 from kbpg.sites.operations.switchover import SiteSwitchoverPhase
 
 pytestmark = pytest.mark.timeout(1500)
+ROUND_TRIPS = 5
 
 
 def pair(first, second):
@@ -76,7 +77,7 @@ def test_the_standby_serves_reads_and_forwards_writes(sites):
     assert "second site" in source.fails("upgrade", "--to", "18")
 
 
-def test_switch_there_and_back_with_30_ms_between_the_sites(sites, rounds=5):
+def test_switch_there_and_back_with_30_ms_between_the_sites(sites):
     source, standby = source_and_standby(sites)
     inodes, waits = f"stat -c %i {DATA}/pgdata/PG_VERSION", []
     before = source.everywhere(inodes, source.db + standby.db)
@@ -84,7 +85,7 @@ def test_switch_there_and_back_with_30_ms_between_the_sites(sites, rounds=5):
         delayed(standby, standby.hosts, source.hosts, 0.03),
         no_client_errors(source, source.proxies + standby.proxies, 4) as load,
     ):
-        for target in (standby, source) * rounds:
+        for target in (standby, source) * ROUND_TRIPS:
             load.reset()
             print(source.json("site", "switchover", "--to", target.name))
             load.keep_writing_for(1)

@@ -1565,6 +1565,8 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "primary-stalled", "primary-fenced", "node-stalled", "lock-queue", "direct-connections-full",
         "freeze-overdue", "sequence-limit",  # in test_incident_findings.py and test_agreement.py
         "replica-identity-missing",  # in the lab
+        "site-fenced", "site-switchover-unfinished", "site-source-lost", "site-not-streaming",
+        "site-lag",  # in test_site_findings.py
         "replica-timeline",  # in test_agreement.py
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py
     }  # fmt: skip

@@ -139,7 +139,7 @@ def _confirm_promotion(
     if state.rejoining:
         raise Refused(
             f"kbpg site rejoin has begun to move the data of site {own.name}",
-            hint="see docs/disaster-recovery.md",
+            hint="if the other site is lost too, restore from the backups: docs/restore.md",
         )
     own.require_not_paused()
     replayed = promotion.Replayed() if state.fenced else promotion.await_end_of_replay(own)

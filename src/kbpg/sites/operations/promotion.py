@@ -8,7 +8,6 @@ from datetime import UTC, datetime, timedelta
 
 from kbpg.cluster.replicas import recovery_state_fact
 from kbpg.errors import Refused
-from kbpg.health.batch import query_hosts
 from kbpg.services.sql_facts import RowsFact
 from kbpg.sites.operations.cluster import SiteCluster, next_epoch
 from kbpg.sites.services.state import SiteReport
@@ -44,9 +43,7 @@ def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
     """Raise `Refused` if this site's nodes, or the controller, see a primary at the other site."""
     context = other.site.context
     fact = recovery_state_fact(context)
-    facts = query_hosts(
-        other.site.hosts, {name: [fact] for name in context.db_names if name in other.site.hosts}
-    )
+    facts = other.site.refresh_facts(dict.fromkeys(context.db_names, (fact,)))
     answers = filter(None, (facts.get_or_none(fact, name) for name in context.db_names))
     if any(not rows[0][0] for rows in answers) or any(each.peer_writable for each in own.reports().values()):
         remedy = ("rejoin",) if own.state.fenced else ("switchover", "--to", own.name)

@@ -1,0 +1,153 @@
+"""At most one site accepts writes, whenever kbpg is killed and whichever site is promoted."""
+
+from random import Random
+from unittest.mock import MagicMock
+
+import pytest
+from tests.fakes.failpoints import every_phase, killed_at
+from tests.fakes.two_sites import TwoSites
+
+from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.errors import NotConverged, Refused
+from kbpg.sites.operations import rejoin, switchover
+from kbpg.sites.operations.rejoin import SiteRejoinPhase
+from kbpg.sites.operations.switchover import SiteSwitchoverPhase
+
+
+@pytest.fixture
+def sites(tmp_path, monkeypatch):
+    sites = TwoSites(tmp_path, monkeypatch)
+    nodes = {id(each.site.context): each.node for each in (sites.first, sites.second)}
+    for name in (
+        "_combine",
+        "_require_ready",
+        "checkpoint",
+        "pause_clients",
+        "pause_time_limit",
+        "resume_when_writable",
+    ):
+        monkeypatch.setattr(switchover, name, MagicMock())
+    monkeypatch.setattr(
+        switchover, "request_patroni_change", lambda context, *rest: nodes[id(context)].patch(rest[-1])
+    )
+    monkeypatch.setattr(switchover, "await_first_promoted", lambda *_: sites.run() or sites.writable)
+    for name in (
+        "_require_ready",
+        "_update_passwords",
+        "read_tablespace_locations",
+        "read_data_size",
+        "_move_data_aside",
+    ):
+        monkeypatch.setattr(rejoin, name, MagicMock(return_value=0))
+    return sites
+
+
+def switch(old, new):
+    return switchover.switch_sites(old, new, PauseOptions())
+
+
+@pytest.mark.parametrize("target", "ab")
+@every_phase(SiteSwitchoverPhase)
+def test_a_killed_switchover_can_be_finished_or_reverted(sites, phase, target):
+    with killed_at(phase, ()):
+        switch(sites.first, sites.second)
+    pair = (sites.first, sites.second) if target == "b" else (sites.second, sites.first)
+    switch(*pair)
+    assert sites.writable == target
+    assert not switch(*pair).changed
+    assert switch(*reversed(pair)).changed
+
+
+@every_phase(SiteSwitchoverPhase)
+def test_one_site_accepts_writes_without_kbpg(sites, phase):
+    with killed_at(phase, ()):
+        switch(sites.first, sites.second)
+    sites.run()
+    assert sites.writable in ("a", "b")
+
+
+@pytest.mark.parametrize(
+    ("node", "fault"),
+    [("b", {"replays": False}), ("b", {"timeline": 2}), ("a", {"control_state": "in production"})],
+)
+def test_a_standby_that_may_lack_commits_is_not_promoted(sites, node, fault):
+    vars(getattr(sites, node)).update(fault)
+    with pytest.raises(NotConverged) as error:
+        switch(sites.first, sites.second)
+    assert error.value.detail[-1] == "site a is the source, and accepts writes"
+    sites.b.replays = True
+    sites.run()
+    assert sites.writable == "a"
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_cancellation_races_with_the_promotion(sites, seed):
+    random, a, b = Random(seed), sites.a, sites.b  # noqa: S311
+    sites.second.record(expects=5)
+    a.patch(sites.first.standby_patch(releasing=5))
+    for step in random.choices([a.cycle, b.cycle, lambda: a.poll(b), lambda: b.poll(a)], k=seed):
+        step()
+    source = switchover._cancel_unless_promoted(sites.first, sites.second, 5)
+    sites.run()
+    assert sites.writable == source.name
+    assert (a.site.is_fenced, b.site.is_fenced) == (False, False)
+
+
+def promote_during_a_partition(sites):
+    with sites.partitioned():
+        sites.second.make_source(9)
+        sites.run()
+
+
+def test_a_returning_site_waits_for_its_first_check_and_stays_fenced(sites):
+    promote_during_a_partition(sites)
+    sites.a.restart()
+    sites.a.cycle()
+    assert sites.writable == "b"
+    sites.run()
+    sites.a.restart()
+    with sites.partitioned():
+        sites.run()
+    assert (sites.writable, sites.first.state.role) == ("b", "fenced")
+
+
+def test_a_promotion_waits_for_a_reachable_source_to_stop(sites):
+    sites.second.make_source(9)
+    sites.b.cycle()
+    assert sites.writable == "a"
+    sites.run()
+    assert sites.writable == "b"
+
+
+def test_a_demoted_site_keeps_its_data_if_the_other_is_promoted_by_force(sites):
+    sites.a.patch(sites.first.standby_patch(releasing=5))
+    promote_during_a_partition(sites)
+    assert sites.first.state.fenced
+
+
+def test_a_standby_that_is_promoted_with_patronictl_fences_itself(sites):
+    sites.b.patch({"standby_cluster": None})
+    sites.run()
+    assert (sites.writable, sites.second.state.role) == ("a", "fenced")
+
+
+def test_another_cluster_at_the_same_address_fences_nothing(sites):
+    promote_during_a_partition(sites)
+    sites.b.ha.cluster.initialize = "8"
+    sites.a.poll(sites.b)
+    assert not sites.a.site.is_fenced
+
+
+@every_phase(SiteRejoinPhase)
+def test_a_killed_rejoin_resumes_and_keeps_one_copy(sites, phase):
+    promote_during_a_partition(sites)
+    with killed_at(phase, ()):
+        rejoin.rejoin(sites.first, sites.second)
+    rejoin.rejoin(sites.first, sites.second)
+    assert len({call.args[2] for call in rejoin._move_data_aside.mock_calls}) == 1
+    assert switch(sites.second, sites.first).changed
+
+
+def test_the_sources_data_is_never_moved(sites):
+    with pytest.raises(Refused, match="best remaining data"):
+        rejoin.rejoin(sites.first, sites.second)
