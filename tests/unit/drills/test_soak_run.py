@@ -159,7 +159,7 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
     assert result["restores"][0]["detail"] == f"latest: {len(cluster.rows)} rows"
     assert result["acknowledged"] == len(cluster.history)
     changes = {pair for pair in pairwise(cluster.applied) if pair[0] != "original"}
-    assert changes == {(("etcd", 3), "original"), (("raft", 1), "original")}
+    assert changes == {(("etcd", 3), "original"), (("raft", 1), "original"), (("raft", 3), "original")}
     assert not (tmp_path / COPY_NAME).exists()
     refusals = {(each["detail"], each["degraded"]) for each in result["events"] if each["outcome"] != "ok"}
     assert refusals == {("error: not now", "the repository is down")}
