@@ -21,6 +21,14 @@ REPLAY_GRACE = 5.0
 """Seconds from the end of the local WAL until a delayed replica must stream again."""
 RESTART_AFTER = 30.0
 NO_QUORUM = "Raft has no quorum, and this replica keeps no log of its own: waiting"
+LIMITS = {
+    "max_connections": "max_connections",
+    "max_wal_senders": "max_wal_senders",
+    "max_worker_processes": "max_worker_processes",
+    "max_prepared_transactions": "max_prepared_xacts",
+    "max_locks_per_transaction": "max_locks_per_xact",
+}
+"""The parameters that must be as high as the primary's, and their names in pg_controldata."""
 
 logger = logging.getLogger("kbpg")
 format_common_metrics = node_hooks.format_metrics
@@ -57,13 +65,13 @@ class ReplicaMonitor(Monitor):
         self._clock, self._replayed_at, self._replaying = clock, -math.inf, False
         self._store_seen, self._left_behind = clock.now(), Stopwatch(clock)
         self._timeline: tuple[float, int | None] = -math.inf, None
+        self._cached_timeline = self._node.replica_cached_timeline
+        self._resume_if_paused = self._node.handle_parameter_change
 
     def start(self) -> None:
         self._node.get_replica_timeline = self.read_timeline
-        self._cached_timeline, self._node.replica_cached_timeline = (
-            self._node.replica_cached_timeline,
-            self.recent_timeline,
-        )
+        self._node.replica_cached_timeline = self.recent_timeline
+        self._node.handle_parameter_change = self.resume_unless_paused_on_purpose
         self._follow_configuration()
         super().start()
         repeat(5.0, self.restart_if_left_behind)
@@ -92,6 +100,16 @@ class ReplicaMonitor(Monitor):
         if not self.staleness.apply_delay or time.monotonic() - self._timeline[0] > 1:
             self._timeline = time.monotonic(), self._cached_timeline(primary_timeline)
         return self._timeline[1]
+
+    def resume_unless_paused_on_purpose(self) -> None:
+        """Patroni ends every pause, because PostgreSQL pauses by itself when the primary has raised a limit."""
+        node = self._node
+        if self.staleness.apply_delay and not node.is_starting() and node.replay_paused():
+            required = node.controldata()
+            running = node.query("select name, setting::int from pg_settings where name = any(%s)", [*LIMITS])
+            if all(value >= int(required.get(f"{LIMITS[name]} setting", 0)) for name, value in running):
+                return
+        self._resume_if_paused()
 
     def check_wal(self) -> None:
         """After a restart or a failover, PostgreSQL streams again only once it has replayed all local WAL."""

@@ -62,7 +62,7 @@ SITE_MODULES = (
 PATRONI_SCRIPTS = (*MONITOR_MODULES, *SITE_MODULES, WATCHDOG, GUARD)
 """In the order of installation, in case the container restarts meanwhile."""
 REPLICA_GUARD = StartupScript(
-    "patroni/replica_guard.py", "7d2e0a2dd01366c60e24dd8a8ba42d602894cb71a7cc1ff5134e2c9eb61cf3a9"
+    "patroni/replica_guard.py", "f5b2f813ffe0fc9d592c5ab387b237893faed50fa6a5d78ce54f514c8bf9664e"
 )
 """Takes the place of `GUARD` on a replica-only host."""
 WAL_RECEIVER = StartupScript(

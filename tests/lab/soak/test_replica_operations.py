@@ -3,6 +3,7 @@
 import pytest
 from tests.lab import replicas
 from tests.lab.commands import run
+from tests.lab.faults import add_stale_raft_member
 from tests.lab.harness import DB, HOSTS, Diagnosis
 from tests.lab.load import no_client_errors
 from tests.lab.replicas import DELAYED, READER, query
@@ -18,6 +19,8 @@ def test_a_delayed_replica_with_old_passwords_on_an_old_timeline(bare):
     run(lab, "credentials", "rotate", "superuser", "replication", "pgbouncer", "raft", "--yes")
     replicas.await_healthy(lab)
     run(lab, "switchover", "--yes")
+    replicas.await_healthy(lab)
+    run(lab, "config", "set", "max_locks_per_transaction=48", "--yes")
     replicas.await_healthy(lab)
     lab.until(lambda: lab.kbpg("diagnose").code == 0, 40, Diagnosis(lab))
     run(lab, "plan")
@@ -55,6 +58,14 @@ def test_roles_change_while_clients_write(bare, store):
     lab.everywhere("docker kill patroni etcd; cd /opt/keybuzz/postgres && rm -rf raft/* etcd/data", voters)
     run(lab, "apply-all", "--yes")
     replicas.await_healthy(lab, voters)
+
+    if store == "raft":
+        primary = lab.leader()
+        for port in (7001, 7002, 7003):
+            add_stale_raft_member(lab, primary, port)
+        lab.until(lambda: lab.rest(primary)["role"] == "replica", 60, "the loss of the quorum")
+        run(lab, "consensus", "rebuild", "--yes")
+        replicas.await_healthy(lab, voters)
 
     replicas.set_roles(lab, roles, HOSTS[1:])
     run(lab, "apply-all", "--yes")

@@ -52,3 +52,13 @@ def test_it_restarts_only_for_a_quorum_that_it_cannot_use(node, monkeypatch, quo
         node.monitor.restart_if_left_behind()
     assert node.monitor.report()["isolated"]
     assert node.script.os.kill.called is restarts
+
+
+@pytest.mark.parametrize(("required", "resumed"), [("100", False), ("200", True)])
+def test_patroni_ends_only_a_pause_for_a_higher_limit(node, required, resumed):
+    postgres = node.ha.state_handler
+    postgres.is_starting.return_value = False
+    postgres.query.return_value = [("max_connections", 100)]
+    postgres.controldata.return_value = {"max_connections setting": required}
+    node.monitor.resume_unless_paused_on_purpose()
+    assert postgres.handle_parameter_change.called is resumed
