@@ -13,6 +13,8 @@ pytestmark = pytest.mark.layout("backup")
 
 EXPECTED = {"outdated-files", "store-loss", "repository-down", "wal-switch", "failover", "repository-up"}
 LENGTH = 9
+LAST_SEED = 43432
+"""Where the search starts. If it becomes slow, put the seed that it finds here."""
 
 
 @pytest.fixture
@@ -25,7 +27,7 @@ def first_seed_with_the_expected_events():
     """A new kind of event changes the schedule of every seed."""
     return next(
         seed
-        for seed in count()
+        for seed in count(LAST_SEED)
         if {step.event.name for step in islice(schedule(seed, EVENTS), LENGTH)} == EXPECTED
     )
 
