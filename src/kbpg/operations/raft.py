@@ -45,10 +45,12 @@ from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.node_roles import replica_only_names, voter_names
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
 from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time
+from kbpg.services.scripts import REPLICA_GUARD
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
@@ -349,6 +351,7 @@ class Rebuild:
             )
             started = started or rebuild_start_time(left)
         lost = tuple(name for name in voter_names(self._context) if name not in self.names)
+        lost += self._former_voters()
         nodes = self._read_node_statuses()
         leaders = tuple(name for name, node in nodes.items() if node.is_primary)
         return BeforeRebuild(
@@ -364,6 +367,30 @@ class Rebuild:
             self._read_upstream_hosts(nodes),
             any(nodes[name].failsafe for name in leaders),
         )
+
+    def _former_voters(self) -> tuple[str, ...]:
+        """Return the unreachable hosts whose vote the inventory takes away. Raises `Refused` for any other.
+
+        The inventory's voters know nothing of a quorum or a primary among those.
+        """
+        site, context = self.site, self._context
+        containers = (
+            (site.facts.get_or_none(DB_CONTAINERS, name) or {}).get(PATRONI, {}) for name in self.names
+        )
+        gets_vote = any(REPLICA_GUARD.name in str(each.get("Config", {}).get("Cmd")) for each in containers)
+        if not gets_vote and not replica_only_names(context):
+            return ()
+        unlisted = find_unlisted_hosts(context, site.refresh_facts(membership_facts(context)))
+        former = {
+            e.address for e in unlisted if e.loses_vote or (gets_vote and "db" in e.roles and not e.moved)
+        }
+        down = [host for host in context.db_hosts if host.address in former and host.name not in site.hosts]
+        if others := former - {host.address for host in down}:
+            raise Refused(
+                f"cannot rebuild while roles are changing: {', '.join(sorted(others))} may still have a vote",
+                hint="give the hosts their former roles, or see docs/replicas.md#every-voter-is-lost",
+            )
+        return tuple(host.name for host in down)
 
     def _read_hosts_up_in_haproxy(self) -> dict[str, frozenset[str]]:
         """Return, by responding proxy, the db hosts that HAProxy reports as up for writes or reads."""

@@ -147,6 +147,11 @@ def _may_be_ahead(hosts: list[str], detail: list[str]) -> Refused:
 
 def _require_all_nodes_listed(site: Site) -> None:
     unlisted_hosts = find_unlisted_hosts(site.context, site.refresh_facts(membership_facts(site.context)))
+    if demoted := [each.address for each in unlisted_hosts if each.loses_vote]:
+        raise Refused(
+            f"cannot choose the primary: {', '.join(demoted)} is replica-only in the inventory, but still has a vote",
+            hint="give the hosts their former roles, and change them when the cluster has a primary",
+        )
     if unlisted := [each.address for each in unlisted_hosts if "db" in each.roles and not each.moved]:
         raise Refused(
             f"cannot choose the primary: the inventory lacks the db host {', '.join(unlisted)}, which may have "

@@ -5,6 +5,7 @@ from tests.lab import replicas
 from tests.lab.commands import run
 from tests.lab.faults import add_stale_raft_member
 from tests.lab.harness import DB, HOSTS, Diagnosis
+from tests.lab.layouts import power
 from tests.lab.load import no_client_errors
 from tests.lab.replicas import DELAYED, READER, query
 
@@ -71,3 +72,27 @@ def test_roles_change_while_clients_write(bare, store):
     run(lab, "apply-all", "--yes")
     replicas.await_healthy(lab, voters)
     assert "patroni" not in lab.containers(DB[0])
+
+
+def test_a_replica_takes_over_only_from_a_voter_that_is_given_up(bare):
+    lab, (lost, heir) = bare, DB[:2]
+    lab.set("ports", postgresql=replicas.PORT)
+    replicas.set_roles(lab, {heir: REPLICA}, [lost, heir])
+    lab.apply()
+    replicas.await_healthy(lab, [lost])
+    query(lab, lost, "create table kept as select 42")
+
+    for hosts in ([heir], [lost, heir]):
+        replicas.set_roles(lab, {lost: REPLICA}, hosts)
+        assert "may still have a vote" in run(lab, "consensus", "rebuild", "--yes", code=1).err
+    assert "fewer hosts at a time" in run(lab, "apply-all", "--yes", code=1).err
+    assert "still has a vote" in run(lab, "apply-all", "--yes", "--limit", heir, code=1).err
+
+    lab.sh(lost, "docker kill patroni")
+    power("kill", lost)
+    assert f"--without {lost}" in run(lab, "consensus", "rebuild", "--yes", code=1).err
+    run(lab, "consensus", "rebuild", "--yes", "--without", lost)
+    replicas.set_roles(lab, {}, [heir])
+    run(lab, "apply-all", "--yes")
+    replicas.await_healthy(lab, [heir])
+    assert query(lab, heir, "table kept") == "42"

@@ -128,3 +128,12 @@ def test_zone_risks(voters, proxies, sections, risks):
     lines = zone_risks(inventory(*roles, proxies=[{"zone": zone} for zone in proxies], **sections))
     words = ("primary", "quorum", "proxy", "writes")
     assert {line.split()[2][0]: [word for word in words if word in line] for line in lines} == risks
+
+
+@pytest.mark.parametrize("store", ["raft", "etcd"])
+def test_the_vote_of_a_host_that_cannot_be_read_is_known_from_the_others(store):
+    before = inventory(VOTER, REPLICA, consensus=store)
+    after = inventory(REPLICA | {"name": "unread"}, VOTER, consensus=store)
+    assert [(each.address, each.loses_vote) for each in unlisted_hosts(before, after)] == [
+        ("192.0.2.1", True)
+    ]
