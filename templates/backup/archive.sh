@@ -118,6 +118,9 @@ done
 # Patroni passes an absolute path, PostgreSQL a relative one.
 if [ "${file#/}" != "$file" ] || ! on_current_timeline; then spool; fi
 
+# The other site is about to become the source, and uploads the rest.
+[ ! -e /run/postgresql/demoting-site ] || spool
+
 status=0
 for repository in $REPOSITORIES; do
     if stored "$repository"; then

@@ -19,7 +19,9 @@ import json
 import logging
 import time
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import node_fencing
@@ -27,6 +29,8 @@ from node_monitor import SHUTDOWN_TIMEOUT, repeat
 from node_peer import POSITION_QUERY, Lag, Peer, Position, Report, aged, fetch_report
 
 KEY = SLOT = "kbpg_site"
+DEMOTING = Path("/run/postgresql/demoting-site")
+"""Tells archive.sh to leave the last segments to the other site."""
 POLL_INTERVAL, SWITCHOVER_POLL_INTERVAL = 1.0, 0.05
 ARCHIVE_FALLBACK_DELAY = 10.0
 """Seconds without streaming before WAL is read from the archive, which would otherwise delay every promotion."""
@@ -257,12 +261,27 @@ class Site:
     def demote(self) -> Any:
         """Patroni's own demotion archives an incomplete segment, or else releases the lock and sleeps."""
         ha, node, epoch = self._ha, self._node, self.state.get("releasing")
-        node.stop("fast", checkpoint=False, stop_timeout=SHUTDOWN_TIMEOUT)
+        DEMOTING.touch()
+        try:
+            with ThreadPoolExecutor() as pool:
+                stopping = pool.submit(node.stop, "fast", checkpoint=False, stop_timeout=SHUTDOWN_TIMEOUT)
+                # No WAL follows the checkpoint, but the postmaster still waits for the archiver and the replicas
+                while (
+                    not self._publish_shutdown(epoch) and wait([stopping], SWITCHOVER_POLL_INTERVAL).not_done
+                ):
+                    pass
+        finally:
+            DEMOTING.unlink()
+        self._publish_shutdown(epoch)
         node.set_role(type(node.role)("demoted"))
-        control = node.controldata()
-        if epoch and control.get("Database cluster state") == "shut down":
-            high, low = (int(part, 16) for part in control["Latest checkpoint location"].split("/"))
-            timeline = int(control["Latest checkpoint's TimeLineID"])
-            self._shutdown = {"epoch": epoch, "timeline": timeline, "lsn": high << 32 | low}
         ha._rewind.trigger_check_diverged_lsn()
         return node.follow(ha.get_remote_member(), type(node.role)("standby_leader"))
+
+    def _publish_shutdown(self, epoch: int | None) -> bool:
+        control = self._node.controldata()
+        if not epoch or control.get("Database cluster state") != "shut down":
+            return False
+        high, low = (int(part, 16) for part in control["Latest checkpoint location"].split("/"))
+        timeline = int(control["Latest checkpoint's TimeLineID"])
+        self._shutdown = {"epoch": epoch, "timeline": timeline, "lsn": high << 32 | low}
+        return True

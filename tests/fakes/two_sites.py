@@ -81,7 +81,6 @@ class Node:
         )
 
     def _shutdown_checkpoint(self):
-        self.lsn += 2
         return {
             "Database cluster state": self.control_state,
             "Latest checkpoint location": f"0/{self.lsn - 1:X}",
@@ -116,6 +115,7 @@ class Node:
             self.ha.load_cluster_from_dcs()
             self.postgres.state = "running"
             if self.site.is_standby and self.writable:
+                self.lsn += 2
                 self.site.demote()
             elif not self.site.is_standby and not self.site.why_not_promote():
                 self.postgres.role = "primary"
@@ -128,6 +128,7 @@ class TwoSites:
         monkeypatch.syspath_prepend(templates_directory() / "patroni")
         module = importlib.import_module("node_site")
         monkeypatch.setattr(module, "node_fencing", MagicMock())
+        monkeypatch.setattr(module, "DEMOTING", directory / "demoting")
         self.a, self.b, self.connected = Node(module, standby=False), Node(module, standby=True), True
         self.first, self.second = map(self._cluster, write_inventories(directory), (self.a, self.b))
         self.run()

@@ -15,8 +15,8 @@ PACKET, VERDICT, CONFIG = range(QUEUE_SUBSYSTEM, QUEUE_SUBSYSTEM + 3)
 
 @contextmanager
 def delayed(lab, hosts, targets, seconds):
-    """Add `seconds` to the round trip from each of `hosts` to `targets`."""
-    rule = f"OUTPUT -d {','.join(lab.addresses[each] for each in targets)} -j NFQUEUE --queue-bypass"
+    """Add `seconds` to the round trip from each of `hosts` to `targets`. Held on OUTPUT, packets throttle TCP."""
+    rule = f"INPUT -s {','.join(lab.addresses[each] for each in targets)} -j NFQUEUE --queue-bypass"
     with ExitStack() as stack:
         for host in hosts:
             pid = subprocess.check_output(

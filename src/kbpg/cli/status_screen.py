@@ -143,7 +143,7 @@ def _role_label(member: MemberStatus) -> str:
     if member.replica_only and member.role == "replica" and not member.sync:
         return "delayed" if member.delay_seconds else "replica only"
     return {
-        "leader": "primary",
+        "leader": "standby leader" if member.read_only else "primary",
         "replica": "sync standby" if member.sync else "replica",
     }.get(member.role, "-")
 

@@ -93,7 +93,7 @@ def _section(context: Context, facts: Facts) -> StatusSection:
         return StatusSection({"backups": None, "archive_problem": stuck})
     found = _summarize(state, facts.get_or_none(SafeFact(context.superuser_login())))
     lines = [("backups", _describe_backups(found, datetime.now(UTC)))]
-    if found.newest:
+    if found.newest and (state.leads or not context.inventory.site):  # a standby site does not check for gaps
         lines.append(("recovery", _describe_recovery_window(found, stuck=bool(stuck))))
     if found.surviving:
         lines.append(

@@ -18,12 +18,17 @@ from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.phases import Begins, Phase
+from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE
 from kbpg.sites.operations.cluster import SiteCluster, next_epoch
 
 MAX_LAG = 5.0
 """Seconds; clients wait while the standby replays the rest."""
 READY_TIMEOUT = 30.0
+_SWITCH_WAL = """
+select (pg_logical_emit_message(true, 'kbpg', 'before a switchover') - '0/0')::bigint
+  from (select case when current_setting('archive_mode') <> 'off' then pg_switch_wal() end offset 0) as switched
+"""
 
 
 class SiteSwitchoverPhase(Phase):
@@ -140,7 +145,26 @@ def _require_ready(old: SiteCluster, new: SiteCluster, both: Site) -> str:
         if missing := describe_missing_in_haproxy(both.context, facts, name):
             raise Refused(f"{name} cannot take over: {missing}", hint="run kbpg apply-all at both sites")
     await_rewinds(old.site, primary)
+    _require_fast_link(old, new, primary)
     return primary
+
+
+def _require_fast_link(old: SiteCluster, new: SiteCluster, primary: str) -> None:
+    """A primary that archives streams the rest of a WAL segment when it shuts down, so rehearse that."""
+    fact = RowsFact(old.site.context.superuser_login(), "WAL switch", _SWITCH_WAL, live=True)
+    if not (rows := old.site.read(fact, primary)):
+        raise Refused(f"a test write on {primary} failed", hint=old.command("diagnose"))
+    try:
+        new.await_leader(
+            "replay a test write",
+            lambda report: report.lsn >= rows[0][0],
+            pause_time_limit(old.site.context) / 2,
+        )
+    except NotConverged as error:
+        error.detail = (
+            "clients would wait too long, so nothing was changed; check the bandwidth between the sites",
+        )
+        raise
 
 
 def _combine(old: Site, new: Site) -> Site:
