@@ -43,7 +43,15 @@ def format_status_screen(status: ClusterStatus) -> list[Line]:
         Line(_format_headline(status), _VERDICT_STYLES[status.health.verdict]),
         *(Line(text, Style.QUIET) for text in join_and_wrap(_format_time_and_versions(status))),
         Line(),
-        *align_columns([_MEMBER_HEAD, *(_member_table_row(member) for member in state.members)]),
+        *align_columns(
+            [
+                _MEMBER_HEAD,
+                *(
+                    _member_table_row(member, standby_site=bool(state.source_nodes))
+                    for member in state.members
+                ),
+            ]
+        ),
         Line(),
         *align_columns([_PROXY_HEAD, *(_proxy_table_row(proxy) for proxy in state.proxies)]),
         *with_leading_blank_line(
@@ -123,14 +131,14 @@ _PROXY_HEAD: Row = (
 )
 
 
-def _member_table_row(member: MemberStatus) -> Row:
+def _member_table_row(member: MemberStatus, *, standby_site: bool) -> Row:
     unresponsive = member.answers is False and member.state in ("running", "streaming")
     state = "not responding" if unresponsive else member.state
     timeline = "-" if member.timeline is None else str(member.timeline)
     cells = (
         member.name,
         member.address,
-        _role_label(member),
+        "standby leader" if standby_site and member.is_primary else _role_label(member),
         state,
         timeline,
         format_replication_lag(member),
@@ -143,7 +151,7 @@ def _role_label(member: MemberStatus) -> str:
     if member.replica_only and member.role == "replica" and not member.sync:
         return "delayed" if member.delay_seconds else "replica only"
     return {
-        "leader": "standby leader" if member.read_only else "primary",
+        "leader": "primary",
         "replica": "sync standby" if member.sync else "replica",
     }.get(member.role, "-")
 
