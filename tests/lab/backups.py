@@ -36,6 +36,8 @@ def until(probe: Callable[[], Any], timeout: float, what: str) -> Any:
 class BackupCluster(Lab):
     """A cluster with its repository on `REPOSITORY_HOST`."""
 
+    proxy = PROXY
+
     def __init__(self, lab: Lab) -> None:
         super().__init__(lab.directory, lab.inventory)
 
@@ -86,7 +88,7 @@ class BackupCluster(Lab):
     # --- SQL ---
 
     def sql(self, statement: str, database: str = "keybuzz") -> Any:
-        with self.connect(PROXY, 5432, admin=True, dbname=database) as connection:
+        with self.connect(self.proxy, 5432, admin=True, dbname=database) as connection:
             cursor = connection.execute(statement.encode())
             row = cursor.fetchone() if cursor.description else None
             return row[0] if row else None

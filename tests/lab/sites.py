@@ -20,6 +20,10 @@ class SiteLab(BackupCluster):
         return self.settings["site"]["name"]
 
     @property
+    def proxy(self):
+        return self.proxies[0]
+
+    @property
     def hosts(self):
         return (*self.db, *self.proxies)
 
@@ -42,7 +46,7 @@ class SiteLab(BackupCluster):
         return json.loads(self.kbpg("status", "--json").out)
 
     def query(self, text, port=5432):
-        return self.one(self.proxies[0], port, text)
+        return self.one(self.proxy, port, text)
 
 
 def open_sites(directory):

@@ -21,6 +21,7 @@ from kbpg.services.quorum import MemberFact
 _OWN_ADDRESS = re.compile(r"^  connect_address: \W?([0-9.]+):", re.MULTILINE)
 _DB_ADDRESS = re.compile(r" replication replicator (?!127\.0\.0\.1/)([0-9.]+)/32 ")
 _OTHER_SITE = re.compile(r"^    peer_(?:db|proxies): \W?([0-9. ]+)", re.MULTILINE)
+_MEMBER_ADDRESS = re.compile(r"^    - \W?([0-9.]+):\d+\W?$", re.MULTILINE)
 _PROXY_ADDRESS = re.compile(r" all replicator,rewind_user ([0-9.]+)/32 reject")
 
 
@@ -61,6 +62,7 @@ def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
             db.update(set(_DB_ADDRESS.findall(text)).difference(other_site))
             proxies.update(set(_PROXY_ADDRESS.findall(text)).difference(other_site))
             voting.update(_OWN_ADDRESS.findall(text) if is_configured_as_voter(found) else ())
+            voting.update(_MEMBER_ADDRESS.findall(text) if inventory.consensus_ports else ())
             moved |= {own: host.name for own in _OWN_ADDRESS.findall(text) if own != host.address}
     for name in consensus_store(context).member_hosts:
         if status := facts.get_or_none(_member_fact(context), name):

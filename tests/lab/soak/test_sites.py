@@ -11,6 +11,7 @@ from tests.lab import stalls
 from tests.lab.backups import DATA, REPOSITORY_HOST, until
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import psql
+from tests.lab.faults_patroni import startup_process
 from tests.lab.incidents import await_alert, execute, firing_alerts
 from tests.lab.latency import delayed
 from tests.lab.layouts import power
@@ -117,11 +118,14 @@ def test_a_killed_switchover_resumes(sites):
 def test_a_switchover_is_rolled_back_if_the_standby_does_not_replay(sites):
     source, standby = source_and_standby(sites)
     leader = standby.leader()
-    with writing(source), source.start("--yes", "site", "switchover", "--to", standby.name) as process:
-        source.until(lambda: "expects" in standby.rest(leader, "/site"), 60, "the announcement")
-        psql(standby, leader, "select pg_wal_replay_pause()")
-        assert f"site {source.name} is the source, and accepts writes" in process.communicate(timeout=200)[1]
-    psql(standby, leader, "select pg_wal_replay_resume()")
+    with writing(source), source.connect(source.proxies[0], 6432) as session:
+        with session.transaction():  # the switchover waits for it
+            process = source.start("--yes", "site", "switchover", "--to", standby.name)
+            source.until(lambda: "expects" in standby.rest(leader, "/site"), 60, "the announcement")
+            standby.sh(leader, startup_process("STOP"))
+        output = "".join(process.communicate(timeout=200))
+        assert f"site {source.name} is the source, and accepts writes" in output, output
+    standby.sh(leader, startup_process("CONT"))
     assert_replicates(source, standby)
 
 

@@ -25,6 +25,8 @@ from kbpg.sites.operations.cluster import SiteCluster, next_epoch
 MAX_LAG = 5.0
 """Seconds; clients wait while the standby replays the rest."""
 READY_TIMEOUT = 30.0
+GUARD_MARGIN = 3.0
+"""Seconds by which kbpg gives up before the pause guards would."""
 _SWITCH_WAL = """
 select (pg_logical_emit_message(true, 'kbpg', 'before a switchover') - '0/0')::bigint
   from (select case when current_setting('archive_mode') <> 'off' then pg_switch_wal() end offset 0) as switched
@@ -87,7 +89,7 @@ def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, don
             request_patroni_change(old.site.context, old.site.hosts[primary], "PATCH", "/config", demotion)
             SiteSwitchoverPhase.AWAIT_PROMOTION.begin()
             nodes = [name for name in new.site.context.db_names if name in new.site.hosts]
-            if not (leader := await_first_promoted(new.site, nodes, ends, threading.Event())):
+            if not (leader := await_first_promoted(new.site, nodes, ends - GUARD_MARGIN, threading.Event())):
                 raise NotConverged(
                     f"site {new.name} did not confirm in time that it has the last WAL of {primary}"
                 )
