@@ -57,6 +57,11 @@ def has_invalid_certificate(error: HostError) -> bool:
     return "certificate verify failed" in error.reason
 
 
+def needs_reload_to_log_in(error: HostError) -> bool:
+    """Return whether the console still has an invalid certificate, or a password that was changed elsewhere."""
+    return has_invalid_certificate(error) or sql.AUTHENTICATION_FAILED in error.reason
+
+
 def fetch_show_rows(connection: psycopg.Connection[Any], what: str) -> list[dict[str, Any]]:
     """Return the rows of SHOW `what`, by column. Raises `psycopg.Error`."""
     cursor = connection.execute(f"SHOW {what}".encode())

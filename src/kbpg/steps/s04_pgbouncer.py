@@ -204,7 +204,7 @@ def _reload_pgbouncer(context: Context, site: Site) -> None:
     try:
         encryption = _current_server_tls(context, site)
     except HostError as error:
-        if not pgbouncer.has_invalid_certificate(error):
+        if not pgbouncer.needs_reload_to_log_in(error):
             raise
         _reload_and_wait_for_sslmode(context, site)  # the console cannot be used for a pause
         return
@@ -237,7 +237,7 @@ def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
                 pooler_reconnect.reconnect_servers(context, site.host)
                 return
         except HostError as error:
-            if not pgbouncer.has_invalid_certificate(error):
+            if not pgbouncer.needs_reload_to_log_in(error):
                 raise
     raise HostError(
         site.place, "PgBouncer did not load its new configuration", detail=read_log_tail(site, PGBOUNCER)
