@@ -1,4 +1,4 @@
-"""A source and its standby site. Each test leaves both healthy, with either as the source."""
+"""A source and its standby site. Each test but the last leaves both healthy, with either as the source."""
 
 import statistics
 import time
@@ -260,3 +260,21 @@ def test_alerts_at_both_sites(sites):
             await_alert(site, "SiteLag")
     for site in sites:
         until(lambda site=site: not firing_alerts(site), 90, "the alerts to end")
+
+
+def test_the_standby_is_replaced_by_a_single_host_and_then_removed(sites):
+    source, standby = source_and_standby(sites)
+    destroy = ("destroy", "--with-data", "--confirm", "keybuzz", "--keep-images")
+    standby.json(*destroy)
+    standby.edit(db=standby.settings["db"][:1])
+    for site in (source, standby):
+        site.apply(timeout=900)
+    with no_client_errors(source):
+        for site in (standby, source):
+            site.json("site", "switchover", "--to", site.name)
+    until(lambda: standby.query("select pg_is_in_recovery()", 5433), 20, "reads from the standby")
+    standby.json(*destroy)
+    source.edited(source.inventory, lambda settings: settings.pop("site"))
+    source.apply(timeout=900)
+    assert source.query("select count(*) from pg_replication_slots where slot_name = 'kbpg_site'") == 0
+    source.assert_healthy()
