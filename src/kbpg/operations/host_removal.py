@@ -113,6 +113,8 @@ class Removal:
         address = self._member_address(host)
         if not self._has_member(host):
             return self._is_patroni_listening(host.entry.address)
+        if host.name == self.primary and host.unlisted.loses_vote:  # it may be the only member
+            return True
         return any(status.partners.get(address) for status in seen.responding_members.values())
 
     def _is_running(self, host: Host) -> bool:
