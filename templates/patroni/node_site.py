@@ -201,7 +201,7 @@ class Site:
             return
         elif (shutdown := self._source_shutdown()) and self._has_replayed(shutdown):
             logger.info("promoting this site: it has replayed the other site's shutdown checkpoint")
-            self._save(promote=True, epoch=shutdown["epoch"], expects=None)
+            self._save(promote=True, epoch=shutdown["epoch"], expects=None, releasing=None, cloning=None)
         elif self.state.get("releasing") == self.peer.epoch:
             self._save(releasing=None)
         elif "releasing" not in self.state and not ha.cluster.sync.is_empty:

@@ -53,7 +53,7 @@ MONITOR_MODULES = (
 """Imported by `GUARD`, to detect stalls: docs/adr/0035-stall-detection.md."""
 SITE_MODULES = (
     StartupScript("patroni/node_peer.py", "7e4a0f4a7c9ab24a0791503049d977164327ad70cc4f21a42755d20d6a563407"),
-    StartupScript("patroni/node_site.py", "c516f2fd80d2c5cc8946da977609a0e00e3d9e1f4a78830540c7379ddbff944e"),
+    StartupScript("patroni/node_site.py", "a962c1e517f0a69b30d5a5441fe19b1dd33c99a86772e0ce343df882dd8eabb1"),
     StartupScript(
         "patroni/node_site_hooks.py", "87e2f17a19d8b2d5cd12af854fd99ee4366f4d029d6402282442911fe9bb7de9"
     ),

@@ -110,7 +110,7 @@ def test_command_without_limit_rejects_it_and_omits_it_from_help(
 ) -> None:
     words = [param.name for param in below.params if param.param_type_name == "argument" and param.required]
     for line in (["--limit", "db-1", *path, *words], [*path, *words, "--limit", "db-1"]):
-        to = ["--to", "db-1"] if path == ("failover",) else []
+        to = ["--to", "db-1"] if path in (("failover",), ("site", "switchover")) else []
         assert run_command_line([*line, *to]) == 2
         first = capsys.readouterr().err.splitlines()[0]
         assert re.fullmatch(f"error: {' '.join(path)} does not accept --limit(: .+)?", first)

@@ -141,6 +141,11 @@ def _confirm_promotion(
             f"kbpg site rejoin has begun to move the data of site {own.name}",
             hint="if the other site is lost too, restore from the backups: docs/restore.md",
         )
+    if state.releasing and any(each.leader for each in other.reports().values()):
+        raise Refused(
+            f"site {other.name} may still complete the interrupted switchover",
+            hint=own.command("site", "switchover", "--to", own.name),
+        )
     own.require_not_paused()
     replayed = promotion.Replayed() if state.fenced else promotion.await_end_of_replay(own)
     state = own.state
