@@ -33,9 +33,10 @@ def hung_receiver(cluster):
 
 @contextmanager
 def unstartable_replica(cluster):
-    cluster.sh(
-        replica(cluster), f"echo nonsense >> {DATA}/pgdata/postgresql.auto.conf; pkill -INT -o -x postgres"
-    )
+    broken = replica(cluster)
+    cluster.sh(broken, f"echo nonsense >> {DATA}/pgdata/postgresql.auto.conf; pkill -INT -o -x postgres")
+    log = "docker logs --tail 200 patroni 2>&1"
+    cluster.until(lambda: "contains errors" in cluster.sh(broken, log), 30, "Patroni's attempt to start it")
     yield Expected("postgres-down", "postgresql.auto.conf", "ReplicaMissing")
 
 
