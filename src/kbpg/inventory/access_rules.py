@@ -211,6 +211,10 @@ def direct_networks(inventory: Inventory) -> list[str]:
 # --- PgBouncer ---
 
 
+def pgbouncer_auth_type(inventory: Inventory) -> str:
+    return "hba" if restricted_roles(inventory) else SCRAM
+
+
 def pgbouncer_records(inventory: Inventory) -> list[HbaRecord]:
     """Return the records for TCP. `client_tls_sslmode` decides whether TLS is required."""
     found = []

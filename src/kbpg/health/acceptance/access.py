@@ -29,7 +29,7 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import AUTHENTICATION_FAILED, Login
 from kbpg.hosts.tunnel import PortForward, wrap_with_tls
-from kbpg.inventory.access_rules import custom_records, restricted_roles
+from kbpg.inventory.access_rules import custom_records, pgbouncer_auth_type
 from kbpg.inventory.hba import CERT, LDAP
 from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
 from kbpg.secret import Secret
@@ -289,7 +289,7 @@ def check_scram_only(subject: AcceptanceSubject) -> CheckVerdict:
     for proxy in subject.context.proxy_names:
         config, reason = subject.get_fact_or_error(subject.pgbouncer_config_fact, proxy)
         kind = config.get("auth_type") if config else None
-        if kind != ("hba" if restricted_roles(subject.context.inventory) else "scram-sha-256"):
+        if kind != pgbouncer_auth_type(subject.context.inventory):
             problems.append(f"{proxy}: PgBouncer's auth_type is {kind or f'unknown: {reason}'}")
         else:
             evidence.append(f"{proxy}: PgBouncer's auth_type is {kind}")

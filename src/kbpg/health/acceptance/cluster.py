@@ -17,6 +17,7 @@ from kbpg.health.acceptance.check import (
 from kbpg.health.acceptance.subject import AcceptanceSubject
 from kbpg.hosts import sql
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.inventory.access_rules import pgbouncer_auth_type
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import HAPROXY, PGBOUNCER
@@ -341,12 +342,13 @@ def check_pgbouncer_running(subject: AcceptanceSubject) -> CheckVerdict:
 
 
 def check_pgbouncer_scram(subject: AcceptanceSubject) -> CheckVerdict:
+    expected = pgbouncer_auth_type(subject.context.inventory)
 
     def check_config(name: str, config: Any) -> tuple[list[str], str]:
         kind = config.get("auth_type")
-        return [] if kind == "scram-sha-256" else [f"auth_type is {kind}"], f"auth_type = {kind}"
+        return [] if kind == expected else [f"auth_type is {kind}"], f"auth_type = {kind}"
 
-    return _check_pgbouncer_config(subject, "auth_type is scram-sha-256", check_config)
+    return _check_pgbouncer_config(subject, f"auth_type is {expected}", check_config)
 
 
 def check_pgbouncer_pool_sizes(subject: AcceptanceSubject) -> CheckVerdict:
