@@ -380,7 +380,11 @@ def verify_effective_settings(site: Site, trials: Mapping[str, ValueValidation])
         in_force[name] = {key: s.shown for key in trials if (s := found.get(key))}
         pending[name] = [s.name for s in found.values() if s.pending_restart and s.name not in own]
         problems += [f"{name}: {key} is pending a restart" for key in pending[name]]
-        problems += [f"{name}: {text}" for text in facts.get_or_none(errors, name) or ()]
+        problems += [
+            f"{name}: {text}"
+            for text in facts.get_or_none(errors, name) or ()
+            if text.partition(":")[0] not in own
+        ]
         problems += [
             f"{name}: {key} is {s.shown}: {_describe_setting_source(s)}"
             for key, trial in trials.items()
