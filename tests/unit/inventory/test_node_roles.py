@@ -95,7 +95,7 @@ def test_own_settings_override_those_of_the_cluster():
 
 def test_a_host_that_loses_its_vote_is_removed_as_a_voter():
     before, after = inventory(*THREE, REPLICA), inventory(DELAYED, *THREE)
-    assert unlisted_hosts(after, after) == []
+    assert unlisted_hosts(after, after, ["192.0.2.1:7001"]) == []
     (found,) = unlisted_hosts(before, after)
     assert (found.address, found.loses_vote) == ("192.0.2.1", True)
     assert unlisted_hosts(after, after, ["192.0.2.1:7000"]) == [found]
