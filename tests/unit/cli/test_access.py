@@ -24,7 +24,10 @@ def rules(scenario):
 
 def test_explain_names_the_rule_and_exits_with_the_verdict(capsys):
     assert run_command_line(["access", "explain", "kb_app", "198.51.100.7"]) == 0
-    assert "pooled, port 6432: allowed with scram-sha-256 (rule: roles[kb_app].access)" in capsys.readouterr().out
+    assert (
+        "pooled, port 6432: allowed with scram-sha-256 (rule: roles[kb_app].access)"
+        in capsys.readouterr().out
+    )
     assert run_command_line(["access", "explain", "kb_app", "203.0.113.7", "--json"]) == 1
     assert [each["method"] for each in json.loads(capsys.readouterr().out)["routes"]] == [None] * 4
 
