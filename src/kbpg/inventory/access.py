@@ -104,7 +104,9 @@ class Ldap(Section):
 class AccessSettings(Section):
     """What the access rules need besides each role's own `access`."""
 
-    ldap: Ldap | None = Field(None, description="the LDAP directory; adding or removing it restarts the nodes")
+    ldap: Ldap | None = Field(
+        None, description="the LDAP directory; adding or removing it restarts the nodes"
+    )
     pg_hba: Annotated[tuple[HbaLine, ...], Field(strict=False), EmptyList] = Field(
         (),
         description="custom lines for pg_hba.conf, for roles without an access rule; clients of a proxy have that "
