@@ -66,8 +66,11 @@ def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
             moved |= {own: host.name for own in _OWN_ADDRESS.findall(text) if own != host.address}
     for name in consensus_store(context).member_hosts:
         if status := facts.get_or_none(_member_fact(context), name):
-            partners = {partner.rpartition(":")[0] for partner in status.partners}
-            db, voting = db | partners, voting | partners
+            db.update(partner.rpartition(":")[0] for partner in status.partners)
+            port = consensus_store(context).member_port
+            voting.update(
+                host.address for host in inventory.db if f"{host.address}:{port}" in status.partners
+            )
     demoted = voting & {host.address for host in inventory.db if not host.is_voter}
     left: dict[Role, set[str]] = {
         "db": demoted | db - {host.address for host in inventory.db},
