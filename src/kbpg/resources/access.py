@@ -126,6 +126,10 @@ class PgHbaFact(FileFact):
 
     live = True
 
+    @property
+    def key(self) -> str:
+        return f"pg_hba:{self.path}:{self.secret}"
+
 
 class PgHbaWritten(Resource):
     """The node's pg_hba.conf has the inventory's records for TCP, and no others."""

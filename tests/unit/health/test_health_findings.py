@@ -1567,6 +1567,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "replica-identity-missing",  # in the lab
         "site-fenced", "site-switchover-unfinished", "site-source-lost", "site-not-streaming",
         "site-lag",  # in test_site_findings.py
+        "replica-isolated",  # in test_replica_only.py
         "replica-timeline",  # in test_agreement.py
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py
     }  # fmt: skip

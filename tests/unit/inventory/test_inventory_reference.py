@@ -35,7 +35,15 @@ def keys(model: type[Section], prefix: str = "") -> set[str]:
         inner = section_model_of(field.annotation)
         if name in {"db", "proxies"}:
             continue
-        if name in {"databases", "roles", "repositories", "extension_packages", "external_etcd", "ldap"}:
+        if name in {
+            "databases",
+            "roles",
+            "repositories",
+            "extension_packages",
+            "external_etcd",
+            "ldap",
+            "site",
+        }:
             found.add(prefix + name)
             continue
         found |= keys(inner, f"{prefix}{name}.") if inner else {prefix + name}

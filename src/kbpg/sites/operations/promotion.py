@@ -59,7 +59,7 @@ def will_fence_itself(other: SiteCluster, state: SiteReport) -> bool:
 
 
 def read_replayed(own: SiteCluster, host: str) -> Replayed:
-    fact = RowsFact(own.site.context.superuser_login(), "replayed", _REPLAY_QUERY, live=True)
+    fact = RowsFact(own.site.context.superuser_login(), "last replayed commit", _REPLAY_QUERY, live=True)
     rows = own.site.read(fact, host)
     return Replayed(*rows[0]) if rows and rows[0][0] else Replayed()
 
