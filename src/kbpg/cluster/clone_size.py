@@ -6,10 +6,10 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from kbpg.cluster.replicas import ReplicaState, RoomFact
+from kbpg.cluster.replicas import ReplicaState, RoomFact, check_disk_space_for_clone, disk_space_for_clone
 from kbpg.engine.facts import NotKnown, ShellFact
 from kbpg.engine.model import Site
-from kbpg.errors import HostError
+from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.services.layout import host_paths
 
@@ -76,7 +76,25 @@ def read_data_size(site: Site, host: str) -> int:
     return (facts.get_or_none(directory, host) or (0, 0))[0] + sum((sizes or {}).values())
 
 
-def read_clone_by_file_system(site: Site, seen: ReplicaState) -> dict[str, ReplicaState]:
+def require_disk_space(
+    site: Site, seen: ReplicaState, *, keep: bool, then: str, source: Site | None = None
+) -> int:
+    """Return the size of a clone in bytes. Raises `Refused` if a file system is too small for its part.
+
+    `then` is the end of the hint, and `source` the primary's cluster, if that is at another site.
+    """
+    shares = _read_clone_by_file_system(site, source or site, seen)
+    for path, share in shares.items():
+        if why := check_disk_space_for_clone(share, keep=keep):
+            raise Refused(
+                f"cannot clone the primary: {why}",
+                hint=f"make {disk_space_for_clone(share.leader_size) >> 20} MB available on {seen.host} "
+                f"at {path}, then {then}",
+            )
+    return sum(share.leader_size for share in shares.values())
+
+
+def _read_clone_by_file_system(site: Site, source: Site, seen: ReplicaState) -> dict[str, ReplicaState]:
     """Return `seen` with the sizes for each file system that a clone writes to, by a path on it.
 
     Raises `HostError`.
@@ -84,9 +102,13 @@ def read_clone_by_file_system(site: Site, seen: ReplicaState) -> dict[str, Repli
     data_mount = host_paths(site.context).data_mount
     if not site.context.inventory.postgresql.mounts:
         return {data_mount: seen}
-    sizes, asked = _tablespace_sizes_fact(site), seen.single_primary
+    sizes, source_sizes, asked = (
+        _tablespace_sizes_fact(site),
+        _tablespace_sizes_fact(source),
+        seen.single_primary,
+    )
     try:
-        on_primary = site.refresh_facts({asked: (sizes,)}).get(sizes, asked)
+        on_primary = source.refresh_facts({asked: (source_sizes,)}).get(source_sizes, asked)
         asked, disks = seen.host, [FileSystemFact(path) for path in (data_mount, *on_primary)]
         facts = site.refresh_facts({asked: (sizes, *disks)})
         file_systems = {disk.path: facts.get(disk, asked) for disk in disks}

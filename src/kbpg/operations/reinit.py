@@ -7,14 +7,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from kbpg.cluster.clone_size import read_clone_by_file_system
+from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change
 from kbpg.cluster.replicas import (
     MIN_CLONE_RATE,
     ReplicaInspector,
     ReplicaState,
-    check_disk_space_for_clone,
-    disk_space_for_clone,
     why_not_replace_data,
     why_not_stop_patroni,
 )
@@ -48,7 +46,7 @@ def reinitialize(site: Site, host: str) -> str:
     seen = require_data_replaceable(site, watch, host)
     if site.facts.get_or_none(watch.node, host) is None:
         return reinitialize_keeping_old_data(site, host)
-    size = _require_disk_space(site, seen, keep=False)
+    size = require_disk_space(site, seen, keep=False, then="kbpg diagnose --repair")
     site.say(f"{host}: Patroni is cloning {seen.single_primary}, {size >> 20} MB")
     # Patroni finds tablespaces through the data directory, which an interrupted clone does not leave
     hidden_tablespaces = not seen.identifier and read_tablespace_locations(site, seen.single_primary)
@@ -114,7 +112,7 @@ def reinitialize_keeping_old_data(site: Site, host: str) -> str:
     """
     watch = ReplicaInspector(site.context, host)
     seen = require_data_replaceable(site, watch, host)
-    size = _require_disk_space(site, seen, keep=True)
+    size = require_disk_space(site, seen, keep=True, then="kbpg diagnose --repair")
     require_safe_to_stop_patroni(site, watch, seen)
     with patroni_stopped(site, host):
         seen, kept = _make_room_for_clone(site, watch, host, keep=True)
@@ -190,19 +188,6 @@ def describe_manual_command(site: Site, host: str, command: str) -> str:
     inventory = site.context.inventory
     found = inventory.host(host)
     return format_ssh_command(host, str(found.address), inventory.ssh_settings_for(found), command)
-
-
-def _require_disk_space(site: Site, seen: ReplicaState, *, keep: bool) -> int:
-    """Return the size of a clone in bytes. Raises `Refused` if a file system is too small for its part."""
-    shares = read_clone_by_file_system(site, seen)
-    for path, share in shares.items():
-        if why := check_disk_space_for_clone(share, keep=keep):
-            raise Refused(
-                f"cannot clone the primary: {why}",
-                hint=f"make {disk_space_for_clone(share.leader_size) >> 20} MB available on {seen.host} "
-                f"at {path}, then kbpg diagnose --repair",
-            )
-    return sum(share.leader_size for share in shares.values())
 
 
 def require_safe_to_stop_patroni(site: Site, watch: ReplicaInspector, seen: ReplicaState) -> None:

@@ -10,8 +10,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
-from kbpg.cluster.replicas import ReplicaInspector, check_disk_space_for_clone, require_voter
+from kbpg.cluster.replicas import ReplicaInspector, require_voter
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.local import load_host_script
@@ -24,6 +25,7 @@ from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, streaming_replicas
 
+DIVERGED_SUFFIX = ".diverged-"
 TIMEOUT = 60.0
 """Seconds for Patroni to start or, in addition to `ttl`, to take the leader lock."""
 _STOP_AND_RENAME = (
@@ -68,14 +70,15 @@ def plan_resolution(site: Site, primary: str) -> Resolution:
     staying = {primary, *streaming_replicas(facts, node, primary, names)}
     # The other primaries come last, so that an interrupted run can be repeated
     replaced = sorted((name for name in names if name not in staying), key=branches.__contains__)
-    size = ReplicaInspector(context, primary).read_state(site).size
+    total = size = ReplicaInspector(context, primary).read_state(site).size
     for name in replaced:
         seen = replace(ReplicaInspector(context, name).read_state(site), leaders=(primary,), leader_size=size)
-        if why := seen.foreign or check_disk_space_for_clone(seen, keep=True):
+        if why := seen.foreign:
             raise Refused(
                 f"cannot clone {primary} to {name}: {why}", hint="fix that, and run this command again"
             )
-    return Resolution(primary, branches, tuple(replaced), size)
+        total = require_disk_space(site, seen, keep=True, then="run this command again")
+    return Resolution(primary, branches, tuple(replaced), total)
 
 
 def resolve(site: Site, plan: Resolution) -> dict[str, list[str]]:
@@ -118,7 +121,7 @@ def _pause(site: Site, plan: Resolution) -> list[str]:
 def _move_data_aside(site: Site, name: str, tablespaces: list[str]) -> list[str]:
     """After a failure Patroni stays stopped."""
     inventory, host, path = site.context.inventory, site.hosts[name], host_paths(site.context).pgdata
-    aside = f"{path}.diverged-{directory_timestamp()}"
+    aside = f"{path}{DIVERGED_SUFFIX}{directory_timestamp()}"
     host.run(["sh", "-c", _STOP_AND_RENAME, path, aside], timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
     site.say(f"{name}: stopped, and its data moved to {aside}")
     mounts, version = inventory.postgresql.mounts, inventory.versions.postgresql

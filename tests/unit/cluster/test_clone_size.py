@@ -1,11 +1,14 @@
 """The size of a clone with tablespaces, measured on real files."""
 
 import os
+from unittest.mock import MagicMock
 
 import pytest
 
+from kbpg.cluster import clone_size
 from kbpg.cluster.clone_size import FileSystemFact, TablespaceSizesFact, group_by_file_system
 from kbpg.cluster.replicas import ReplicaState, check_disk_space_for_clone
+from kbpg.errors import Refused
 from kbpg.hosts.controller import LocalHost
 
 GB = 1 << 30
@@ -52,3 +55,15 @@ def test_tablespaces_count_against_the_file_system_that_holds_them():
     }
     assert check_disk_space_for_clone(shares["/fast/a"], keep=False) is None
     assert "but only 61440 MB are free" in check_disk_space_for_clone(shares["/fast/a"], keep=True)
+
+
+def test_the_tablespaces_of_a_primary_at_another_site_must_fit(monkeypatch):
+    monkeypatch.setattr(clone_size, "host_paths", lambda _: MagicMock(data_mount="/data", pgdata="/data/pg"))
+    site, source = MagicMock(), MagicMock()
+    disks = {FileSystemFact("/data"): (1, 10 * GB), FileSystemFact("/fast"): (2, 60 * GB)}
+    site.refresh_facts().get = lambda fact, host: disks.get(fact, {})
+    source.refresh_facts().get.side_effect = [{"/fast": 30 * GB}, {"/fast": 70 * GB}]
+    assert clone_size.require_disk_space(site, SEEN, keep=True, then="retry", source=source) == 31 * GB
+    with pytest.raises(Refused) as refusal:
+        clone_size.require_disk_space(site, SEEN, keep=True, then="retry", source=source)
+    assert refusal.value.hint.endswith("on db-2 at /fast, then retry")

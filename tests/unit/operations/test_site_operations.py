@@ -33,6 +33,7 @@ def sites(tmp_path, monkeypatch):
     monkeypatch.setattr(switchover, "await_first_promoted", lambda *_: sites.run() or sites.writable)
     for name in (
         "_require_ready",
+        "_require_disk_space",
         "_update_passwords",
         "read_tablespace_locations",
         "read_data_size",
@@ -108,7 +109,7 @@ def test_a_returning_site_waits_for_its_first_check_and_stays_fenced(sites):
     sites.a.restart()
     with sites.partitioned():
         sites.run()
-    assert (sites.writable, sites.first.state.role) == ("b", "fenced")
+    assert (sites.writable, sites.first.read_state().role) == ("b", "fenced")
 
 
 def test_a_promotion_waits_for_a_reachable_source_to_stop(sites):
@@ -122,13 +123,13 @@ def test_a_promotion_waits_for_a_reachable_source_to_stop(sites):
 def test_a_demoted_site_keeps_its_data_if_the_other_is_promoted_by_force(sites):
     sites.a.patch(sites.first.standby_patch(releasing=5))
     promote_during_a_partition(sites)
-    assert sites.first.state.fenced
+    assert sites.first.read_state().fenced
 
 
 def test_a_standby_that_is_promoted_with_patronictl_fences_itself(sites):
     sites.b.patch({"standby_cluster": None})
     sites.run()
-    assert (sites.writable, sites.second.state.role) == ("a", "fenced")
+    assert (sites.writable, sites.second.read_state().role) == ("a", "fenced")
 
 
 def test_another_cluster_at_the_same_address_fences_nothing(sites):
@@ -142,12 +143,19 @@ def test_another_cluster_at_the_same_address_fences_nothing(sites):
 def test_a_killed_rejoin_resumes_and_keeps_one_copy(sites, phase):
     promote_during_a_partition(sites)
     with killed_at(phase, ()):
-        rejoin.rejoin(sites.first, sites.second)
-    rejoin.rejoin(sites.first, sites.second)
+        rejoin.rejoin(sites.first, sites.second, may_clone=True)
+    rejoin.rejoin(sites.first, sites.second, may_clone=True)
     assert len({call.args[2] for call in rejoin._move_data_aside.mock_calls}) == 1
     assert switch(sites.second, sites.first).changed
 
 
 def test_the_sources_data_is_never_moved(sites):
     with pytest.raises(Refused, match="best remaining data"):
-        rejoin.rejoin(sites.first, sites.second)
+        rejoin.rejoin(sites.first, sites.second, may_clone=True)
+
+
+def test_no_data_is_moved_that_the_user_was_not_asked_about(sites):
+    promote_during_a_partition(sites)
+    with pytest.raises(NotConverged):
+        rejoin.rejoin(sites.first, sites.second, may_clone=False)
+    rejoin._move_data_aside.assert_not_called()

@@ -80,7 +80,7 @@ def switchover(
     needs = CHANGE_WITH_CLIENT_PAUSE
     with _open_sites(options, "site switchover", needs, needs) as (console, own, other):
         old, new = (other, own) if own.name == to else (own, other)
-        if old.state.writable:
+        if old.read_state().writable:
             confirm_switchover(options, console, old.site)
         done = switch_sites(old, new, PauseOptions(cut=cut_transactions))
         lines = [
@@ -107,7 +107,7 @@ def promote(
     options: Options = ctx.obj
     with _open_sites(options, "site promote", REPAIR, READ_FOR_DIAGNOSIS) as (console, own, other):
         promotion.require_no_writes(other, own)
-        if own.state.role == "source":
+        if own.read_state().role == "source":
             leader = own.await_writable()
         else:
             _confirm_promotion(options, console, own, other, force=force)
@@ -135,7 +135,7 @@ def promote(
 def _confirm_promotion(
     options: Options, console: Console, own: SiteCluster, other: SiteCluster, *, force: bool
 ) -> None:
-    state = own.state
+    state = own.read_state()
     if state.rejoining:
         raise Refused(
             f"kbpg site rejoin has begun to move the data of site {own.name}",
@@ -148,7 +148,7 @@ def _confirm_promotion(
         )
     own.require_not_paused()
     replayed = promotion.Replayed() if state.fenced else promotion.await_end_of_replay(own)
-    state = own.state
+    state = own.read_state()
     console.log([Line(text, Style.WARNING) for text in promotion.describe_loss(other.name, state, replayed)])
     if not (force or promotion.will_fence_itself(other, state)):
         raise Refused(
@@ -170,12 +170,13 @@ def rejoin(ctx: typer.Context) -> None:
     """
     options: Options = ctx.obj
     with _open_sites(options, "site rejoin", CHANGE_ALL_HOSTS, REPAIR) as (console, own, source):
-        if rejoining.needs_clone(own):
+        if clone := rejoining.needs_clone(own):
             require_confirmation(
                 options, console, f"set the data of site {own.name} aside, and clone site {source.name}?"
             )
         console.show_spinner("site rejoin")
-        leader, kept = rejoining.rejoin(own, source), rejoining.list_kept_data(own.site)
+        leader = rejoining.rejoin(own, source, may_clone=clone)
+        kept = rejoining.list_kept_data(own.site)
         lines = [
             Line(f"site {own.name} is the standby, and {leader} streams from site {source.name}", Style.GOOD)
         ]
@@ -194,7 +195,7 @@ def discard(ctx: typer.Context) -> None:
         open_session_with_spinner(options, console, "site discard", CHANGE_ALL_HOSTS) as session,
     ):
         own = SiteCluster(site_for_session(session, console))
-        state, kept = own.state, rejoining.list_kept_data(own.site)
+        state, kept = own.read_state(), rejoining.list_kept_data(own.site)
         if kept and (state.fenced or not (state.writable or state.streaming)):
             raise Refused(
                 f"site {own.name} has no current copy of the data yet", hint=own.command("diagnose")

@@ -48,8 +48,7 @@ class SiteCluster:
             return found
         raise Refused(f"no node of site {self.name} is responding", hint=self.command("diagnose"))
 
-    @property
-    def state(self) -> SiteReport:
+    def read_state(self) -> SiteReport:
         return self.read()[1]
 
     def await_leader(

@@ -46,7 +46,7 @@ def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
     facts = other.site.refresh_facts(dict.fromkeys(context.db_names, (fact,)))
     answers = filter(None, (facts.get_or_none(fact, name) for name in context.db_names))
     if any(not rows[0][0] for rows in answers) or any(each.peer_writable for each in own.reports().values()):
-        remedy = ("rejoin",) if own.state.fenced else ("switchover", "--to", own.name)
+        remedy = ("rejoin",) if own.read_state().fenced else ("switchover", "--to", own.name)
         raise Refused(
             f"site {other.name} accepts writes; nothing was changed",
             hint=f"run {own.command('site', *remedy)}, or power its db hosts off first",
@@ -99,5 +99,5 @@ def describe_loss(other: str, state: SiteReport, replayed: Replayed) -> list[str
 def promote(own: SiteCluster, other: SiteCluster) -> str:
     """Return the new primary."""
     require_no_writes(other, own)  # the prompt has no time limit
-    own.make_source(next_epoch(*own.reports().values(), own.state))
+    own.make_source(next_epoch(*own.reports().values(), own.read_state()))
     return own.await_writable()

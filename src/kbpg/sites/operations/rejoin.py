@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kbpg.cluster.clone_size import read_data_size
-from kbpg.cluster.replicas import MIN_CLONE_RATE, RoomFact, disk_space_for_clone
+from kbpg.cluster.clone_size import read_data_size, require_disk_space
+from kbpg.cluster.replicas import MIN_CLONE_RATE, ReplicaState, RoomFact
 from kbpg.engine.model import Site
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, Refused
 from kbpg.operations.reinit import await_streaming
+from kbpg.operations.split_brain import DIVERGED_SUFFIX
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
 from kbpg.phases import Begins, Phase
 from kbpg.services.docker import signal_container_command
@@ -21,7 +22,6 @@ from kbpg.sites.services.state import site_fact
 from kbpg.steps import PATRONI as PATRONI_STEP
 from kbpg.steps.settings import select_stages
 
-KEPT_SUFFIX = ".diverged-"
 _MOVE = '[ ! -e "$0" ] || mv -T "$0" "$1"'
 
 
@@ -35,7 +35,7 @@ class SiteRejoinPhase(Phase):
 
 
 def needs_clone(own: SiteCluster) -> bool:
-    state = own.state
+    state = own.read_state()
     if state.role == "source":
         raise Refused(
             f"site {own.name} is the source, and its data is never replaced",
@@ -46,7 +46,7 @@ def needs_clone(own: SiteCluster) -> bool:
 
 def check_source(own: SiteCluster, source: SiteCluster) -> str:
     """Return its primary. Raises `Refused` unless that accepts writes, and belongs to this cluster."""
-    theirs, ours = source.state, own.state
+    theirs, ours = source.read_state(), own.read_state()
     if not theirs.writable or theirs.role != "source":
         raise Refused(
             f"site {source.name} has no primary, so site {own.name} may have the best remaining data",
@@ -59,15 +59,16 @@ def check_source(own: SiteCluster, source: SiteCluster) -> str:
     return source.await_writable()
 
 
-def rejoin(own: SiteCluster, source: SiteCluster) -> str:
+def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
     """Return the standby leader. Repeating it after an interruption or a success is safe."""
     site, primary = own.site, check_source(own, source)
     size = read_data_size(source.site, primary)
-    if needs_clone(own):
-        _require_ready(own, size)
+    if may_clone and needs_clone(own):
+        _require_ready(own)
+        _require_disk_space(own, source, primary)
         _update_passwords(site)
         SiteRejoinPhase.STOP.begin(site.say, name=own.name)
-        stamp = own.state.rejoining or directory_timestamp()
+        stamp = own.read_state().rejoining or directory_timestamp()
         own.record(rejoining=stamp)
         tablespaces = read_tablespace_locations(source.site, primary)
         for name in site.context.db_names:
@@ -84,25 +85,30 @@ def rejoin(own: SiteCluster, source: SiteCluster) -> str:
     return leader
 
 
-def _require_ready(own: SiteCluster, size: int) -> None:
+def _require_ready(own: SiteCluster) -> None:
     """A node that is left out would be rewound later, and lose the data that is to be kept."""
     own.require_not_paused()
-    site, reports, paths = own.site, own.reports(), host_paths(own.site.context)
-    for name in site.context.db_names:
+    reports = own.reports()
+    for name in own.site.context.db_names:
         if name not in reports:
             raise Refused(f"Patroni on {name} is not responding", hint=own.command("diagnose"))
-        _, free = site.read(RoomFact(paths.data_mount, paths.pgdata), name) or (0, 0)
-        if free < (needed := disk_space_for_clone(size)):
-            raise Refused(
-                f"a clone needs {needed >> 20} MB on {name} next to the existing data, but {free >> 20} MB are free",
-                hint=f"free disk space, or give up this site's data: "
-                f"{own.command('destroy', '--with-data')}, then apply-all",
-            )
-    own.site.poll(TIMEOUT / 10).until(lambda: own.state.peer_writable)
-    if not own.state.peer_writable:
+    own.site.poll(TIMEOUT / 10).until(lambda: own.read_state().peer_writable)
+    if not own.read_state().peer_writable:
         raise Refused(
             f"site {own.name} cannot reach the other site's primary", hint="check the network between them"
         )
+
+
+def _require_disk_space(own: SiteCluster, source: SiteCluster, primary: str) -> None:
+    def used_and_free(site: Site, host: str) -> tuple[int, int]:
+        paths = host_paths(site.context)
+        return site.read(RoomFact(paths.data_mount, paths.pgdata), host) or (0, 0)
+
+    size, _ = used_and_free(source.site, primary)
+    then = f"run this again; or give up this site's data: {own.command('destroy', '--with-data')}, then apply-all"
+    for name in own.site.context.db_names:
+        seen = ReplicaState(name, (primary,), leader_size=size, free=used_and_free(own.site, name)[1])
+        require_disk_space(own.site, seen, keep=True, then=then, source=source.site)
 
 
 def _update_passwords(site: Site) -> None:
@@ -125,7 +131,7 @@ def _move_data_aside(site: Site, name: str, stamp: str, tablespaces: list[str]) 
         )
     ):
         raise NotConverged(f"PostgreSQL on {name} has not stopped", hint="run the same command again")
-    aside = f"{path}{KEPT_SUFFIX}{stamp}"
+    aside = f"{path}{DIVERGED_SUFFIX}{stamp}"
     host.run(["sh", "-c", _MOVE, path, aside])
     clear_tablespaces(
         host,
@@ -142,11 +148,11 @@ def list_kept_data(site: Site) -> dict[str, list[str]]:
     kept = {}
     for name in site.context.db_names:
         host, mount = site.hosts[name], host_paths(site.context).data_mount
-        found = host.run(["find", mount, "-maxdepth", "1", "-name", f"pgdata{KEPT_SUFFIX}*", "-print0"])
+        found = host.run(["find", mount, "-maxdepth", "1", "-name", f"pgdata{DIVERGED_SUFFIX}*", "-print0"])
         if directories := sorted(found.stdout.split("\0")[:-1]):
             links = [f"{each}/pg_tblspc" for each in directories]
             found = host.run(
-                ["find", *links, "-maxdepth", "1", "-lname", f"/*{KEPT_SUFFIX}*", "-printf", "%l\\0"],
+                ["find", *links, "-maxdepth", "1", "-lname", f"/*{DIVERGED_SUFFIX}*", "-printf", "%l\\0"],
                 check=False,
             )
             kept[name] = [*found.stdout.split("\0")[:-1], *directories]

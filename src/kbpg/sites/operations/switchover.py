@@ -18,6 +18,7 @@ from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.phases import Begins, Phase
+from kbpg.services.node_roles import voter_names
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE
 from kbpg.sites.operations.cluster import SiteCluster, next_epoch
@@ -58,13 +59,15 @@ class SiteSwitchover:
 def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions) -> SiteSwitchover:
     """Repeating it after an interruption or a success is safe."""
     for each in (old, new):
-        if each.state.fenced:
+        if each.read_state().fenced:
             raise Refused(f"site {each.name} is fenced", hint=each.command("site", "rejoin"))
         each.require_not_paused()
     for former, successor in ((old, new), (new, old)):
-        if successor.state.standby and (epoch := former.state.releasing or successor.state.expects):
+        if successor.read_state().standby and (
+            epoch := former.read_state().releasing or successor.read_state().expects
+        ):
             _cancel_unless_promoted(former, successor, epoch)
-    done = SiteSwitchover(new.name, old.name, changed=new.state.standby)
+    done = SiteSwitchover(new.name, old.name, changed=new.read_state().standby)
     if done.changed:
         _switch(old, new, pause_options, done)
     SiteSwitchoverPhase.CONFIRM.begin(old.site.say, old=old.name)
@@ -76,7 +79,7 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
 def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, done: SiteSwitchover) -> None:
     both = _combine(old.site, new.site)
     primary = _require_ready(old, new, both)
-    epoch = next_epoch(old.state, new.state)
+    epoch = next_epoch(old.read_state(), new.read_state())
     SiteSwitchoverPhase.ANNOUNCE.begin(both.say, old=old.name, new=new.name)
     checkpoint(old.site, primary)
     try:
@@ -113,7 +116,7 @@ def _cancel_unless_promoted(old: SiteCluster, new: SiteCluster, epoch: int) -> S
         "cancel the switchover", lambda report: report.cancelled == epoch, READY_TIMEOUT
     )
     if state.standby:
-        old.make_source(next_epoch(old.state, state))
+        old.make_source(next_epoch(old.read_state(), state))
     source = old if state.standby else new
     source.await_writable()
     return source
@@ -129,21 +132,21 @@ def _require_ready(old: SiteCluster, new: SiteCluster, both: Site) -> str:
     if IMPORT_STATE.hosts_having(old.site.context, IMPORT_STATE.read_all(old.site)):
         raise Refused(f"site {old.name} has an unfinished import", hint=old.command("status"))
     require_quorum(old.site)
-    new.await_leader(
+    leader, _ = new.await_leader(
         "catch up", lambda report: report.streaming and (report.lag or 0) < MAX_LAG, READY_TIMEOUT
     )
     context = new.site.context
     ask = AssessmentQueries.for_nodes(context)
     for _ in new.site.poll(READY_TIMEOUT):
         health = assess(context, new.site.refresh_facts(ask.by_host(context)), ask)
-        if not (problems := health.blocking(Blocks.OTHER_NODES)):
+        if not (problems := health.blocking_for(leader, Blocks.OTHER_NODES)):
             break
     else:
         raise Refused(
             f"site {new.name} is not healthy", detail=list(map(str, problems)), hint=new.command("diagnose")
         )
     facts = both.refresh_facts(dict.fromkeys(both.context.proxy_names, (SERVERS,)))
-    for name in context.db_names:
+    for name in voter_names(context):
         if missing := describe_missing_in_haproxy(both.context, facts, name):
             raise Refused(f"{name} cannot take over: {missing}", hint="run kbpg apply-all at both sites")
     await_rewinds(old.site, primary)
