@@ -11,6 +11,7 @@ from kbpg.drills.model import Drill, do_nothing
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.soak.state import Event
 from kbpg.drills.undo import UndoAction
+from kbpg.inventory.model import Inventory
 
 T = TypeVar("T", Drill, Event)
 
@@ -23,6 +24,8 @@ class DrillHooks:
     """The types of undo step that those use, by their name in the state file."""
     before_soak: Callable[[DrillCluster], object] = do_nothing
     """Raises `Refused` if the events would destroy something."""
+    soak_skip_reason: Callable[[Inventory, Event], str] = lambda inventory, event: ""
+    """Returns why the capability rules out an event, or ""."""
 
 
 def drill_hooks() -> list[DrillHooks]:

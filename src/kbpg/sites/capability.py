@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from kbpg.capability import Capability, CommandEntry
 
 if TYPE_CHECKING:
+    from kbpg.drills.hooks import DrillHooks
     from kbpg.health.diagnosis_hooks import DiagnosisHooks
     from kbpg.health.status_hooks import StatusHooks
     from kbpg.steps.hooks import InstallHooks
@@ -36,6 +37,11 @@ class Sites(Capability):
         from kbpg.sites.health.diagnosis import DIAGNOSIS
 
         return DIAGNOSIS
+
+    def drills(self) -> DrillHooks:
+        from kbpg.sites.drills.hooks import HOOKS
+
+        return HOOKS
 
     def before_command(self, opening: OpeningSession, doing: str) -> None:
         if opening.context.inventory.site:

@@ -1,13 +1,9 @@
 """A short run of `kbpg drill soak`. Whole rounds are in tests/lab/soak."""
 
-from itertools import count, islice
-
 import pytest
 from tests.lab import snapshots
 from tests.lab.backups import BackupCluster
-
-from kbpg.drills.soak.events import EVENTS
-from kbpg.drills.soak.schedule import schedule
+from tests.lab.soak_seeds import soak_command
 
 pytestmark = pytest.mark.layout("backup")
 
@@ -23,19 +19,9 @@ def cluster(lab):
     return BackupCluster(snapshots.restore(lab.directory, "backup"))
 
 
-def first_seed_with_the_expected_events():
-    """A new kind of event changes the schedule of every seed."""
-    return next(
-        seed
-        for seed in count(LAST_SEED)
-        if {step.event.name for step in islice(schedule(seed, EVENTS), LENGTH)} == EXPECTED
-    )
-
-
 def test_no_commit_is_lost_in_a_short_soak(cluster):
     """The second restore needs the WAL that the lost primary could not archive."""
-    seed = first_seed_with_the_expected_events()
-    words = ("drill", "soak", "--seed", str(seed), "--events", str(LENGTH), "--restores", "2")
+    words = soak_command(cluster, EXPECTED, LENGTH, restores=2, start=LAST_SEED)
     table = cluster.create_table(1)
     assert f"public.{table}" in cluster.fails(*words)
     cluster.sql(f"drop table {table}")

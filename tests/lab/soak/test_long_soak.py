@@ -1,13 +1,11 @@
 """Whole rounds of `kbpg drill soak`, with every event. They are not part of the release gate."""
 
 import json
-from itertools import count
 
 import pytest
 from tests.lab.snapshots import BACKUP
+from tests.lab.soak_seeds import available_events, soak_command
 
-from kbpg.drills.soak.events import EVENTS
-from kbpg.drills.soak.schedule import schedule
 from kbpg.lab.images import ensure_base_images
 
 pytestmark = pytest.mark.timeout(3600)
@@ -30,13 +28,13 @@ def test_restores_match_the_ledger(bare, seed):
     bare.apply(timeout=900)
     bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
 
-    events = str(sum(event.count for event in EVENTS))
+    events = str(sum(event.count for event in available_events(bare)))
     ran = bare.kbpg("drill", "soak", "--seed", str(seed), "--events", events, "--json", timeout=3000)
 
     print(ran.err)
     assert ran.code == 0, ran.output
     result = json.loads(ran.out)
-    assert {each["name"] for each in result["events"]} == {event.name for event in EVENTS}
+    assert {each["name"] for each in result["events"]} == {event.name for event in available_events(bare)}
     assert [each["outcome"] for each in result["restores"]] == ["ok"] * 5
     assert result["acknowledged"] > 0
     assert "pgdata.before" not in str(bare.everywhere("ls /opt/keybuzz/postgres/data", bare.db))
@@ -44,14 +42,13 @@ def test_restores_match_the_ledger(bare, seed):
 
 
 @pytest.mark.layout("backup")
-@pytest.mark.parametrize("name", ["stall", "upgrade"])
+@pytest.mark.parametrize("name", ["stall", "upgrade", "access-rule"])
 def test_one_event(bare, name):
     for major in (17, 18):
         ensure_base_images(print, major)
     bare.apply(timeout=900)
     bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
-    seed = next(n for n in count() if next(schedule(n, EVENTS)).event.name == name)
-    result = bare.json("drill", "soak", "--seed", str(seed), "--events", "1", "--restores", "1")
+    result = bare.json(*soak_command(bare, {name}))
     print(result)
     assert result["events"][0]["name"] == name
     assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok", "ok"]

@@ -6,9 +6,11 @@ from itertools import islice
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
+from tests.fakes.two_sites import write_inventories
 
-from kbpg.drills.soak.events import EVENTS
+from kbpg.drills.soak.events import EVENTS, skipped_events
 from kbpg.drills.soak.schedule import ORDERED_EVENTS, schedule
+from kbpg.inventory.load import load
 
 
 def rounds(seed, events=EVENTS):
@@ -55,3 +57,9 @@ def test_unavailable_events_are_left_out(seed, kind):
         assert order.index("repository-down") < order.index("crash") < order.index("repository-up")
     else:
         assert not {"repository-down", "repository-up"} & set(order)
+
+
+def test_a_round_with_two_sites_switches_them_and_restores_nothing(tmp_path):
+    skipped = skipped_events(load(write_inventories(tmp_path)[0]), lab=True)
+    order = names(rounds(1, [event for event in EVENTS if event.name not in skipped])[0])
+    assert set(order) == {"site-switchover", "wal-switch", "failover", "crash", "switchover", "backup"}

@@ -8,7 +8,7 @@ from random import Random
 from psycopg.sql import SQL
 
 from kbpg.drills import host_faults, stalls
-from kbpg.drills.hooks import with_additions
+from kbpg.drills.hooks import drill_hooks, with_additions
 from kbpg.drills.soak import cluster, inventory_changes, outdated_files, store_loss
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
@@ -156,3 +156,13 @@ CORE_EVENTS = (
     Event.without_faults("store-loss", store_loss.lose_store, store_loss.skip_reason),
 )
 EVENTS = with_additions(CORE_EVENTS, lambda hooks: hooks.soak_events)
+
+
+def skipped_events(inventory: Inventory, *, lab: bool) -> dict[str, str]:
+    """Return why each event that cannot run is skipped, by its name."""
+    return {
+        event.name: reason
+        for event in EVENTS
+        for hooks in drill_hooks()
+        if (reason := event.unavailable(inventory, lab) or hooks.soak_skip_reason(inventory, event))
+    }

@@ -28,15 +28,17 @@ def schedule(seed: int, events: Sequence[Event]) -> Iterator[Step]:
     random = Random(seed)  # noqa: S311 (repeatable, not secret)
     while True:
         deck = _shuffle_round(random, events)
-        if tuple(event.name for event in deck if event.name in ORDERED_EVENTS) != ORDERED_EVENTS:
-            continue
-        names = [event.name for event in deck]
-        if (
-            "upgrade" in names[names.index("restore") : names.index("undo")]
-        ):  # it discards the data for the undo
-            continue
-        for event in deck:
-            yield Step(event, event.needs_healthy or random.random() < 0.5, random.getrandbits(32))
+        if _is_valid_order([event.name for event in deck]):
+            for event in deck:
+                yield Step(event, event.needs_healthy or random.random() < 0.5, random.getrandbits(32))
+
+
+def _is_valid_order(names: list[str]) -> bool:
+    """An upgrade discards the data that an undo needs."""
+    return "restore" not in names or (
+        tuple(name for name in names if name in ORDERED_EVENTS) == ORDERED_EVENTS
+        and "upgrade" not in names[names.index("restore") : names.index("undo")]
+    )
 
 
 def _shuffle_round(random: Random, events: Sequence[Event]) -> list[Event]:

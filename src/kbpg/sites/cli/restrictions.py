@@ -18,7 +18,6 @@ from kbpg.sites.services.state import SiteReport, peer_of, site_fact, site_name,
 from kbpg.workflow import OpeningSession
 
 ALWAYS_ALLOWED = ("site", "destroy", "consensus", "pause", "resume", "reconnect", "images load")
-NEED_SINGLE_SITE = ("upgrade", "drill soak")
 NEED_SOURCE = ("backup", "restore", "import", "slots", "drill", "validate", "failover", "credentials rotate")
 INSTALLING = ("apply-all", "step")
 
@@ -36,7 +35,7 @@ def check_command(opening: OpeningSession, doing: str) -> None:
         raise Refused(
             "a second site cannot be added during an upgrade", hint="remove `site:` until it has finished"
         )
-    if doing.startswith(NEED_SINGLE_SITE):
+    if doing.startswith("upgrade"):
         raise Refused(f"kbpg {doing} cannot run with a second site; nothing was changed", hint=REMOVE_STANDBY)
     wanted = {host: [site_fact(context)] for host in context.db_names if host in opening.hosts}
     state = site_report(context, query_hosts(opening.hosts, wanted, patient=False))

@@ -1,0 +1,21 @@
+"""Find a seed of `kbpg drill soak`. A new kind of event changes the schedule of every seed."""
+
+from itertools import count, islice
+
+from kbpg.drills.soak.events import EVENTS, skipped_events
+from kbpg.drills.soak.schedule import schedule
+from kbpg.inventory.load import load
+
+
+def available_events(cluster):
+    skipped = skipped_events(load(cluster.inventory), lab=True)
+    return [event for event in EVENTS if event.name not in skipped]
+
+
+def soak_command(cluster, names, length=1, *, restores=1, start=0):
+    """Return a command whose `length` events have these names."""
+    events = available_events(cluster)
+    seed = next(
+        n for n in count(start) if {step.event.name for step in islice(schedule(n, events), length)} == names
+    )
+    return "drill", "soak", "--seed", str(seed), "--events", str(length), "--restores", str(restores)
