@@ -1,15 +1,16 @@
-"""Two sites of three db hosts and a proxy each. The lab's second proxy host is their SFTP repository."""
+"""Two sites with a proxy each. The lab's second proxy host is their SFTP repository."""
 
 import json
+import shutil
 import subprocess
 from contextlib import suppress
 
-from tests.lab import snapshots
 from tests.lab.backups import PROXY, REPOSITORY_HOST, BackupCluster, until
 from tests.lab.harness import DB, Lab, host_addresses
 
+from kbpg.inventory.load import load
 from kbpg.lab.lab import STANDBY_INVENTORY
-from kbpg.lab.standby import HOSTS
+from kbpg.lab.standby import HOSTS, write_inventories
 
 STANDBY_HOSTS = (*HOSTS["db"], *HOSTS["proxies"])
 
@@ -60,13 +61,12 @@ def source_and_standby(sites):
     return sorted(sites, key=lambda site: "primary" not in site.roles().values())
 
 
-def install_first_site(directory):
-    first = snapshots.empty_hosts(directory)
+def install_first_site(first, db=DB, proxy=PROXY):
     first.sh(REPOSITORY_HOST, "mkdir /srv/repository")
     fingerprint = first.sh(REPOSITORY_HOST, "ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub").split()[1]
     repository = {"type": "sftp", "address": first.addresses[REPOSITORY_HOST], "path": "/srv/repository"}
     repository |= {"user": "root", "key": "id_ed25519", "fingerprint": fingerprint}
-    first.list_hosts(DB, [PROXY])
+    first.list_hosts(db, [proxy])
     first.edit(failover="fast", backup={"repositories": [repository], "restore_test_every": 0})
     first.set("haproxy", check_interval=1000, check_fast_interval=500)
     sizes = {
@@ -78,11 +78,29 @@ def install_first_site(directory):
     first.set("postgresql", parameters=sizes)
     first.apply(timeout=900)
     until(lambda: first.json("backup", "list")["backups"], 120, "the first backup")
-    ran = first.kbpg("lab", "up", "--standby", "--dir", str(directory))
+
+
+def start_second_site(first):
+    """On four more hosts."""
+    ran = first.kbpg("lab", "up", "--standby", "--dir", str(first.directory))
     assert ran.code == 0, ran.output
+
+
+def describe_second_site(first, db, proxy):
+    """On hosts that the first site does not use."""
+    path = first.directory / STANDBY_INVENTORY
+    shutil.rmtree(path.parent, ignore_errors=True)
+    write_inventories(load(first.inventory), {"db": db, "proxies": [proxy]}, first.addresses)
 
 
 def remove_second_site():
     containers = [f"kbpg-{host}" for host in STANDBY_HOSTS]
     subprocess.run(["docker", "rm", "-fv", *containers], capture_output=True, check=False)
     host_addresses.cache_clear()
+
+
+def assert_replicates(source, standby):
+    table = source.create_table(1)
+    for host in standby.db:
+        standby.await_rows_on(host, table, [1])
+    until(lambda: standby.rest(standby.leader()).get("replication_state") == "streaming", 60, "streaming")

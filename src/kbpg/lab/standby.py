@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.site_rules import find_unsupported_settings
 from kbpg.lab import lab
 
+HostNames = Mapping[str, Sequence[str]]
 HOSTS = {"db": ("standby-db-01", "standby-db-02", "standby-db-03"), "proxies": ("standby-proxy-01",)}
 
 
@@ -30,17 +32,20 @@ def add_standby_site(directory: Path, report: lab.Report) -> tuple[Path, Path]:
         raise UsageError(f"{first} does not allow a second site", detail=problems)
     lab.up(directory, extra=(*HOSTS["db"], *HOSTS["proxies"]), report=report)
     if not inventory.site:
-        settings = _standby_settings(
-            inventory, {host.name: host.address for host in lab.status(directory).hosts}
-        )
-        second.parent.mkdir(exist_ok=True)
-        lab.write_file_atomically(second, yaml.safe_dump(settings, sort_keys=False), mode=0o644)
-        text = f"{first.read_text().rstrip()}\nsite:\n  name: first\n  peer: {lab.STANDBY_INVENTORY}\n"
-        lab.write_file_atomically(first, text, mode=0o644)
+        write_inventories(inventory, HOSTS, {host.name: host.address for host in lab.status(directory).hosts})
     return first, second
 
 
-def _standby_settings(source: Inventory, addresses: dict[str, str]) -> dict[str, Any]:
+def write_inventories(source: Inventory, hosts: HostNames, addresses: dict[str, str]) -> None:
+    """Write the standby's inventory, and add `site:` to the source's."""
+    second, settings = source.directory / lab.STANDBY_INVENTORY, _standby_settings(source, hosts, addresses)
+    second.parent.mkdir(exist_ok=True)
+    lab.write_file_atomically(second, yaml.safe_dump(settings, sort_keys=False), mode=0o644)
+    text = f"{source.path.read_text().rstrip()}\nsite:\n  name: first\n  peer: {lab.STANDBY_INVENTORY}\n"
+    lab.write_file_atomically(source.path, text, mode=0o644)
+
+
+def _standby_settings(source: Inventory, hosts: HostNames, addresses: dict[str, str]) -> dict[str, Any]:
     settings: dict[str, Any] = json.loads(json.dumps(parse_yaml(source.path.read_bytes())[0].value))
     repositories = (settings.get("backup") or {}).get("repositories", ())
     for section in (settings.get("ssh") or {}, settings.get("build") or {}, *repositories):
@@ -49,12 +54,12 @@ def _standby_settings(source: Inventory, addresses: dict[str, str]) -> dict[str,
     for key in ("virtual_ip", "load_balancer"):
         settings["cluster"].pop(key, None)
     if source.monitoring_host:
-        settings["monitoring"]["server"] = HOSTS["proxies"][0]
+        settings["monitoring"]["server"] = hosts["proxies"][0]
     return {
         **settings,
         **{
             key: [{"name": name, "address": addresses[name]} for name in names]
-            for key, names in HOSTS.items()
+            for key, names in hosts.items()
         },
         "credentials": str(source.credentials_path),
         "site": {"name": "second", "peer": f"../{lab.INVENTORY}"},

@@ -1,24 +1,27 @@
 """A source and its standby site. Each test but the last leaves both healthy, with either as the source."""
 
 import statistics
-import time
-from contextlib import ExitStack, contextmanager
-from datetime import datetime
 
-import psycopg
 import pytest
-from tests.lab import stalls
+from tests.lab import snapshots, stalls
 from tests.lab.backups import DATA, REPOSITORY_HOST, until
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import psql
 from tests.lab.faults_patroni import startup_process
-from tests.lab.incidents import await_alert, execute, firing_alerts
+from tests.lab.incidents import await_alert, firing_alerts
 from tests.lab.latency import delayed
 from tests.lab.layouts import power
 from tests.lab.load import no_client_errors, writing
-from tests.lab.sites import install_first_site, open_sites, remove_second_site, source_and_standby
+from tests.lab.site_loss import cut_off, lose_the_source, read_and_discard_the_kept_data, return_and_rejoin
+from tests.lab.sites import (
+    assert_replicates,
+    install_first_site,
+    open_sites,
+    remove_second_site,
+    source_and_standby,
+    start_second_site,
+)
 
-from kbpg.sites.operations.rejoin import SiteRejoinPhase
 from kbpg.sites.operations.switchover import SiteSwitchoverPhase
 
 pytestmark = pytest.mark.timeout(1500)
@@ -35,28 +38,12 @@ def pair(first, second):
 @pytest.fixture(scope="module")
 def sites(lab):
     try:
-        install_first_site(lab.directory)
+        install_first_site(first := snapshots.empty_hosts(lab.directory))
+        start_second_site(first)
         pair(*(both := open_sites(lab.directory)))
         yield both
     finally:
         remove_second_site()
-
-
-def assert_replicates(source, standby):
-    table = source.create_table(1)
-    for host in standby.db:
-        standby.await_rows_on(host, table, [1])
-    until(lambda: standby.rest(standby.leader()).get("replication_state") == "streaming", 60, "streaming")
-
-
-@contextmanager
-def cut_off(site, hosts):
-    addresses = ",".join(site.addresses[each] for each in hosts)
-    site.everywhere(f"iptables -I INPUT -s {addresses} -j DROP", site.hosts)
-    try:
-        yield
-    finally:
-        site.everywhere(f"iptables -D INPUT -s {addresses} -j DROP", site.hosts)
 
 
 def test_the_standby_serves_reads_and_forwards_writes(sites):
@@ -162,59 +149,6 @@ def test_a_standby_that_is_cut_off_reads_the_archive_and_does_not_fill_the_sourc
         stalls.await_first_finding(standby, "site-source-lost")
         assert "accepts writes" in standby.fails("site", "promote", "--force")
     assert_replicates(source, standby)
-
-
-def lose_the_source(source, standby):
-    """Return a time before the promotion."""
-    execute(
-        source,
-        "create table orders (n int, at timestamptz default clock_timestamp()); insert into orders values (0)",
-    )
-    before, times = source.now(), {}
-    with source.connect(source.proxies[0], 6432) as connection, ExitStack() as stack:
-        for n in range(1, 41):
-            if n == 21:
-                source.everywhere(
-                    f"iptables -I OUTPUT -d {source.addresses[REPOSITORY_HOST]} -j DROP", source.db
-                )
-                stack.enter_context(cut_off(standby, source.hosts))
-            (times[n],) = connection.execute("insert into orders values (%s) returning at", (n,)).fetchone()
-            time.sleep(0.02)
-        for host in source.hosts:
-            power("kill", host)
-    print(refusal := standby.fails("site", "promote"))
-    assert "cannot tell" in refusal
-    announced = datetime.fromisoformat(
-        refusal.partition("last replayed commit: ")[2].partition(" UTC")[0] + "Z"
-    )
-    assert datetime.fromisoformat(standby.json("site", "promote", "--force")["last_commit"]) == announced
-    lost = set(times) - set(standby.query("select array_agg(n) from orders", 6432))
-    assert lost == {n for n, at in times.items() if at > announced} == set(range(21, 41))
-    return before
-
-
-def return_and_rejoin(old, new):
-    with writing_directly(new, old.db + new.db, synchronous=False):
-        for host in old.hosts:
-            power("start", host)
-        until(lambda: list(old.roles().values()) == ["demoted"] * 3, 120, "the old site to fence itself")
-        finding = stalls.await_first_finding(old, "site-fenced")
-    for host in old.db:
-        with pytest.raises(psycopg.OperationalError, match="refused"):
-            old.connect(host, 5432)
-    assert old.query("select count(*) from orders", 6432) == 21
-    for phase in SiteRejoinPhase:
-        old.interrupt(phase.failpoint + ":2" * (phase is SiteRejoinPhase.MOVE_DATA), "site", "rejoin")
-    stalls.run_as_printed(finding)
-    assert_replicates(new, old)
-
-
-def read_and_discard_the_kept_data(old):
-    single = "cp -a $PGDATA.diverged-* $PGDATA.copy; cd $PGDATA.copy; rm -f standby.signal postmaster.pid;"
-    single += ' echo "select count(*) from orders" | postgres --single -D . keybuzz; rm -r $PGDATA.copy'
-    assert 'count = "41"' in str(old.everywhere(f"docker exec patroni sh -c '{single}'", old.db))
-    assert set(old.json("site", "discard")["removed"]) == set(old.db)
-    assert "diverged" not in str(old.everywhere(f"ls {DATA}", old.db))
 
 
 def restore_across_the_promotion(old, new, before):
