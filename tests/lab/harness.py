@@ -129,6 +129,9 @@ class Lab:
     def set(self, section, **keys):
         self.edited(self.inventory, lambda settings: settings.setdefault(section, {}).update(keys))
 
+    def unset(self, section):
+        self.edited(self.inventory, lambda settings: settings.pop(section))
+
     def list_hosts(self, db, proxies):
         entries = {name: {"name": name, "address": self.addresses[name]} for name in HOSTS}
         self.edit(db=[dict(entries[name]) for name in db], proxies=[dict(entries[name]) for name in proxies])
@@ -277,17 +280,20 @@ class Lab:
             )
 
         self.until(
-            streaming, deadline, f"one primary, all replicas streaming{', one synchronous' * synchronous}"
+            streaming,
+            deadline,
+            f"one primary, all replicas streaming{', one synchronous' * synchronous}",
+            interval=0.4,
         )
 
     @staticmethod
-    def until(condition: Callable[[], bool], deadline: float, what: str) -> float:
+    def until(condition: Callable[[], bool], deadline: float, what: str, interval: float = 0.1) -> float:
         """Wait up to `deadline` seconds for `condition`, and return how long it took."""
         started = time.monotonic()
         while not condition():
             waited = time.monotonic() - started
             assert waited < deadline, f"not within {deadline:g} s: {what}"
-            time.sleep(0.1)
+            time.sleep(interval)
         return time.monotonic() - started
 
     # --- databases ----------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from tests.lab.harness import DB, HOSTS, PROXIES, Diagnosis
-from tests.lab.snapshots import BACKUP, FEWER_CHECKS
+from tests.lab.snapshots import BACKUP
 
 READER, DELAYED = PROXIES
 PORT = 5434
@@ -15,7 +15,7 @@ def set_roles(lab, roles, hosts=HOSTS):
 
 
 def install(lab, roles, **sections):
-    lab.edit(backup=BACKUP, haproxy=FEWER_CHECKS, **sections)
+    lab.edit(backup=BACKUP, **sections)
     lab.set("ports", postgresql=PORT)
     set_roles(lab, roles)
     lab.apply(timeout=900)

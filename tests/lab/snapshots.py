@@ -24,13 +24,13 @@ from kbpg.lab.docker import inspect
 
 BACKUP = {"repositories": [{"type": "host"}], "restore_test_every": 0}
 FEWER_CHECKS = {"check_interval": 2000, "check_fast_interval": 500}
-"""Leaves more CPU time to restores and upgrades, during which HAProxy could give up on a healthy primary."""
+"""The presets' health checks take a fifth of two cores. The layout `combined` and the benchmarks keep them."""
 TABLESPACES = "/srv/tablespaces"
 
 
 def with_backups(lab):
     """Little WAL is kept, so that tests reach its limits quickly, and a logical slot needs no restart."""
-    lab.edit(backup=BACKUP, haproxy=FEWER_CHECKS)
+    lab.edit(backup=BACKUP)
     sizes = {
         "min_wal_size": "32MB",
         "max_wal_size": "64MB",
@@ -65,7 +65,8 @@ def with_both_roles(lab, hosts):
 def combined_with_default_timers(lab):
     with_both_roles(lab, DB)
     with_etcd(lab)
-    lab.edited(lab.inventory, lambda settings: settings.pop("failover"))
+    lab.unset("failover")
+    lab.unset("haproxy")
 
 
 LAYOUTS = {
@@ -154,6 +155,7 @@ def empty_hosts(directory, layout="default", reset=reboot):
     lab.wipe()
     subprocess.run(["sh", "-c", KEEP_IMAGES], check=True)
     lab.everywhere(f"rm -rf /srv/*; install -d -o 999 -g 999 -m 700 {TABLESPACES}")
+    lab.edit(haproxy=FEWER_CHECKS)
     LAYOUTS[layout](lab)
     return lab
 

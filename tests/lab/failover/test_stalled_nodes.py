@@ -49,7 +49,7 @@ def test_slow_handshakes_do_not_mark_the_primary_down(cluster):
         no_client_errors(cluster) as load,
         undone(cluster, cluster.leader(), f"iptables -A {rule}", "iptables -F"),
     ):
-        load.keep_writing_for(5)
+        load.keep_writing_for(12)  # four checks time out
         assert "L6TOUT" in cluster.sh(PROXIES[0], statistics)
         assert cluster.one(PROXIES[0], 5432, "select 1") == 1
 

@@ -33,7 +33,7 @@ ORDERS = [1, 2, 3]
 def cluster(lab: Lab) -> Lab:
     """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
     empty = snapshots.empty_hosts(lab.directory, "monitored")
-    empty.edit(failover="fast", haproxy=snapshots.FEWER_CHECKS)
+    empty.edit(failover="fast")
     return empty
 
 
