@@ -88,10 +88,14 @@ class Clock:
         return True
 
 
-def _for_kbpg(simulated: Callable[..., Any], real: Callable[..., Any]) -> Callable[..., Any]:
+def for_kbpg(simulated: Callable[..., Any], real: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a replacement for `real` that calls `simulated` only from kbpg's code, in this test's threads."""
+    leftovers = set(threading.enumerate()) - {threading.current_thread()}  # from earlier tests
+
     def dispatch(*args: Any, **kwargs: Any) -> Any:
         caller = sys._getframe(1).f_globals.get("__name__", "")
-        return (simulated if caller.startswith("kbpg.") else real)(*args, **kwargs)
+        under_test = caller.startswith("kbpg.") and threading.current_thread() not in leftovers
+        return (simulated if under_test else real)(*args, **kwargs)
 
     return dispatch
 
@@ -106,8 +110,8 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
         real_start(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start)
-    monkeypatch.setattr(time, "monotonic", _for_kbpg(lambda: simulated.now, time.monotonic))
-    monkeypatch.setattr(time, "sleep", _for_kbpg(simulated.sleep, time.sleep))
-    monkeypatch.setattr(threading.Thread, "join", _for_kbpg(simulated.join, threading.Thread.join))
+    monkeypatch.setattr(time, "monotonic", for_kbpg(lambda: simulated.now, time.monotonic))
+    monkeypatch.setattr(time, "sleep", for_kbpg(simulated.sleep, time.sleep))
+    monkeypatch.setattr(threading.Thread, "join", for_kbpg(simulated.join, threading.Thread.join))
     yield simulated
     simulated.release()

@@ -10,10 +10,10 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from tests.fakes.clock import for_kbpg
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import INVENTORY, Scenario
 from tests.unit.cli.test_json_document import sections
@@ -142,7 +142,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch, *each: Callable[[], object]) -> list
         seconds.append(length)
         waiting.pop(0)()
 
-    monkeypatch.setattr("kbpg.wait.time", SimpleNamespace(sleep=pause, monotonic=time.monotonic))
+    monkeypatch.setattr("time.sleep", for_kbpg(pause, time.sleep))
     return seconds
 
 

@@ -11,6 +11,7 @@ import re
 import signal
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -19,7 +20,7 @@ from typing import Any
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
-from tests.fakes.clock import Clock
+from tests.fakes.clock import Clock, for_kbpg
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.__main__ import run_command_line
@@ -247,7 +248,7 @@ def interrupt_after(count: int, monkeypatch: pytest.MonkeyPatch) -> list[float]:
         if len(pauses) == count:
             signal.raise_signal(signal.SIGINT)
 
-    monkeypatch.setattr("time.sleep", pause)
+    monkeypatch.setattr("time.sleep", for_kbpg(pause, time.sleep))
     return pauses
 
 
@@ -301,7 +302,7 @@ def test_watch_reconnects_to_a_lost_host(
             lambda: None,
             lambda: signal.raise_signal(signal.SIGINT),
         ]
-        monkeypatch.setattr("time.sleep", lambda _: refreshes.pop(0)())
+        monkeypatch.setattr("time.sleep", for_kbpg(lambda _: refreshes.pop(0)(), time.sleep))
         monkeypatch.setattr("kbpg.cli.status.connect_one", connect)
         assert run_command_line(["status", "--watch", "--json"]) == 0
     states = [json.loads(line)["members"][2]["state"] for line in capsys.readouterr().out.splitlines()]

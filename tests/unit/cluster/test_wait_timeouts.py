@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 import pytest
 from tests.fakes.small_cluster import DATABASES, knowing, site
 
-from kbpg.cluster import restart
 from kbpg.cluster.replicas import MIN_CLONE_RATE, RoomFact
 from kbpg.cluster.restart import CloneAwareTimeout, WaitTimeout
 from kbpg.engine.facts import Fact
@@ -24,13 +23,13 @@ SIZE = 60 * 60 * MIN_CLONE_RATE
 class Scenario:
     """Three nodes and a clock. db-1 is the primary, and the test sets the state of db-3."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = SIZE) -> None:
-        self.now, self.said, self.looks = 1000.0, list[str](), list[str]()
+    def __init__(self, clock, size: int = SIZE) -> None:
+        self.clock, self.said, self.looks = clock, list[str](), list[str]()
         self.answers: dict[str, dict[str, object]] = {name: {} for name in DATABASES}
         self.answers["db-1"][ROOM.key] = (size, 0)
         for name in DATABASES:
             self.become(name, "running", "primary" if name == "db-1" else "replica")
-        monkeypatch.setattr(restart.time, "monotonic", lambda: self.now)
+        clock.now = 1000.0
         self.wait = CloneAwareTimeout(self.site, DEADLINE)
 
     @property
@@ -49,20 +48,21 @@ class Scenario:
         """Return whether the wait has timed out after this many seconds, with db-3 in that state."""
         self.become("db-3", state)
         self.wait._site = self.site
-        self.now = 1000.0 + seconds
+        self.clock.now = 1000.0 + seconds
         return self.wait.has_expired()
 
 
 @pytest.fixture
-def scenario(monkeypatch: pytest.MonkeyPatch) -> Scenario:
-    return Scenario(monkeypatch)
+def scenario(clock) -> Scenario:
+    return Scenario(clock)
 
 
-def test_plain_timeout_expires_at_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = iter([0.0, 4.9, 5.0])
-    monkeypatch.setattr(restart.time, "monotonic", lambda: next(clock))
+def test_plain_timeout_expires_at_its_deadline(clock) -> None:
     wait = WaitTimeout(5)
-    assert [wait.has_expired(), wait.has_expired()] == [False, True]
+    clock.now = 4.9
+    assert not wait.has_expired()
+    clock.now = 5.0
+    assert wait.has_expired()
 
 
 def test_deadline_is_unchanged_without_a_clone(scenario: Scenario) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ast
-import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -13,40 +13,22 @@ import kbpg
 from kbpg.wait import Poll, periodically
 
 
-class Clock:
-    """Time that passes only during a sleep."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.now = 100.0
-        monkeypatch.setattr(time, "monotonic", lambda: self.now)
-        monkeypatch.setattr(time, "sleep", self.sleep)
-
-    def sleep(self, seconds: float) -> None:
-        self.now += seconds
-
-
-def test_last_poll_is_after_the_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock(monkeypatch)
-    assert [clock.now for _ in Poll(1.0, 0.4)] == pytest.approx([100.0, 100.4, 100.8, 101.2])
+def test_last_poll_is_after_the_deadline(clock) -> None:
+    assert [clock.now for _ in Poll(1.0, 0.4)] == pytest.approx([0, 0.4, 0.8, 1.2])
 
 
 @pytest.mark.parametrize("seconds", [0.0, -1.0])
-def test_zero_or_negative_timeout_polls_once(monkeypatch: pytest.MonkeyPatch, seconds: float) -> None:
-    clock = Clock(monkeypatch)
-    assert [clock.now for _ in Poll(seconds, 0.4)] == [100.0]
+def test_zero_or_negative_timeout_polls_once(clock, seconds: float) -> None:
+    assert [clock.now for _ in Poll(seconds, 0.4)] == [0]
 
 
-def test_callback_can_decide_when_polling_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = Clock(monkeypatch)
-    looks = [clock.now for _ in Poll(0.0, 1.0, over=lambda: clock.now >= 102.0)]
-    assert looks == [100.0, 101.0, 102.0]
+def test_callback_can_decide_when_polling_stops(clock) -> None:
+    looks = [clock.now for _ in Poll(0.0, 1.0, over=lambda: clock.now >= 2)]
+    assert looks == [0, 1, 2]
 
 
-def test_ctrl_c_during_a_sleep_stops_polling(monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupted(_: float) -> None:
-        raise KeyboardInterrupt
-
-    monkeypatch.setattr(time, "sleep", interrupted)
+def test_ctrl_c_during_a_sleep_stops_polling(clock) -> None:
+    clock.after(0.5, Mock(side_effect=KeyboardInterrupt))
     looks: list[None] = []
     with pytest.raises(KeyboardInterrupt):
         looks.extend(Poll(60.0, 1.0))
@@ -82,6 +64,14 @@ def test_period_includes_the_work(clock) -> None:
         starts.append(clock.now)
         clock.sleep(work)
     assert starts == [0, 5, 12]
+
+
+def test_a_thread_of_an_earlier_test_does_not_advance_the_simulated_clock(request) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(int).result()  # starts the thread
+        clock = request.getfixturevalue("clock")
+        pool.submit(list, Poll(0.01, 0.01)).result()
+    assert clock.now == 0
 
 
 def test_no_other_module_sleeps_in_a_loop() -> None:
