@@ -246,7 +246,7 @@ class Lab:
         return bool(self.settings.get("tls", DEFAULT_MODE) == "require")
 
     def _rest(self, url: str) -> dict[str, Any]:
-        verified = ssl.create_default_context(cafile=str(self.ca) if url.startswith("https") else None)
+        verified = ssl.create_default_context(cafile=self.ca) if url.startswith("https") else None
         try:
             with urllib.request.urlopen(url, timeout=3, context=verified) as answer:  # noqa: S310
                 return dict(json.load(answer))

@@ -34,7 +34,7 @@ class Downtime:
 
 def serves(address: str) -> bool | None:
     """Return whether PostgreSQL runs under Patroni at this address, or None if there is no response in time."""
-    anybody = ssl.create_default_context()
+    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the system's CAs would take 100 ms per poll
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE  # its identity does not matter here
     try:
         return _healthy(http.client.HTTPSConnection(address, PATRONI, timeout=TIMEOUT, context=anybody))
