@@ -9,6 +9,10 @@ from tests.lab.layouts import power
 from tests.lab.load import no_client_errors
 from tests.lab.replicas import DELAYED, READER, query
 
+from kbpg.lab.images import ensure_base_images
+
+pytestmark = pytest.mark.timeout(1500)
+
 REPLICA = {"replica_only": True}
 ROLES = {READER: REPLICA, DELAYED: {"delay": "1h"}}
 
@@ -96,3 +100,43 @@ def test_a_replica_takes_over_only_from_a_voter_that_is_given_up(bare):
     run(lab, "apply-all", "--yes")
     replicas.await_healthy(lab, [heir])
     assert query(lab, heir, "table kept") == "42"
+
+
+def test_replicas_are_removed_for_a_new_store_and_for_an_upgrade(bare):
+    """Follow the hint of each refusal."""
+    lab, (voter, replica) = bare, DB[:2]
+    upgrade = ("upgrade", "--to", "18", "--in-place", "--yes")
+
+    def apply_with(*hosts):
+        replicas.set_roles(lab, {replica: REPLICA}, hosts)
+        run(lab, "apply-all", "--yes")
+        replicas.await_healthy(lab, [voter])
+
+    ensure_base_images(print, 18)
+    lab.set("ports", postgresql=replicas.PORT)
+    apply_with(voter, replica)
+    query(lab, voter, "create table kept as select 42")
+
+    lab.edit(consensus="etcd")
+    assert "remove them from db:" in run(lab, "apply-all", "--yes", code=1).err
+    apply_with(voter)
+    apply_with(voter, replica)
+    assert lab.json("consensus", "status")["store"] == "etcd"
+    assert query(lab, replica, "table kept") == "42"
+
+    assert "remove them from db:" in run(lab, *upgrade, code=1).err
+    apply_with(voter)
+    run(lab, *upgrade)
+    run(lab, "upgrade", "--finish", "--yes")
+    lab.sh(replica, "rm -rf /opt/keybuzz")
+    apply_with(voter, replica)
+    assert query(lab, replica, "table kept; show server_version").startswith("42\n18.")
+
+
+def test_plan_warns_about_a_zone_with_two_voters(cluster):
+    for zones, warned in (("abcab", False), ("aabab", True)):
+        zone = dict(zip(HOSTS, zones, strict=True))
+        for key in ("db", "proxies"):
+            cluster.edit(**{key: [each | {"zone": zone[each["name"]]} for each in cluster.settings[key]]})
+        output = run(cluster, "plan").output
+        assert output.count("without zone") == output.count("zone a, Raft would have no quorum") == warned

@@ -74,6 +74,28 @@ def test_stopped_replication_and_a_failover_on_each_side_then_undo(bare):
     assert version(cluster) == 16
 
 
+@pytest.mark.layout("backup")
+def test_undo_after_a_restore_of_the_new_version(cluster):
+    cluster = BackupCluster(cluster)
+    table = cluster.create_table(1)
+    cluster.json(*UPGRADE)
+    cluster.json("backup")
+    cluster.sql("select pg_sleep(1)")  # pgBackRest records whole seconds
+    cluster.insert(table, 2)
+    target = cluster.now()
+    cluster.insert(table, 3)
+
+    cluster.json("restore", "--to", target)
+    cluster.insert(table, 4)
+
+    assert "kbpg upgrade --resync" in cluster.fails("upgrade", "--undo")
+    cluster.json("upgrade", "--resync")
+    cluster.insert(table, 5)
+    cluster.json("upgrade", "--undo")
+    assert version(cluster) == 16
+    cluster.assert_rows_on_every_node(table, [1, 2, 4, 5])
+
+
 def test_the_printed_settings_are_enough_for_twelve_databases(cluster):
     cluster = BackupCluster(cluster)
     for number in range(10):
