@@ -32,7 +32,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          fetch-depth: 0 # upgrade tests install older commits
+          fetch-depth: 0 # the takeover shard installs older commits
           persist-credentials: false
       - if: matrix.shard == 'migration'
         run: |

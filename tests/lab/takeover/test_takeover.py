@@ -3,7 +3,7 @@
 import shlex
 
 import pytest
-from tests.lab.backups import PROXY, REPOSITORY, REPOSITORY_HOST, until
+from tests.lab.backups import PROXY, REPOSITORY, REPOSITORY_HOST, BackupCluster, until
 from tests.lab.faults import psql
 from tests.lab.harness import DB, REST
 from tests.lab.layouts import raise_etcd_term
@@ -12,6 +12,11 @@ from tests.lab.releases import FORMAT_1, FORMAT_2, FORMAT_3, install_release, ru
 from tests.lab.watching import watching
 
 pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture
+def bare(bare):
+    return BackupCluster(bare)
 
 
 def take_over(cluster):
