@@ -36,7 +36,7 @@ def pair(first, second):
 
 
 @pytest.fixture(scope="module")
-def sites(lab):
+def installed_sites(lab):
     try:
         install_first_site(first := snapshots.empty_hosts(lab.directory))
         start_second_site(first)
@@ -44,6 +44,12 @@ def sites(lab):
         yield both
     finally:
         remove_second_site()
+
+
+@pytest.fixture
+def sites(installed_sites):
+    installed_sites[0].allow_connections()  # each test starts with only the first site's addresses
+    return installed_sites
 
 
 def test_the_standby_serves_reads_and_forwards_writes(sites):
