@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from kbpg.engine.canary import RecordedChange, RollbackLog, WriteCanary
 from kbpg.engine.compare import Comparison, NullListener, ProgressListener, Report, ResourceOutcome, compare
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts
+from kbpg.engine.facts import Facts, merge_facts
 from kbpg.engine.gather import FactGatherer
 from kbpg.engine.lock import to_user_error, underlying_connection_error
 from kbpg.engine.model import (
@@ -256,8 +256,8 @@ class Run:
         """Compare all resources without changing anything. An unmet requirement counts as failed."""
         staged = self.stages(steps)
         self.reading.gather(item for _, stage in staged for item in self._items_within_limit(stage))
-        for step, stage in staged:
-            for found in self._compare_stage(stage):
+        for (step, stage), compared in zip(staged, self._compare_and_confirm(staged), strict=True):
+            for found in compared:
                 status = Status.FAILED if stage.requirement and found.change else found.status
                 item = found.placed
                 warnings = (
@@ -443,6 +443,19 @@ class Run:
     def _items_within_limit(self, stage: Stage) -> list[Placed]:
         scope, everywhere = self.context.scope, (CLUSTER, CONTROLLER)
         return [i for i in stage.items if stage.unlimited or i.place in scope or i.place in everywhere]
+
+    def _compare_and_confirm(self, staged: Sequence[StepAndStage]) -> list[list[Comparison]]:
+        """Compare each stage. If only probes differ, query their facts once more.
+
+        On busy hosts, querying all facts at once can itself delay a replica or start a Raft election.
+        """
+        compared = [self._compare_stage(stage) for _, stage in staged]
+        differing = [found for stage in compared for found in stage if found.change]
+        if not differing or any(found.is_unknown or not found.placed.resource.waits for found in differing):
+            return compared
+        sources = (pair for found in differing for pair in self.reading.required_facts(found.placed))
+        self.reading.refresh(merge_facts(*({host: [fact]} for host, fact in sources)))
+        return [self._compare_stage(stage) for _, stage in staged]
 
     def _compare_stage(self, stage: Stage) -> list[Comparison]:
         return [

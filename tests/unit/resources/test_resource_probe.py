@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import CountingHost, ValueFact, context, hosts, put, stage, step
+from tests.fakes.small_cluster import CountingHost, Value, ValueFact, context, hosts, put, stage, step
 
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import Status
@@ -84,6 +84,32 @@ def test_timeout_is_reported_with_evidence(first: str, seen: str) -> None:
     assert isinstance(outcome.error, NotConverged)
     assert outcome.error.message == f"timed out after 0.05 s: {seen}"
     assert outcome.error.detail == ("last lines of the container's log:", "  FATAL")
+
+
+@pytest.mark.parametrize(
+    ("values", "others", "status"),
+    [
+        ("1", [], Status.OK),
+        ("01", [], Status.OK),
+        ("00", [], Status.DIFFERS),
+        ("?", [], Status.UNKNOWN),
+        ("0", [("db-2", Value("c"))], Status.DIFFERS),
+    ],
+    ids=["holds", "transient", "lasting", "unreadable", "other changes"],
+)
+def test_plan_queries_again_if_only_probes_differ(values, others, status) -> None:
+    scenario, left = hosts(), list(values)
+    put(scenario["db-2"], b="2")
+    read = scenario["db-1"].read
+
+    def read_next_value(*args, **kwargs):
+        put(scenario["db-1"], a=left.pop(0))
+        return read(*args, **kwargs)
+
+    scenario["db-1"].read = read_next_value
+    steps = [step(stage(("db-1", waiting(10)), *others))]
+    report = Run(context(), scenario, FakeHost("controller")).plan(steps)
+    assert (report.outcomes[0].status, left) == (status, [])
 
 
 def test_zero_deadline_polls_once_more() -> None:
