@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import json
 import ssl
 import threading
 import time
@@ -32,24 +33,25 @@ class Downtime:
         return f"{self.host} for {self.ended - self.began:.1f} s from {self.began:.1f}"
 
 
-def serves(address: str) -> bool | None:
-    """Return whether PostgreSQL runs under Patroni at this address, or None if there is no response in time."""
+def serves(address: str) -> str | None:
+    """Return the start time of PostgreSQL at this address: "" if it is down, None if there is no response in time."""
     anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the system's CAs would take 100 ms per poll
     anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE  # its identity does not matter here
     try:
-        return _healthy(http.client.HTTPSConnection(address, PATRONI, timeout=TIMEOUT, context=anybody))
+        return _start_time(http.client.HTTPSConnection(address, PATRONI, timeout=TIMEOUT, context=anybody))
     except ssl.SSLError:
-        return _healthy(http.client.HTTPConnection(address, PATRONI, timeout=TIMEOUT))
+        return _start_time(http.client.HTTPConnection(address, PATRONI, timeout=TIMEOUT))
 
 
-def _healthy(connection: http.client.HTTPConnection) -> bool | None:
+def _start_time(connection: http.client.HTTPConnection) -> str | None:
     try:
         connection.request("GET", "/health")
-        return connection.getresponse().status == 200
+        with connection.getresponse() as response:
+            return json.load(response)["postmaster_start_time"] if response.status == 200 else ""
     except ssl.SSLError:
         raise  # it does not use TLS
-    except (ConnectionError, http.client.HTTPException):
-        return False
+    except (ConnectionError, http.client.HTTPException, json.JSONDecodeError):
+        return ""
     except OSError:
         return None
     finally:
@@ -65,7 +67,7 @@ class Watch:
     def __init__(self, hosts: Mapping[str, Sequence[str]]) -> None:
         self._hosts = hosts
         self._ends = threading.Event()
-        self.looks: dict[str, list[tuple[float, bool]]] = {host: [] for host in hosts}
+        self.looks: dict[str, list[tuple[float, str]]] = {host: [] for host in hosts}
         self._threads = [threading.Thread(target=self._look, args=(h,), daemon=True) for h in hosts]
         for thread in self._threads:
             thread.start()
@@ -73,16 +75,16 @@ class Watch:
     def _look(self, host: str) -> None:
         addresses, looks = list(self._hosts[host]), self.looks[host]
         while not self._ends.is_set():
-            before, answers = time.monotonic(), list[bool | None]()
+            before, answers = time.monotonic(), list[str | None]()
             for address in list(addresses):
                 answers.append(serves(address))
                 if answers[-1]:
                     addresses.sort(key=address.__ne__)
-                    looks.append((time.monotonic(), True))
+                    looks.append((time.monotonic(), answers[-1]))
                     break
             else:
-                if False in answers:
-                    looks.append((before, False))
+                if "" in answers:
+                    looks.append((before, ""))
             self._ends.wait(INTERVAL)
 
     def end(self) -> None:
@@ -92,16 +94,20 @@ class Watch:
 
     @property
     def absences(self) -> list[Downtime]:
-        """Return the outages, ordered by their start."""
+        """Return the outages, ordered by their start.
+
+        A gap after which the same postmaster runs is not one: Patroni reopens its port to load a new certificate.
+        """
         found = []
         for host, looks in self.looks.items():
-            began: float | None = None
+            began, postmaster = None, ""
             for at, served in looks:
                 if not served and began is None:
                     began = at
-                elif served and began is not None:
-                    found.append(Downtime(host, began, at))
-                    began = None
+                elif served:
+                    if began is not None and served != postmaster:
+                        found.append(Downtime(host, began, at))
+                    began, postmaster = None, served
             if began is not None:
                 found.append(Downtime(host, began, looks[-1][0]))
         return sorted(found, key=lambda each: each.began)

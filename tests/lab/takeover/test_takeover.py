@@ -34,6 +34,7 @@ def take_over(cluster):
         assert ran.code == 0, ran.output
     assert {client.proxy for client in load.clients if client.errors} <= replaced
     watch.assert_one_at_a_time()
+    assert {each.host for each in watch.absences} == set(DB)
     cluster.assert_healthy()
     return load.seen()
 
