@@ -292,6 +292,14 @@ def _await_member_responses(site: Site) -> RaftPasswordState:
     return seen
 
 
+def _require_majority(site: Site, who: str, why_not: Callable[[RaftPasswordState], str | None]) -> None:
+    """Check the members just before a restart: they may have connected or failed during the waits that precede it."""
+    for _ in Poll(RESPONSE_TIMEOUT, POLL_INTERVAL):
+        if not (why := why_not(read_raft_password_state(site))):
+            return
+    raise NotConverged(f"cannot restart {who}: {why}", hint="kbpg consensus status")
+
+
 def _await_primary(site: Site, seconds: float, log_of: str = "") -> str:
     return _await_condition(site, "a primary", seconds, lambda: _read_primary_and_replicas(site)[0], log_of)
 
@@ -308,11 +316,11 @@ def _restart_replica_with_new_password(
 ) -> None:
     """Restart the Patroni of a replica with the new password, and wait until it streams again."""
     if leader:
-        if why := why_not_restart_replica(seen, host, leader, member_addresses(site.context)):
-            raise NotConverged(f"cannot restart {host}: {why}", hint="kbpg consensus status")
         _await_safe_to_restart(site, seen, host)
         if host not in _read_primary_and_replicas(site)[1]:
             await_rewind(site, host)
+        addresses = member_addresses(site.context)
+        _require_majority(site, host, lambda now: why_not_restart_replica(now, host, leader, addresses))
     _restart_with_new_password(site, host, write)
     RaftPasswordPhase.AWAIT_REPLICA.begin()
     _await_condition(
@@ -356,10 +364,9 @@ def _restart_primary_with_new_password(
     site: Site, seen: RaftPasswordState, leader: str, write: WritePatroniFiles, pause_options: PauseOptions
 ) -> str:
     """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
-    if why := why_not_restart_primary(seen):
-        raise NotConverged(f"cannot restart the primary {leader}: {why}", hint="kbpg consensus status")
     _await_streaming(site, seen.new, READY_TIMEOUT)
     checkpoint(site, leader)
+    _require_majority(site, f"the primary {leader}", why_not_restart_primary)
     with pause_clients(site, leader, "Raft password rotation", pause_options, stays=True) as clients:
         write(leader)
         RaftPasswordPhase.RESTART_PRIMARY.begin(site.say, host=leader)

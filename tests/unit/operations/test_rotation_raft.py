@@ -192,6 +192,37 @@ def test_split_without_a_majority_is_repaired_by_the_next_restart(scenario: Scen
     assert_in_force(scenario, before, "raft")
 
 
+def test_resume_uses_the_quorum_that_forms_while_it_waits_for_a_primary(scenario, monkeypatch):
+    """A member that has just started responds before it has connected to the others."""
+    before = scenario.path.read_text()
+    with killed_at(RaftPasswordPhase.AWAIT_PRIMARY, scenario.hosts.values()):
+        rotate(scenario, "raft")
+    scenario.paused.clear()
+    connected, await_primary = Scenario.side, raft_password._await_primary
+
+    def connect(*arguments):
+        monkeypatch.setattr(Scenario, "side", connected)
+        return await_primary(*arguments)
+
+    monkeypatch.setattr(Scenario, "side", lambda self, name: frozenset({name}))
+    monkeypatch.setattr(raft_password, "_await_primary", connect)
+    assert rotate(scenario, resume=True) == 0
+    assert_in_force(scenario, before, "raft")
+
+
+@pytest.mark.parametrize(
+    ("wait", "failed", "restarted"),
+    [("_await_safe_to_restart", "db-3", []), ("checkpoint", "db-2", ["db-2"])],
+)
+def test_member_that_fails_during_a_wait_prevents_the_next_restart(
+    scenario, monkeypatch, wait, failed, restarted
+):
+    monkeypatch.setattr(raft_password, wait, lambda *_: scenario.rafts.update({failed: "another"}))
+    with pytest.raises(NotConverged, match="cannot restart"):
+        rotate(scenario, "raft")
+    assert [name for name, _ in scenario.restarts] == restarted
+
+
 def test_degraded_raft_is_refused_before_any_change(scenario: Scenario) -> None:
     scenario.rafts["db-3"] = "another"
     with pytest.raises(Refused) as caught:
