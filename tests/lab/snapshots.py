@@ -29,8 +29,11 @@ TABLESPACES = "/srv/tablespaces"
 
 
 def with_backups(lab):
-    """Little WAL is kept, so that tests reach its limits quickly, and a logical slot needs no restart."""
-    lab.edit(backup=BACKUP)
+    """Little WAL is kept, so that tests reach its limits quickly, and a logical slot needs no restart.
+
+    Restores and upgrades run a second cluster. Patroni can then wait for a CPU for longer than `instant` allows.
+    """
+    lab.edit(backup=BACKUP, failover="fast")
     sizes = {
         "min_wal_size": "32MB",
         "max_wal_size": "64MB",
