@@ -39,6 +39,24 @@ def test_ddl_is_blocked_on_both_versions_except_for_temporary_tables_and_refresh
         assert not admits_application(upgrade.target)
 
 
+def test_patroni_can_rewind_from_a_fenced_cluster(upgrade):
+    upgrade.old.admin("create role rewind_user login")
+    upgrade.prepare()
+    for _ in range(2):
+        with upgrade.target.connect("admin") as admin:
+            address = admin.info.dsn
+        psycopg.connect(
+            address, user="rewind_user", dbname="postgres", target_session_attrs="read-write"
+        ).close()
+        upgrade.cut_over()
+        assert (
+            upgrade.source.sql(
+                "select setconfig from pg_db_role_setting where setrole = 'rewind_user'::regrole"
+            )
+            == []
+        )
+
+
 def test_changes_that_pass_the_ddl_block_stop_the_cutover(upgrade):
     old = upgrade.old
     old.admin("create role first; create role second; create table t (); alter table t owner to first")

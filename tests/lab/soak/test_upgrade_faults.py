@@ -19,8 +19,12 @@ def fail_over(cluster, clients):
     (primary,) = writable_hosts(cluster)
     with cluster.powered_off(primary):
         clients.check()
-    state = f"curl -s -m 3 {cluster.curl(primary, REST, '/patroni')}; true"
-    until(lambda: '"replication_state": "streaming"' in cluster.sh(primary, state), 120, "the node to rejoin")
+    await_rejoin(cluster, primary)
+
+
+def await_rejoin(cluster, host):
+    state = f"curl -s -m 3 {cluster.curl(host, REST, '/patroni')}; true"
+    until(lambda: '"replication_state": "streaming"' in cluster.sh(host, state), 120, "the node to rejoin")
 
 
 def cut_over(cluster, *words):
@@ -109,6 +113,24 @@ def test_the_printed_settings_are_enough_for_twelve_databases(cluster):
     print(ran.output)
     assert (ran.code, version(cluster)) == (0, 18)
     assert "the rows were not compared" in ran.out
+
+
+@pytest.mark.layout("backup")
+def test_the_fenced_cluster_rewinds_its_former_primary(cluster):
+    with cluster.connect(PROXY, 6432) as connection:
+        connection.execute(SCHEMA)
+    with writing(cluster, clients=2) as clients:
+        cluster.interrupt("upgrade.drain", *UPGRADE)
+        clients.check()
+        old = [host for host in DB if cluster.rest(host)["server_version"] // 10000 == 16]
+        primary, replica = sorted(old, key=lambda host: cluster.rest(host)["role"])
+        with cluster.powered_off(primary):
+            until(lambda: cluster.rest(replica)["role"] == "primary", 90, "a failover")
+        await_rejoin(cluster, primary)
+        assert "pg_rewind exit code=0" in cluster.sh(primary, "docker logs patroni 2>&1")
+        cut_over(cluster, "upgrade", "--undo")
+        clients.check()
+    assert (version(cluster), cluster.sql(TRACES)) == (16, 0)
 
 
 def test_an_import_and_an_upgrade_of_format_3_are_continued(bare, tmp_path, monkeypatch):

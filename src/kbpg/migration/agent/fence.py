@@ -16,6 +16,7 @@ from kbpg.migration.agent.server import APPLICATION, Server, Session
 FENCED = "kbpg.fenced"
 """A database setting that holds its connection limit and read-only default from before the fence."""
 READ_ONLY = "default_transaction_read_only"
+REWIND_ROLE = "rewind_user"
 
 
 def database_settings(session: Session, name: str) -> dict[str, str]:
@@ -52,7 +53,7 @@ def fence(server: Server) -> None:
             _set_limit(name, limits[name] if name == "postgres" else 0),
             set_read_only(name, "on"),
         ]
-    server.main.run(SQL(";").join(statements))
+    server.main.run(SQL(";").join(statements + _alter_rewind_role(server, f"set {READ_ONLY} = off")))
 
 
 def unfence(server: Server) -> None:
@@ -66,7 +67,13 @@ def unfence(server: Server) -> None:
             set_read_only(name, read_only),
         ]
     if statements:
-        server.main.run(SQL(";").join(statements))
+        server.main.run(SQL(";").join(statements + _alter_rewind_role(server, f"reset {READ_ONLY}")))
+
+
+def _alter_rewind_role(server: Server, action: str) -> list[Composable]:
+    """Patroni connects with target_session_attrs=read-write to rewind a former primary."""
+    exists = server.main.value("select to_regrole({})", REWIND_ROLE)
+    return [SQL(f"alter role {REWIND_ROLE} in database postgres {action}")] if exists else []
 
 
 def _set_limit(database: str, limit: int) -> Composable:

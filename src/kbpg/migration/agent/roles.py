@@ -8,7 +8,7 @@ from psycopg.sql import SQL, Identifier
 
 from kbpg.migration.agent import UPGRADE
 from kbpg.migration.agent.catalog import canonical
-from kbpg.migration.agent.fence import FENCED, READ_ONLY
+from kbpg.migration.agent.fence import FENCED, READ_ONLY, REWIND_ROLE
 from kbpg.migration.agent.server import Server
 
 _FLAGS = ("superuser", "inherit", "createrole", "createdb", "login", "replication", "bypassrls")
@@ -33,7 +33,8 @@ select format('database %I', datname),
 union all
 select format('setting %s for role %s in database %s', name, setrole::regrole, coalesce(datname, '-')), value
   from settings left join pg_database d on d.oid = setdatabase
- where name not in ('{FENCED}', 'kbpg.versions') and not (setrole = 0 and name = '{READ_ONLY}')
+ where name not in ('{FENCED}', 'kbpg.versions')
+   and not (name = '{READ_ONLY}' and (setrole = 0 or pg_get_userbyid(setrole) = '{REWIND_ROLE}'))
 union all
 select 'privileges on parameter ' || parname, array(select unnest(paracl)::text order by 1)::text
   from pg_parameter_acl
