@@ -117,6 +117,7 @@ def test_the_printed_settings_are_enough_for_twelve_databases(cluster):
 
 @pytest.mark.layout("backup")
 def test_the_fenced_cluster_rewinds_its_former_primary(cluster):
+    cluster = BackupCluster(cluster)
     with cluster.connect(PROXY, 6432) as connection:
         connection.execute(SCHEMA)
     with writing(cluster, clients=2) as clients:
