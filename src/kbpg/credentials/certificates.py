@@ -151,7 +151,9 @@ def validity_period_error(certificate: x509.Certificate, now: datetime) -> str |
 
 def subject_alt_names(certificate: x509.Certificate) -> SubjectAltNames:
     """Return the certificate's subject alternative names; the common name does not count (RFC 9525)."""
-    found = _extension(certificate, x509.SubjectAlternativeName) or x509.SubjectAlternativeName([])
+    found = _extension(certificate, x509.SubjectAlternativeName)
+    if found is None:
+        return SubjectAltNames.from_strings([])
     addresses = [str(address) for address in found.get_values_for_type(x509.IPAddress)]
     return SubjectAltNames.from_strings([*found.get_values_for_type(x509.DNSName), *addresses])
 
