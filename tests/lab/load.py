@@ -17,16 +17,14 @@ from pathlib import Path
 import psycopg
 from tests.lab.harness import VIRTUAL, Lab
 
-from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL
-
 CLIENTS = 20
 TABLE = "numbered_rows"
 BREAK = 0.005
 """Seconds between a client's rows. Without a pause, twenty clients would only measure the machine's CPU."""
 RECONNECT = 0.1
 """Seconds between connection attempts."""
-KEEPALIVES = {"keepalives_idle": KEEPALIVE_IDLE, "keepalives_interval": KEEPALIVE_INTERVAL}
-"""As in `kbpg uri`. Without them, a client whose proxy loses power before it responds waits for two hours."""
+KEEPALIVES = {"keepalives_idle": 1, "keepalives_interval": 1}
+"""Without them, a client whose proxy loses power before it responds waits for two hours."""
 
 
 @dataclass

@@ -17,7 +17,7 @@ from kbpg.cli.options import command_group
 from kbpg.cli.output import Progress
 from kbpg.cli.records import run_and_record
 from kbpg.cli.session_setup import open_session_with_spinner
-from kbpg.cli.uri import FormatOption, require_one_of
+from kbpg.cli.uri import FastDetectionOption, FormatOption, require_format
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
@@ -49,6 +49,7 @@ def add_app_command(
     ctx: typer.Context,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the database and of its owner role.")],
     form: FormatOption = "env",
+    fast_detection: FastDetectionOption = False,
 ) -> None:
     """Add a database and its owner role for an application, and print the connection settings.
 
@@ -56,7 +57,7 @@ def add_app_command(
     including the password, or another --format. Running it again changes nothing.
     """
     options: Options = ctx.obj
-    require_one_of("format", form, tuple(FORMATS))
+    require_format(form, fast_detection)
     context, found = read_context(options)
     if found is None:
         missing = f"{context.inventory.credentials_path}: no such file"
@@ -86,7 +87,7 @@ def add_app_command(
             )
         elif left:
             console.log([_format_remaining_changes(context, left)])
-    text = None if report.has_failures else _connection_settings(context, name, form)
+    text = None if report.has_failures else _connection_settings(context, name, form, fast_detection)
     if options.json:
         document = {
             "name": name,
@@ -207,9 +208,14 @@ def _format_remaining_changes(context: Context, left: list[ResourceOutcome]) -> 
     )
 
 
-def _connection_settings(context: Context, name: str, form: str) -> str:
+def _connection_settings(context: Context, name: str, form: str, fast_detection: bool) -> str:
     endpoint = Endpoint.from_inventory(
-        context.inventory, context.credentials, role=name, database=name, show_password=True
+        context.inventory,
+        context.credentials,
+        role=name,
+        database=name,
+        show_password=True,
+        fast_detection=fast_detection,
     )
     if alone := FORMATS[form].single_address_warning(endpoint):
         typer.echo(f"note: {alone}", err=True)

@@ -26,6 +26,14 @@ FormatOption = Annotated[
         "rails, perl; as environment variables: env, docker.",
     ),
 ]
+FastDetectionOption = Annotated[
+    bool,
+    typer.Option(
+        "--fast-detection",
+        help="Detect a dead proxy within seconds. This also disconnects on brief packet loss, or when a large "
+        "statement or COPY has to wait.",
+    ),
+]
 
 
 @app.command("uri")
@@ -51,6 +59,7 @@ def uri(
         str | None, typer.Option("--role", metavar="NAME", help="A role from the inventory.")
     ] = None,
     form: FormatOption = "libpq",
+    fast_detection: FastDetectionOption = False,
 ) -> None:
     """Print a connection string.
 
@@ -66,7 +75,7 @@ def uri(
         kind = UriKind.READ_ONLY_POOLED if pooled else UriKind.READ_ONLY
     else:
         kind = UriKind.DIRECT if direct else UriKind.POOLED
-    require_one_of("format", form, tuple(FORMATS))
+    require_format(form, fast_detection)
     context, _ = read_context(ctx.obj, credentials_exist=show_password)
     inventory, credentials = context.inventory, context.credentials
     require_one_of("database", database, inventory.database_names)
@@ -93,6 +102,7 @@ def uri(
         role=None if role in users else role,
         database=database,
         show_password=show_password,
+        fast_detection=fast_detection,
     )
     text = FORMATS[form].write(endpoint)
     if ctx.obj.json:
@@ -102,6 +112,18 @@ def uri(
     if alone := FORMATS[form].single_address_warning(endpoint):
         typer.echo(f"note: {alone}", err=True)
     print_unmasked(text)
+
+
+def require_format(form: str, fast_detection: bool) -> None:
+    """Raise `UsageError` if the format is unknown, or cannot express the requested timeouts."""
+    from kbpg.services.connection_strings import FAST_DETECTION_FORMATS, FORMATS
+
+    require_one_of("format", form, tuple(FORMATS))
+    if fast_detection and form not in FAST_DETECTION_FORMATS:
+        raise UsageError(
+            f"--fast-detection needs libpq's TCP options, which the format {form} cannot set",
+            hint=f"use --format with one of: {', '.join(FAST_DETECTION_FORMATS)}",
+        )
 
 
 def require_one_of(what: str, name: str | None, names: tuple[str, ...]) -> None:

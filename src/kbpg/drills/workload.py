@@ -19,7 +19,7 @@ import psycopg
 
 from kbpg.engine.context import Context
 from kbpg.errors import HostError, NotConverged
-from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT
+from kbpg.inventory.client_timeouts import FAST_DETECTION_OPTIONS
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.services.connection_strings import ca_file_path, tls_verify_options
 from kbpg.wait import Poll
@@ -425,9 +425,10 @@ def connect_through_proxies(context: Context, port: int, first: int, failed: int
 
 
 def connect_as_application(context: Context, address: str, port: int) -> psycopg.Connection[Any]:
-    """Connect to the drill database as the application user, with the options of `kbpg uri`."""
+    """Connect to the drill database as the application user, with the TCP options of `--fast-detection`."""
     credentials = context.credentials
-    encryption: dict[str, Any] = dict(tls_verify_options(ca_file_path(context.inventory)))
+    encryption = tls_verify_options(ca_file_path(context.inventory))
+    options: dict[str, Any] = {**encryption, **FAST_DETECTION_OPTIONS}
     return psycopg.connect(
         host=address,
         port=port,
@@ -435,12 +436,9 @@ def connect_as_application(context: Context, address: str, port: int) -> psycopg
         user=credentials.app_user,
         password=credentials.app_password.reveal(),
         connect_timeout=CONNECT_TIMEOUT,
-        tcp_user_timeout=TCP_USER_TIMEOUT,
-        keepalives_idle=KEEPALIVE_IDLE,
-        keepalives_interval=KEEPALIVE_INTERVAL,
         application_name="kbpg drill",
         gssencmode="disable",
-        **encryption,
+        **options,
         autocommit=True,
         prepare_threshold=None,
     )

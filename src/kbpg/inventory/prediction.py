@@ -17,6 +17,7 @@ detection
       second for the replicas if it sees the shutdown still in progress (patroni/ha.py, `Ha.demote`; ADR 0023).
     - A lost replica: with quorum commit, the other replicas acknowledge. Patroni before 4.0 names the synchronous
       standby, and picks another only when the lost member's key expires, `ttl` after it was last written.
+    - A lost proxy: predicted only for clients with `kbpg uri --fast-detection`, as in the fault drills.
 election
     The replicas query every member's WAL position, with a connection timeout of 1.2 s (patroni/ha.py,
     `Ha.fetch_node_status`; ADR 0025).
@@ -39,20 +40,13 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import TYPE_CHECKING, Any
 
+from kbpg.inventory.client_timeouts import FAST_DETECTION_SECONDS
 from kbpg.inventory.document import is_patroni_4_or_newer
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
 
 
-TCP_USER_TIMEOUT = 1000
-"""Milliseconds that a client's data may go unacknowledged by the proxy's or load balancer's kernel before the
-connection is dropped. Without it, a client whose proxy lost power waits 15 minutes (tcp(7), tcp_retries2). The kernel
-acknowledges data while a query runs, so this does not limit query duration."""
-KEEPALIVE_IDLE = 1
-KEEPALIVE_INTERVAL = 1
-"""Seconds of idleness before a client sends a keepalive, and until an unanswered one drops the connection. This
-covers a client that is waiting for a result and has no unacknowledged data. libpq accepts only whole seconds."""
 ELECTION_SECONDS = (0.1, 0.5)
 """Seconds until a replica acquires the lock if all other members respond: two Raft and REST round trips."""
 MEMBER_CONNECT_TIMEOUT = 1.2
@@ -210,7 +204,7 @@ def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase
     stop = RecoveryPhase("checkpoint and clean shutdown", SHUTDOWN_SECONDS, SHUTDOWN_SECONDS[0])
     turn = RecoveryPhase("the candidate's next HA loop", (0.0, loop_wait), 0.0)
     keepalive = RecoveryPhase(
-        "the client detects that the host is down", (0.0, KEEPALIVE_IDLE + KEEPALIVE_INTERVAL + 0.3)
+        "detection by a client with --fast-detection", (0.0, FAST_DETECTION_SECONDS + 0.3)
     )
     other = RecoveryPhase("reconnection to the other proxy", RECONNECT_SECONDS)
     return {

@@ -12,7 +12,7 @@ from urllib.parse import quote, urlencode
 
 from kbpg.errors import UsageError
 from kbpg.hosts.trust import ca_certificate_file
-from kbpg.inventory.prediction import KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT
+from kbpg.inventory import client_timeouts
 from kbpg.inventory.types import read_only_database_name
 from kbpg.secret import MASK, Secret
 
@@ -22,11 +22,6 @@ if TYPE_CHECKING:
 
 
 # --- Connection settings ---
-
-
-CONNECT_TIMEOUT = 3
-"""Seconds that a client waits for one address before it tries the next or fails; libpq's minimum is 2. Without it a
-client waits minutes for an unresponsive address."""
 
 
 class UriKind(StrEnum):
@@ -48,7 +43,7 @@ class Endpoint:
     """A database, its addresses and a login. Without a password, `***` is shown in its place.
 
     `ca_file` is the CA certificate that verifies every server, None if `tls` is off. With `read_write` the server
-    must accept writes; with `read_only` the session must reject them.
+    must accept writes; with `read_only` the session must reject them. `fast_detection` selects short timeouts.
     """
 
     hosts: tuple[str, ...]
@@ -60,6 +55,7 @@ class Endpoint:
     pooled: bool = False
     read_write: bool = False
     read_only: bool = False
+    fast_detection: bool = False
 
     @classmethod
     def from_inventory(
@@ -72,6 +68,7 @@ class Endpoint:
         role: str | None = None,
         database: str | None = None,
         show_password: bool = False,
+        fast_detection: bool = False,
     ) -> Endpoint:
         """Return the endpoint of an inventory database: the load balancer if there is one, otherwise every proxy.
 
@@ -101,7 +98,24 @@ class Endpoint:
             read_write=kind is UriKind.DIRECT,
             # Replicas reject writes anyway; a primary that serves reads does so only if the session requests it
             read_only=kind is UriKind.READ_ONLY and inventory.haproxy.read_fallback == "primary",
+            fast_detection=fast_detection,
         )
+
+    @property
+    def connect_timeout(self) -> int:
+        """Return the seconds that a login may take at each address."""
+        if self.fast_detection:
+            return client_timeouts.FAST_CONNECT_TIMEOUT
+        if len(self.hosts) == 1:
+            return client_timeouts.SINGLE_ADDRESS_CONNECT_TIMEOUT
+        return client_timeouts.CONNECT_TIMEOUT
+
+    @property
+    def tcp_options(self) -> Mapping[str, int]:
+        """Return libpq's options for detecting a dead proxy or load balancer."""
+        if self.fast_detection:
+            return client_timeouts.FAST_DETECTION_OPTIONS
+        return client_timeouts.KEEPALIVE_OPTIONS
 
     @property
     def password_or_mask(self) -> str:
@@ -133,11 +147,8 @@ def format_libpq_uri(to: Endpoint) -> str:
 def _libpq_options(to: Endpoint) -> dict[str, str]:
     """Return the libpq options other than address, database and login."""
     options = tls_verify_options(to.ca_file)
-    # Also needed with a single address: a load balancer that moves to another machine leaves dead connections too.
-    options["connect_timeout"] = str(CONNECT_TIMEOUT)
-    options["tcp_user_timeout"] = str(TCP_USER_TIMEOUT)
-    options["keepalives_idle"] = str(KEEPALIVE_IDLE)
-    options["keepalives_interval"] = str(KEEPALIVE_INTERVAL)
+    options["connect_timeout"] = str(to.connect_timeout)
+    options |= {name: str(value) for name, value in to.tcp_options.items()}
     if to.read_write:
         options["target_session_attrs"] = "read-write"
     return options | _read_only_options(to)
@@ -179,9 +190,12 @@ def format_jdbc_url(to: Endpoint) -> str:
     login = {"user": to.user, "password": to.password_or_mask}
     options = {
         **tls_verify_options(to.ca_file),
-        "connectTimeout": str(CONNECT_TIMEOUT),
+        "connectTimeout": str(to.connect_timeout),
         "tcpKeepAlive": "true",
     }
+    if to.ca_file:
+        # pgJDBC waits only 5 s by default, but HAProxy holds new connections during a failover
+        options["sslResponseTimeout"] = str(to.connect_timeout * 1000)
     if to.read_write:
         options["targetServerType"] = "primary"
     hosts = ",".join(f"{_format_host(host)}:{to.port}" for host in to.hosts)
@@ -216,7 +230,7 @@ def format_asyncpg_url(to: Endpoint) -> str:
 
 def format_pgx_url(to: Endpoint) -> str:
     """Return the URL for Go's pgx, which treats unknown options as session settings."""
-    timeout = {"connect_timeout": str(CONNECT_TIMEOUT)}
+    timeout = {"connect_timeout": str(to.connect_timeout)}
     return _format_url(
         "postgresql",
         to,
@@ -283,7 +297,7 @@ def format_rails_config(to: Endpoint) -> str:
 
 def format_php_pdo(to: Endpoint) -> str:
     """Return the expression that connects with PHP's PDO."""
-    options = ["PDO::ATTR_ERRMODE => PDO::ERRMODE_EXCEPTION", f"PDO::ATTR_TIMEOUT => {CONNECT_TIMEOUT}"]
+    options = ["PDO::ATTR_ERRMODE => PDO::ERRMODE_EXCEPTION", f"PDO::ATTR_TIMEOUT => {to.connect_timeout}"]
     if to.pooled:
         # PDO deallocates prepared statements with SQL, but PgBouncer has renamed them, so the transaction aborts
         # while commit() returns true. With prepares disabled, values are still sent separately from the statement
@@ -436,3 +450,5 @@ FORMATS: Mapping[str, ConnectionFormat] = {
     ),
 }
 """The values of `kbpg uri --format`, in the order of its help."""
+FAST_DETECTION_FORMATS = ("libpq", "sqlalchemy", "django", "php", "rails", "perl")
+"""The formats that pass TCP options to libpq. It has no environment variables for them."""

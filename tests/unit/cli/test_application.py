@@ -187,3 +187,20 @@ def test_uri_for_single_address_driver_prints_a_note(
     out, err = capsys.readouterr()
     assert json.loads(out)["format"] == "node"
     assert err.startswith("note: the URL contains only 192.0.2.11")
+
+
+@pytest.mark.parametrize("command", [["uri"], ["app", "shop", "--yes"]])
+def test_fast_detection_prints_short_timeouts(
+    cluster: Scenario, capsys: pytest.CaptureFixture[str], command: list[str]
+) -> None:
+    assert run_command_line([*command, "--format", "libpq", "--fast-detection"]) == 0
+    timeouts = "connect_timeout=3&tcp_user_timeout=1000&keepalives_idle=1&keepalives_interval=1"
+    assert timeouts in capsys.readouterr().out
+
+
+def test_fast_detection_is_refused_for_a_format_without_tcp_options(
+    scenario: Scenario, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run_command_line(["app", "shop", "--yes", "--fast-detection"]) == 2
+    assert "which the format env cannot set" in capsys.readouterr().err
+    assert "shop" not in INVENTORY.read_text()

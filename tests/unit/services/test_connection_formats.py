@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import shutil
 import subprocess
+from dataclasses import replace
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 import pytest
@@ -13,7 +14,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from kbpg.errors import UsageError
 from kbpg.secret import Secret
-from kbpg.services.connection_strings import FORMATS, Endpoint
+from kbpg.services.connection_strings import FAST_DETECTION_FORMATS, FORMATS, Endpoint
 
 AWKWARD = "p@s:s/w%o#r d'q\"b\\cé$HOME`x <%= 1 %> ${HOME} ;&+*!"
 CA = "/home/a user/it's/ca.crt"
@@ -43,7 +44,11 @@ def run(*argv: str, given: str = "") -> str:
 def assert_libpq_reads(read: dict[str, str | int | None], to: Endpoint = BOTH) -> None:
     assert (read["host"], str(read["port"])) == ("192.0.2.11,192.0.2.12", str(to.port))
     assert (read["sslmode"], read["sslrootcert"]) == ("verify-full", CA)
-    assert read["tcp_user_timeout"] == "1000"
+    assert (read["keepalives_idle"], read["keepalives_interval"], read["keepalives_count"]) == (
+        "10",
+        "5",
+        "4",
+    )
 
 
 @pytest.mark.parametrize("name", FORMATS)
@@ -184,3 +189,16 @@ def test_the_docker_env_file_has_unquoted_values() -> None:
 def test_environment_variables_of_read_only_and_read_write_endpoints() -> None:
     assert "PGOPTIONS='-c default_transaction_read_only=on'" in written("env", READERS).splitlines()
     assert "PGTARGETSESSIONATTRS=read-write" in written("env", LEADER).splitlines()
+
+
+@pytest.mark.parametrize("name", FORMATS)
+def test_only_fast_detection_limits_how_long_sent_data_may_wait(name: str) -> None:
+    assert "tcp_user_timeout" not in written(name)
+    fast = written(name, replace(BOTH, fast_detection=True))
+    assert ("tcp_user_timeout" in fast) == (name in FAST_DETECTION_FORMATS)
+
+
+def test_jdbc_waits_for_a_held_connection_and_does_not_limit_queries() -> None:
+    options = dict(parse_qsl(written("jdbc", LEADER).partition("?")[2]))
+    timeouts = {name: value for name, value in options.items() if name.endswith("Timeout")}
+    assert timeouts == {"connectTimeout": "15", "sslResponseTimeout": "15000"}

@@ -36,8 +36,9 @@ proxies:
 
 VERIFIED = "sslmode=verify-full&sslrootcert=%2Fhere%2Fcredentials%2Fpki%2Fca.crt"
 """The options of every connection string, unless the inventory has `tls: off`."""
-PATIENT = "connect_timeout=3&tcp_user_timeout=1000&keepalives_idle=1&keepalives_interval=1"
-"""The timeouts of every connection string, however many addresses it has."""
+PATIENT = "connect_timeout=15&keepalives_idle=10&keepalives_interval=5&keepalives_count=4"
+"""The timeouts of a connection string with several addresses."""
+SINGLE_ADDRESS = PATIENT.replace("connect_timeout=15", "connect_timeout=60")
 
 
 def uri(*arguments: Any, **more: Any) -> str:
@@ -88,17 +89,18 @@ def test_both_proxies(kind: UriKind, expected: str, credentials: Credentials) ->
     [
         (
             UriKind.DIRECT,
-            f"postgresql://kb_app:***@192.0.2.10:15432/keybuzz?{VERIFIED}&{PATIENT}&target_session_attrs=read-write",
+            f"postgresql://kb_app:***@192.0.2.10:15432/keybuzz?{VERIFIED}&{SINGLE_ADDRESS}"
+            "&target_session_attrs=read-write",
         ),
-        (UriKind.POOLED, f"postgresql://kb_app:***@192.0.2.10:16432/keybuzz?{VERIFIED}&{PATIENT}"),
+        (UriKind.POOLED, f"postgresql://kb_app:***@192.0.2.10:16432/keybuzz?{VERIFIED}&{SINGLE_ADDRESS}"),
         (
             UriKind.READ_ONLY,
-            f"postgresql://kb_app:***@192.0.2.10:15433/keybuzz?{VERIFIED}&{PATIENT}"
+            f"postgresql://kb_app:***@192.0.2.10:15433/keybuzz?{VERIFIED}&{SINGLE_ADDRESS}"
             "&options=-c%20default_transaction_read_only%3Don",
         ),
         (
             UriKind.READ_ONLY_POOLED,
-            f"postgresql://kb_app:***@192.0.2.10:16432/keybuzz_ro?{VERIFIED}&{PATIENT}",
+            f"postgresql://kb_app:***@192.0.2.10:16432/keybuzz_ro?{VERIFIED}&{SINGLE_ADDRESS}",
         ),
     ],
 )
@@ -111,17 +113,17 @@ def test_without_tls_nothing_is_verified(credentials: Credentials) -> None:
     clear = inventory(", load_balancer: 192.0.2.10", more="tls: off")
     assert (
         uri(clear, credentials, UriKind.POOLED)
-        == f"postgresql://kb_app:***@192.0.2.10:6432/keybuzz?{PATIENT}"
+        == f"postgresql://kb_app:***@192.0.2.10:6432/keybuzz?{SINGLE_ADDRESS}"
     )
     assert uri(clear, credentials, UriKind.DIRECT).endswith(
-        f"/keybuzz?{PATIENT}&target_session_attrs=read-write"
+        f"/keybuzz?{SINGLE_ADDRESS}&target_session_attrs=read-write"
     )
 
 
 @pytest.mark.parametrize("address", ["2001:db8::1", "2001:db8:1:2:3:4:5:6"])
 def test_an_ipv6_address_is_bracketed(address: str, credentials: Credentials) -> None:
     text = uri(inventory(f', load_balancer: "{address}"'), credentials, UriKind.POOLED)
-    assert text == f"postgresql://kb_app:***@[{address}]:6432/keybuzz?{VERIFIED}&{PATIENT}"
+    assert text == f"postgresql://kb_app:***@[{address}]:6432/keybuzz?{VERIFIED}&{SINGLE_ADDRESS}"
     assert conninfo_to_dict(text)["host"] == address
 
 
@@ -155,11 +157,11 @@ def test_libpq_reads_back_the_values(password: str, kind: UriKind) -> None:
     assert read["host"] == "192.0.2.11,192.0.2.12"
 
 
-def test_a_single_proxy_has_the_same_timeouts_as_two(credentials: Credentials) -> None:
+def test_a_single_proxy_gets_longer_for_a_login(credentials: Credentials) -> None:
     both = inventory()
     one = both.model_copy(update={"proxies": both.proxies[:1]})
     read = conninfo_to_dict(uri(one, credentials, UriKind.POOLED))
-    assert (read["host"], read["connect_timeout"], read["tcp_user_timeout"]) == ("192.0.2.11", "3", "1000")
+    assert (read["host"], read["connect_timeout"], read["keepalives_idle"]) == ("192.0.2.11", "60", "10")
 
 
 @pytest.mark.parametrize("user", [TRICKY, "%41", "a b+c", "?x=y#z", "[::1]", "ü😀"])
