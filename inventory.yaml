@@ -138,7 +138,7 @@ postgresql:
   #disk_reserve: 512MB
   # How long a session of the application role may be idle in a transaction, and how long a statement may run, in
   # seconds or as 10min; 0: no timeout, null: not managed by kbpg.
-  #app_idle_in_transaction_timeout: 600
+  #app_idle_in_transaction_timeout: 0
   #app_statement_timeout: null
   # Locale of new databases, such as de_DE.UTF-8 or icu:de (docs/configuration.md). The collation of C.UTF-8 is stable
   # across image updates, so text indexes stay valid.
@@ -177,9 +177,9 @@ haproxy:
   balance: source
   # HAProxy closes a connection after this long without traffic in either direction, even while a statement is
   # running. Dead peers are detected within a minute regardless.
-  #client_timeout: 24h
+  #client_timeout: 24d
   # How long existing connections may stay open after HAProxy is reloaded (for new certificates, options or hosts).
-  #drain_timeout: 1h
+  #drain_timeout: 24d
 
 # Transaction pooling.
 pgbouncer:

@@ -1,11 +1,14 @@
 -- Forward a cancel request to every server that serves reads, because the request does not identify its server.
 -- PostgreSQL ignores requests for backends that it does not have.
 
-local function serving(backend)
-    local found = {}
-    for _, server in pairs(core.backends[backend].servers) do
-        local status = server:get_stats()["status"]
-        if string.find(status, "^UP") or status == "no check" then
+local nodes = require("nodes")
+
+-- A replica that lags takes no new reads, but still has sessions. So does a primary that has stood in for the replicas.
+local function servers_with_reads()
+    local found = nodes.serving("primary")
+    for _, server in pairs(core.backends.replicas.servers) do
+        local stats = server:get_stats()
+        if nodes.is_up(stats) or nodes.has_result(stats, "L7STS") then
             table.insert(found, server)
         end
     end
@@ -20,10 +23,7 @@ core.register_service("cancel", "tcp", function(applet)
         return
     end
     local request = header .. applet:receive(length - 4)
-    local servers = serving("replicas")
-    if #servers == 0 then
-        servers = serving("primary")
-    end
+    local servers = servers_with_reads()
     local open = {}
     for _, server in ipairs(servers) do
         local address, port = string.match(server:get_addr(), "^(.*):(%d+)$")

@@ -2,7 +2,7 @@
 -- workers report their connections to the current one.
 
 local FOR_KBPG = 5 -- more connections from this host's own address, where kbpg's checks come from
-local REPORT_INTERVAL, REPORT_LIFETIME = 200, 2 -- milliseconds, seconds
+local REPORT_INTERVAL, REPORT_LIFETIME = 500, 2 -- milliseconds, seconds
 
 local file = io.open("/etc/haproxy/direct.limit")
 local LIMIT = file and tonumber(string.match(file:read("a"), "limit (%d+)")) or 0

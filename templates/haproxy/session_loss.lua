@@ -2,9 +2,9 @@
 -- after a failed login PgBouncer rejects clients instead of queueing them. So when PgBouncer loses long-lived sessions,
 -- its logins wait until the health checks know: for the milliseconds given to lua-load.
 
-local INTERVAL = 100 -- milliseconds between samples
-local HOLD = tonumber((...)) // INTERVAL -- samples for which logins wait
-local LASTING = 25 -- samples before those; more than the 2 s that a connection to an unlisted database lives
+local INTERVAL = 250 -- milliseconds between samples
+local HOLD = math.ceil(tonumber((...)) / INTERVAL) -- samples for which logins wait
+local LASTING = 10 -- samples before those; more than the 2 s that a connection to an unlisted database lives
 local history = {} -- oldest first
 
 -- Return PgBouncer's current sessions, and its logins so far.
@@ -13,22 +13,14 @@ local function sample()
     return { sessions = entry["conn_cur"] or 0, logins = entry["conn_cnt"] or 0 }
 end
 
-local function servers_up()
-    local names = {}
-    for name, server in pairs(core.backends.primary.servers) do
-        names[#names + 1] = string.find(server:get_stats()["status"], "^UP") and name or nil
-    end
-    table.sort(names)
-    return table.concat(names, " ")
-end
-
 core.register_task(function()
-    local before
-    while true do
-        local now = servers_up()
-        if now ~= before then -- a new primary must not be delayed by what the old one lost
-            history, before = {}, now
+    -- A new primary must not be delayed by what the old one lost
+    core.event_sub({ "SERVER_UP", "SERVER_DOWN" }, function(_, server)
+        if server.proxy_uuid == tonumber(core.backends.primary:get_uuid()) then
+            history = {}
         end
+    end)
+    while true do
         table.insert(history, sample())
         if #history > LASTING + HOLD then
             table.remove(history, 1)

@@ -6,8 +6,9 @@
    elect a member whose log is outdated.
 3. A host that was removed while it was down does not join again.
 
-See docs/adr/0034-first-primary.md. It also adds stall detection (node_hooks.py) and a second site
-(node_site_hooks.py). These scripts run in the Patroni container and cannot import kbpg.
+See docs/adr/0034-first-primary.md. It also adds stall detection (node_hooks.py), a second site (node_site_hooks.py),
+cheap health checks (node_checks.py) and a steady clock (node_clock.py). These scripts run in the Patroni container
+and cannot import kbpg.
 """
 
 from __future__ import annotations
@@ -163,12 +164,15 @@ def main() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until Patroni handles it
     del sys.argv[0]
 
+    import node_checks
+    import node_clock
     import node_hooks
     import node_site_hooks
     from patroni.__main__ import main as run_patroni
     from patroni.api import RestApiHandler, check_access
     from patroni.config import Config
     from patroni.ha import Ha
+    from patroni.postgresql.rewind import Rewind
 
     logged = ""
     while reason := reason_to_wait(Config(sys.argv[-1]), logged):
@@ -177,8 +181,11 @@ def main() -> None:
         logged = reason
         WAITING.touch()
         time.sleep(RETRY_INTERVAL)
+    node_clock.use_steady_clock()
     extend_ha(Ha)
+    node_checks.extend_api(RestApiHandler)
     node_hooks.extend_ha(Ha)
+    node_hooks.extend_rewind(Rewind)
     node_hooks.extend_api(RestApiHandler, check_access)
     node_site_hooks.extend_ha(Ha)
     node_site_hooks.extend_api(RestApiHandler)

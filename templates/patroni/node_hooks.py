@@ -6,6 +6,7 @@ The API gains `kbpg` in a node's status, `kbpg_node_*` in /metrics, the paramete
 
 from __future__ import annotations
 
+import logging
 import time
 from typing import Any
 
@@ -13,6 +14,8 @@ from node_monitor import Monitor
 from node_probes import Clock
 
 FENCE_TIMEOUT = 4.0
+
+logger = logging.getLogger("kbpg")
 
 
 def extend_ha(cls: Any) -> None:
@@ -32,6 +35,33 @@ def extend_ha(cls: Any) -> None:
     cls.__init__, cls.touch_member = init_with_monitor, touch_and_record
     cls.run_cycle = lambda ha: ha.kbpg.fence.run_cycle(lambda: run_cycle(ha))
     cls.is_healthiest_node = lambda ha: not ha.kbpg.yields_election() and is_healthiest_node(ha)
+
+
+def extend_rewind(cls: Any) -> None:
+    pg_rewind = cls.pg_rewind
+
+    def rewind_and_advance_source(rewind: Any, source: dict[str, Any]) -> Any:
+        succeeded = pg_rewind(rewind, source)
+        if succeeded:
+            write_wal_record(source)
+        return succeeded
+
+    cls.pg_rewind = rewind_and_advance_source
+
+
+def write_wal_record(source: dict[str, Any]) -> None:
+    """Make the source of a rewind commit an empty transaction.
+
+    The rewound node is consistent at the source's insert position. On an idle source, that may lie beyond the last
+    record that is flushed, or beyond the header of a page that has no record yet.
+    """
+    from patroni.postgresql.connection import get_connection_cursor
+
+    try:
+        with get_connection_cursor(**source) as cursor:
+            cursor.execute("select pg_catalog.pg_current_xact_id() where not pg_catalog.pg_is_in_recovery()")
+    except Exception as error:  # noqa: BLE001 (the rewind has succeeded, and any later write will do)
+        logger.warning("could not write a WAL record on the source of the rewind: %s", error)
 
 
 def format_metrics(monitor: Monitor) -> str:
@@ -71,7 +101,9 @@ def extend_api(cls: Any, check_access: Any) -> None:
         if replayed := status.get("xlog", {}).get("replayed_location"):
             monitor.staleness.replayed(replayed)
             limit, primaries = _parameter(handler, "delay"), _parameter(handler, "primaries")
-            if limit and not monitor.may_serve_reads(limit, primary_exists=primaries > 0):
+            if limit and primaries and monitor.is_cut_off(limit):
+                status["state"] = "isolated"  # haproxy.cfg closes its sessions then
+            elif limit and not monitor.may_serve_reads(limit, primary_exists=primaries > 0):
                 status["state"] = "stale"
         return status | {"kbpg": monitor.report()}
 

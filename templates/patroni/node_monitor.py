@@ -143,6 +143,10 @@ class Monitor:
             max(self.staleness.delay, self.postmaster.seconds, unverified if primary_exists else 0) < limit
         )
 
+    def is_cut_off(self, limit: float) -> bool:
+        """Return whether this replica has heard from neither the store nor the primary, and is no member any more."""
+        return bool(self.staleness.without_contact(time.monotonic()) > max(limit, self._ha.dcs.ttl))
+
     # --- Decisions ---
 
     def yields_election(self) -> bool:

@@ -55,6 +55,10 @@ class Staleness:
         with self._lock:
             return self._primary_seen - self._pending[0][1] if self._pending else 0.0
 
+    def without_contact(self, now: float) -> float:
+        """For how long neither the consensus store nor the primary has responded; 0 before the first response."""
+        return now - self._contact if math.isfinite(self._contact) else 0.0
+
     def unverified(self, now: float) -> float:
         """For how long a primary could have been writing without this replica's knowledge."""
         return now - self._contact if self._caught_up else math.inf

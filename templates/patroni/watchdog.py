@@ -7,8 +7,8 @@ patroni.yml). Patroni keeps the file open while it is the leader and not paused,
 If no write arrives in time, the watchdog kills every process in the container, which Docker then restarts.
 That depends neither on the REST API nor on the disk: only a separate thread reads the data directory.
 
-The watchdog also polls the postmaster and wakes Patroni if it exits. Patroni alone would take up to `loop_wait`
-seconds to notice a crash.
+The watchdog also wakes Patroni if the postmaster exits. Patroni alone would take up to `loop_wait` seconds to notice
+a crash. And it lowers the postmaster's CPU priority, so that busy backends do not delay a renewal.
 
 This script runs in the Patroni container and cannot import kbpg. See docs/adr/0016-watchdog.md.
 """
@@ -34,7 +34,11 @@ from typing import Any, NamedTuple
 DEVICE = Path("/run/postgresql/watchdog")
 """The file that Patroni uses as its watchdog device: `watchdog.device` in patroni.yml."""
 POLL_INTERVAL = 0.1
-"""Seconds between checks of the device and the postmaster."""
+"""Seconds between checks of the device while Patroni has it open."""
+IDLE_INTERVAL = 0.5
+"""Seconds between all other checks."""
+POSTGRESQL_NICENESS = 10
+"""Patroni's threads get nine times the CPU share of a backend. Niceness has no effect outside the container."""
 SEARCH_INTERVAL = 1.0
 """Seconds between searches for the device among Patroni's open files."""
 EXIT_TIMEOUT = 1.0
@@ -144,6 +148,10 @@ class RenewalMonitor:
         self._renewed = self._deadline = 0.0
         self._extended = False
 
+    @property
+    def is_armed(self) -> bool:
+        return self._written is not None
+
     def overdue(self, pause: float) -> float:
         """Return the seconds since the last renewal if the next one is overdue, otherwise 0.
 
@@ -182,12 +190,22 @@ class Postmaster:
 
     def has_exited(self) -> bool:
         """Return true once for each postmaster that has exited."""
-        if self._pid and not self._exists():
+        if self._pid and not is_alive(self._pid):
             self._pid = 0
             return True
         if not self._pid:
             self._find()
         return False
+
+    def wait(self, seconds: float) -> None:
+        """Sleep for this long, or until the postmaster exits."""
+        try:
+            descriptor = os.pidfd_open(self._pid)
+        except OSError:  # no postmaster, or a kernel before 5.3
+            time.sleep(POLL_INTERVAL)
+            return
+        select.select([descriptor], [], [], seconds)
+        os.close(descriptor)
 
     def _signal(self, number: int) -> None:
         if self._pid:
@@ -199,8 +217,9 @@ class Postmaster:
             for file in DEVICE.parent.glob(".s.PGSQL.*.lock"):
                 pid = int(file.read_text().split()[0])
                 # After a crash the file is stale, and another process may have this PID
-                if Path(f"/proc/{pid}/comm").read_text() == "postgres\n":
+                if Path(f"/proc/{pid}/comm").read_text() == "postgres\n" and is_alive(pid):
                     self._pid = pid
+                    os.setpriority(os.PRIO_PROCESS, pid, POSTGRESQL_NICENESS)
 
     def _exists(self) -> bool:
         return Path(f"/proc/{self._pid}").exists()  # no process has PID 0
@@ -218,7 +237,7 @@ def watch(process: int, data: DataDirectory) -> bool:
     """Monitor the Patroni process until it exits. Return whether it hung on the primary, and was killed."""
     monitor, checked = RenewalMonitor(Device(process, DEVICE), data), time.monotonic()
     while is_alive(process):
-        time.sleep(POLL_INTERVAL)
+        time.sleep(POLL_INTERVAL if monitor.is_armed else IDLE_INTERVAL)
         overdue, checked = monitor.overdue(time.monotonic() - checked), time.monotonic()
         if overdue and data.may_be_primary:
             log(
@@ -236,7 +255,7 @@ def follow_disk(data: DataDirectory, directory: str) -> None:
         data.refresh()
         if postmaster.has_exited() and data.may_be_primary:
             threading.Thread(target=wake, args=(directory,), daemon=True).start()
-        time.sleep(POLL_INTERVAL)
+        postmaster.wait(IDLE_INTERVAL)
 
 
 class TlsMismatch(OSError):

@@ -68,7 +68,7 @@ class Case:
             for name in ("patroni.yml", "secrets.yml"):
                 found[f"patroni/{node.name}/{name}"] = render(f"patroni/{name}.j2", host=node, **common)
         for host in inventory.proxies:
-            for name in ("haproxy/haproxy.cfg", "pgbouncer/pgbouncer.ini"):
+            for name in ("haproxy/haproxy.cfg", "pgbouncer/pgbouncer.ini", "pgbouncer/fallback.ini"):
                 program, file = name.split("/")
                 found[f"{program}/{host.name}/{file}"] = render(f"{name}.j2", host=host, **common)
         for each in (inventory.db[0], inventory.proxies[0]):

@@ -132,7 +132,7 @@ def recover(
 def renew_tls(ctx: typer.Context) -> None:
     """Replace all certificates and keys, one host at a time; also recovers from expired certificates.
 
-    PgBouncer clients see no error. Direct connections to HAProxy are closed after haproxy.drain_timeout, one hour.
+    Clients see no error, and open connections stay open.
     The CA stays. apply-all also renews certificates, once they have less than 15 months left.
     """
     if (own := load(ctx.obj.inventory_path).user_certificates_path) is not None:

@@ -34,7 +34,6 @@ tests/unit/inventory/test_prediction.py checks that measured gaps lie within the
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -266,17 +265,6 @@ def _routing_delay(inventory: Inventory) -> Range:
     again = haproxy.check_fast_interval / 1000
     most = (max(haproxy.check_rise, haproxy.check_fall) - 1) * again
     return (haproxy.check_rise - 1) * again, haproxy.check_interval / 1000 + most + LOGIN_RETRY
-
-
-def pgbouncer_login_timeout(inventory: Inventory) -> int:
-    """Return PgBouncer's server login timeout: a second more than HAProxy may need to mark a dead primary down.
-
-    HAProxy needs up to one interval until the first check, and then `check_fall` checks, twice as many with TLS. Each
-    waits one interval for a connection (templates/haproxy/haproxy.cfg.j2).
-    """
-    haproxy = inventory.haproxy
-    each = haproxy.check_interval + haproxy.check_fast_interval / 2
-    return math.ceil((haproxy.check_interval + 2 * haproxy.check_fall * each) / 1000) + 1
 
 
 def format_prediction(usual: float, low: float, high: float) -> str:

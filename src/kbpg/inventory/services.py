@@ -542,7 +542,7 @@ class Postgresql(Section):
         "the disk is used; 0: none",
     )
     app_idle_in_transaction_timeout: Duration | None = Field(
-        600,
+        0,
         ge=0,
         le=MAX_SESSION_TIMEOUT,
         description="seconds a session of the application role may be idle in a transaction before PostgreSQL "
@@ -585,17 +585,17 @@ class Haproxy(Section):
         2,
         ge=1,
         le=100,
-        description="failed checks before a node is marked down; with TLS, twice as many at shorter intervals",
+        description="failed checks before a node takes no new connections",
     )
     check_rise: int = Field(2, ge=1, le=100, description="successful checks before a node is marked up")
     replica_max_lag: Size = Field(
-        16 * MB, description="bytes of replication lag up to which a replica serves the read-only port"
+        16 * MB, description="bytes of replication lag up to which a replica takes new reads"
     )
     replica_max_delay: Duration = Field(
         25,
         ge=0,
         le=86400 * 30,
-        description="seconds by which a replica's data may be out of date before it leaves the read-only port; at "
+        description="seconds by which a replica's data may be out of date before it takes no new reads; at "
         "least 5, or 0: no limit",
     )
     read_fallback: Fallback = Field(
@@ -610,17 +610,18 @@ class Haproxy(Section):
         "PgBouncer's connections are always spread over all replicas",
     )
     client_timeout: Duration = Field(
-        86400,
+        86400 * 24,
         ge=1,
         le=86400 * 30,
         description="seconds without traffic in either direction before HAProxy closes a connection, even while a "
-        "statement is running",
+        "statement is running; HAProxy allows at most 24 days",
     )
     drain_timeout: Duration = Field(
-        3600,
+        86400 * 24,
         ge=1,
         le=86400 * 30,
-        description="seconds for which existing connections may stay open after HAProxy is reloaded",
+        description="seconds for which existing connections may stay open after HAProxy is reloaded; HAProxy allows "
+        "at most 24 days",
     )
 
 

@@ -46,7 +46,7 @@ def find_old_host_names(inventory: Inventory, text: str) -> dict[str, str]:
         names = {server.removesuffix(OLD_SUFFIX), *([checked[1]] if checked else [])}
         if host and names != {host}:
             found[host] = next(name for name in sorted(names) if name != host)
-        elif host and " check-ssl " in rest and not checked:
+        elif host and " verify required " in rest and not checked:
             found.setdefault(host, "")
     return found
 

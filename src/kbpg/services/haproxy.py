@@ -22,8 +22,8 @@ SHOW_SERVERS_STATE = (
     """'echo "show servers state primary" | socat -t 2 - /run/haproxy/admin.sock'"""
 )
 """Prints the state of the servers in the backend `primary` (management.txt, "show servers state")."""
-READINESS_BACKENDS = ("pooler", "network")
-"""These only serve keepalived's health check, and route no client."""
+CHECK_BACKENDS = ("patroni", "pooler", "network")
+"""These only serve health checks, and route no client."""
 SERVER_LINE = re.compile(r"^( *server )'?([^\s']+)'? ([^\s:]+)(:\d+.*)$", re.MULTILINE)
 """A `server` line of haproxy.cfg: its prefix, the server's name, its address, and the rest."""
 ROUTING_MAP = "serving.map"
@@ -92,7 +92,7 @@ class HaproxyFact(RestFact[tuple[Server, ...]]):
                 _format_check_result(row.get("check_status") or "", row.get("last_chk") or ""),
             )
             for row in rows
-            if row["svname"] not in ("FRONTEND", "BACKEND") and row["pxname"] not in READINESS_BACKENDS
+            if row["svname"] not in ("FRONTEND", "BACKEND") and row["pxname"] not in CHECK_BACKENDS
         )
 
 

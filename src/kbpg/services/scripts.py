@@ -28,29 +28,37 @@ class StartupScript:
 
 
 WATCHDOG = StartupScript(
-    "patroni/watchdog.py", "a3f6540a7755a84f788a833ccba33ec707be707e6ba0ad79f536a0489b01d482"
+    "patroni/watchdog.py", "8a361f56c06badd50ca3261d36d96105d403860f61141f9f8af10e3ca859acae"
 )
 """Starts Patroni, and kills a primary whose Patroni hangs: docs/adr/0016-watchdog.md."""
-GUARD = StartupScript("patroni/guard.py", "dfc3bbacf4e160dde3b33542c9a678f4ddffad7215b6359b854df50fb9c27a1e")
+GUARD = StartupScript("patroni/guard.py", "a82d8a2925804477810e64194216cc509171659371f580e9ca21bfa67a6864ac")
 """Keeps outdated and removed nodes from becoming the primary: docs/adr/0034-first-primary.md."""
 MONITOR_MODULES = (
     StartupScript(
         "patroni/node_probes.py", "aeee1ab4fa785f8be115aebac74b3b45ba40ec5b902369685d09e211821ea385"
     ),
     StartupScript(
-        "patroni/node_staleness.py", "a5dbe79be7c1a8dbb150ce6354e65a7360d6a661521ff13c5c9fda8745cae573"
+        "patroni/node_staleness.py", "7a5a5b10b7a2f221cdfab03ec8c5e1ce476d5585c6245aa414bff5be0b300bc2"
     ),
     StartupScript(
         "patroni/node_fencing.py", "c3fe96d1443922882e9ce2be029bde29f4c0537257168ac2e13eedc6ed78e6cd"
     ),
     StartupScript(
-        "patroni/node_monitor.py", "be790546bfea48e3f6a15a258fe3d4bb5e2eb8800688e3778a2733efcdf38527"
+        "patroni/node_monitor.py", "9c80eeb23abefe7cf7d9614e95525d497086105d8ae2be450e9f44c09dfbc618"
     ),
     StartupScript(
-        "patroni/node_hooks.py", "db5f89fe1890f629b59f9a3224e3f8f16a5229e91fcd6dcd412bee21efa592df"
+        "patroni/node_hooks.py", "1c277c813ea9dc5cbc9e9b92074909a475366ecd1e6b34cf60dc7cf75b2fba20"
     ),
 )
 """Imported by `GUARD`, to detect stalls: docs/adr/0035-stall-detection.md."""
+HEALTH_CHECKS = StartupScript(
+    "patroni/node_checks.py", "830c1f16b5ad4b6ddada84a4f54c61039a7da854672701d08414d1d924352f68"
+)
+"""Imported by `GUARD`, to answer HAProxy: docs/adr/0037-closing-sessions.md."""
+STEADY_CLOCK = StartupScript(
+    "patroni/node_clock.py", "2ac71bdc806c0c46f9a5934e938ad5955873493ddb7856418c808a794d091fb8"
+)
+"""Imported by `GUARD`, so that a step of the system clock causes no failover."""
 SITE_MODULES = (
     StartupScript("patroni/node_peer.py", "7e4a0f4a7c9ab24a0791503049d977164327ad70cc4f21a42755d20d6a563407"),
     StartupScript("patroni/node_site.py", "a962c1e517f0a69b30d5a5441fe19b1dd33c99a86772e0ce343df882dd8eabb1"),
@@ -59,7 +67,7 @@ SITE_MODULES = (
     ),
 )
 """Imported by `GUARD`, for a second site: docs/adr/0036-two-sites.md."""
-PATRONI_SCRIPTS = (*MONITOR_MODULES, *SITE_MODULES, WATCHDOG, GUARD)
+PATRONI_SCRIPTS = (HEALTH_CHECKS, STEADY_CLOCK, *MONITOR_MODULES, *SITE_MODULES, WATCHDOG, GUARD)
 """In the order of installation, in case the container restarts meanwhile."""
 REPLICA_GUARD = StartupScript(
     "patroni/replica_guard.py", "f5b2f813ffe0fc9d592c5ab387b237893faed50fa6a5d78ce54f514c8bf9664e"
@@ -68,3 +76,11 @@ REPLICA_GUARD = StartupScript(
 WAL_RECEIVER = StartupScript(
     "backup/stream.py", "cb3313236818cd5c709b1b82fb0fc30bf77ffb97bb74c351ffa3c6b0a4c8e529"
 )
+SUPERVISOR = StartupScript(
+    "proxy/supervise.sh", "8739040bf3dfec8aab6aa8004cdfe0bff1fbb7053be320c8bf2fc80670d36482"
+)
+"""Runs HAProxy or PgBouncer, and ends the container if it hangs: docs/adr/0038-proxy-supervision.md."""
+PGBOUNCER_LAUNCHER = StartupScript(
+    "pgbouncer/start.sh", "e26ceff241bff04a8df133c8cc2b3f75db8591b62289393be50c021cdca1c632"
+)
+"""Starts PgBouncer, and chooses the HAProxy that it connects to."""

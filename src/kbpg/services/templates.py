@@ -20,7 +20,6 @@ from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory import access_rules
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_packages
-from kbpg.inventory.prediction import pgbouncer_login_timeout
 from kbpg.inventory.types import (
     DRILL_DATABASE,
     METRICS_ROLE,
@@ -30,7 +29,7 @@ from kbpg.inventory.types import (
 )
 from kbpg.local import bundled_file_path
 from kbpg.secret import Secret
-from kbpg.services import postgres
+from kbpg.services import postgres, proxy_limits
 
 if TYPE_CHECKING:
     from jinja2 import BytecodeCache, Environment
@@ -195,15 +194,18 @@ def _jinja_environment() -> Environment:
     environment.globals.update(
         access_rules=access_rules,
         auth_connections=postgres.AUTH_CONNECTIONS,
+        check_connections=proxy_limits.CHECK_CONNECTIONS,
         database_connections=postgres.database_connections,
         drill_database=DRILL_DATABASE,
         extension_packages=extension_packages,
-        login_timeout=pgbouncer_login_timeout,
+        login_wait=proxy_limits.login_wait,
+        longest_timeout=proxy_limits.LONGEST_TIMEOUT,
         maintenance_connections=postgres.maintenance_connections,
         metrics_role=METRICS_ROLE,
         stream_role=STREAM_ROLE,
         old_suffix=OLD_SUFFIX,
         other_connections=postgres.OTHER_CONNECTIONS,
+        read_pool_name="kbpg-read",
         read_suffix=READ_SUFFIX,
         superuser_connections=postgres.SUPERUSER_CONNECTIONS,
         unlisted_connections=postgres.UNLISTED_CONNECTIONS,

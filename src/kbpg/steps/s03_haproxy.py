@@ -36,6 +36,7 @@ from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
 from kbpg.services.haproxy import ROUTING_MAP, CheckedFact, routing_map_entry
 from kbpg.services.layout import HAPROXY, PGBOUNCER, host_paths
+from kbpg.services.scripts import SUPERVISOR
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps.images import proxy_images
@@ -65,9 +66,10 @@ CONFIGURATION = "/etc/haproxy/haproxy.cfg"
 SCRIPTS = (
     "await_leader.lua",
     "cancel.lua",
+    "close_sessions.lua",
     "direct.lua",
-    "failback.lua",
-    "old_worker.lua",
+    "nodes.lua",
+    "pooler.lua",
     "session_loss.lua",
 )
 """Loaded from the same directory as the configuration."""
@@ -120,6 +122,7 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
     files = [
         *directory.tls_files(),
         *(directory.file(name, script) for name, script in (scripts | _routing_map(context)).items()),
+        directory.file(SUPERVISOR.name, SUPERVISOR.content),
         DirectLimit(context),
         directory.file("haproxy.cfg", text, check=partial(_validate_config, context)),
     ]
@@ -161,6 +164,12 @@ def _container_spec(context: Context) -> ContainerSpec:
         image=image.name,
         inputs=image.inputs,
         command=(
+            *(
+                "bash",
+                f"/etc/haproxy/{SUPERVISOR.name}",
+                "UNIX-CONNECT:/run/haproxy/admin.sock",
+                r"show version\n",
+            ),
             "haproxy",
             "-W",
             "-db",
@@ -171,6 +180,7 @@ def _container_spec(context: Context) -> ContainerSpec:
         ),
         mounts=(f"{host_paths(context).haproxy_dir}:/etc/haproxy:ro",),
         stop_timeout=STOP_TIMEOUT,
+        restart_for=SUPERVISOR.revision,
         tmpfs=(tmpfs_mount("/run/haproxy", 4),),  # its sockets, and the server states during a reload
         health=HEALTH,
         memory=haproxy_memory_limit(context.inventory),

@@ -36,6 +36,7 @@ from kbpg.resources.userlist import AuthUserEntry, UserlistVerifiers, render_aut
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.layout import PGBOUNCER, POOLER_USER, host_paths
+from kbpg.services.scripts import PGBOUNCER_LAUNCHER, SUPERVISOR
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps import keepalived
@@ -52,12 +53,10 @@ PAUSE_ATTEMPTS = 3
 CERTIFICATE_SETTING = "server_tls_cert_file"
 STOP_TIMEOUT = 30
 """Seconds for transactions to finish after SIGINT."""
-START_SCRIPT = (
-    # PgBouncer only warns about an address that the host does not have yet, and would listen on loopback alone
-    'until socat -u /dev/null "UDP4-SENDTO:127.0.0.1:9,bind=$0" 2>/dev/null; do sleep 0.5; done; '
-    # Unlike HAProxy, it does not raise its own limit of open files
-    'ulimit -n "$(ulimit -Hn)"; exec pgbouncer /etc/pgbouncer/pgbouncer.ini'
-)
+GSSENC_REQUEST = r"\0000\0000\0000\0010\0004\0322\0026\0060"
+"""For `printf %b`: the length and 80877104 (protocol documentation, 55.7). PgBouncer answers N before authentication
+and logs nothing. An SSLRequest would log a failed TLS handshake at every check."""
+SCRIPTS = (SUPERVISOR, PGBOUNCER_LAUNCHER)
 
 
 ROLE, NODES, TEST_QUERY, LOGINS = "role", "nodes", "test query", "logins"
@@ -97,15 +96,19 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
         tls=context.tls,
         tracks_search_path=_tracks_search_path(context),
     )
+    fallback = render("pgbouncer/fallback.ini.j2", inventory=context.inventory, host=host)
     check = None if adopting else _validate_config  # it needs kbpg's own container
     files = [
         *directory.tls_files(),
         *_access_files(directory),
+        *(directory.file(script.name, script.content) for script in SCRIPTS),
+        directory.file("haproxy.port", f"{context.inventory.ports.replicas}\n".encode()),
+        directory.file("fallback.ini", fallback.encode()),
         directory.file("pgbouncer.ini", ini.encode(), check=check),
         AuthUserEntry(context),
     ]
     # The verifiers of other roles are tracked separately: see `userlist_stage`
-    config = directory.configuration(ini.encode(), render_auth_user_line(context))
+    config = directory.configuration(ini.encode(), fallback.encode(), render_auth_user_line(context))
     spec = _container_spec(context, host)
     container, limit = Container(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
     loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(_reload_pgbouncer, context), files)
@@ -159,7 +162,6 @@ def _tracks_search_path(context: Context) -> bool:
 
 def _container_spec(context: Context, host: Host) -> ContainerSpec:
     _, image = proxy_images(context)
-    # The listen address and port are read only at startup; an additional 127.0.0.1 never changes
     ports, at = context.inventory.ports, context.inventory.listen_addresses(host)[0]
     # Only with this isolation does PgBouncer track an extra parameter per client
     tracks = " tracks" if context.inventory.pgbouncer.isolation == "idle" else ""
@@ -168,10 +170,18 @@ def _container_spec(context: Context, host: Host) -> ContainerSpec:
         name=PGBOUNCER,
         image=image.name,
         inputs=image.inputs,
-        command=("sh", "-c", START_SCRIPT, at),
+        command=(
+            *(
+                "bash",
+                f"/etc/pgbouncer/{SUPERVISOR.name}",
+                f"TCP4:127.0.0.1:{ports.pgbouncer}",
+                GSSENC_REQUEST,
+            ),
+            *("bash", f"/etc/pgbouncer/{PGBOUNCER_LAUNCHER.name}", at, str(ports.pgbouncer)),
+        ),
         mounts=(f"{host_paths(context).pgbouncer_dir}:/etc/pgbouncer:ro",),
         stop_timeout=STOP_TIMEOUT,
-        restart_for=f"{at}:{ports.pgbouncer}{tracks}",
+        restart_for=" ".join(script.revision for script in SCRIPTS) + tracks,
         tmpfs=(tmpfs_mount("/run/pgbouncer", 1),),  # its Unix socket
         health=DockerHealthCheck(_health_command(host.address, ports.pgbouncer)),
         memory=pgbouncer_memory_limit(context.inventory),
@@ -180,13 +190,8 @@ def _container_spec(context: Context, host: Host) -> ContainerSpec:
 
 
 def _health_command(address: str, port: int) -> str:
-    """Return the shell command that checks whether PgBouncer responds at the address that clients use.
-
-    It sends PostgreSQL's GSSENCRequest, 8 bytes: the length and 80877104 (protocol documentation, 55.7). PgBouncer
-    answers N before authentication and logs nothing. An SSLRequest would log a failed TLS handshake at every check.
-    """
-    request = r"printf '\000\000\000\010\004\322\026\060'"
-    return f"{request} | socat -t 2 - TCP4:{address}:{port} | grep -q N"
+    """Return the shell command that checks whether PgBouncer responds at the address that clients use."""
+    return f"printf %b '{GSSENC_REQUEST}' | socat -t 2 - TCP4:{address}:{port} | grep -q N"
 
 
 def required_open_files(inventory: Inventory) -> int:

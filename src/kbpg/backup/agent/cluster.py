@@ -108,9 +108,13 @@ select not pg_is_in_recovery(),
 def local_status() -> LocalStatus | None:
     """Query this host's PostgreSQL; None if it does not accept connections."""
     with suppress(AgentError, OSError), connect() as connection:
-        primary, timeline, lsn = connection.execute(_STATUS).fetchall()[0]
-        return LocalStatus(primary, timeline or 0, parse_lsn(lsn))
+        return read_status(connection)
     return None
+
+
+def read_status(connection: psycopg.Connection[Any]) -> LocalStatus:
+    primary, timeline, lsn = connection.execute(_STATUS).fetchall()[0]
+    return LocalStatus(primary, timeline or 0, parse_lsn(lsn))
 
 
 def _call_patroni_api(path: str, body: bytes | None = None, headers: dict[str, str] | None = None) -> Any:

@@ -6,9 +6,10 @@ import math
 import signal
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from threading import Thread
 
-from kbpg.backup.agent import cluster, datadirs, host, promotion
+from kbpg.backup.agent import AgentError, cluster, datadirs, host, promotion
 from kbpg.backup.agent.catchup import fetch_removed_wal
 from kbpg.backup.agent.cluster import LocalStatus
 from kbpg.backup.agent.jobs import describe_error
@@ -47,7 +48,14 @@ class Service:
         for task in tasks:
             Thread(target=self._run_task_forever, args=(task,), daemon=True).start()
         for _ in Poll(math.inf, STATUS_INTERVAL):
-            self._status = cluster.local_status()
+            self._follow_status()
+
+    def _follow_status(self) -> None:
+        """Query PostgreSQL on one connection, until that fails. A login for each query would cost far more."""
+        with suppress(AgentError, OSError), cluster.connect() as connection:
+            for _ in Poll(math.inf, STATUS_INTERVAL):
+                self._status = cluster.read_status(connection)
+        self._status = cluster.local_status()
 
     def _run_task_forever(self, task: Task) -> None:
         last_error = ""

@@ -61,9 +61,8 @@ def _route_commands(site: Site, primary: str) -> str:
     commands = [
         f"set map /etc/haproxy/{ROUTING_MAP} {routing_map_entry(context.inventory.versions.postgresql)}"
     ]
-    commands += [
-        f"set server {backend}/{name} health down" for backend in ("primary", "replicas") for name in others
-    ]
+    for server in (f"{backend}/{name}" for backend in ("primary", "replicas") for name in others):
+        commands += [f"set server {server} health down", f"shutdown sessions server {server}"]
     return ";".join(commands + [f"set server primary/{primary} health up"] * bool(primary))
 
 
