@@ -98,7 +98,6 @@ def main() -> None:
     parser.add_argument("--runs", type=int, default=5)
     options = parser.parse_args()
     lab = snapshots.restore(LAB, "monitored")
-    lab.unset("haproxy")
     direct = {name: (lab.addresses[name], 22) for name in HOSTS}
     for title, databases, endpoints in (
         ("4 databases", 4, direct),

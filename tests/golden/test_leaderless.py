@@ -54,9 +54,9 @@ class Proxy:
 def proxy() -> Iterator[Proxy]:
     inventory = context("tls: off\n").inventory
     files = {
-        name: render(f"{name}.j2", inventory=inventory, host=inventory.proxies[0], tls=TlsState("off"))
-        .replace("127.0.0.1,192.0.2.12", "127.0.0.1,192.0.2.11")  # tried after a failed login
-        .replace("192.0.2.", "127.0.2.")
+        name: render(
+            f"{name}.j2", inventory=inventory, host=inventory.proxies[0], tls=TlsState("off")
+        ).replace("192.0.2.", "127.0.2.")
         for name in ("haproxy/haproxy.cfg", "pgbouncer/pgbouncer.ini")
     } | {f"haproxy/{name}": render(f"haproxy/{name}") for name in SCRIPTS}
     files = {f"/etc/{name}": text for name, text in files.items()} | {"/etc/pgbouncer/userlist.txt": USERS}
@@ -114,15 +114,6 @@ def test_a_primary_with_disabled_health_checks_takes_logins(proxy: Proxy) -> Non
     finally:
         proxy.command("enable health primary/db-1")
     assert "runtime error" not in log(proxy.haproxy)
-
-
-def test_the_pgbouncer_of_another_proxy_is_admitted_only_with_a_primary(proxy: Proxy) -> None:
-    """If it waited here through a failover, it would depend on both proxies from then on."""
-    assert proxy.ask("from_the_other_proxy") == ["", "N"]
-
-
-def test_the_pgbouncer_of_another_proxy_can_queue_its_clients_before_it_is_sent_back(proxy: Proxy) -> None:
-    assert proxy.ask("from_the_other_proxy_after_a_loss") == [True, ""]
 
 
 def test_proxy_that_reaches_no_node_rejects_clients_quickly(proxy: Proxy) -> None:

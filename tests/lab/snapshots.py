@@ -23,8 +23,6 @@ from tests.plugins.results import fingerprint
 from kbpg.lab.docker import inspect
 
 BACKUP = {"repositories": [{"type": "host"}], "restore_test_every": 0}
-FEWER_CHECKS = {"check_interval": 2000, "check_fast_interval": 500}
-"""The presets' health checks take a fifth of two cores. The layout `combined` and the benchmarks keep them."""
 TABLESPACES = "/srv/tablespaces"
 
 
@@ -69,7 +67,6 @@ def combined_with_default_timers(lab):
     with_both_roles(lab, DB)
     with_etcd(lab)
     lab.unset("failover")
-    lab.unset("haproxy")
 
 
 LAYOUTS = {
@@ -158,7 +155,6 @@ def empty_hosts(directory, layout="default", reset=reboot):
     lab.wipe()
     subprocess.run(["sh", "-c", KEEP_IMAGES], check=True)
     lab.everywhere(f"rm -rf /srv/*; install -d -o 999 -g 999 -m 700 {TABLESPACES}")
-    lab.edit(haproxy=FEWER_CHECKS)
     LAYOUTS[layout](lab)
     return lab
 

@@ -13,6 +13,7 @@ IMAGE = "kbpg-lab-vm"
 CONTAINER = f"{PREFIX}vm"
 HOST_KEY = "/guest/etc/ssh/ssh_host_ed25519_key.pub"
 BOOT_TIMEOUT = 600
+BASE = "/opt/keybuzz"
 
 
 class Guest:

@@ -11,14 +11,13 @@ import pytest
 from pytest_socket import socket_allow_hosts
 from tests.lab.conftest import lab  # noqa: F401 (a fixture)
 from tests.lab.harness import DB, PROXIES
-from tests.vm.guest import Guest, MixedLab
+from tests.vm.guest import BASE, Guest, MixedLab
 
 from kbpg.lab.lab import running_addresses
 
 pytestmark = [pytest.mark.lab, pytest.mark.vm, pytest.mark.timeout(3600)]
 
 SLOW = 1800
-BASE = "/opt/keybuzz"
 SETUP = f"""set -e
 links=/usr/lib/cargo/bin/coreutils
 ln -s $(for name in $(ls $links); do [ ! -e /usr/bin/$name ] || echo $links/$name; done) /usr/local/bin/

@@ -21,7 +21,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 
 NODES = ("127.0.2.1", "127.0.2.2", "127.0.2.3")
-PROXY, OTHER_PROXY = "127.0.2.11", "127.0.2.12"
+PROXY = "127.0.2.11"
 CLIENTS = 8
 AWAY = 4
 """Seconds without a primary. PgBouncer retries a failed login three times a second."""
@@ -201,9 +201,9 @@ def direct():
     return time.monotonic() - leads
 
 
-def answered(source=None):
+def answered():
     """Return the response to a login, or empty bytes if HAProxy closes the connection."""
-    with socket.create_connection((PROXY, 5432), DEADLINE, source) as stream:
+    with socket.create_connection((PROXY, 5432), DEADLINE) as stream:
         stream.sendall(SSL_REQUEST)
         with contextlib.suppress(ConnectionError):
             return stream.recv(1)
@@ -213,34 +213,6 @@ def answered(source=None):
 def login():
     """Return the response to a login, while no Patroni responds."""
     return answered().decode()
-
-
-def from_the_other_proxy():
-    """Return the responses to its login without a primary, and with one."""
-    patronis()
-    time.sleep(1)
-    without = answered((OTHER_PROXY, 0))
-    says[NODES[0]] = (200, "primary")
-    return [without.decode(), until(lambda: answered((OTHER_PROXY, 0))).decode()]
-
-
-def from_the_other_proxy_after_a_loss():
-    """Return whether its login waits right after the primary was lost, and the response once there is a new one."""
-    patronis()
-    says[NODES[0]] = (200, "primary")
-    until(lambda: answered((OTHER_PROXY, 0)))
-    with socket.create_connection((PROXY, 5432), DEADLINE, (OTHER_PROXY, 0)) as session:
-        session.sendall(SSL_REQUEST)
-        assert session.recv(1) == b"N"
-        says[NODES[0]] = (503, "primary")
-        with contextlib.suppress(ConnectionError):
-            session.recv(1)
-    with ThreadPoolExecutor() as pool:
-        login = pool.submit(answered, (OTHER_PROXY, 0))
-        time.sleep(0.5)
-        waited = not login.done()
-        says[NODES[0]] = (200, "primary")
-        return [waited, login.result().decode()]
 
 
 def ended():

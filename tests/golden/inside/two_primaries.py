@@ -50,6 +50,7 @@ def serve(address, port, handler, node):
     server = Server((address, port), handler)
     server.node = node
     threading.Thread(target=server.serve_forever, daemon=True).start()
+    return server
 
 
 def client(writes_per_session):
@@ -97,11 +98,6 @@ def second_primary(meanwhile=lambda: None):
     meanwhile()
     assert is_quiet()
     assert set(writes) == {1}
-    with (
-        socket.create_connection((PROXY, 5432), 10, ("127.0.2.12", 0)) as other_pgbouncer,
-        contextlib.suppress(ConnectionError),
-    ):
-        assert not other_pgbouncer.recv(1)  # sent back to its own proxy
     primaries.remove(1)
     until(lambda: writes.count(2) > 50)
     assert writes == sorted(writes)

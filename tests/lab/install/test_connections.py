@@ -110,7 +110,7 @@ def await_reads_from(lab, *hosts):
             with ExitStack() as stack:
                 sessions = [stack.enter_context(lab.connect(proxy, 5433)) for _ in range(4)]
                 return {ask(each, "select host(inet_server_addr())") for each in sessions}
-        except psycopg.OperationalError:  # HAProxy closes the sessions of a server that it marks down
+        except psycopg.OperationalError:
             return set()
 
     expected = {lab.addresses[host] for host in hosts}

@@ -1,0 +1,56 @@
+"""A hung HAProxy or PgBouncer is bypassed and restarted, and PgBouncer does not stay dependent on another proxy."""
+
+import subprocess
+
+import psycopg
+import pytest
+from tests.lab.harness import PROXIES
+from tests.lab.load import no_client_errors, writing
+
+from kbpg.wait import Poll
+
+PROXY, OTHER = PROXIES
+
+
+def await_route(cluster, through):
+    """Wait until the first proxy's PgBouncer has server connections through this proxy's HAProxy only."""
+
+    def routes():
+        return {cluster.one(PROXY, 6432, "select host(inet_client_addr())") for _ in range(8)}
+
+    assert Poll(60, 0.2).until(lambda: routes() == {cluster.addresses[through]}, psycopg.OperationalError)
+
+
+def restarts(cluster, container):
+    return int(cluster.sh(PROXY, f"docker inspect --format '{{{{.RestartCount}}}}' {container}"))
+
+
+@pytest.mark.keeps_cluster
+@pytest.mark.parametrize("service", ["haproxy", "pgbouncer"])
+def test_a_hung_service_is_restarted(cluster, service):
+    before = restarts(cluster, service)
+    with writing(cluster, PROXIES) as load:
+        cluster.sh(PROXY, f"pkill -STOP -x {service}")
+        cluster.until(lambda: restarts(cluster, service) == before + 1, 60, f"{service} restarts", interval=1)
+    assert [client.errors for client in load.clients if client.proxy == OTHER] == [[]]
+    assert "killed the service" in cluster.sh(PROXY, f"docker logs {service} 2>&1")
+    await_route(cluster, PROXY)
+
+
+@pytest.mark.keeps_cluster
+def test_pgbouncer_bypasses_an_haproxy_whose_container_is_frozen(cluster):
+    cluster.sh(PROXY, "docker pause haproxy")
+    await_route(cluster, OTHER)
+    cluster.sh(PROXY, "docker unpause haproxy")
+    await_route(cluster, PROXY)
+
+
+def test_pgbouncer_returns_to_its_own_haproxy_and_then_survives_the_other_proxy(cluster):
+    cluster.sh(PROXY, "docker stop -t 1 haproxy")
+    await_route(cluster, OTHER)
+    with no_client_errors(cluster, [PROXY], 8) as load:
+        cluster.sh(PROXY, "docker start haproxy")
+        await_route(cluster, PROXY)
+        cluster.sh(OTHER, "iptables -I INPUT -j DROP")
+        subprocess.run(["docker", "kill", f"kbpg-{OTHER}"], check=True, capture_output=True)
+        load.keep_writing_for(5, deadline=10)
