@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from statistics import median
@@ -18,6 +17,7 @@ from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cli.soak import DEFAULT_RESTORE_COUNT, run_soak
+from kbpg.cli.workloads import run_workloads
 from kbpg.drills import measurements, undo
 from kbpg.drills import run as running
 from kbpg.drills.catalogue import ALL_DRILLS
@@ -25,7 +25,6 @@ from kbpg.drills.measurements import Document, DrillSeries, build_json_report, c
 from kbpg.drills.model import Drill
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run_order, select_runnable_drills
-from kbpg.drills.undo import run_undo_step
 from kbpg.drills.workload import AccessPath, ClientMix
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused, UsageError, describe_os_error
@@ -45,7 +44,7 @@ def drill(
         list[str] | None,
         typer.Argument(
             metavar="[DRILL...]",
-            help="Drill names, or all, random or soak. Without any, the drills are listed.",
+            help="Drill names, or all, random, soak or workloads. Without any, the drills are listed.",
         ),
     ] = None,
     times: Annotated[
@@ -70,7 +69,7 @@ def drill(
             metavar="N",
             min=0.1,
             max=1440,
-            help="How long random or soak runs (10), or repository-away lasts (1).",
+            help="How long random, soak or workloads runs (10), or repository-away lasts (1).",
         ),
     ] = None,
     seed: Annotated[
@@ -96,6 +95,10 @@ def drill(
             help=f"soak: verification restores, including latest ({DEFAULT_RESTORE_COUNT}).",
         ),
     ] = None,
+    control: Annotated[
+        bool,
+        typer.Option("--control", help="workloads: connect straight to PostgreSQL, without the proxies."),
+    ] = False,
 ) -> None:
     """Inject faults while clients write and read, and report downtime and errors.
 
@@ -104,8 +107,21 @@ def drill(
 
     soak mixes faults, backups, password rotations and restores on a cluster without user data, then compares
     restores to random targets with the commits that clients saw.
+
+    workloads injects no fault. It runs bulk loads, dumps, long reports and other heavy work, and exits with code 1
+    on any disconnection, error or role change.
     """
     order = DrillRequest(tuple(names or ()), times, minutes, seed)
+    if control and "workloads" not in order.names:
+        raise UsageError("--control applies only to kbpg drill workloads")
+    if "workloads" in order.names:
+        other_options = times != 1 or report or clients != ClientMix.pooled or seed is not None
+        if len(order.names) > 1 or other_options or events or restores:
+            raise UsageError(
+                "workloads cannot be combined with other drills, "
+                "--times, --report, --clients, --seed, --events or --restores"
+            )
+        raise typer.Exit(run_workloads(ctx.obj, minutes, i_mean_it, control=control))
     if "soak" in order.names:
         if len(order.names) > 1 or times != 1 or report or clients != ClientMix.pooled:
             raise UsageError("soak cannot be combined with other drills, --times, --report or --clients")
@@ -130,6 +146,7 @@ def list_drills(options: Options) -> int:
         )
         if not options.json:
             usage = "kbpg drill NAME..., kbpg drill all, kbpg drill random --minutes 10, kbpg drill soak"
+            usage += ", kbpg drill workloads"
             console.log_line(usage, Style.HINT)
     return int(Exit.OK)
 
@@ -178,7 +195,7 @@ def run_drill_series(
             session.controller,
             lambda text: console.log_line(f"  {text}", Style.QUIET),
         )
-        with _temporary_drill_database(ground, options.state_directory):
+        with running.temporary_drill_database(ground, options.state_directory):
             for drill in drills_in_run_order(order, drills):
                 console.log_line(f"{drill.name}: {drill.title}", Style.TITLE)
                 try:
@@ -215,28 +232,6 @@ def _save_measurements(
         path = state / measurements.MEASUREMENTS_FILE
         text = f"could not save the measurements for kbpg validate to {path}: {reason}"
         console.log_line(text, Style.WARNING)
-
-
-@contextmanager
-def _temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None]:
-    """Create the drill database and drop it afterwards. The state file is kept if the cleanup is incomplete."""
-    undo.write_state_file(state, running.UNDO_BETWEEN_DRILLS)
-    running.recreate_drill_database(ground)
-    try:
-        yield
-    finally:
-        left = undo.read_state_file(state)
-        complete = True
-        for act in left.undo if left else ():
-            try:
-                run_undo_step(act, ground)
-            except KbpgError as error:
-                complete = False
-                ground.say(
-                    f"cleanup failed: {act.description}: {error.message}; the next kbpg run will retry"
-                )
-        if complete:
-            undo.delete_state_file(state)
 
 
 def _format_drill_result(found: running.DrillResult) -> list[Line]:

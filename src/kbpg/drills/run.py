@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -314,6 +314,28 @@ def tear_down_drill(ground: DrillCluster, found: DrillResult, state: Path) -> No
 # --- The drill database ---
 
 
+@contextmanager
+def temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None]:
+    """Create the drill database and drop it afterwards. The state file is kept if the cleanup is incomplete."""
+    note.write_state_file(state, UNDO_BETWEEN_DRILLS)
+    recreate_drill_database(ground)
+    try:
+        yield
+    finally:
+        left = note.read_state_file(state)
+        complete = True
+        for act in left.undo if left else ():
+            try:
+                run_undo_step(act, ground)
+            except KbpgError as error:
+                complete = False
+                ground.say(
+                    f"cleanup failed: {act.description}: {error.message}; the next kbpg run will retry"
+                )
+        if complete:
+            note.delete_state_file(state)
+
+
 def recreate_drill_database(ground: DrillCluster) -> None:
     """Drop and recreate the drill database, owned by the application user. Raises `KbpgError`."""
     name, owner = Identifier(DRILL_DATABASE), Identifier(ground.context.credentials.app_user)
@@ -350,16 +372,24 @@ def _connect_bypassing_proxies(
     )
 
 
-def _verify_stored_rows(ground: DrillCluster, found: DrillResult, attempts: Iterable[Attempt]) -> None:
-    """Compare the outcomes that clients saw with the rows on the current primary."""
+def read_stored_rows(ground: DrillCluster) -> list[StoredRow]:
+    """Return the clients' rows on the current primary. Raises `KbpgError`."""
     query = f"select client, n, count(*) from {TABLE} group by client, n"  # noqa: S608 (a constant)
     login = ground.context.superuser_login(DRILL_DATABASE)
     try:
         leader = ground.current_primary()
         with sql.connect(ground.links.connected_hosts[leader], login, seconds=COUNT_TIMEOUT) as connection:
-            rows = [StoredRow(*row) for row in connection.execute(query.encode()).fetchall()]
+            return [StoredRow(*row) for row in connection.execute(query.encode()).fetchall()]
     except (OSError, psycopg.Error, KbpgError, KeyError) as error:
-        found.problems.append(f"could not read the drill's rows to verify them: {error}")
+        raise KbpgError(f"could not read the drill's rows to verify them: {error}") from error
+
+
+def _verify_stored_rows(ground: DrillCluster, found: DrillResult, attempts: Iterable[Attempt]) -> None:
+    """Compare the outcomes that clients saw with the rows on the current primary."""
+    try:
+        rows = read_stored_rows(ground)
+    except KbpgError as error:
+        found.problems.append(error.message)
         return
     found.tally = compare_attempts_with_rows(attempts, rows, found.set_aside)
     found.problems += found.tally.problems

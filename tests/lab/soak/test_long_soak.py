@@ -42,7 +42,7 @@ def test_restores_match_the_ledger(bare, seed):
 
 
 @pytest.mark.layout("backup")
-@pytest.mark.parametrize("name", ["stall", "upgrade", "access-rule"])
+@pytest.mark.parametrize("name", ["stall", "upgrade", "access-rule", "workloads"])
 def test_one_event(bare, name):
     for major in (17, 18):
         ensure_base_images(print, major)

@@ -22,6 +22,9 @@ from kbpg.drills.soak.checks import recovery_window_problems
 from kbpg.drills.soak.events import EVENTS
 from kbpg.drills.soak.inventory_changes import COPY_NAME
 from kbpg.drills.soak.ledger import format_timestamp
+from kbpg.drills.workloads.catalogue import Selection
+from kbpg.drills.workloads.outcomes import Outcome, Tally
+from kbpg.drills.workloads.runner import Result
 from kbpg.errors import NotConverged, Refused
 from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.inventory.load import load
@@ -87,6 +90,11 @@ class Cluster:
         if self.defect == "password":
             raise NotConverged("", detail=["the old password is still accepted"])
 
+    def run_jobs(self, ground, jobs, routes, seconds):
+        tally = Tally("idle", "direct")
+        tally.add(Outcome.DISCONNECTION if self.defect == "disconnection" else Outcome.COMPLETED, 0, 1, "EOF")
+        return Result([tally], [])
+
     def power_off(self, context, controller, *names):
         self.off.update(names)
         if self.defect == "interrupt" and self.outage:
@@ -138,6 +146,9 @@ def cluster(monkeypatch, tmp_path):
         "drills.soak.cluster.health_problem": lambda _: "",
         "drills.soak.cluster.query": lambda *_: [("segment",)],
         "drills.soak.cluster.read_rows": lambda _, schema="": fake.copy if schema else fake.rows,
+        "drills.soak.workloads.cluster": Mock(connection_limit_problem=lambda _: ""),
+        "drills.soak.workloads.select_jobs": lambda *_: Selection([]),
+        "drills.soak.workloads.run_jobs": fake.run_jobs,
         "drills.soak.clients.connect_through_proxies": lambda *_: nullcontext(fake),
         "drills.soak.clients.PAUSE": 0.005,
         "drills.soak.checks.UPLOAD_TIMEOUT": 0,
@@ -179,6 +190,7 @@ def test_accepting_outdated_files_fails_the_test(cluster, capsys, tmp_path):
         ("undo", "extra rows"),
         ("gap", "lacks WAL segments A to B"),
         ("password", "the old password is still accepted"),
+        ("disconnection", "idle (direct): disconnection (1 of 1 runs): EOF"),
         ("refusal", "exited with code 1\n  error: not now"),
     ],
 )

@@ -9,7 +9,7 @@ from psycopg.sql import SQL
 
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.hooks import drill_hooks, with_additions
-from kbpg.drills.soak import cluster, inventory_changes, outdated_files, store_loss
+from kbpg.drills.soak import cluster, inventory_changes, outdated_files, store_loss, workloads
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
 from kbpg.errors import KbpgError, Refused
@@ -154,6 +154,7 @@ CORE_EVENTS = (
         outdated_files.skip_reason,
     ),
     Event.without_faults("store-loss", store_loss.lose_store, store_loss.skip_reason),
+    Event.without_faults("workloads", workloads.run_one_round, workloads.skip_reason),
 )
 EVENTS = with_additions(CORE_EVENTS, lambda hooks: hooks.soak_events)
 
