@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -31,7 +31,7 @@ from kbpg.drills.workload import (
     compare_attempts_with_rows,
     monotonic_since,
 )
-from kbpg.errors import KbpgError, Unreachable, UsageError
+from kbpg.errors import HostError, KbpgError, Unreachable, UsageError
 from kbpg.hosts import sql
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.model import Inventory
@@ -321,6 +321,9 @@ def temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None
     recreate_drill_database(ground)
     try:
         yield
+    except KeyboardInterrupt:
+        _reopen_connections(ground)
+        raise
     finally:
         left = note.read_state_file(state)
         complete = True
@@ -334,6 +337,14 @@ def temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None
                 )
         if complete:
             note.delete_state_file(state)
+
+
+def _reopen_connections(ground: DrillCluster) -> None:
+    """Ctrl-C closes the session's SSH connections, but the cleanup needs the hosts."""
+    for name in ground.context.host_names:
+        ground.links.discard_connection(name)
+        with suppress(HostError):
+            ground.reconnect(name, 0)
 
 
 def recreate_drill_database(ground: DrillCluster) -> None:

@@ -18,6 +18,7 @@ from kbpg.drills import undo
 from kbpg.drills.workload import StoredRow
 from kbpg.drills.workloads.catalogue import Job, Selection
 from kbpg.drills.workloads.outcomes import RecoveryConflict
+from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.services.connection_strings import UriKind
 from kbpg.services.machine import Disk
 
@@ -32,6 +33,7 @@ class Cluster:
         self.defect = ""
         self.rows = []
         self.nodes = {"db-1": PRIMARY, "db-2": REPLICA, "db-3": REPLICA}
+        self.hosts = {name: Mock(closed=False) for name in self.nodes}
         self.free = 100 << 30
         self.database = "absent"
         self.test_ended = threading.Event()
@@ -64,6 +66,16 @@ class Cluster:
             case "hang":
                 self.test_ended.wait()
 
+    def drop_database(self, ground, _):
+        if not ground.links.connected_hosts["db-1"].closed:
+            self.database = "dropped"
+
+    def press_ctrl_c(self, *_):
+        """As the session's signal handler does."""
+        for host in self.hosts.values():
+            host.closed = True
+        raise KeyboardInterrupt
+
     def stored_rows(self, ground):
         return self.rows[1:] if self.defect == "lost row" else self.rows
 
@@ -76,7 +88,9 @@ def cluster(monkeypatch, tmp_path):
     job = Job("report", UriKind.READ_ONLY, fake.run_job, 100)
     for name, value in {
         "cli.workloads.open_session_with_spinner": lambda *_: nullcontext(Mock(context=context())),
-        "cli.workloads.reconnecting_host_links": lambda *_: nullcontext(Mock()),
+        "cli.workloads.reconnecting_host_links": lambda *_: ReconnectingHosts(
+            lambda name: Mock(closed=False), fake.hosts
+        ),
         "cli.workloads.select_jobs": lambda *_: Selection([job]),
         "cli.workloads.recreate_drill_table": Mock(),
         "cli.workloads.wait_until_healthy": Mock(),
@@ -84,7 +98,8 @@ def cluster(monkeypatch, tmp_path):
         "drills.observer.find_primary": lambda _: "db-1",
         "drills.observer.make_cluster_site": lambda *_: Mock(read=lambda *_: Disk("/", fake.free)),
         "drills.run.recreate_drill_database": lambda _: setattr(fake, "database", "created"),
-        "drills.undo._drop_drill_database": lambda *_: setattr(fake, "database", "dropped"),
+        "drills.undo._drop_drill_database": fake.drop_database,
+        "drills.workloads.cluster.sql.execute": Mock(),
         "drills.workloads.cluster._fetch_value": lambda *_: 1,
         "drills.workloads.role_changes.RoleWatch._read_status": lambda _, name: fake.nodes[name],
         "drills.workloads.routes.psycopg.connect": fake.connect,
@@ -136,7 +151,7 @@ def test_a_run_that_hangs_fails_the_drill(cluster, capsys, monkeypatch):
 
 
 def test_ctrl_c_drops_the_database(cluster, monkeypatch):
-    monkeypatch.setattr("kbpg.drills.workloads.runner.futures.wait", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr("kbpg.drills.workloads.runner.futures.wait", cluster.press_ctrl_c)
     assert drill() == 130
     assert cluster.database == "dropped"
 
