@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -27,6 +28,9 @@ FINISH_TIMEOUT = 300.0
 ROLE_POLL_INTERVAL = 5.0
 RESPONSE_TIMEOUT = 60.0
 """Seconds for every node to report its role, before and after the workloads."""
+
+# psycopg would print a warning of its own for a COPY that loses its connection
+logging.getLogger("psycopg").addHandler(logging.NullHandler())
 
 
 @dataclass
