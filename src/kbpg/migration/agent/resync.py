@@ -32,6 +32,7 @@ def copy_differences(source: Session, target: Session, table: Table, condition: 
     columns = source.value(_WRITABLE_COLUMNS, table.name)
     target.run(f"delete {rows}")
     with (
+        target.without_send_timeout(),
         source.connection.cursor().copy(f"copy (select {columns} {rows}) to stdout") as reader,
         target.connection.cursor().copy(
             f"copy {table.name} {columns and f'({columns})'} from stdin"

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+import os
+import socket
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import psycopg
@@ -50,10 +53,12 @@ SUPERUSER_SETTINGS = {
 }
 NETWORK = {
     "connect_timeout": "10",
-    "keepalives_idle": "5",
-    "keepalives_interval": "2",
-    "keepalives_count": "3",
+    "keepalives_idle": "10",
+    "keepalives_interval": "5",
+    "keepalives_count": "4",
 }
+SEND_TIMEOUT_MS = 10_000
+"""For the agent's own sessions, so that a cutover notices a lost server."""
 _SETTING_SINCE = {"idle_session_timeout": 14, "transaction_timeout": 17}
 POLL_INTERVAL = 0.002
 T = TypeVar("T")
@@ -103,6 +108,19 @@ class Session:
         """Return the first value, or None without a row."""
         return next(iter(self.column(statement, *values)), None)
 
+    @contextmanager
+    def without_send_timeout(self) -> Iterator[None]:
+        """For COPY: the timeout also counts the time in which a busy server reads nothing."""
+        with socket.socket(fileno=os.dup(self.connection.fileno())) as stream:
+            if stream.family == socket.AF_UNIX:
+                yield
+                return
+            stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
+            try:
+                yield
+            finally:
+                stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SEND_TIMEOUT_MS)
+
     def repeat_until_no_rows(self, statement: str, *values: Any, seconds: float = math.inf) -> None:
         Poll(seconds, POLL_INTERVAL).until(lambda: not self.rows(statement, *values))
 
@@ -136,7 +154,7 @@ class Server:
             self.conninfo(database),
             application_name=APPLICATION,
             client_encoding="UTF8",
-            tcp_user_timeout=10_000,
+            tcp_user_timeout=SEND_TIMEOUT_MS,
             replication=replication,
             autocommit=True,
             prepare_threshold=None,
