@@ -53,6 +53,7 @@ nav:
       - inventory.md
       - findings.md
       - json.md
+      - timeouts.md
       - benchmarks.md
       - tested.md
   - Development:

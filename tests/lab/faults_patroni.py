@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from tests.lab.faults import psql
 from tests.lab.harness import DB, REST, Lab
 
 PAUSED = {"pause": True}
@@ -28,3 +29,9 @@ def paused(lab: Lab) -> None:
 
 def startup_process(signal: str) -> str:
     return f"kill -{signal} $(pgrep -f '[p]ostgres: keybuzz: startup')"
+
+
+def make_lag(lab, host):
+    """Stop replay, and write more WAL than the lag limit of 16 MB."""
+    lab.sh(host, startup_process("STOP"))
+    psql(lab, lab.leader(), "select pg_logical_emit_message(true, 'lag', repeat('x', 20000000))")

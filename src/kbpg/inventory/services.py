@@ -168,7 +168,7 @@ class Prepare(Section):
         0.5,
         gt=0,
         le=60,
-        description="seconds by which the hosts' clocks may differ; Raft's leases depend on them",
+        description="seconds by which the hosts' clocks may differ; recovery targets and logs depend on them",
     )
 
 

@@ -79,8 +79,8 @@ ALL_CAPABILITIES = ("ALL",)
 """Drop every capability: services that run as 999:999 and listen above port 1023 need none."""
 PROXY_PIDS_LIMIT = 1024
 """Limit on processes and threads in a proxy's container. PgBouncer has one thread. HAProxy has one per core, at most
-64 in one thread group (its manual, `nbthread`), and an old worker keeps its threads while it has connections, up to
-`haproxy.drain_timeout` after a reload. This allows fourteen such workers on such a host."""
+64 in one thread group (its manual, `nbthread`), and an old worker keeps its threads while it has connections. This
+allows fourteen workers on such a host; `mworker-max-reloads` in haproxy.cfg allows thirteen."""
 ONE_OFF_OPTIONS = (
     "--rm", "--network", "none", "--read-only", "--cap-drop", "ALL", "--security-opt", NO_NEW_PRIVILEGES,
     "--pids-limit", str(PROXY_PIDS_LIMIT), "--userns=host",

@@ -141,7 +141,7 @@ def _routing_map(context: Context) -> dict[str, bytes]:
 class HaproxyContainer(Container):
     """HAProxy's container. The local PgBouncer is paused while it is replaced.
 
-    Otherwise its clients would get errors, and it would stay with the other proxy's HAProxy, which is replaced next.
+    Otherwise its clients would get errors.
     """
 
     def fix(self, site: Site, change: Change) -> None:

@@ -5,8 +5,7 @@ from contextlib import ExitStack
 import psycopg
 import pytest
 from tests.lab.commands import ask, run
-from tests.lab.faults import psql
-from tests.lab.faults_patroni import REST_PASSWORD, startup_process
+from tests.lab.faults_patroni import REST_PASSWORD, make_lag, startup_process
 from tests.lab.harness import DB, PROXIES, REST
 from tests.lab.load import no_client_errors
 
@@ -96,12 +95,6 @@ def test_reads_avoid_lagging_replicas_and_stay_read_only_on_the_primary(cluster)
 
     cluster.everywhere(startup_process("CONT"), (first, second))
     await_reads_from(cluster, first, second)
-
-
-def make_lag(lab, host):
-    """Stop replay, and write more WAL than the lag limit of 16 MB."""
-    lab.sh(host, startup_process("STOP"))
-    psql(lab, lab.leader(), "select pg_logical_emit_message(true, 'lag', repeat('x', 20000000))")
 
 
 def await_reads_from(lab, *hosts):

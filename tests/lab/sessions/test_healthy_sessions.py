@@ -7,7 +7,8 @@ from contextlib import ExitStack
 import psycopg
 import pytest
 from tests.lab.commands import ask, run
-from tests.lab.faults import cut, primary_and_replicas, psql, undone
+from tests.lab.faults import cut, primary_and_replicas, undone
+from tests.lab.faults_patroni import make_lag, startup_process
 from tests.lab.harness import DB, PROXIES
 from tests.lab.load import no_client_errors
 
@@ -108,9 +109,8 @@ def test_a_lagging_replica_takes_no_new_reads_and_finishes_its_queries(cluster):
     with ExitStack() as stack:
         direct = [stack.enter_context(cluster.connect(proxy, 5433)) for _ in range(4)]
         session = next(each for each in direct if ask(each, SERVER) == address)
-        psql(cluster, lagging, "select pg_wal_replay_pause()")
-        stack.callback(psql, cluster, lagging, "select pg_wal_replay_resume()")
-        psql(cluster, cluster.leader(), "select pg_logical_emit_message(true, 'lag', repeat('x', 20000000))")
+        stack.callback(cluster.sh, lagging, startup_process("CONT"))
+        make_lag(cluster, lagging)
         cluster.until(lambda: pooled_servers() == {cluster.addresses[current]}, 15, "pooled reads leave it")
         assert {cluster.one(proxy, 5433, SERVER) for _ in range(4)} == {cluster.addresses[current]}
         assert ask(session, SERVER) == address

@@ -269,6 +269,15 @@ def test_a_replica_that_is_cut_off_serves_reads_only_without_a_primary(node):
     assert node.monitor.may_serve_reads(25, primary_exists=False)
 
 
+def test_a_replica_is_cut_off_only_without_any_contact(node):
+    assert not node.monitor.is_cut_off(25), "it has just started"
+    node.follow(1, 500, 500, 500)
+    node.follow(40, 600, 600, 500)
+    assert not node.monitor.is_cut_off(25), "it only lags"
+    node.follow(26, None, 600, 500)
+    assert node.monitor.is_cut_off(25)
+
+
 def test_a_restarted_replica_must_catch_up_first(node):
     assert not node.follow(1, 600, 500, 500)
 

@@ -470,7 +470,7 @@ PGBOUNCER_CHECKS = (
         "PgBouncer uses another proxy's HAProxy",
         Severity.NOTICE,
         "it moved there when its own HAProxy was unavailable. If that host loses power, clients of both proxies "
-        "wait for up to a minute. Connections return by themselves within an hour",
+        "wait for up to a minute. Once its own HAProxy works, each connection returns when its transaction ends",
         "{kbpg} reconnect",
         check_pgbouncer_uses_local_haproxy,
         explained_by=(*CONTAINER_FAULT, *HAPROXY_FAULT),
