@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Sequence
@@ -15,6 +16,9 @@ from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
 from kbpg.phases import FAILPOINT_VARIABLE, failpoint_enabled
 from kbpg.prompts import SudoPasswords
+
+GC_THRESHOLD = 200_000
+"""New objects between garbage collections. With Python's default, they take a fifth of the time for imports."""
 
 
 def run_command_line(arguments: Sequence[str]) -> int:
@@ -60,9 +64,11 @@ def _run_and_report_errors(arguments: Sequence[str], options: Options) -> int:
 
 def main() -> None:
     """Run the command line of this process and exit."""
+    gc.set_threshold(GC_THRESHOLD)
     console.set_up_standard_streams()
     code = run_command_line(sys.argv[1:])
     lost = console.flush_stdout()
+    gc.freeze()  # otherwise the interpreter spends 0.1 s on collecting every module
     sys.exit(code or lost)
 
 

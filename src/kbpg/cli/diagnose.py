@@ -18,10 +18,9 @@ from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import CLUSTER, CONTROLLER
 from kbpg.engine.options import Options
 from kbpg.errors import HostError
-from kbpg.health.batch import LOG_READ_TIMEOUT, QueryBatch
+from kbpg.health.batch import LOG_READ_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster
 from kbpg.health.finding import Finding, Repair, Severity
-from kbpg.health.queries import docker_queries
 from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
 from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_FOR_DIAGNOSIS, Session
 from kbpg.steps import ALL
@@ -68,21 +67,18 @@ def open_session_and_diagnose(
 ) -> Iterator[tuple[Session, Diagnosis]]:
     """Check every host once, and yield the open session and the diagnosis. Raises `KbpgError`."""
     options.patience = CONNECT_DEADLINE
-    begun = QueryBatch()
     console.show_spinner("connecting to the hosts")
     with open_cli_session(
         options,
         console,
         doing,
         READ_FOR_DIAGNOSIS,
-        connected=lambda context, host: begun.start_queries(
-            {host.name: host}, {host.name: docker_queries(context, host.name)}
-        ),
+        connected=lambda context, host: host.lower_read_priority(),
     ) as session:
         console.show_spinner("reading the hosts")
         yield (
             session,
-            diagnose_cluster(session.context, session.hosts, session.unreachable, begun, LOG_READ_TIMEOUT),
+            diagnose_cluster(session.context, session.hosts, session.unreachable, LOG_READ_TIMEOUT),
         )
 
 

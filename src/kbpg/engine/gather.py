@@ -58,7 +58,10 @@ def gather(readers: Mapping[str, Reader], knowledge: FactStore, wanted: FactsByH
             name, {fact.key: NotConnected(f"{name} is not connected") for fact in missing.pop(name)}
         )
     names = [name for name, facts in missing.items() if facts]
-    parallel_map(lambda name: _gather_on_host(name, readers[name], knowledge, missing[name]), names)
+    if len(names) == 1:
+        _gather_on_host(names[0], readers[names[0]], knowledge, missing[names[0]])
+    else:
+        parallel_map(lambda name: _gather_on_host(name, readers[name], knowledge, missing[name]), names)
 
 
 def refresh_facts(readers: Mapping[str, Reader], knowledge: FactStore, wanted: FactsByHost) -> None:

@@ -24,10 +24,6 @@ LOG_READ_TIMEOUT = 1.0
 """Seconds for reading container logs in an interactive command, in addition to the unused query time (ADR 0024).
 Measured: 0.2 s."""
 
-MAX_RESULT_AGE = 2.0
-"""Seconds for which a result counts as current. Queries that were started earlier, for example while kbpg waited for
-another host or prompted for a host key, are repeated."""
-
 ELECTION_TIMEOUT = 2.0
 """Seconds to keep polling members that report different leaders. An election takes at most 1.4 s
 (raftMaxTimeout, pysyncobj/config.py); a longer disagreement is reported."""
@@ -45,17 +41,16 @@ MAX_DATABASE_LOGINS = 8
 
 
 class QueryBatch:
-    """Queries in progress. Those that are always needed can be started as soon as a host is connected."""
+    """Queries in progress."""
 
     def __init__(self) -> None:
         self._jobs: list[_QueryThread] = []
         self._logins = threading.Semaphore(MAX_DATABASE_LOGINS)
 
     def start_queries(self, readers: Mapping[str, Reader], wanted: FactsByHost) -> None:
-        """Start the queries that have not been started yet, without waiting for results."""
-        asked = {(job.host, key) for job in self._jobs for key in job.fact_keys}
+        """Start the queries, without waiting for results."""
         for name, facts in wanted.items():
-            groups = _group_queries(name, [fact for fact in facts if (name, fact.key) not in asked])
+            groups = _group_queries(name, facts)
             for group in sorted(groups, key=lambda group: bool(_deciding_keys(group))):
                 keys = _deciding_keys(group)
                 deciding = [job for job in self._jobs if job.host == name and keys & job.fact_keys]
@@ -64,11 +59,6 @@ class QueryBatch:
                 )
                 job.start()
                 self._jobs.append(job)
-
-    def discard_stale_queries(self) -> None:
-        """Discard the queries that were started more than `MAX_RESULT_AGE` seconds ago."""
-        since = time.monotonic() - MAX_RESULT_AGE
-        self._jobs = [job for job in self._jobs if job.begun >= since]
 
     def collect_results(
         self, ends: float, deadline: float, only: Mapping[str, Fact[object]] | None = None
@@ -90,10 +80,9 @@ def query_hosts(
     wanted: FactsByHost,
     *,
     deadline: float = QUERY_TIMEOUT,
-    begun: QueryBatch | None = None,
     patient: bool = True,
 ) -> Facts:
-    """Run the queries in parallel, reusing recent ones from `begun`, and wait up to `deadline` seconds for results.
+    """Run the queries in parallel, and wait up to `deadline` seconds for results.
 
     Within that time, the members are polled again if an election is in progress. Afterwards, where Patroni
     responded, PostgreSQL and the member are retried, as is a member that is disconnected from a live one. That adds
@@ -102,8 +91,7 @@ def query_hosts(
     Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
     """
-    going = begun or QueryBatch()
-    going.discard_stale_queries()
+    going = QueryBatch()
     going.start_queries(readers, wanted)
     ends = time.monotonic() + deadline
     members = {name: fact for name, facts in wanted.items() for fact in facts if isinstance(fact, MemberFact)}
@@ -229,7 +217,7 @@ class _QueryThread(threading.Thread):
         slot: AbstractContextManager[object],
     ) -> None:
         super().__init__(daemon=True)
-        self.host, self.begun, self._slot = host, time.monotonic(), slot
+        self.host, self._slot = host, slot
         self._readers = {name: reader for name, reader in readers.items() if name == host}
         self._facts, self._knowledge, self._done = facts, FactStore(), False
         self.fact_keys, self._deciding = {fact.key for fact in facts}, deciding

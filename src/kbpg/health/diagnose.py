@@ -16,7 +16,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import Exit, HostError
-from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch
+from kbpg.health.batch import QUERY_TIMEOUT
 from kbpg.health.check import CONTAINER_FAULT, PRIMARY_BLOCKED, Check, Observation, observe_problems
 from kbpg.health.checks import (
     clients,
@@ -151,17 +151,16 @@ def diagnose_cluster(
     context: Context,
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError] | None = None,
-    begun: QueryBatch | None = None,
     logs: float = QUERY_TIMEOUT,
 ) -> Diagnosis:
     """Query all hosts and run the checks. Changes nothing; problems become findings, not exceptions.
 
-    `hosts` are the connected hosts, and `unreachable` maps the others to their errors. `begun` holds queries that
-    were started earlier. If a check needs container logs, they are read and the checks run again. Reading them may
-    take `logs` seconds plus the unused query time, up to `QUERY_TIMEOUT`.
+    `hosts` are the connected hosts, and `unreachable` maps the others to their errors. If a check needs container
+    logs, they are read and the checks run again. Reading them may take `logs` seconds plus the unused query time,
+    up to `QUERY_TIMEOUT`.
     """
     started = time.monotonic()
-    snapshot = take_snapshot(context, hosts, unreachable, begun)
+    snapshot = take_snapshot(context, hosts, unreachable)
     left = max(0.0, started + QUERY_TIMEOUT - time.monotonic())
     found = run_checks_with_logs(snapshot, hosts, min(QUERY_TIMEOUT, logs + left))
     return dataclasses.replace(found, seconds=time.monotonic() - started)

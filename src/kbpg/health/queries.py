@@ -27,7 +27,7 @@ from kbpg.resources.versions import versions_fact
 from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.divergence import BranchFact
-from kbpg.services.docker import PROXY_CONTAINERS, ContainersFact, ImagesFact, main_containers
+from kbpg.services.docker import PROXY_CONTAINERS, ContainerProbe, ContainersFact, ImagesFact, main_containers
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import (
@@ -52,6 +52,7 @@ LOG_LINES = 250
 """Lines to read from each container's log. Patroni prints about 75 per attempt to start a damaged PostgreSQL, and
 alternates between two methods (crash recovery, then a normal start), of which only one shows the cause."""
 _LOG_MARKER = "kbpg-log-of"
+_PGBOUNCER_PACKAGE = "/var/lib/dpkg/status.d/pgbouncer"
 DOCKER_ROOT, CONTAINERD_ROOT = "/var/lib/docker", "/var/lib/containerd"
 """The default directories for Docker's images and logs, and for containerd's images."""
 
@@ -182,16 +183,22 @@ class SwappedFact(ShellFact[int | None]):
 
 
 @dataclass(frozen=True)
-class OutdatedPgbouncerFact(ShellFact[str]):
+class OutdatedPgbouncerFact(ContainerProbe[str]):
     """The running PgBouncer's package version if it is older than `fixed`; "unknown" without a record; else ""."""
 
     fixed: str = "1.24.1-1+deb13u3"
-    asks_docker = True
+    container = PGBOUNCER
+
+    @property
+    def shortcut(self) -> str:
+        """Succeed only for a fixed version. The host may lack dpkg."""
+        read = f"v=$(sed -n 's/^Version: //p' \"$root{_PGBOUNCER_PACKAGE}\")"
+        return f'{read} && dpkg --compare-versions "${{v:-0}}" ge {shlex.quote(self.fixed)}'
 
     @property
     def script(self) -> str:
         inside = (
-            "v=$(sed -n 's/^Version: //p' /var/lib/dpkg/status.d/pgbouncer 2>/dev/null); "
+            f"v=$(sed -n 's/^Version: //p' {_PGBOUNCER_PACKAGE} 2>/dev/null); "
             'dpkg --compare-versions "${v:-0}" ge "$0" || echo "${v:-unknown}"'
         )
         return shlex.join(["docker", "exec", PGBOUNCER, "sh", "-c", inside, self.fixed])
@@ -203,10 +210,17 @@ class OutdatedPgbouncerFact(ShellFact[str]):
 
 
 @dataclass(frozen=True)
-class UnknownStatementsFact(ShellFact[tuple[str, ...]]):
+class UnknownStatementsFact(ContainerProbe[tuple[str, ...]]):
     """PostgreSQL's most recent log lines about prepared statements that do not exist."""
 
-    asks_docker = True
+    container = PATRONI
+
+    @property
+    def shortcut(self) -> str:
+        """Succeed only if no line matches, in the json-file driver's current file or the one before it."""
+        readable = '[ "${log%-json.log}" != "$log" ] && [ -r "$log" ] && [ ! -e "$log.1.gz" ]'
+        tail = f'tail -q -n {container.LOG_SCAN_LINES} "$log.1" "$log"'
+        return f"{readable} && ! {tail} | LC_ALL=C grep -aqF 'ERROR:  prepared statement '"
 
     @property
     def script(self) -> str:
@@ -419,8 +433,7 @@ def checked_containers(context: Context, host: str) -> ContainersFact:
     return PROXY_CONTAINERS if is_proxy_only else main_containers(context.inventory, host)
 
 
-def docker_queries(context: Context, host: str) -> list[Fact[object]]:
-    """Return the Docker queries that share no command with others. They are slow, so they are started first."""
+def _docker_queries(context: Context, host: str) -> list[Fact[object]]:
     found = [NeighboursFact(checked_containers(context, host).names), SystemFact()]
     on_node = (
         [UnknownStatementsFact(), *consensus_store(context).diagnosis_facts]
@@ -438,7 +451,7 @@ def _queries_for_any_host(context: Context, host: str, ask: HealthQueries) -> It
         containers,
         ImagesFact(tuple(images[each] for each in containers.names)),
         *([ReachableFact(address, inventory.ports.pgbouncer)] if address else []),
-        *docker_queries(context, host),
+        *_docker_queries(context, host),
         *virtual_ip_queries(context, host),
         DaemonFileFact(),
         HardwareFact(),

@@ -16,7 +16,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import CountedFacts, Fact, Facts, FactsByHost, NotKnown, merge_facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
 from kbpg.errors import HostError
-from kbpg.health.batch import QUERY_TIMEOUT, QueryBatch, query_hosts
+from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.queries import (
     HealthQueries,
     LogsFact,
@@ -274,17 +274,16 @@ def take_snapshot(
     context: Context,
     hosts: Mapping[str, Reader],
     unreachable: Mapping[str, HostError] | None = None,
-    begun: QueryBatch | None = None,
     more: FactsByHost | None = None,
 ) -> Snapshot:
     """Query all hosts in a round of at most `batch.QUERY_TIMEOUT` seconds, plus `SECONDS_PER_DATABASE`.
 
-    `begun` holds queries that were started earlier. `more` are queried in addition to those of a diagnosis.
+    `more` are queried in addition to those of a diagnosis.
     """
     items = list_step_resources(context)
     wanted = merge_facts(build_diagnosis_queries(context, items), more or {})
     deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * (len(context.inventory.database_names) - 1)
-    facts = query_hosts(hosts, wanted, deadline=deadline, begun=begun)
+    facts = query_hosts(hosts, wanted, deadline=deadline)
     if (in_use := effective_context(context, facts)) is not context:
         return take_snapshot(in_use, hosts, unreachable, more=more)
     if skipped := _skipped_collation_queries(context, facts):

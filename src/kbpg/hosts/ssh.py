@@ -32,6 +32,8 @@ from kbpg.local import YesNoPrompt
 from kbpg.prompts import Prompter, SudoPasswords
 
 _MAX_STDERR_BYTES = 1 << 16  # bytes of a streamed command's standard error, for its error message
+_LOW_PRIORITY = ("nice", "-n", "5")
+"""A third of a normal process's CPU share. With less, a busy host could not be diagnosed in time."""
 
 
 def connect(
@@ -74,6 +76,7 @@ class SshHost(Writer):
         self.address = address
         self.guard: HeldLock | None = None
         self._link = link
+        self._read_priority: tuple[str, ...] = ()
 
     def __enter__(self) -> SshHost:
         return self
@@ -97,13 +100,16 @@ class SshHost(Writer):
 
         Raises `CommandTimeout`, which names the query that timed out, and `ConnectionLost`.
         """
-        composed = host.compose_script(list(questions), secrets.token_hex(16))
+        queries = list(questions)
+        composed = host.compose_script(queries, secrets.token_hex(16))
         if not composed.keys:
             return {}
         with self._link.record_in_journal(("read", *composed.keys)) as record:
             started = time.monotonic()
             reading = host.ScriptOutput(composed)
-            argv = wrap_with_timeout(("sh", "-s"), timeout, guard=None)
+            is_timed = any(getattr(query, "is_timed", False) for query in queries)
+            priority = () if is_timed else self._read_priority
+            argv = wrap_with_timeout((*priority, "sh", "-s"), timeout, guard=None)
             with self._link.open_command_session(argv, timeout, reading.current_query_key) as session:
                 record.session = session
                 session.send_stdin_and_eof(composed.text)
@@ -116,6 +122,9 @@ class SshHost(Writer):
                 raise self._incomplete_script_error(reading, session, seconds, timeout)
             record.status = 0
             return reading.outputs_by_key(seconds)
+
+    def lower_read_priority(self) -> None:
+        self._read_priority = _LOW_PRIORITY
 
     def _incomplete_script_error(
         self, reading: host.ScriptOutput, session: CommandSession, seconds: float, timeout: float

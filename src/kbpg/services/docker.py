@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import shlex
+from abc import abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.hosts.host import CombinedQueries, Output, Reader
+from kbpg.hosts.host import SAME_OUTPUT, CombinedQueries, Output, Reader
 from kbpg.inventory.model import Inventory
 from kbpg.services.layout import (
     ALERTMANAGER,
@@ -28,6 +29,8 @@ from kbpg.services.layout import (
     RAFT_VOTER,
     WAL_STREAM,
 )
+
+T = TypeVar("T")
 
 LABEL_INPUTS = "kbpg.inputs"
 """Image label, inherited by containers: the digest of the image's build inputs."""
@@ -68,7 +71,7 @@ def _inspect_script(kind: str, names: tuple[str, ...]) -> str:
     )
 
 
-def _batch_inspect(questions: Sequence[ContainersFact | ImagesFact]) -> CombinedQueries:
+def _batch_inspect(questions: Sequence[ContainersFact | ImagesFact | ContainerProbe[Any]]) -> CombinedQueries:
     """Inspect containers and images in one call; each fact picks its own objects from the output.
 
     The output is used only if every error says that an object does not exist: any other could hide one. Without a
@@ -78,7 +81,50 @@ def _batch_inspect(questions: Sequence[ContainersFact | ImagesFact]) -> Combined
     only_missing = "! printf '%s\\n' \"$errors\" | grep -qvi 'no such object'"
     inspect = f"errors=$(docker inspect {asked} 2>&1 >&3) || {only_missing}"
     prepare = f"command -v docker >/dev/null && found=$({{ {inspect}; }} 3>&1)"
-    return CombinedQueries(prepare, ('printf %s "$found"; s=0',) * len(questions))
+    shorts: list[str] = []
+    just_printed = False
+    for question in questions:
+        if isinstance(question, ContainerProbe):
+            shorts.append(_probe_fragment(question))
+        else:
+            shorts.append(f"s={SAME_OUTPUT}" if just_printed else 'printf %s "$found"; s=0')
+        just_printed = not isinstance(question, ContainerProbe)
+    return CombinedQueries(prepare, tuple(shorts))
+
+
+def _probe_fragment(probe: ContainerProbe[Any]) -> str:
+    """Run the probe's shortcut, or else its script. In `docker inspect`, Pid and LogPath precede the name."""
+    program = (
+        '$2 == "Pid" { pid = substr($3, 2) + 0 } $2 == "LogPath" { path = $4 } '
+        '$2 == "Name" && $4 == name { print pid, path; exit }'
+    )
+    find = shlex.join(["awk", '-F"', "-v", f"name=/{probe.container}", program])
+    locate = f'at=$(printf %s "$found" | {find}); root=/proc/${{at%% *}}/root; log=${{at#* }}'
+    return f"({locate}; {probe.shortcut}) 2>/dev/null || (eval {shlex.quote(probe.script)}); s=$?"
+
+
+class ContainerProbe(ShellFact[T]):
+    """A query of one container, whose `script` uses `docker exec` or `docker logs`.
+
+    Either costs ten times as much as reading the container's files from the host, so a batch tries that first.
+    """
+
+    container: ClassVar[str]
+    kind: ClassVar[str] = "docker"
+    asks_docker = True
+    together = staticmethod(_batch_inspect)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return (self.container,)
+
+    @property
+    @abstractmethod
+    def shortcut(self) -> str:
+        """Return a fragment that prints what `script` would, or fails without output.
+
+        `$root` is the container's root directory and `$log` its log file, but neither need exist.
+        """
 
 
 def _parse_inspect_output(output: Output) -> list[dict[str, Any]]:

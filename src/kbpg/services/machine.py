@@ -342,6 +342,7 @@ class _DateCommand:
 
     key: str = "date"
     script: str = "date +%s.%N"
+    is_timed: bool = True
 
 
 @dataclass(frozen=True)

@@ -25,11 +25,12 @@ from cryptography.fernet import Fernet, InvalidToken
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 
-from kbpg.engine.facts import NotKnown, ShellFact
+from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output, Reader, Writer, journaled_change
 from kbpg.secret import Secret
 from kbpg.services.data_directory import parse_json_object
+from kbpg.services.docker import ContainerProbe
 from kbpg.services.files import FileState, make_directory
 from kbpg.services.layout import OWNER, PATRONI
 from kbpg.services.quorum import ConsensusMember, MemberFact
@@ -291,10 +292,11 @@ def move_raft_directory_aside(host: Writer, raft: str, when: str) -> str:
 
 
 @dataclass(frozen=True)
-class RaftPatchFact(ShellFact[bool]):
+class RaftPatchFact(ContainerProbe[bool]):
     """Whether the running Patroni has `RAFT_PATCH`."""
 
-    asks_docker = True
+    container = PATRONI
+    shortcut = 'ls "$root/usr/local/share/kbpg/"'
 
     @property
     def script(self) -> str:

@@ -15,7 +15,7 @@ from kbpg.cli.session_setup import CONNECT_DEADLINE
 from kbpg.engine.facts import Fact, FactStore, NotKnown
 from kbpg.errors import ConnectionLost, KbpgError
 from kbpg.health import batch
-from kbpg.health.batch import QueryBatch, query_hosts
+from kbpg.health.batch import query_hosts
 from kbpg.health.queries import DiskUsage, LogsFact, UsageFact
 from kbpg.hosts.host import Output, Reader, ShellQuery
 from kbpg.hosts.sql import Login
@@ -352,72 +352,6 @@ def test_retry_has_a_longer_timeout_than_the_first_attempt(
     monkeypatch.setattr("kbpg.health.batch.gather", slow)
     facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, *ROWS]}, deadline=DEADLINE)
     assert facts.get(ROWS[0], "db-1") == ()
-
-
-def test_queries_started_early_are_not_repeated() -> None:
-    """Docker is queried as soon as a host is connected, and the batch reuses those results."""
-    asked: list[str] = []
-
-    class Counting(Host):
-        def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
-            questions = list(questions)
-            asked.extend(each.key for each in questions)
-            return super().read(questions, timeout=timeout)
-
-    host = Counting()
-    begun = QueryBatch()
-    begun.start_queries({"db-1": host}, {"db-1": [CONTAINERS]})
-    facts = query_hosts({"db-1": host}, {"db-1": [USAGE, CONTAINERS]}, begun=begun)
-    assert sorted(asked) == sorted([USAGE.key, CONTAINERS.key])
-    assert facts.get(CONTAINERS, "db-1") == {}
-    assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
-
-
-def test_queries_started_early_time_out_at_the_same_deadline(clock: Clock, hanging: Host) -> None:
-    begun = QueryBatch()
-    begun.start_queries({"db-1": hanging}, {"db-1": [CONTAINERS]})
-    facts = query_hosts({"db-1": hanging}, {"db-1": [USAGE]}, deadline=DEADLINE, begun=begun)
-    assert clock.now == pytest.approx(DEADLINE)
-    assert facts.get_or_none(CONTAINERS, "db-1") is None
-    assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
-
-
-def test_stale_results_of_early_queries_are_queried_again(clock: Clock) -> None:
-    """A container may have started while the user was confirming another host's key, for example."""
-    asked: list[str] = []
-
-    class Changing(Host):
-        def read(self, questions: Iterable[ShellQuery], *, timeout: float = 60.0) -> Mapping[str, Output]:
-            asked.append("again" if asked else "first")
-            return {USAGE.key: Output(0, "9 100 25 4096 /" if len(asked) > 1 else "9 1 1 1 /")}
-
-    host, begun = Changing(), QueryBatch()
-    begun.start_queries({"db-1": host}, {"db-1": [USAGE]})
-    begun.collect_results(DEADLINE, DEADLINE)
-    clock.sleep(batch.MAX_RESULT_AGE + 0.1)
-    facts = query_hosts({"db-1": host}, {"db-1": [USAGE]}, begun=begun)
-    assert asked == ["first", "again"]
-    assert facts.get(USAGE, "db-1") == (DiskUsage("/", 409600, 102400),)
-
-
-def test_queries_can_be_started_from_concurrent_threads() -> None:
-    """Hosts are connected in parallel."""
-    hosts = {}
-    for number in range(20):
-        hosts[f"h-{number}"] = host = Host()
-        host.name = f"h-{number}"
-    begun = QueryBatch()
-    threads = [
-        threading.Thread(target=begun.start_queries, args=({name: host}, {name: [CONTAINERS]}))
-        for name, host in hosts.items()
-    ]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    facts = query_hosts(hosts, {name: [USAGE] for name in hosts}, begun=begun)
-    assert all(facts.get(CONTAINERS, name) == {} for name in hosts)
-    assert all(facts.get(USAGE, name) == (DiskUsage("/", 409600, 102400),) for name in hosts)
 
 
 @pytest.mark.parametrize(("first", "result"), [("DOWN 1/2", "UP"), ("DOWN", "DOWN")])

@@ -14,7 +14,7 @@ from tests.fakes.health_scenario import Scenario
 from kbpg.engine.facts import NotKnown
 from kbpg.health.batch import LOG_READ_TIMEOUT, QUERY_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster, run_checks, run_checks_with_logs
-from kbpg.health.queries import LogsFact, build_diagnosis_queries, docker_queries, list_step_resources
+from kbpg.health.queries import LogsFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.host import Output, Reader, ShellQuery
 
@@ -135,13 +135,3 @@ def test_unreadable_log_is_empty_and_not_requested_again() -> None:
     assert snapshot.container_log("db-2", "patroni") == ()
     assert snapshot.unread == set()
     assert isinstance(scenario.get("db-2", LogsFact(("patroni",))), NotKnown)
-
-
-def test_early_docker_queries_are_a_subset_of_the_diagnosis_queries() -> None:
-    """Otherwise a host would be queried twice."""
-    scenario = Scenario()
-    questions = build_diagnosis_queries(scenario.context, list_step_resources(scenario.context))
-    for host in scenario.context.inventory.hosts:
-        early = {fact.key for fact in docker_queries(scenario.context, host.name)}
-        assert len(early) == (4 if host.role == "db" else 3)
-        assert early <= {fact.key for fact in questions[host.name]}
