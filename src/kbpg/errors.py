@@ -10,6 +10,7 @@ The hierarchy::
     │   └── UsageError                 conflicting options, unknown step or host
     ├── HostError                      failure on one named host
     │   ├── Unreachable                no connection: refused, timed out, no route
+    │   │   └── LoginTimeout           the connection was accepted, but the SSH login timed out
     │   ├── HostKeyError               unknown key not accepted, or changed key
     │   ├── AccessDenied               SSH authentication or sudo failed
     │   ├── ConnectionLost             the session closed while a command was running
@@ -103,6 +104,10 @@ class HostError(KbpgError):
 
 class Unreachable(HostError):
     """No SSH connection could be made."""
+
+
+class LoginTimeout(Unreachable):
+    """The host accepted the connection, but did not complete the SSH login in time."""
 
 
 class HostKeyError(HostError):

@@ -22,6 +22,7 @@ from kbpg.health.batch import LOG_READ_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster
 from kbpg.health.finding import Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
+from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_FOR_DIAGNOSIS, Session
 from kbpg.steps import ALL
 
@@ -67,6 +68,7 @@ def open_session_and_diagnose(
 ) -> Iterator[tuple[Session, Diagnosis]]:
     """Check every host once, and yield the open session and the diagnosis. Raises `KbpgError`."""
     options.patience = CONNECT_DEADLINE
+    options.slow_login_timeout = DIAGNOSIS_PATIENCE.silence
     console.show_spinner("connecting to the hosts")
     with open_cli_session(
         options,
@@ -198,6 +200,7 @@ def format_repair_attempt(attempt: RepairAttempt) -> list[Line]:
 def repair_findings(options: Options) -> int:
     """Run the safe repairs. Return the exit code for what remains: 0 healthy, 1 critical, 3 warnings only."""
     options.patience = CONNECT_DEADLINE
+    options.slow_login_timeout = DIAGNOSIS_PATIENCE.silence
     terminal = sys.stdin.isatty()
     with Console.from_options(options) as console:
         progress = Progress(console)

@@ -30,6 +30,7 @@ from kbpg.credentials.certificate_store import describe_insecure_mode
 from kbpg.credentials.model import PASSWORDS
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Unreachable, UsageError
+from kbpg.health.slowness import STATUS_PATIENCE
 from kbpg.health.status import ClusterStatus, collect_status
 from kbpg.hosts.host import Reader
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
@@ -129,6 +130,8 @@ def show_status(options: Options, *, every: float | None = None, page: Path | No
         )
 
         prepare_report_directory(page.parent)
+    if every is None:  # --watch reconnects in the background
+        options.slow_login_timeout = STATUS_PATIENCE.silence
     try:
         with _open_status_session(options, "status") as (console, session):
             for path, mode in session.context.pki.exposed.items():

@@ -36,8 +36,20 @@ class LoginRejected(NotKnown):
     """The server is running, but has refused this login."""
 
 
-class FactTimeout(NotKnown):
+class NoAnswer(NotKnown):
     """The query timed out without being refused, so a later one may succeed."""
+
+
+class ConnectTimeout(NoAnswer):
+    """The service did not complete a login or its first exchange within the client's own timeout."""
+
+
+class FactTimeout(NoAnswer):
+    """There was no result by the deadline."""
+
+
+class NotChecked(FactTimeout):
+    """kbpg stopped waiting while the host was still answering other queries: it is slow, not hung."""
 
 
 class Fact(ABC, Generic[T_co]):
@@ -228,15 +240,17 @@ class Facts:
         both.update_from(newer._knowledge)
         return Facts(both, self.here)
 
-    def is_host_disconnected(self, fact: Fact[object], host: str) -> bool:
-        """Return whether `fact` is unknown because the host is not connected."""
+    def get_error(self, fact: Fact[object], host: str) -> NotKnown | None:
+        """Return why `fact` is unknown on `host`, or None if it is known."""
         try:
             self.get(fact, host)
-        except NotConnected:
-            return True
-        except NotKnown:
-            pass
-        return False
+        except NotKnown as reason:
+            return reason
+        return None
+
+    def is_host_disconnected(self, fact: Fact[object], host: str) -> bool:
+        """Return whether `fact` is unknown because the host is not connected."""
+        return isinstance(self.get_error(fact, host), NotConnected)
 
 
 class CountedFacts(Facts):

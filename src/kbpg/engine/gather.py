@@ -13,6 +13,7 @@ from typing import Any
 from kbpg.engine.context import Context
 from kbpg.engine.facts import (
     CallFact,
+    ConnectTimeout,
     Fact,
     Facts,
     FactsByHost,
@@ -140,7 +141,8 @@ def _query_shell_facts(reader: Reader, facts: Sequence[ShellFact[object]]) -> Fa
 
 def _query_rest_fact(reader: Reader, fact: RestFact[object]) -> object:
     try:
-        answer = rest.request(reader, "GET", fact.port, fact.path)
+        timeout = max(rest.REQUEST_TIMEOUT, reader.min_timeout)
+        answer = rest.request(reader, "GET", fact.port, fact.path, timeout=timeout)
     except HostError as error:
         return NotKnown(error.reason)
     except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
@@ -158,7 +160,8 @@ def _query_call_fact(reader: Reader, fact: CallFact[object]) -> object:
     except HostError as error:
         return NotKnown(error.reason)
     except OSError as error:
-        return _prefer_connection_error(reader, NotKnown(str(error) or type(error).__name__))
+        kind = ConnectTimeout if isinstance(error, TimeoutError) else NotKnown
+        return _prefer_connection_error(reader, kind(str(error) or type(error).__name__))
 
 
 def _prefer_connection_error(reader: Reader, seems: NotKnown) -> NotKnown:
@@ -209,7 +212,8 @@ def _connect_and_query(
         rejected = (
             not connected and "FATAL:" in str(error) and not message.startswith("the database system is")
         )
-        kind = LoginRejected if rejected else NotKnown
+        unanswered = ConnectTimeout if sql.is_timeout(error) else NotKnown
+        kind = LoginRejected if rejected else unanswered
         failure = _prefer_connection_error(reader, kind(f"port {login.port}: {message}"))
     else:
         return answers

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Mapping, Sequence
 
-from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, FactTimeout, NotKnown, ShellFact, SqlFact
-from kbpg.engine.gather import gather
-from kbpg.engine.model import CLUSTER, CONTROLLER
+from kbpg.engine.facts import Fact, Facts, FactsByHost, SqlFact
+from kbpg.engine.model import CLUSTER
+from kbpg.health.late_answers import LateAnswers, timed_out_queries
+from kbpg.health.query_threads import QueryBatch
+from kbpg.health.slowness import Patience
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.services.haproxy import HaproxyFact
@@ -36,44 +36,6 @@ RETRY_TIMEOUT = 10.0
 """Seconds allowed for that retry: twice libpq's connection timeout (`sql.CONNECT_TIMEOUT`). Only PostgreSQL and its
 Patroni are queried, so that a slow server is not reported as unresponsive."""
 
-MAX_DATABASE_LOGINS = 8
-"""Additional databases that are read at a time. All at once could make the host's other queries time out."""
-
-
-class QueryBatch:
-    """Queries in progress."""
-
-    def __init__(self) -> None:
-        self._jobs: list[_QueryThread] = []
-        self._logins = threading.Semaphore(MAX_DATABASE_LOGINS)
-
-    def start_queries(self, readers: Mapping[str, Reader], wanted: FactsByHost) -> None:
-        """Start the queries, without waiting for results."""
-        for name, facts in wanted.items():
-            groups = _group_queries(name, facts)
-            for group in sorted(groups, key=lambda group: bool(_deciding_keys(group))):
-                keys = _deciding_keys(group)
-                deciding = [job for job in self._jobs if job.host == name and keys & job.fact_keys]
-                job = _QueryThread(
-                    readers, name, group, deciding, self._logins if deciding else nullcontext()
-                )
-                job.start()
-                self._jobs.append(job)
-
-    def collect_results(
-        self, ends: float, deadline: float, only: Mapping[str, Fact[object]] | None = None
-    ) -> FactStore:
-        """Wait for results until `ends` (`time.monotonic`); mark the rest as timed out after `deadline` seconds.
-
-        If `only` is given (one query per host), wait for those queries alone. Raises like `query_hosts`.
-        """
-        knowledge = FactStore()
-        for job in self._jobs:
-            if only is None or (job.host in only and only[job.host].key in job.fact_keys):
-                job.join(max(0.0, ends - time.monotonic()))
-                knowledge.put(job.host, job.get_results(deadline))
-        return knowledge
-
 
 def query_hosts(
     readers: Mapping[str, Reader],
@@ -81,31 +43,37 @@ def query_hosts(
     *,
     deadline: float = QUERY_TIMEOUT,
     patient: bool = True,
+    late: Patience | None = None,
 ) -> Facts:
     """Run the queries in parallel, and wait up to `deadline` seconds for results.
 
     Within that time, the members are polled again if an election is in progress. Afterwards, where Patroni
     responded, PostgreSQL and the member are retried, as is a member that is disconnected from a live one. That adds
     up to `RETRY_DELAY` + `RETRY_TIMEOUT` seconds. Only if `patient` is PostgreSQL retried, and an HAProxy that is
-    about to route to a new primary.
+    about to route to a new primary. With `late`, queries that time out are waited for that long instead.
     Hung queries stay in threads that exit when the connections close; their late results are ignored. Errors that do
     not come from a host, such as the `KbpgError` for an unwritable journal, are raised.
     """
     going = QueryBatch()
     going.start_queries(readers, wanted)
-    ends = time.monotonic() + deadline
+    started = time.monotonic()
+    ends = started + deadline
     members = {name: fact for name, facts in wanted.items() for fact in facts if isinstance(fact, MemberFact)}
     elected = _wait_for_election(readers, members, going, ends, deadline)
     knowledge = going.collect_results(ends, deadline)
     for name, status in elected.items():
         knowledge.put(name, {members[name].key: status})
     seen = Facts(knowledge, CLUSTER)
+    overdue = _overdue_queries(seen, wanted) if late else {}
+    if late:
+        LateAnswers(readers, going, started, knowledge, late).wait_for(overdue)
     cut_off = _members_missing_a_live_partner(seen, members)
-    retries = {
-        name: found
-        for name, facts in wanted.items()
-        if (found := [*_queries_to_retry(seen, name, facts, sql=patient), *cut_off.get(name, ())])
-    }
+    retries: dict[str, list[Fact[object]]] = {}
+    for name, facts in wanted.items():
+        given_up = {fact.key for fact in timed_out_queries(seen, name, overdue.get(name, ()))}
+        others = [fact for fact in facts if fact.key not in given_up]
+        if found := [*_queries_to_retry(seen, name, others, sql=patient), *cut_off.get(name, ())]:
+            retries[name] = found
     for name, facts in wanted.items() if patient else ():
         for fact in facts:
             if isinstance(fact, HaproxyFact) and any(
@@ -120,11 +88,21 @@ def query_hosts(
         for name, facts in retries.items():
             # The retry was not meant for Patroni, so keep its earlier response
             nodes = [fact for fact in facts if isinstance(fact, NodeFact)]
-            newer.invalidate_keys(
-                name, {f.key for f in nodes if not _has_result(Facts(newer, name), f, name)}
-            )
+            newer.invalidate_keys(name, {f.key for f in nodes if Facts(newer, name).get_error(f, name)})
         knowledge.update_from(newer)
     return seen
+
+
+def _overdue_queries(seen: Facts, wanted: FactsByHost) -> FactsByHost:
+    """Return the queries that timed out. Without a primary, SQL is left out: the proxies just hold it."""
+    overdue = {name: timed_out_queries(seen, name, facts) for name, facts in wanted.items()}
+    nodes = [(name, fact) for name, facts in wanted.items() for fact in facts if isinstance(fact, NodeFact)]
+    has_primary = any((node := seen.get_or_none(fact, name)) and node.is_primary for name, fact in nodes)
+    if has_primary or any(fact in overdue[name] for name, fact in nodes):
+        return overdue
+    return {
+        name: [fact for fact in facts if not isinstance(fact, SqlFact)] for name, facts in overdue.items()
+    }
 
 
 def _wait_for_election(
@@ -193,83 +171,6 @@ def _queries_to_retry(
     for fact in facts:
         if sql and isinstance(fact, SqlFact) and seen.was_queried(fact, host):
             logins.setdefault(fact.login, []).append(fact)
-    lost = [each for asked in logins.values() if not _has_result(seen, asked[-1], host) for each in asked]
-    members = [fact for fact in facts if isinstance(fact, MemberFact) and not _has_result(seen, fact, host)]
+    lost = [each for asked in logins.values() if seen.get_error(asked[-1], host) for each in asked]
+    members = [fact for fact in facts if isinstance(fact, MemberFact) and seen.get_error(fact, host)]
     return [*nodes, *lost, *members] if lost or members else []
-
-
-def _has_result(seen: Facts, fact: Fact[object], host: str) -> bool:
-    return not isinstance(_result_or_error(seen.for_place(host), fact), NotKnown)
-
-
-class _QueryThread(threading.Thread):
-    """A thread that runs a group of queries on one host. Its results are private until it finishes.
-
-    It waits for the `deciding` threads, whose results may make its queries unnecessary, and then for `slot`.
-    """
-
-    def __init__(
-        self,
-        readers: Mapping[str, Reader],
-        host: str,
-        facts: Sequence[Fact[object]],
-        deciding: Sequence[_QueryThread],
-        slot: AbstractContextManager[object],
-    ) -> None:
-        super().__init__(daemon=True)
-        self.host, self._slot = host, slot
-        self._readers = {name: reader for name, reader in readers.items() if name == host}
-        self._facts, self._knowledge, self._done = facts, FactStore(), False
-        self.fact_keys, self._deciding = {fact.key for fact in facts}, deciding
-        self._error: BaseException | None = None
-
-    def run(self) -> None:
-        try:
-            for other in self._deciding:
-                other.join(QUERY_TIMEOUT)
-                self._knowledge.put(self.host, other.get_results(QUERY_TIMEOUT))
-            with self._slot:
-                gather(self._readers, self._knowledge, {self.host: self._facts})
-            self._done = True
-        except BaseException as error:  # noqa: BLE001 - re-raised when the results are collected
-            self._error = error
-
-    def get_results(self, deadline: float) -> dict[str, object]:
-        """Return the results, or `FactTimeout` for each if the job is unfinished. Re-raises the job's exception."""
-        if self._error:
-            raise self._error
-        if not self._done:
-            return {fact.key: FactTimeout(f"no response within {deadline:g} s") for fact in self._facts}
-        seen = Facts(self._knowledge, self.host)
-        return {
-            fact.key: _result_or_error(seen, fact)
-            for fact in self._facts
-            if seen.was_queried(fact, self.host)
-        }
-
-
-def _result_or_error(seen: Facts, fact: Fact[object]) -> object:
-    try:
-        return seen.get(fact)
-    except NotKnown as reason:
-        return reason
-
-
-def _deciding_keys(facts: Iterable[Fact[object]]) -> set[str]:
-    return {fact.only_if.fact.key for fact in facts if isinstance(fact, SqlFact) and fact.only_if}
-
-
-def _group_queries(name: str, facts: Iterable[Fact[object]]) -> list[list[Fact[object]]]:
-    """Group a host's queries by what can hang together: Docker, other shell commands, each login, the rest singly."""
-    groups: dict[object, list[Fact[object]]] = {}
-    for fact in facts:
-        kind: object = fact.key
-        if name == CONTROLLER:
-            kind = CONTROLLER
-        elif isinstance(fact, ShellFact):
-            # A hung Docker must not block the other shell queries
-            kind = "docker" if fact.asks_docker else "shell"
-        elif isinstance(fact, SqlFact):
-            kind = (fact.login, fact.pooled)
-        groups.setdefault(kind, []).append(fact)
-    return list(groups.values())

@@ -162,7 +162,8 @@ def diagnose_cluster(
     started = time.monotonic()
     snapshot = take_snapshot(context, hosts, unreachable)
     left = max(0.0, started + QUERY_TIMEOUT - time.monotonic())
-    found = run_checks_with_logs(snapshot, hosts, min(QUERY_TIMEOUT, logs + left))
+    log_timeout = QUERY_TIMEOUT if snapshot.slow_hosts else min(QUERY_TIMEOUT, logs + left)
+    found = run_checks_with_logs(snapshot, hosts, log_timeout)
     return dataclasses.replace(found, seconds=time.monotonic() - started)
 
 

@@ -13,7 +13,7 @@ from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import Assessment, assess
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
-from kbpg.engine.facts import CountedFacts, Fact, Facts, FactsByHost, NotKnown, merge_facts
+from kbpg.engine.facts import CountedFacts, Fact, Facts, FactsByHost, NotChecked, merge_facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
 from kbpg.errors import HostError
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
@@ -26,6 +26,7 @@ from kbpg.health.queries import (
     checked_containers,
     list_step_resources,
 )
+from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, find_slow_hosts
 from kbpg.health.status_hooks import with_capability_problems
 from kbpg.hosts.host import Reader, format_ssh_command
 from kbpg.inventory.model import Host
@@ -104,6 +105,10 @@ class Snapshot:
     def connected_hosts(self) -> list[Host]:
         return [host for host in self.context.hosts if host.name not in self.unreachable]
 
+    @property
+    def slow_hosts(self) -> dict[str, Slowness]:
+        return find_slow_hosts(self.facts, self.context.host_names)
+
     @cached_property
     def host_names_by_address(self) -> dict[str, str]:
         return {str(host.address): host.name for host in self.inventory.hosts}
@@ -135,12 +140,9 @@ class Snapshot:
         return {name: value for name, value in found.items() if value is not None}
 
     def query_error(self, fact: Fact[Any], host: str) -> str:
-        """Return why a fact is unknown on a host, or "" if it is known."""
-        try:
-            self.facts.get(fact, host)
-        except NotKnown as reason:
-            return reason.reason
-        return ""
+        """Return why a fact is unknown on a host, or "" if it is known or a slow host left it unchecked."""
+        error = self.facts.get_error(fact, host)
+        return "" if error is None or isinstance(error, NotChecked) else error.reason
 
     def unresponsive_reason(self, host: str) -> str:
         """Return why a connected host answers no queries at all, or "" if it answers any."""
@@ -276,14 +278,14 @@ def take_snapshot(
     unreachable: Mapping[str, HostError] | None = None,
     more: FactsByHost | None = None,
 ) -> Snapshot:
-    """Query all hosts in a round of at most `batch.QUERY_TIMEOUT` seconds, plus `SECONDS_PER_DATABASE`.
+    """Query all hosts within `batch.QUERY_TIMEOUT` seconds plus `SECONDS_PER_DATABASE`, unless one is late.
 
     `more` are queried in addition to those of a diagnosis.
     """
     items = list_step_resources(context)
     wanted = merge_facts(build_diagnosis_queries(context, items), more or {})
     deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * (len(context.inventory.database_names) - 1)
-    facts = query_hosts(hosts, wanted, deadline=deadline)
+    facts = query_hosts(hosts, wanted, deadline=deadline, late=DIAGNOSIS_PATIENCE)
     if (in_use := effective_context(context, facts)) is not context:
         return take_snapshot(in_use, hosts, unreachable, more=more)
     if skipped := _skipped_collation_queries(context, facts):

@@ -12,6 +12,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, SqlFact, merge_facts
 from kbpg.errors import HostError
 from kbpg.health.batch import query_hosts
+from kbpg.health.slowness import STATUS_PATIENCE, find_slow_hosts
 from kbpg.health.status_hooks import StatusSection, status_hooks, with_capability_problems
 from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Inventory
@@ -22,7 +23,7 @@ from kbpg.services.serving import effective_context, effective_context_facts
 from kbpg.services.virtual_ip import virtual_ip_queries
 
 QUERY_DEADLINE = 2.0
-"""Seconds for all queries together; anything slower counts as not responding. A healthy cluster takes 0.2 s."""
+"""Seconds for all queries together; anything slower counts as late. A healthy cluster takes 0.2 s."""
 MEMBER_SETTLE_SECONDS = 0.5
 """Seconds for which disconnected Raft members are polled again, since an election disconnects them for 25 ms. The
 default of `kbpg.services.raft` would exceed the deadline, leaving Raft's state unknown when a member is down."""
@@ -89,13 +90,16 @@ def build_status(
     health = with_capability_problems(assess(context, facts, ask, lost), context, facts)
     on_primary = facts.for_place(health.state.leader or facts.here)
     complete = ask.postgres and ask.member and ask.pooler
+    notes = [] if complete else ["some checks were skipped because the credentials file lacks passwords"]
+    for name, slowness in find_slow_hosts(facts, context.host_names).items():
+        notes.append(f"{name} is slow; {slowness.describe()}")
     return ClusterStatus(
         context.inventory.cluster.name,
         datetime.now(UTC),
         health,
         _endpoints(context.inventory),
         _predict_downtime(context.inventory),
-        () if complete else ("some checks were skipped because the credentials file lacks passwords",),
+        tuple(notes),
         tuple(hooks.section(context, on_primary) for hooks in status_hooks()),
     )
 
@@ -135,7 +139,7 @@ def collect_status(
     missing: Collection[str] = (),
     deadline: float | None = None,
 ) -> ClusterStatus:
-    """Query all connected hosts in parallel, for at most `deadline` seconds, and return the cluster's status.
+    """Query all connected hosts in parallel, for `deadline` seconds unless one is late, and return the status.
 
     The default is `QUERY_DEADLINE`, or the longest `ssh.connect_timeout` that the inventory sets. `lost` are the
     unreachable hosts with their errors. Queries that need a password `missing` from the credentials file are skipped.
@@ -154,7 +158,8 @@ def collect_status(
         for h in inventory.hosts
         if inventory.has_explicit_connect_timeout(h)
     ]
-    facts = query_hosts(hosts, wanted, deadline=deadline or max([QUERY_DEADLINE, *timeouts]), patient=False)
+    timeout = deadline or max([QUERY_DEADLINE, *timeouts])
+    facts = query_hosts(hosts, wanted, deadline=timeout, patient=False, late=STATUS_PATIENCE)
     if (in_use := effective_context(context, facts)) is not context:
         return collect_status(in_use, hosts, lost, missing=missing, deadline=deadline)
     details = [fact for hooks in status_hooks() for fact in hooks.details(context, facts)]

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kbpg.errors import HostError, KbpgError
+from kbpg.errors import CommandTimeout, HostError, KbpgError, LoginTimeout
 from kbpg.hosts.options import ConnectOptions
 from kbpg.hosts.settings import Recorder
 from kbpg.hosts.trust import Trust, ca_certificate_file, certificate_directory
@@ -26,6 +27,18 @@ def _ssh_settings_for_host(inventory: Inventory, name: str, patience: float | No
     if patience is None or inventory.has_explicit_connect_timeout(host):
         return ssh
     return dataclasses.replace(ssh, connect_timeout=patience)
+
+
+def _log_in_or_retry(log_in: Callable[[Ssh], SshHost], settings: Ssh, slow_login_timeout: float) -> SshHost:
+    started = time.monotonic()
+    try:
+        return log_in(settings)
+    except (LoginTimeout, CommandTimeout):  # the latter while testing sudo
+        if slow_login_timeout <= settings.connect_timeout:
+            raise
+    host = log_in(dataclasses.replace(settings, connect_timeout=slow_login_timeout))
+    host.late_login_seconds = time.monotonic() - started
+    return host
 
 
 def connect_all(
@@ -50,17 +63,18 @@ def connect_all(
     )
 
     def try_connect(name: str, address: str, ask: YesNoPrompt | None) -> SshHost | HostError:
+        log_in = partial(
+            connect,
+            name,
+            address,
+            journal=journal,
+            ask=ask,
+            accept_new=options.accept_new_host_keys,
+            passwords=options.passwords,
+        )
         settings = _ssh_settings_for_host(inventory, name, options.patience)
         try:
-            host = connect(
-                name,
-                address,
-                settings,
-                journal=journal,
-                ask=ask,
-                accept_new=options.accept_new_host_keys,
-                passwords=options.passwords,
-            )
+            host = _log_in_or_retry(log_in, settings, options.slow_login_timeout)
         except HostError as error:
             return error
         host.trust = trust

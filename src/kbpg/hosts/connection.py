@@ -15,7 +15,7 @@ import paramiko
 from paramiko.packet import Packetizer
 from paramiko.ssh_exception import IncompatiblePeer
 
-from kbpg.errors import ConnectionLost, HostError, Unreachable
+from kbpg.errors import ConnectionLost, HostError, LoginTimeout, Unreachable
 from kbpg.hosts.known_hosts import HostKey, known_keys, known_keys_without_port, verify_host_key
 from kbpg.hosts.login import log_in
 from kbpg.hosts.settings import Target, resolve_jump_hosts
@@ -344,7 +344,7 @@ def _handshake_error(target: Target, exc: Exception, seconds: float) -> HostErro
         )
     # Decided by elapsed time: paramiko reports an unresponsive peer and one that disconnects in the same way.
     if seconds > 0.9 * target.connect_timeout:
-        return Unreachable(
+        return LoginTimeout(
             target.name,
             f"SSH handshake with {target.host_and_port} timed out after {target.connect_timeout:g} s",
             hint="the port accepts connections; check that it is the SSH port and that the host is responsive",

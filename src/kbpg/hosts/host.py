@@ -166,6 +166,10 @@ class Reader(Protocol):
     address: str
     trust: Trust | None = None
     """The TLS settings for verifying its services, or None if not configured."""
+    late_login_seconds: float = 0.0
+    """How long the SSH login took if its first attempt timed out, else 0."""
+    min_timeout: float = 0.0
+    """Seconds that queries allow the host's services at least, whatever their usual timeouts are."""
 
     def read(
         self, questions: Iterable[ShellQuery], *, timeout: float = DEFAULT_TIMEOUT
@@ -192,6 +196,10 @@ class Reader(Protocol):
         0 for plain success. A host without a journal does nothing.
         """
         return
+
+    def with_min_timeout(self, seconds: float) -> Reader:
+        """Return a reader for the same connection with this `min_timeout`."""
+        return self
 
     def lower_read_priority(self) -> None:
         """From now on, let the host's services take precedence over the processes that `read` starts."""

@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives import serialization as as_text
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from paramiko.pkey import UnknownKeyType
 
-from kbpg.errors import AccessDenied, ConnectionLost
+from kbpg.errors import AccessDenied, ConnectionLost, LoginTimeout
 from kbpg.hosts.settings import Target
 from kbpg.local import EncodingError, decode_text, expand_tilde
 
@@ -302,7 +302,7 @@ class _CandidateKeys:
 def log_in(transport: paramiko.Transport, target: Target) -> None:
     """Authenticate `transport` as the target's user.
 
-    Raises `AccessDenied` with the keys that were tried, or `ConnectionLost`.
+    Raises `AccessDenied` with the keys that were tried, `LoginTimeout` or `ConnectionLost`.
     """
     candidates = _CandidateKeys(target)
     for key in candidates:
@@ -318,7 +318,13 @@ def log_in(transport: paramiko.Transport, target: Target) -> None:
                 f"only {', '.join(exc.allowed_types)}",
                 hint=f"allow PubkeyAuthentication for {target.user} in its sshd_config",
             ) from exc
-        except paramiko.AuthenticationException:
+        except paramiko.AuthenticationException as exc:
+            if str(exc).startswith("Authentication timeout"):  # paramiko has no class for it
+                raise LoginTimeout(
+                    target.name,
+                    f"SSH authentication at {target.host_and_port} timed out after {transport.auth_timeout:g} s",
+                    hint="check that the host is responsive",
+                ) from exc
             if not transport.is_active():
                 break
         except (paramiko.SSHException, EOFError, OSError) as exc:

@@ -151,7 +151,7 @@ def connect_via_local_port(
                 user=login.user,
                 password=login.password.reveal(),
                 dbname=login.database,
-                connect_timeout=CONNECT_TIMEOUT,
+                connect_timeout=max(CONNECT_TIMEOUT, int(reader.min_timeout)),
                 gssencmode="disable",
                 autocommit=True,
                 prepare_threshold=None,
@@ -256,6 +256,13 @@ def execute(
 def _redact_statement(statement: SQL | Composed, connection: psycopg.Connection[Any]) -> str:
     """Return a statement for the journal, without password verifiers."""
     return mask_sql_passwords(statement.as_string(connection))
+
+
+def is_timeout(error: Exception) -> bool:
+    """Return whether a connection attempt failed because the server did not answer in time."""
+    import psycopg
+
+    return isinstance(error, TimeoutError | psycopg.errors.ConnectionTimeout)
 
 
 def short_error_message(error: Exception) -> str:

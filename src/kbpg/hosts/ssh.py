@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import secrets
 import shlex
 import socket
@@ -123,6 +124,11 @@ class SshHost(Writer):
             record.status = 0
             return reading.outputs_by_key(seconds)
 
+    def with_min_timeout(self, seconds: float) -> SshHost:
+        patient = copy.copy(self)
+        patient.min_timeout = seconds
+        return patient
+
     def lower_read_priority(self) -> None:
         self._read_priority = _LOW_PRIORITY
 
@@ -143,7 +149,8 @@ class SshHost(Writer):
 
     def open_tcp(self, port: int, *, address: str | None = None, timeout: float = 5.0) -> socket.socket:
         """`timeout` also applies to reads and writes. Raises `HostError` if sshd does not allow forwarding."""
-        return cast("socket.socket", self._link.open_tcp((address or self.address, port), timeout))
+        peer = (address or self.address, port)
+        return cast("socket.socket", self._link.open_tcp(peer, max(timeout, self.min_timeout)))
 
     def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
         def open_remote_end() -> socket.socket:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
-from kbpg.engine.facts import CallFact, NotKnown
+from kbpg.engine.facts import CallFact, ConnectTimeout, NotKnown
 from kbpg.errors import HostError
 from kbpg.hosts import sql
 from kbpg.hosts.host import journaled_change
@@ -111,5 +111,6 @@ class PoolerFact(CallFact[PgBouncerStatus]):
                 state = {str(row["key"]): str(row["value"]) for row in fetch_show_rows(connection, "STATE")}
                 version = connection.info.parameter_status("server_version") or ""
         except (OSError, psycopg.Error) as error:
-            raise NotKnown(f"port {self.login.port}: {sql.short_error_message(error)}") from None
+            kind = ConnectTimeout if sql.is_timeout(error) else NotKnown
+            raise kind(f"port {self.login.port}: {sql.short_error_message(error)}") from None
         return PgBouncerStatus(pools, databases, servers, state, version.removesuffix("/bouncer"))

@@ -25,7 +25,7 @@ from cryptography.fernet import Fernet, InvalidToken
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.kdf.pbkdf2 import PBKDF2HMAC
 
-from kbpg.engine.facts import NotKnown
+from kbpg.engine.facts import ConnectTimeout, NotKnown
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output, Reader, Writer, journaled_change
 from kbpg.secret import Secret
@@ -120,7 +120,8 @@ def fetch_raft_status(
     reader: Reader, port: int, password: Secret, *, former: Secret | None = None
 ) -> ConsensusMember:
     """Return the current status of the host's member. Raises the same errors as `run_raft_command`."""
-    return _parse_status(run_raft_command(reader, port, password, ["status"], former=former))
+    timeout = max(TIMEOUT, reader.min_timeout)
+    return _parse_status(run_raft_command(reader, port, password, ["status"], timeout=timeout, former=former))
 
 
 def run_raft_command(
@@ -158,7 +159,8 @@ def _send_command(reader: Reader, port: int, password: Secret, words: list[str],
             f"Raft on port {port} closed the connection; it may use another password"
         ) from None
     except OSError as error:
-        raise NotKnown(f"Raft on port {port}: {str(error) or type(error).__name__}") from None
+        kind = ConnectTimeout if isinstance(error, TimeoutError) else NotKnown
+        raise kind(f"Raft on port {port}: {str(error) or type(error).__name__}") from None
     except (InvalidToken, zlib.error, pickle.UnpicklingError, struct.error):
         raise RaftPasswordMismatch(f"Raft on port {port} uses another password") from None
     except MALFORMED_RESPONSE_ERRORS as error:

@@ -285,7 +285,7 @@ def test_running_but_unresponsive_postgresql_is_queried_once_more(
 ) -> None:
     """A slow or starting server is not unresponsive: its second response counts."""
     answers = Answering(first, later)
-    monkeypatch.setattr("kbpg.health.batch.gather", answers)
+    monkeypatch.setattr("kbpg.health.query_threads.gather", answers)
     facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
     assert set(answers.asked.values()) == {times}
     counts = later if times == 2 else first
@@ -302,7 +302,7 @@ def test_an_unresponsive_member_is_asked_again_if_its_patroni_responded(
 ) -> None:
     member = ConsensusMember("192.0.2.1:7000", True, 1, 1, 1, {})
     answers = Answering({NODE.key: node, RAFT.key: SILENCE}, {NODE.key: node, RAFT.key: member})
-    monkeypatch.setattr("kbpg.health.batch.gather", answers)
+    monkeypatch.setattr("kbpg.health.query_threads.gather", answers)
     facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, RAFT]})
     assert facts.get_or_none(RAFT, "db-1") == (None if node is SILENCE else member)
 
@@ -321,7 +321,7 @@ def test_a_member_is_asked_again_if_it_is_disconnected_from_a_live_one(monkeypat
         )
     )
     answers = Answering({RAFT.key: cut_off, other.key: live}, {RAFT.key: connected})
-    monkeypatch.setattr("kbpg.health.batch.gather", answers)
+    monkeypatch.setattr("kbpg.health.query_threads.gather", answers)
     facts = query_hosts({"db-1": Host(), "db-2": Host()}, {"db-1": [RAFT], "db-2": [other]})
     assert answers.asked == {RAFT.key: asked, other.key: 1}
     assert facts.get(RAFT, "db-1") == (connected if asked == 2 else cut_off)
@@ -331,7 +331,7 @@ def test_patroni_status_is_kept_if_the_retry_fails(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     answers = Answering(said(running(), SILENCE, SILENCE), said(SILENCE, (), ()))
-    monkeypatch.setattr("kbpg.health.batch.gather", answers)
+    monkeypatch.setattr("kbpg.health.query_threads.gather", answers)
     facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, *ROWS]})
     assert facts.get(NODE, "db-1") == running()
     assert facts.get(ROWS[0], "db-1") == ()
@@ -349,7 +349,7 @@ def test_retry_has_a_longer_timeout_than_the_first_attempt(
             clock.block(3 * DEADLINE)
         answers(readers, knowledge, wanted)
 
-    monkeypatch.setattr("kbpg.health.batch.gather", slow)
+    monkeypatch.setattr("kbpg.health.query_threads.gather", slow)
     facts = query_hosts({"db-1": Host()}, {"db-1": [NODE, *ROWS]}, deadline=DEADLINE)
     assert facts.get(ROWS[0], "db-1") == ()
 
@@ -363,5 +363,5 @@ def test_haproxy_is_queried_again_while_a_new_primary_comes_up(
     def gather(readers: object, store: FactStore, wanted: object) -> None:
         store.put("proxy-1", {fact.key: (Server("primary", "db-1", next(states), ""),)})
 
-    monkeypatch.setattr(batch, "gather", gather)
+    monkeypatch.setattr("kbpg.health.query_threads.gather", gather)
     assert query_hosts({}, {"proxy-1": [fact]}).get(fact, "proxy-1")[0].status == result

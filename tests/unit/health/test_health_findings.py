@@ -1569,6 +1569,8 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "site-lag",  # in test_site_findings.py
         "replica-isolated",  # in test_replica_only.py
         "replica-timeline",  # in test_agreement.py
+        "host-slow",  # in test_slow_hosts.py
+        "replica-rejoining",  # in test_rejoin_findings.py
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py
     }  # fmt: skip
     assert {check.id for check in diagnose.ALL_CHECKS} == tried | here | left

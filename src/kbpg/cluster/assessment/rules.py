@@ -128,6 +128,7 @@ CATCH_UP_DEADLINE = 120.0
 SYNCHRONOUS_DEADLINE = 20.0
 """Seconds for a streaming replica to become synchronous again: a few Patroni loops."""
 STREAMING_FAILURES = (
+    "replica-rejoining",
     "replica-no-checkpoint",
     "replica-wal-removed",
     "replica-diverged",
@@ -223,6 +224,8 @@ def _synchronous_problems(state: ClusterState) -> Iterable[Problem]:
 
 
 HOST_UNREACHABLE = ProblemKind(("host-unreachable", "ssh-refused"))
+HOST_SLOW = ProblemKind(("host-slow",))
+"""Found by `unchecked.py`, in place of the problems that would rest on missing answers."""
 PATRONI_UNRESPONSIVE = ProblemKind(("patroni-silent",))
 POSTGRES_UNRESPONSIVE = ProblemKind(("postgres-silent", "postgres-down", *NOT_STREAMING.findings))
 LOGIN_REJECTED = ProblemKind(("postgres-silent", "role-password"))

@@ -11,6 +11,7 @@ from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.reader import StateReader
 from kbpg.cluster.assessment.rules import find_problems
 from kbpg.cluster.assessment.state import REPLAYING, ClusterState, MemberStatus
+from kbpg.cluster.assessment.unchecked import without_unchecked_problems
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.errors import HostError
@@ -124,4 +125,5 @@ def assess(
     """Judge the results of `ask`; `lost` are the unreachable hosts. This is a pure function."""
     reasons = {name: error.reason for name, error in (lost or {}).items()}
     state = StateReader(context, facts, ask, reasons).read()
-    return Assessment(state, tuple(find_problems(state)))
+    problems = without_unchecked_problems(find_problems(state), context, facts, ask)
+    return Assessment(state, tuple(problems))

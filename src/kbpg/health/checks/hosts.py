@@ -18,6 +18,7 @@ from kbpg.health.checks.containers import build_preflight_subject, last_log_line
 from kbpg.health.checks.disk import check_disk_space
 from kbpg.health.checks.remedies import (
     alter_system_settings,
+    is_rejoining,
     reinit_replica_repair,
     reset_parameter_remedy,
 )
@@ -257,7 +258,7 @@ def check_corrupt_replica_data(snapshot: Snapshot) -> Iterable[Observation]:
     for host in snapshot.connected_db_hosts:
         leader = find_reinit_source(snapshot, host)
         data = snapshot.facts.get_or_none(data_directory_fact(snapshot.inventory), host)
-        if not leader or data is None:
+        if not leader or data is None or is_rejoining(snapshot, host):  # pg_rewind rewrites pg_control
             continue
         streams = host in snapshot.streaming_replicas
         identifier = snapshot.facts.get(snapshot.ask.views.identifier, leader)[0][0]
@@ -360,6 +361,11 @@ def check_host_unreachable(snapshot: Snapshot) -> Iterable[Observation]:
                 f"connected, but the host is not responding: {silent}",
                 remedy=snapshot.format_ssh_command(host.name, "true"),
             )
+
+
+def check_host_slow(snapshot: Snapshot) -> Iterable[Observation]:
+    for name, slowness in snapshot.slow_hosts.items():
+        yield Observation(name, slowness.describe(), remedy=snapshot.format_ssh_command(name, "vmstat 1 5"))
 
 
 def _connection_failures(snapshot: Snapshot, *, refused: bool) -> Iterable[Observation]:
@@ -539,6 +545,16 @@ HOST_CHECKS = (
         "kbpg cannot check or repair anything on this host; if the host is down, so are its cluster services",
         "ping {host}",
         check_host_unreachable,
+        explained_by=(),
+    ),
+    Check(
+        "host-slow",
+        "the host is slow",
+        Severity.WARNING,
+        "it answers, but late: it may lack CPU time or disk bandwidth, and clients may be waiting too; whatever "
+        "is listed as not checked may or may not be healthy",
+        "vmstat 1 5",
+        check_host_slow,
         explained_by=(),
     ),
     Check(

@@ -17,7 +17,7 @@ from kbpg.health.check import (
     observe_problems,
 )
 from kbpg.health.checks.containers import last_log_lines, observe_unresponsive
-from kbpg.health.checks.remedies import alter_system_settings, reset_parameter_remedy
+from kbpg.health.checks.remedies import alter_system_settings, is_rejoining, reset_parameter_remedy
 from kbpg.health.checks.startup import observe_start_failure
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
@@ -127,7 +127,7 @@ def check_primary_disagreement(snapshot: Snapshot) -> Iterable[Observation]:
 def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the nodes on which Patroni responds but PostgreSQL is not running."""
     for host, node in snapshot.on_nodes(snapshot.ask.node).items():
-        if node.is_running or node.state == CLONING_STATE:
+        if node.is_running or node.state == CLONING_STATE or is_rejoining(snapshot, host):
             continue
         data = snapshot.facts.get_or_none(DataFact(host_paths(snapshot.context).data_mount), host)
         if data and data.is_placeholder:

@@ -7,6 +7,7 @@ import shlex
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.health.checks import rejoin
 from kbpg.health.finding import Action, Repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
@@ -79,6 +80,7 @@ HA_LOOP_PATTERN = re.compile(r"INFO: (Lock owner|no action)")
 
 
 CONNECT_FAILED_MESSAGE = "could not connect to the primary server"
+REJOINING = "replica-rejoining"
 
 
 @dataclass(frozen=True)
@@ -99,6 +101,30 @@ def diagnose_replica(snapshot: Snapshot, host: str) -> BrokenReplica | None:
     if host in snapshot.streaming_replicas:
         return None
     log = [line for line in snapshot.container_log(host, PATRONI) if line.strip()]
+    found = _find_replica_failure(snapshot, host, leader, log)
+    phase = None if node.paused else _rejoin_phase(snapshot, found, log)
+    return BrokenReplica(host, REJOINING, phase, tuple(log[-EVIDENCE_LINES:])) if phase else found
+
+
+def is_rejoining(snapshot: Snapshot, host: str) -> bool:
+    found = diagnose_replica(snapshot, host)
+    return found is not None and found.cause == REJOINING
+
+
+def _rejoin_phase(snapshot: Snapshot, found: BrokenReplica, log: list[str]) -> str | None:
+    """Until pg_rewind has finished, the log and the timeline are those of a replica that has diverged."""
+    phase = rejoin.find_rejoin_phase(log)
+    if phase == rejoin.STARTING:
+        return None if found.cause or found.said else phase
+    if phase:
+        return phase
+    is_new = snapshot.is_recently_started(found.host, PATRONI)
+    if is_new and found.cause == "replica-diverged" and not rejoin.has_failed_to_rejoin(log):
+        return rejoin.AWAITING_REWIND
+    return None
+
+
+def _find_replica_failure(snapshot: Snapshot, host: str, leader: str, log: list[str]) -> BrokenReplica:
     for index in range(len(log) - 1, len(log) - 1 - len(_lines_since_streaming_started(log)), -1):
         for cause, patterns in REPLICA_FAILURE_SIGNATURES.items():
             if re.search("|".join(patterns), log[index]):
@@ -130,8 +156,11 @@ def _infer_replica_failure(snapshot: Snapshot, host: str, leader: str, log: list
 
 
 def _lines_since_streaming_started(log: list[str]) -> list[str]:
-    """Return the lines logged since streaming last started; earlier errors no longer apply."""
-    last = max((index for index, line in enumerate(log) if STREAMING_STARTED_MESSAGE in line), default=-1)
+    """Return the lines logged since streaming last started or pg_rewind succeeded; earlier errors no longer apply."""
+    milestones = (STREAMING_STARTED_MESSAGE, rejoin.REWIND_SUCCEEDED)
+    last = max(
+        (index for index, line in enumerate(log) if any(each in line for each in milestones)), default=-1
+    )
     return log[last + 1 :]
 
 

@@ -17,6 +17,7 @@ from kbpg.health.check import (
     observe_problems,
 )
 from kbpg.health.checks.remedies import (
+    REJOINING,
     BrokenReplica,
     diagnose_replica,
     format_psql_command,
@@ -189,6 +190,15 @@ def streaming_check_for_cause(cause: str) -> Callable[[Snapshot], Iterable[Obser
     return check_replicas
 
 
+def check_replicas_rejoining(snapshot: Snapshot) -> Iterable[Observation]:
+    for host in snapshot.connected_db_hosts:
+        found = diagnose_replica(snapshot, host)
+        if found and found.cause == REJOINING:
+            yield Observation(
+                host, f"is rejoining as a replica of {snapshot.primary}: {found.said}", found.evidence
+            )
+
+
 def _is_catching_up_from_archive(snapshot: Snapshot, host: str) -> bool:
     """Return whether archived WAL is being fetched for this replica.
 
@@ -293,6 +303,15 @@ def _format_tcp_test_command(snapshot: Snapshot, host: str) -> str:
 
 REPAIR_COMMAND = "{kbpg} diagnose --repair --host {host}"
 STREAMING_CHECKS = (
+    Check(
+        REJOINING,
+        "a former primary is rejoining as a replica",
+        Severity.WARNING,
+        "it serves no reads and cannot be promoted until it streams; stopping it during pg_rewind would leave its "
+        "data unusable",
+        "wait; {kbpg} status --watch shows when it streams",
+        check_replicas_rejoining,
+    ),
     Check(
         "replica-no-checkpoint",
         "no valid checkpoint record",

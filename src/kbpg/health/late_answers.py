@@ -1,0 +1,113 @@
+"""Keep waiting for queries that have missed their deadline, to tell a slow host from a hung one."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+
+from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore, NoAnswer, NotChecked
+from kbpg.engine.model import CLUSTER
+from kbpg.health.query_threads import QueryBatch, result_or_error
+from kbpg.health.slowness import Patience, Slowness, SlownessFact, describe_queries
+from kbpg.hosts.host import Reader
+from kbpg.wait import Poll
+
+POLL_INTERVAL = 0.25
+"""Seconds between checks for answers."""
+
+
+class LateAnswers:
+    """Replaces the timeouts in `knowledge` by the late answers of the batch `first`, which began at `started`.
+
+    A query that is still running is left to finish. One that has hit a timeout of its own is repeated once, with a
+    longer one. A hung query keeps its timeout.
+    """
+
+    def __init__(
+        self,
+        readers: Mapping[str, Reader],
+        first: QueryBatch,
+        started: float,
+        knowledge: FactStore,
+        patience: Patience,
+    ) -> None:
+        self._readers = readers
+        self._first = first
+        self._second = QueryBatch()
+        self._started = started
+        self._knowledge = knowledge
+        self._facts = Facts(knowledge, CLUSTER)
+        self._patience = patience
+        self._repeated: set[tuple[str, str]] = set()
+
+    def wait_for(self, overdue: FactsByHost) -> None:
+        """Store the answers, and a `SlownessFact` for each slow host."""
+        limit = self._patience.limit
+        pending = self._still_expected(overdue)
+        for _ in Poll(self._started + limit - time.monotonic(), POLL_INTERVAL):
+            self._store_answers(pending)
+            pending = self._still_expected(overdue)
+            if not pending:
+                break
+        reason = NotChecked(f"not checked: the slow host did not answer this within {limit:g} s")
+        for name, facts in pending.items():
+            self._knowledge.put(name, {fact.key: reason for fact in facts})
+        for name in self._readers:
+            self._record_slowness(name, overdue.get(name, ()), pending.get(name, ()))
+
+    def _still_expected(self, overdue: FactsByHost) -> FactsByHost:
+        """Return the unanswered queries, except those of hosts that have been silent for too long."""
+        expected = {}
+        for name, facts in overdue.items():
+            silence = time.monotonic() - self._last_answer_time(name)
+            unanswered = timed_out_queries(self._facts, name, facts)
+            if unanswered and silence < self._patience.silence:
+                expected[name] = unanswered
+        return expected
+
+    def _last_answer_time(self, host: str) -> float:
+        return max([self._started, *self._first.answer_times(host), *self._second.answer_times(host)])
+
+    def _store_answers(self, pending: FactsByHost) -> None:
+        """Store the answers that have arrived, and repeat the queries that have given up."""
+        finished = {
+            name: [fact for fact in facts if not self._first.is_running(name, fact)]
+            for name, facts in pending.items()
+        }
+        first = Facts(self._first.current_results(), CLUSTER)
+        for name, facts in finished.items():
+            self._repeat_once(name, timed_out_queries(first, name, facts))
+        second = Facts(self._second.current_results(), CLUSTER)
+        latest = first.merged_with(second)
+        for name, facts in pending.items():
+            for fact in facts:
+                self._store_answer(latest.for_place(name), fact)
+
+    def _repeat_once(self, host: str, facts: Sequence[Fact[object]]) -> None:
+        due = [fact for fact in facts if (host, fact.key) not in self._repeated]
+        self._repeated |= {(host, fact.key) for fact in due}
+        reader = self._readers[host].with_min_timeout(self._patience.limit)
+        self._second.start_queries({host: reader}, {host: due})
+
+    def _store_answer(self, results: Facts, fact: Fact[object]) -> None:
+        host = results.here
+        if not results.was_queried(fact, host):  # its condition was ruled out
+            self._knowledge.invalidate_keys(host, {fact.key})
+        elif not isinstance(result := result_or_error(results, fact), NoAnswer):
+            self._knowledge.put(host, {fact.key: result})
+
+    def _record_slowness(
+        self, host: str, overdue: Sequence[Fact[object]], unchecked: Sequence[Fact[object]]
+    ) -> None:
+        late = describe_queries(fact for fact in overdue if not self._facts.get_error(fact, host))
+        seconds = self._last_answer_time(host) - self._started
+        if login_seconds := self._readers[host].late_login_seconds:
+            late = ("the SSH login", *late)
+            seconds += login_seconds
+        if late or unchecked:
+            slowness = Slowness(seconds, late, describe_queries(unchecked))
+            self._knowledge.put(host, {SlownessFact().key: slowness})
+
+
+def timed_out_queries(results: Facts, host: str, facts: Sequence[Fact[object]]) -> list[Fact[object]]:
+    return [fact for fact in facts if isinstance(results.get_error(fact, host), NoAnswer)]

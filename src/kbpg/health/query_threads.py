@@ -1,0 +1,150 @@
+"""Run each group of queries in a thread of its own, so that one that hangs can be abandoned."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+from kbpg.engine.facts import (
+    Fact,
+    Facts,
+    FactsByHost,
+    FactStore,
+    FactTimeout,
+    NoAnswer,
+    NotKnown,
+    ShellFact,
+    SqlFact,
+)
+from kbpg.engine.gather import gather
+from kbpg.engine.model import CONTROLLER
+from kbpg.hosts.host import Reader
+
+DECISION_TIMEOUT = 5.0
+"""Seconds that a conditional query waits for the one that decides whether it is needed."""
+
+MAX_DATABASE_LOGINS = 8
+"""Additional databases that are read at a time. All at once could make the host's other queries time out."""
+
+
+class QueryBatch:
+    """Queries in progress."""
+
+    def __init__(self) -> None:
+        self._jobs: list[_QueryThread] = []
+        self._logins = threading.Semaphore(MAX_DATABASE_LOGINS)
+
+    def start_queries(self, readers: Mapping[str, Reader], wanted: FactsByHost) -> None:
+        """Start the queries, without waiting for results."""
+        for name, facts in wanted.items():
+            groups = _group_queries(name, facts)
+            for group in sorted(groups, key=lambda group: bool(_deciding_keys(group))):
+                keys = _deciding_keys(group)
+                deciding = [job for job in self._jobs if job.host == name and keys & job.fact_keys]
+                job = _QueryThread(
+                    readers, name, group, deciding, self._logins if deciding else nullcontext()
+                )
+                job.start()
+                self._jobs.append(job)
+
+    def collect_results(
+        self, ends: float, deadline: float, only: Mapping[str, Fact[object]] | None = None
+    ) -> FactStore:
+        """Wait for results until `ends` (`time.monotonic`); mark the rest as timed out after `deadline` seconds.
+
+        If `only` is given (one query per host), wait for those queries alone. Raises like `query_hosts`.
+        """
+        knowledge = FactStore()
+        for job in self._jobs:
+            if only is None or (job.host in only and only[job.host].key in job.fact_keys):
+                job.join(max(0.0, ends - time.monotonic()))
+                knowledge.put(job.host, job.get_results(deadline))
+        return knowledge
+
+    def current_results(self) -> FactStore:
+        """Return the results without waiting; unfinished queries count as timed out."""
+        return self.collect_results(time.monotonic(), 0.0)
+
+    def is_running(self, host: str, fact: Fact[object]) -> bool:
+        return any(job.host == host and fact.key in job.fact_keys and job.is_alive() for job in self._jobs)
+
+    def answer_times(self, host: str) -> list[float]:
+        """Return when the host's queries ended (`time.monotonic`), except those that timed out."""
+        return [job.answered_at for job in self._jobs if job.host == host and job.answered_at is not None]
+
+
+class _QueryThread(threading.Thread):
+    """A thread that runs a group of queries on one host. Its results are private until it finishes.
+
+    It waits for the `deciding` threads, whose results may make its queries unnecessary, and then for `slot`.
+    """
+
+    def __init__(
+        self,
+        readers: Mapping[str, Reader],
+        host: str,
+        facts: Sequence[Fact[object]],
+        deciding: Sequence[_QueryThread],
+        slot: AbstractContextManager[object],
+    ) -> None:
+        super().__init__(daemon=True)
+        self.host, self._slot = host, slot
+        self._readers = {name: reader for name, reader in readers.items() if name == host}
+        self._facts, self._knowledge, self._done = facts, FactStore(), False
+        self.fact_keys, self._deciding = {fact.key for fact in facts}, deciding
+        self._error: BaseException | None = None
+        self.answered_at: float | None = None
+
+    def run(self) -> None:
+        try:
+            for other in self._deciding:
+                other.join(DECISION_TIMEOUT)
+                self._knowledge.put(self.host, other.get_results(DECISION_TIMEOUT))
+            with self._slot:
+                gather(self._readers, self._knowledge, {self.host: self._facts})
+            results = Facts(self._knowledge, self.host)
+            if not all(isinstance(results.get_error(fact, self.host), NoAnswer) for fact in self._facts):
+                self.answered_at = time.monotonic()
+            self._done = True
+        except BaseException as error:  # noqa: BLE001 - re-raised when the results are collected
+            self._error = error
+
+    def get_results(self, deadline: float) -> dict[str, object]:
+        """Return the results, or `FactTimeout` for each if the job is unfinished. Re-raises the job's exception."""
+        if self._error:
+            raise self._error
+        if not self._done:
+            return {fact.key: FactTimeout(f"no response within {deadline:g} s") for fact in self._facts}
+        seen = Facts(self._knowledge, self.host)
+        return {
+            fact.key: result_or_error(seen, fact) for fact in self._facts if seen.was_queried(fact, self.host)
+        }
+
+
+def result_or_error(seen: Facts, fact: Fact[object]) -> object:
+    try:
+        return seen.get(fact)
+    except NotKnown as reason:
+        return reason
+
+
+def _deciding_keys(facts: Iterable[Fact[object]]) -> set[str]:
+    return {fact.only_if.fact.key for fact in facts if isinstance(fact, SqlFact) and fact.only_if}
+
+
+def _group_queries(name: str, facts: Iterable[Fact[object]]) -> list[list[Fact[object]]]:
+    """Group a host's queries by what can hang together: Docker, other shell commands, each login, the rest singly."""
+    groups: dict[object, list[Fact[object]]] = {}
+    for fact in facts:
+        kind: object = fact.key
+        if name == CONTROLLER:
+            kind = CONTROLLER
+        elif isinstance(fact, ShellFact):
+            # A hung Docker must not block the other shell queries
+            kind = "docker" if fact.asks_docker else "shell"
+        elif isinstance(fact, SqlFact):
+            kind = (fact.login, fact.pooled)
+        groups.setdefault(kind, []).append(fact)
+    return list(groups.values())

@@ -1,0 +1,67 @@
+"""How long to wait for a host that misses a deadline, and the record of what it answered late."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from kbpg.engine.facts import Fact, Facts, RestFact, ShellFact, SqlFact
+from kbpg.services.pgbouncer import PoolerFact
+from kbpg.services.quorum import MemberFact
+
+
+@dataclass(frozen=True)
+class Patience:
+    """A query is hung once its host has answered nothing for `silence` seconds. Waiting ends after `limit`."""
+
+    silence: float
+    limit: float
+
+
+DIAGNOSIS_PATIENCE = Patience(silence=15.0, limit=45.0)
+"""`silence` is the time after which an SSH connection counts as dead, too."""
+STATUS_PATIENCE = Patience(silence=5.0, limit=15.0)
+"""Shorter, because `status` reads little, and is used during failovers."""
+
+
+@dataclass(frozen=True)
+class Slowness:
+    """What a host answered `late`, within `seconds`, and what is `unchecked` because kbpg stopped waiting."""
+
+    seconds: float
+    late: tuple[str, ...] = ()
+    unchecked: tuple[str, ...] = ()
+
+    def describe(self) -> str:
+        parts = [f"answered late, within {self.seconds:.0f} s: {', '.join(self.late)}"] if self.late else []
+        parts += [f"not checked: {', '.join(self.unchecked)}"] if self.unchecked else []
+        return "; ".join(parts)
+
+
+@dataclass(frozen=True)
+class SlownessFact(Fact[Slowness]):
+    """Not a query: `batch.query_hosts` stores it for each slow host."""
+
+
+def find_slow_hosts(facts: Facts, hosts: Iterable[str]) -> dict[str, Slowness]:
+    fact = SlownessFact()
+    return {name: facts.get(fact, name) for name in hosts if facts.was_queried(fact, name)}
+
+
+def describe_queries(facts: Iterable[Fact[object]]) -> tuple[str, ...]:
+    """Return what the queries examine, without repetitions."""
+    return tuple(dict.fromkeys(map(_describe_query, facts)))
+
+
+def _describe_query(fact: Fact[object]) -> str:
+    if isinstance(fact, ShellFact):
+        return "Docker" if fact.asks_docker else "files and system settings"
+    if isinstance(fact, SqlFact):
+        return f"SQL on port {fact.login.port}"
+    if isinstance(fact, RestFact):
+        return f"HTTP on port {fact.port}"
+    if isinstance(fact, PoolerFact):
+        return "PgBouncer's console"
+    if isinstance(fact, MemberFact):
+        return "the consensus store"
+    return fact.key.partition(":")[0]

@@ -1,0 +1,80 @@
+"""A slow host gets a warning, and a hung service is still critical."""
+
+import json
+import subprocess
+from contextlib import contextmanager
+
+import pytest
+from tests.lab.faults import primary_and_replicas, undone
+from tests.lab.harness import HOSTS, PROXIES
+
+SLOW_DOCKER = (
+    'printf \'#!/bin/sh\\n[ "$1" != inspect ] || sleep 8\\nexec /usr/bin/docker "$@"\\n\' > /usr/local/bin/docker;'
+    " chmod 755 /usr/local/bin/docker"
+)
+
+
+def docker(*words):
+    return subprocess.run(["docker", *words], capture_output=True, text=True, check=True).stdout.strip()
+
+
+@contextmanager
+def on_one_core():
+    containers = [f"kbpg-{host}" for host in HOSTS]
+    cores = docker("exec", containers[0], "sed", "-n", "s/^Cpus_allowed_list:\\s*//p", "/proc/self/status")
+    docker("update", "--cpuset-cpus", "0", *containers)
+    try:
+        yield
+    finally:
+        docker("update", "--cpuset-cpus", cores, *containers)
+
+
+def faults_of(ran):
+    """Return the warnings and critical findings of `diagnose --json`, by (host, id)."""
+    findings = json.loads(ran.out)["findings"]
+    return {(each["host"], each["id"]): each for each in findings if each["severity"] != "notice"}
+
+
+@pytest.mark.keeps_cluster
+def test_a_slow_docker_is_a_warning(cluster):
+    _, replica, _ = primary_and_replicas(cluster)
+    with undone(cluster, replica, SLOW_DOCKER, "rm /usr/local/bin/docker"):
+        ran = cluster.kbpg("diagnose", "--json")
+    found = faults_of(ran)
+    assert {finding for _, finding in found} == {"host-slow"}
+    assert "Docker" in found[replica, "host-slow"]["seen"]
+    assert ran.code == 3
+
+
+@pytest.mark.keeps_cluster
+def test_a_slow_login_is_a_warning(cluster):
+    """The kernel accepts the connection while sshd is stopped. It resumes 5 s after that."""
+    script = (
+        "sshd=$(pgrep -o -x sshd); kill -STOP $sshd;"
+        " (timeout 30 sh -c 'until ss -Hltn sport = :22 | grep -q \"^LISTEN *[1-9]\"; do sleep 0.1; done';"
+        " sleep 5; kill -CONT $sshd) >/dev/null 2>&1 &"
+    )
+    with undone(cluster, PROXIES[0], script, "pkill -CONT -x sshd"):
+        found = faults_of(cluster.kbpg("diagnose", "--json"))
+    assert {finding for _, finding in found} == {"host-slow"}
+    assert "the SSH login" in found[PROXIES[0], "host-slow"]["seen"]
+
+
+def test_a_hung_docker_is_critical(cluster):
+    _, replica, _ = primary_and_replicas(cluster)
+    with undone(cluster, replica, "pkill -STOP -x dockerd", "pkill -CONT -x dockerd"):
+        found = faults_of(cluster.kbpg("diagnose", "--json"))
+    assert found[replica, "docker-down"]["severity"] == "critical"
+
+
+def test_concurrent_diagnoses_on_one_core_report_nothing_critical(cluster):
+    primary = cluster.leader()
+    with on_one_core():
+        runs = [cluster.start("diagnose", "--json") for _ in range(6)]
+        status = cluster.kbpg("status")
+        documents = [json.loads(run.communicate(timeout=300)[0]) for run in runs]
+    assert [
+        each for document in documents for each in document["findings"] if each["severity"] == "critical"
+    ] == []
+    assert status.code == 0, status.output
+    assert cluster.leader() == primary

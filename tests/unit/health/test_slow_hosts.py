@@ -1,0 +1,208 @@
+"""A host that answers late is slow, one that stays silent is hung, and missing answers prove nothing."""
+
+from __future__ import annotations
+
+import io
+from dataclasses import dataclass, replace
+from typing import Any
+
+import pytest
+from tests.fakes.clock import Clock
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.health_scenario import Scenario
+
+from kbpg.cluster.assessment.verdict import ClusterVerdict
+from kbpg.engine.facts import CallFact, ConnectTimeout, Facts, FactTimeout, NotChecked
+from kbpg.errors import Exit, LoginTimeout, Unreachable
+from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
+from kbpg.health.finding import Severity
+from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, find_slow_hosts
+from kbpg.health.status import build_status, status_queries
+from kbpg.hosts.connect import _log_in_or_retry
+from kbpg.hosts.host import Reader
+from kbpg.inventory.model import Ssh
+from kbpg.services.connectivity import SLOW_CONNECT_TIMEOUT, ConnectivityFact
+
+NEVER = 1e9
+
+
+@dataclass(frozen=True)
+class Delayed(CallFact[str]):
+    """A query that is answered after `seconds`, unless its own `timeout` is shorter."""
+
+    name: str
+    seconds: float
+    clock: Clock
+    timeout: float = NEVER
+
+    @property
+    def key(self) -> str:
+        return self.name
+
+    def fetch(self, reader: Reader) -> str:
+        timeout = max(self.timeout, reader.min_timeout)
+        self.clock.block(min(self.seconds, timeout))
+        if self.seconds > timeout:
+            raise ConnectTimeout("timed out")
+        return "answer"
+
+
+class Host(FakeHost):
+    def with_min_timeout(self, seconds: float) -> Reader:
+        patient = Host(self.name)
+        patient.min_timeout = seconds
+        return patient
+
+
+def query(*facts: Delayed, host: Host | None = None) -> Facts:
+    facts_by_host = {"db-1": facts}
+    return query_hosts({"db-1": host or Host("db-1")}, facts_by_host, late=DIAGNOSIS_PATIENCE).for_place(
+        "db-1"
+    )
+
+
+def slowness(facts: Facts) -> Slowness | None:
+    return find_slow_hosts(facts, ["db-1"]).get("db-1")
+
+
+def test_a_prompt_host_is_not_slow(clock: Clock) -> None:
+    assert slowness(query(Delayed("one", 1, clock))) is None
+    assert clock.now < QUERY_TIMEOUT
+
+
+@pytest.mark.parametrize("timeout", [NEVER, 3], ids=["still running", "repeated"])
+def test_a_late_answer_is_used_and_recorded(clock: Clock, timeout: float) -> None:
+    late = Delayed("late", 8, clock, timeout)
+    facts = query(Delayed("prompt", 1, clock), late)
+    assert facts.get(late) == "answer"
+    found = slowness(facts)
+    assert found
+    assert (found.late, found.unchecked) == (("late",), ())
+
+
+@pytest.mark.parametrize("timeout", [NEVER, 3])
+def test_a_hung_query_keeps_its_timeout(clock: Clock, timeout: float) -> None:
+    hung = Delayed("hung", NEVER, clock, timeout)
+    facts = query(Delayed("prompt", 1, clock), hung)
+    assert type(facts.get_error(hung, "db-1")) in (FactTimeout, ConnectTimeout)
+    assert slowness(facts) is None
+    assert clock.now == pytest.approx(1 + DIAGNOSIS_PATIENCE.silence, abs=0.5)
+
+
+def test_a_query_that_hangs_on_a_slow_host_is_still_hung(clock: Clock) -> None:
+    hung = Delayed("hung", NEVER, clock)
+    assert type(query(Delayed("late", 12, clock), hung).get_error(hung, "db-1")) is FactTimeout
+
+
+def test_waiting_ends_although_answers_keep_arriving(clock: Clock) -> None:
+    queries = [Delayed(f"after {seconds}", seconds, clock) for seconds in (10, 22, 34, 60)]
+    facts = query(*queries)
+    assert isinstance(facts.get_error(queries[-1], "db-1"), NotChecked)
+    found = slowness(facts)
+    assert found
+    assert (
+        found.describe() == "answered late, within 34 s: after 10, after 22, after 34; not checked: after 60"
+    )
+    assert clock.now == pytest.approx(DIAGNOSIS_PATIENCE.limit, abs=0.5)
+
+
+def ssh_settings() -> Ssh:
+    inventory = Scenario().context.inventory
+    return replace(inventory.ssh_settings_for(inventory.host("db-1")), connect_timeout=4)
+
+
+def test_a_late_login_makes_the_host_slow(clock: Clock) -> None:
+    timeouts: list[float] = []
+
+    def log_in(settings: Ssh) -> Any:
+        timeouts.append(settings.connect_timeout)
+        clock.sleep(min(6, settings.connect_timeout))
+        if settings.connect_timeout < 6:
+            raise LoginTimeout("db-1", "SSH handshake timed out")
+        return Host("db-1")
+
+    host: Any = _log_in_or_retry(log_in, ssh_settings(), 15)
+    assert timeouts == [4, 15]
+    assert slowness(query(host=host)) == Slowness(10, ("the SSH login",))
+
+
+@pytest.mark.parametrize(("error", "longer"), [(Unreachable, 15), (LoginTimeout, 0)])
+def test_other_connection_failures_are_not_retried(error: type[Unreachable], longer: float) -> None:
+    attempts: list[Ssh] = []
+
+    def log_in(settings: Ssh) -> Any:
+        attempts.append(settings)
+        raise error("db-1", "timed out")
+
+    with pytest.raises(error):
+        _log_in_or_retry(log_in, ssh_settings(), longer)
+    assert len(attempts) == 1
+
+
+@pytest.mark.parametrize(("seconds", "state"), [(0.01, "timeout"), (1.5, "open")])
+def test_a_port_is_tried_again_only_from_a_slow_host(monkeypatch, clock: Clock, seconds, state) -> None:
+    def open_tcp(port: int, *, address: str, timeout: float) -> Any:
+        if port == 2 and timeout < SLOW_CONNECT_TIMEOUT:
+            raise TimeoutError
+        clock.sleep(seconds)
+        return io.BytesIO()
+
+    host = Host("db-1")
+    monkeypatch.setattr(host, "open_tcp", open_tcp)
+    assert ConnectivityFact((("a", 1), ("a", 2))).fetch(host) == {("a", 1): "open", ("a", 2): state}
+
+
+# --- Findings ---
+
+
+def leave_unchecked(scenario: Scenario, host: str, keys: list[str]) -> None:
+    for key in keys:
+        scenario.answers[host][key] = NotChecked("not checked")
+    scenario.answers[host][SlownessFact().key] = Slowness(40, unchecked=("Docker",))
+
+
+def faults(scenario: Scenario) -> set[tuple[str, str]]:
+    return {(f.host, f.id) for f in scenario.diagnose().findings if f.severity > Severity.NOTICE}
+
+
+@pytest.mark.parametrize(
+    "hosts",
+    [["db-1"], ["db-2"], ["proxy-1"], ["db-2", "db-3"], ["db-1", "db-2", "db-3", "proxy-1", "proxy-2"]],
+)
+def test_unchecked_hosts_are_only_reported_as_slow(hosts: list[str]) -> None:
+    scenario = Scenario()
+    for host in hosts:
+        leave_unchecked(scenario, host, list(scenario.answers[host]))
+    diagnosis = scenario.diagnose()
+    assert faults(scenario) == {(host, "host-slow") for host in hosts}
+    assert diagnosis.exit_code is Exit.DIFFERS
+    assert diagnosis.unknown > 0
+    assert diagnosis.findings[0].seen == "not checked: Docker"
+
+
+@pytest.mark.parametrize("host", ["db-1", "db-2", "proxy-1"])
+def test_no_kind_of_unchecked_query_causes_another_finding(host: str) -> None:
+    named = Scenario().named[host]
+    for kind in {type(fact) for fact in named.values()}:
+        scenario = Scenario()
+        leave_unchecked(scenario, host, [key for key, fact in named.items() if type(fact) is kind])
+        assert faults(scenario) == {(host, "host-slow")}, kind
+
+
+def test_a_slow_host_does_not_hide_a_stopped_service() -> None:
+    scenario = Scenario()
+    scenario.stop("proxy-1", "pgbouncer")
+    leave_unchecked(scenario, "proxy-1", [scenario.ask.haproxy.key])
+    assert faults(scenario) == {("proxy-1", "host-slow"), ("proxy-1", "container-stopped")}
+
+
+def test_status_reports_an_unchecked_replica_as_slow() -> None:
+    scenario = Scenario()
+    leave_unchecked(scenario, "db-2", list(scenario.answers["db-2"]))
+    ask = status_queries(scenario.context, ())
+    for proxy in scenario.context.proxy_names:
+        scenario.answers[proxy] |= {port.key: True for port in (ask.haproxy_port, ask.pgbouncer_port) if port}
+    status = build_status(scenario.context, scenario.snapshot().facts, ask, {})
+    assert status.health.verdict is ClusterVerdict.DEGRADED
+    assert [problem.title for problem in status.health.listed_problems] == ["db-2 is slow"]
+    assert status.notes == ("db-2 is slow; not checked: Docker",)
