@@ -140,13 +140,16 @@ def _query_shell_facts(reader: Reader, facts: Sequence[ShellFact[object]]) -> Fa
 
 
 def _query_rest_fact(reader: Reader, fact: RestFact[object]) -> object:
+    timeout = max(rest.REQUEST_TIMEOUT, reader.min_timeout)
+    started = time.monotonic()
     try:
-        timeout = max(rest.REQUEST_TIMEOUT, reader.min_timeout)
         answer = rest.request(reader, "GET", fact.port, fact.path, timeout=timeout)
     except HostError as error:
         return NotKnown(error.reason)
     except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
-        kind = FactTimeout if isinstance(error, TimeoutError) else NotKnown
+        # Patroni closes a connection on which a slow sshd has relayed nothing for that long
+        is_late = time.monotonic() - started >= rest.REQUEST_TIMEOUT
+        kind = FactTimeout if is_late or isinstance(error, TimeoutError) else NotKnown
         return _prefer_connection_error(
             reader, kind(f"no response from port {fact.port} ({str(error) or type(error).__name__})")
         )

@@ -75,8 +75,8 @@ class LateAnswers:
             for name, facts in pending.items()
         }
         first = Facts(self._first.current_results(), CLUSTER)
-        for name, facts in finished.items():
-            self._repeat_once(name, timed_out_queries(first, name, facts))
+        for name in finished:
+            self._repeat_once(name, timed_out_queries(first, name, finished[name]))
         second = Facts(self._second.current_results(), CLUSTER)
         latest = first.merged_with(second)
         for name, facts in pending.items():

@@ -17,6 +17,7 @@ from kbpg.engine.facts import CountedFacts, Fact, Facts, FactsByHost, NotChecked
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
 from kbpg.errors import HostError
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
+from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.queries import (
     HealthQueries,
     LogsFact,
@@ -290,6 +291,7 @@ def take_snapshot(
         return take_snapshot(in_use, hosts, unreachable, more=more)
     if skipped := _skipped_collation_queries(context, facts):
         facts = facts.merged_with(query_hosts(hosts, skipped))
+    facts = confirm_connect_timeouts(context, hosts, facts)
     return Snapshot(context, facts, items, unreachable, time.time())
 
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Literal
 
 from kbpg.engine.facts import CallFact, Facts, ShellFact
@@ -15,9 +13,6 @@ from kbpg.local import parallel_map
 
 CONNECT_TIMEOUT = 2.0
 """Seconds; enough for one retransmission of the SYN."""
-SLOW_CONNECT_SECONDS = 1.0
-SLOW_CONNECT_TIMEOUT = 6.0
-"""Seconds for a second attempt, from a host that needed more than `SLOW_CONNECT_SECONDS` for another port."""
 Endpoint = tuple[str, int]
 PortState = Literal["open", "refused", "timeout"]
 
@@ -54,37 +49,18 @@ class ConnectivityFact(CallFact[Mapping[Endpoint, PortState]]):
         )
 
     def fetch(self, reader: Reader) -> Mapping[Endpoint, PortState]:
-        """Connect to all endpoints at once, and disconnect.
+        """Connect to all endpoints at once, and disconnect."""
 
-        Dropped packets look like a slow sshd. So if the attempts that did end were slow, the others are repeated.
-        """
-        attempts = parallel_map(partial(_try_connect, reader, CONNECT_TIMEOUT), self.endpoints)
-        states = {each.endpoint: each.state for each in attempts}
-        if any(each.state != "timeout" and each.seconds > SLOW_CONNECT_SECONDS for each in attempts):
-            timed_out = [each.endpoint for each in attempts if each.state == "timeout"]
-            attempts = parallel_map(partial(_try_connect, reader, SLOW_CONNECT_TIMEOUT), timed_out)
-            states |= {each.endpoint: each.state for each in attempts}
-        return states
+        def try_connect(endpoint: Endpoint) -> PortState:
+            try:
+                reader.open_tcp(endpoint[1], address=endpoint[0], timeout=CONNECT_TIMEOUT).close()
+            except ConnectionRefusedError:
+                return "refused"
+            except TimeoutError:
+                return "timeout"
+            return "open"
 
-
-@dataclass(frozen=True)
-class _Attempt:
-    endpoint: Endpoint
-    state: PortState
-    seconds: float
-
-
-def _try_connect(reader: Reader, timeout: float, endpoint: Endpoint) -> _Attempt:
-    address, port = endpoint
-    started = time.monotonic()
-    state: PortState = "open"
-    try:
-        reader.open_tcp(port, address=address, timeout=timeout).close()
-    except ConnectionRefusedError:
-        state = "refused"
-    except TimeoutError:
-        state = "timeout"
-    return _Attempt(endpoint, state, time.monotonic() - started)
+        return dict(zip(self.endpoints, parallel_map(try_connect, self.endpoints), strict=True))
 
 
 @dataclass(frozen=True)

@@ -14,19 +14,20 @@ SLOW_DOCKER = (
 )
 
 
-def docker(*words):
-    return subprocess.run(["docker", *words], capture_output=True, text=True, check=True).stdout.strip()
-
-
 @contextmanager
-def on_one_core():
-    containers = [f"kbpg-{host}" for host in HOSTS]
-    cores = docker("exec", containers[0], "sed", "-n", "s/^Cpus_allowed_list:\\s*//p", "/proc/self/status")
-    docker("update", "--cpuset-cpus", "0", *containers)
+def cpu_limit(hosts, cores):
+    """Limit each host to a fraction of a core. A cpuset cannot be narrowed while the host runs containers."""
+
+    def set_quota(microseconds):
+        containers = [f"kbpg-{host}" for host in hosts]
+        command = ["docker", "update", f"--cpu-quota={microseconds}", *containers]
+        subprocess.run(command, capture_output=True, check=True)
+
+    set_quota(round(cores * 100_000))
     try:
         yield
     finally:
-        docker("update", "--cpuset-cpus", cores, *containers)
+        set_quota(-1)
 
 
 def faults_of(ran):
@@ -67,14 +68,22 @@ def test_a_hung_docker_is_critical(cluster):
     assert found[replica, "docker-down"]["severity"] == "critical"
 
 
-def test_concurrent_diagnoses_on_one_core_report_nothing_critical(cluster):
+@pytest.mark.keeps_cluster
+def test_a_starved_proxy_is_a_warning(cluster):
+    with cpu_limit([PROXIES[1]], 0.05):
+        found = faults_of(cluster.kbpg("diagnose", "--json"))
+    assert (PROXIES[1], "host-slow") in found
+    assert [key for key, each in found.items() if each["severity"] == "critical"] == []
+
+
+def test_concurrent_diagnoses_of_a_starved_cluster_report_nothing_critical(cluster):
     primary = cluster.leader()
-    with on_one_core():
-        runs = [cluster.start("diagnose", "--json") for _ in range(6)]
+    with cpu_limit(HOSTS, 0.2):
+        runs = [cluster.start("diagnose", "--json") for _ in range(3)]
         status = cluster.kbpg("status")
         documents = [json.loads(run.communicate(timeout=300)[0]) for run in runs]
+    assert cluster.leader() == primary
     assert [
         each for document in documents for each in document["findings"] if each["severity"] == "critical"
     ] == []
     assert status.code == 0, status.output
-    assert cluster.leader() == primary

@@ -12,16 +12,19 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import Scenario
 
 from kbpg.cluster.assessment.verdict import ClusterVerdict
-from kbpg.engine.facts import CallFact, ConnectTimeout, Facts, FactTimeout, NotChecked
+from kbpg.engine.facts import CallFact, ConnectTimeout, Facts, FactStore, FactTimeout, NotChecked, NotKnown
+from kbpg.engine.gather import gather
 from kbpg.errors import Exit, LoginTimeout, Unreachable
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.finding import Severity
+from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, find_slow_hosts
 from kbpg.health.status import build_status, status_queries
 from kbpg.hosts.connect import _log_in_or_retry
 from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Ssh
-from kbpg.services.connectivity import SLOW_CONNECT_TIMEOUT, ConnectivityFact
+from kbpg.services.connectivity import ConnectivityFact
+from kbpg.services.patroni import NodeFact
 
 NEVER = 1e9
 
@@ -106,6 +109,18 @@ def test_waiting_ends_although_answers_keep_arriving(clock: Clock) -> None:
     assert clock.now == pytest.approx(DIAGNOSIS_PATIENCE.limit, abs=0.5)
 
 
+@pytest.mark.parametrize(("seconds", "kind"), [(0, NotKnown), (6, FactTimeout)])
+def test_a_connection_that_patroni_closes_late_is_a_timeout(monkeypatch, clock: Clock, seconds, kind) -> None:
+    def request(*_: object, **__: object) -> None:
+        clock.sleep(seconds)
+        raise ConnectionResetError
+
+    monkeypatch.setattr("kbpg.hosts.rest.request", request)
+    store, fact = FactStore(), NodeFact(8008)
+    gather({"db-1": Host("db-1")}, store, {"db-1": [fact]})
+    assert type(Facts(store, "db-1").get_error(fact, "db-1")) is kind
+
+
 def ssh_settings() -> Ssh:
     inventory = Scenario().context.inventory
     return replace(inventory.ssh_settings_for(inventory.host("db-1")), connect_timeout=4)
@@ -139,17 +154,18 @@ def test_other_connection_failures_are_not_retried(error: type[Unreachable], lon
     assert len(attempts) == 1
 
 
-@pytest.mark.parametrize(("seconds", "state"), [(0.01, "timeout"), (1.5, "open")])
-def test_a_port_is_tried_again_only_from_a_slow_host(monkeypatch, clock: Clock, seconds, state) -> None:
-    def open_tcp(port: int, *, address: str, timeout: float) -> Any:
-        if port == 2 and timeout < SLOW_CONNECT_TIMEOUT:
-            raise TimeoutError
-        clock.sleep(seconds)
-        return io.BytesIO()
-
-    host = Host("db-1")
-    monkeypatch.setattr(host, "open_tcp", open_tcp)
-    assert ConnectivityFact((("a", 1), ("a", 2))).fetch(host) == {("a", 1): "open", ("a", 2): state}
+@pytest.mark.parametrize(("connected", "state"), [(["db-1", "db-2"], "open"), (["db-1"], "timeout")])
+def test_a_port_test_that_timed_out_is_repeated(monkeypatch, connected: list[str], state: str) -> None:
+    """Except towards a host that is down."""
+    scenario = Scenario()
+    inventory = scenario.context.inventory
+    fact = ConnectivityFact.for_source_host(inventory, inventory.host("db-1"))
+    endpoint = (inventory.host("db-2").address, 5432)
+    scenario.say("db-1", fact, {**scenario.get("db-1", fact), endpoint: "timeout"})
+    monkeypatch.setattr(Host, "open_tcp", lambda *_, **__: io.BytesIO())
+    hosts = {name: Host(name) for name in connected}
+    facts = confirm_connect_timeouts(scenario.context, hosts, scenario.snapshot().facts)
+    assert facts.get(fact, "db-1")[endpoint] == state
 
 
 # --- Findings ---

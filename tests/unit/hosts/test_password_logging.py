@@ -24,6 +24,7 @@ VERIFIER = scram.make_verifier(Secret("wonderful"))
 
 class Host:
     name, address, trust = "db-1", "192.0.2.1", None
+    min_timeout = 0.0
 
     def forward_port(self, port: int) -> AbstractContextManager[int]:
         return nullcontext(port)

@@ -25,6 +25,7 @@ WAYS_IN = {"cleartext": 3, "anybody": 0}
 
 class Host:
     name, address, trust = "db-1", "192.0.2.1", None
+    min_timeout = 0.0
 
     def forward_port(self, port: int) -> AbstractContextManager[int]:
         return nullcontext(port)
