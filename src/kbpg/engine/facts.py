@@ -41,7 +41,7 @@ class NoAnswer(NotKnown):
 
 
 class ConnectTimeout(NoAnswer):
-    """The service did not complete a login or its first exchange within the client's own timeout."""
+    """The service did not complete a login or a query within the timeout of its connection."""
 
 
 class FactTimeout(NoAnswer):

@@ -200,7 +200,8 @@ def _connect_and_query(
 
     answers: FactResults = {}
     connected = False
-    seconds = POOLED_TIMEOUT if pooled else sql.SESSION_DEADLINE
+    seconds = max(POOLED_TIMEOUT if pooled else sql.SESSION_DEADLINE, reader.min_timeout)
+    started = time.monotonic()
     try:
         with sql.connect(reader, login, pooled=pooled, catalog=not pooled, seconds=seconds) as connection:
             connected = True
@@ -215,7 +216,7 @@ def _connect_and_query(
         rejected = (
             not connected and "FATAL:" in str(error) and not message.startswith("the database system is")
         )
-        unanswered = ConnectTimeout if sql.is_timeout(error) else NotKnown
+        unanswered = ConnectTimeout if sql.is_timeout(error, time.monotonic() - started) else NotKnown
         kind = LoginRejected if rejected else unanswered
         failure = _prefer_connection_error(reader, kind(f"port {login.port}: {message}"))
     else:

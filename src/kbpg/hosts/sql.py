@@ -258,11 +258,17 @@ def _redact_statement(statement: SQL | Composed, connection: psycopg.Connection[
     return mask_sql_passwords(statement.as_string(connection))
 
 
-def is_timeout(error: Exception) -> bool:
-    """Return whether a connection attempt failed because the server did not answer in time."""
+def is_timeout(error: Exception, seconds: float) -> bool:
+    """Return whether a session that failed after `seconds` was too slow, rather than refused.
+
+    A connection that is lost late and without a message has met a deadline: kbpg's own, or a proxy's.
+    """
     import psycopg
 
-    return isinstance(error, TimeoutError | psycopg.errors.ConnectionTimeout)
+    if isinstance(error, TimeoutError | psycopg.errors.ConnectionTimeout):
+        return True
+    has_message = getattr(error, "sqlstate", None) or "FATAL:" in str(error)
+    return seconds >= CONNECT_TIMEOUT and not has_message
 
 
 def short_error_message(error: Exception) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -103,6 +104,7 @@ class PoolerFact(CallFact[PgBouncerStatus]):
     def fetch(self, reader: Reader) -> PgBouncerStatus:
         import psycopg
 
+        started = time.monotonic()
         try:
             with sql.connect(reader, self.login, pooled=True) as connection:
                 pools, databases, servers = (
@@ -111,6 +113,6 @@ class PoolerFact(CallFact[PgBouncerStatus]):
                 state = {str(row["key"]): str(row["value"]) for row in fetch_show_rows(connection, "STATE")}
                 version = connection.info.parameter_status("server_version") or ""
         except (OSError, psycopg.Error) as error:
-            kind = ConnectTimeout if sql.is_timeout(error) else NotKnown
+            kind = ConnectTimeout if sql.is_timeout(error, time.monotonic() - started) else NotKnown
             raise kind(f"port {self.login.port}: {sql.short_error_message(error)}") from None
         return PgBouncerStatus(pools, databases, servers, state, version.removesuffix("/bouncer"))

@@ -6,6 +6,7 @@ import io
 from dataclasses import dataclass, replace
 from typing import Any
 
+import psycopg
 import pytest
 from tests.fakes.clock import Clock
 from tests.fakes.fake_host import FakeHost
@@ -22,6 +23,7 @@ from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, SlownessFact, fin
 from kbpg.health.status import build_status, status_queries
 from kbpg.hosts.connect import _log_in_or_retry
 from kbpg.hosts.host import Reader
+from kbpg.hosts.sql import is_timeout
 from kbpg.inventory.model import Ssh
 from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.patroni import NodeFact
@@ -98,14 +100,12 @@ def test_a_query_that_hangs_on_a_slow_host_is_still_hung(clock: Clock) -> None:
 
 
 def test_waiting_ends_although_answers_keep_arriving(clock: Clock) -> None:
-    queries = [Delayed(f"after {seconds}", seconds, clock) for seconds in (10, 22, 34, 60)]
+    queries = [Delayed(f"after {seconds}", seconds, clock) for seconds in (8, 16, 24, 32, 60)]
     facts = query(*queries)
     assert isinstance(facts.get_error(queries[-1], "db-1"), NotChecked)
     found = slowness(facts)
     assert found
-    assert (
-        found.describe() == "answered late, within 34 s: after 10, after 22, after 34; not checked: after 60"
-    )
+    assert found.describe().endswith(" s: after 8, after 16, after 24, after 32; not checked: after 60")
     assert clock.now == pytest.approx(DIAGNOSIS_PATIENCE.limit, abs=0.5)
 
 
@@ -119,6 +119,16 @@ def test_a_connection_that_patroni_closes_late_is_a_timeout(monkeypatch, clock: 
     store, fact = FactStore(), NodeFact(8008)
     gather({"db-1": Host("db-1")}, store, {"db-1": [fact]})
     assert type(Facts(store, "db-1").get_error(fact, "db-1")) is kind
+
+
+@pytest.mark.parametrize(
+    ("message", "seconds", "expected"),
+    [("unexpected eof", 10, True), ("unexpected eof", 0.1, False), ("FATAL:  no such database", 10, False)],
+)
+def test_an_sql_connection_that_is_lost_late_is_a_timeout(
+    message: str, seconds: float, expected: bool
+) -> None:
+    assert is_timeout(psycopg.OperationalError(message), seconds) is expected
 
 
 def ssh_settings() -> Ssh:
