@@ -28,6 +28,7 @@ def batch_stat_script(paths: Sequence[str], options: str, then: Sequence[str]) -
     """
     quoted = " ".join(map(shlex.quote, paths))
     prepare = (
+        "LC_ALL=C; "  # loading a locale is a large part of the CPU time of `cat`
         f"set --; seen=; for p in {quoted}; do "
         'if [ -e "$p" ]; then set -- "$@" "$p"; seen=${seen}1; else seen=${seen}0; fi; done; '
         f'n=$#; [ $n -gt 0 ] && found=$(stat {options} -- "$@" 2>/dev/null) && '
