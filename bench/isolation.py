@@ -18,7 +18,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -90,8 +90,12 @@ def running(lab: Lab, texts: Mapping[str, str]) -> Iterator[dict[str, int]]:
 
 
 def processor_files(lab: Lab) -> list[Path]:
-    """Return the files that say how much processor time each host has used."""
-    names = [f"kbpg-{host.name}" for host in lab.inventory.hosts]
+    return cpu_usage_files(host.name for host in lab.inventory.hosts)
+
+
+def cpu_usage_files(hosts: Iterable[str]) -> list[Path]:
+    """Return the cgroup files with the CPU time that each lab host has used."""
+    names = [f"kbpg-{host}" for host in hosts]
     asked = ["docker", "inspect", "--format", "{{.State.Pid}}", *names]
     found = []
     for pid in subprocess.run(asked, capture_output=True, text=True, check=True).stdout.split():

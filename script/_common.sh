@@ -56,6 +56,16 @@ make_venv() {
     cp "$lock" "$stamp"
 }
 
+# Install kbpg as a user would, from a wheel and without the lock file: install_wheel VENV newest|lowest
+install_wheel() {
+    say "installing the wheel with the $2 dependencies"
+    rm -rf "$1"
+    "$(find_python)" -m venv "$1" || return
+    if [ "$2" = lowest ]; then .venv/bin/python script/_lowest.py; fi > "$1/constraints" || return
+    .venv/bin/pip wheel --quiet --disable-pip-version-check --no-deps --no-build-isolation --wheel-dir "$1" . &&
+        "$1/bin/pip" install --quiet --disable-pip-version-check --constraint "$1/constraints" "$(ls "$1"/kbpg-*.whl)[dev]"
+}
+
 # Test whether the Docker daemon responds to this user. "permission denied" is fatal, except for members of the docker
 # group: a starting daemon creates its socket first and only then gives it to the group.
 docker_answers() {

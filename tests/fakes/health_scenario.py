@@ -524,7 +524,7 @@ class Scenario:
             ),
             "pg_rewind privileges": ((True,) * 4,),
             "settings of roles and databases": (
-                ("ROLE", "kb_app", "idle_in_transaction_session_timeout=600s"),
+                ("ROLE", "kb_app", "idle_in_transaction_session_timeout=0s"),
             ),
             "auth query": (self._function(),),
             "configuration load": (("then", False),),

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from tests.lab.harness import DB, ENVIRONMENT, killed_on_exit
 
-FORMAT_1, FORMAT_2, FORMAT_3 = "76ffc42", "1d8b9d5", "60160ab"
-"""The last commit that wrote each format."""
+FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4 = "76ffc42", "1d8b9d5", "60160ab", "98a6183b"
+"""The release that each format is tested with."""
 
 
 def running_with(source, cluster, *words):
@@ -16,12 +16,16 @@ def running_with(source, cluster, *words):
     return killed_on_exit(subprocess.Popen(argv, env=environment, cwd=source))
 
 
+def extract_release(commit, source):
+    archive = subprocess.check_output(["git", "-C", Path(__file__).parents[2], "archive", commit])
+    subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
+
+
 def install_release(cluster, commit, source):
     def remove_newer_keys(settings):
         del settings["cluster"]["protect"], settings["roles"]
 
-    archive = subprocess.check_output(["git", "-C", Path(__file__).parents[2], "archive", commit])
-    subprocess.run(["tar", "-x", "-C", source], input=archive, check=True)
+    extract_release(commit, source)
     cluster.edited(cluster.inventory, remove_newer_keys)
     with running_with(source, cluster, "apply-all") as process:
         assert process.wait(600) == 0

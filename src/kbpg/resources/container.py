@@ -81,12 +81,15 @@ PROXY_PIDS_LIMIT = 1024
 """Limit on processes and threads in a proxy's container. PgBouncer has one thread. HAProxy has one per core, at most
 64 in one thread group (its manual, `nbthread`), and an old worker keeps its threads while it has connections. This
 allows fourteen workers on such a host; `mworker-max-reloads` in haproxy.cfg allows thirteen."""
-ONE_OFF_OPTIONS = (
-    "--rm", "--network", "none", "--read-only", "--cap-drop", "ALL", "--security-opt", NO_NEW_PRIVILEGES,
+_ONE_OFF_RESTRICTIONS = (
+    "--read-only", "--cap-drop", "ALL", "--security-opt", NO_NEW_PRIVILEGES,
     "--pids-limit", str(PROXY_PIDS_LIMIT), "--userns=host",
 )  # fmt: skip
+ONE_OFF_OPTIONS = ("--rm", "--network", "none", *_ONE_OFF_RESTRICTIONS)
 """`docker run` options for a container that runs one command, writes nothing and is removed. `--userns=host` matters
 only on hosts with `userns-remap`, where the container could not otherwise read files owned by 999:999."""
+CLIENT_ONE_OFF_OPTIONS = ("--rm", "--network", "host", *_ONE_OFF_RESTRICTIONS)
+"""The same for a command that connects to the cluster."""
 _NANOSECONDS_PER_SECOND = 1_000_000_000
 """Docker shows durations in nanoseconds."""
 

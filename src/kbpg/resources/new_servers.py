@@ -24,9 +24,10 @@ def find_new_hosts(inventory: Inventory, text: str) -> list[Host]:
 def add_new_hosts(inventory: Inventory, text: str) -> str:
     """Return haproxy.cfg with the new hosts in every backend, modelled on its first server."""
     new = find_new_hosts(inventory, text)
+    other_site = {host.address for host in inventory.peer.db} if inventory.peer else set()
 
     def extend(block: re.Match[str]) -> str:
-        servers = SERVER_LINE.findall(block[0])
+        servers = [each for each in SERVER_LINE.findall(block[0]) if each[2] not in other_site]
         models = [each for each in servers if each[2] == servers[0][2] != LOOPBACK]
         added = [
             f"{start}'{host.name}{OLD_SUFFIX * name.endswith(OLD_SUFFIX)}' {host.address}"

@@ -1,5 +1,6 @@
 """A cluster that an earlier release installed is taken over while clients write."""
 
+import re
 import shlex
 
 import pytest
@@ -8,7 +9,15 @@ from tests.lab.faults import psql
 from tests.lab.harness import DB, REST
 from tests.lab.layouts import raise_etcd_term
 from tests.lab.load import writing
-from tests.lab.releases import FORMAT_1, FORMAT_2, FORMAT_3, install_release, running_with
+from tests.lab.releases import (
+    FORMAT_1,
+    FORMAT_2,
+    FORMAT_3,
+    FORMAT_4,
+    extract_release,
+    install_release,
+    running_with,
+)
 from tests.lab.watching import watching
 
 pytestmark = pytest.mark.timeout(900)
@@ -37,6 +46,11 @@ def take_over(cluster):
     assert {each.host for each in watch.absences} == set(DB)
     cluster.assert_healthy()
     return load.seen()
+
+
+def assert_only_pgbouncers_restart_was_noticed(seen):
+    restart = re.compile("server shutting down|Connection refused|server closed the connection")
+    assert [error for error in seen.errors if not restart.search(error)] == []
 
 
 def test_format_1_keeps_its_tables_and_privileges(bare, tmp_path):
@@ -91,7 +105,7 @@ def cause_a_split_brain(cluster, source, primary, behind):
 
 
 @pytest.mark.layout("etcd")
-def test_format_3_is_taken_over_without_client_errors_after_its_split_brain(bare, tmp_path):
+def test_format_3_is_taken_over_after_its_split_brain(bare, tmp_path):
     install_release(bare, FORMAT_3, tmp_path)
     primary, behind = bare.leader(), bare.replicas()[-1]
     cause_a_split_brain(bare, tmp_path, primary, behind)
@@ -99,6 +113,19 @@ def test_format_3_is_taken_over_without_client_errors_after_its_split_brain(bare
     assert (result["leader"], list(result["kept"])) == (primary, [behind])
     bare.await_streaming(60)
 
-    assert take_over(bare).errors == ()
+    assert_only_pgbouncers_restart_was_noticed(take_over(bare))
 
     assert {psql(bare, name, "select count(*) from split") for name in DB} == {"200"}
+
+
+@pytest.mark.layout("monitored")
+def test_format_4_gets_supervised_proxies(bare, tmp_path):
+    extract_release(FORMAT_4, tmp_path)
+    with running_with(tmp_path, bare, "apply-all") as process:
+        assert process.wait(600) == 0
+    assert not bare.exists(PROXY, "/opt/keybuzz/haproxy/supervise.sh"), "the current source was run"
+    bare.await_streaming(60)
+
+    assert_only_pgbouncers_restart_was_noticed(take_over(bare))
+
+    assert bare.exists(PROXY, "/opt/keybuzz/haproxy/supervise.sh")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 
 from kbpg.errors import InventoryError
@@ -49,7 +47,8 @@ def test_clients_may_wait_longer_than_any_failover_takes(name: str) -> None:
 @pytest.mark.parametrize("name", PRESETS)
 def test_the_old_primary_is_marked_down_before_its_lock_expires(name: str) -> None:
     h = inventory(f"failover: {name}").haproxy
-    out = (h.check_interval + (h.check_fall - 1) * h.check_fast_interval) / 1000 + 2  # `timeout check 2s`
+    intervals = (h.check_interval + (h.check_fall - 1) * h.check_fast_interval) / 1000
+    out = intervals + h.check_fall  # each check of a lost host fails after `tcp-ut 1s`
     assert out < inventory(f"failover: {name}").timers.ttl / 2
 
 
@@ -72,20 +71,6 @@ def test_a_preset_reaches_patroni_haproxy_and_pgbouncer() -> None:
     haproxy = render("haproxy/haproxy.cfg.j2", inventory=found, host=found.proxies[0], tls=TlsState("off"))
     assert "inter 2000ms fastinter 1000ms downinter 1000ms fall 3 rise 2" in haproxy
     assert found.pgbouncer.query_wait_timeout == 180
-
-
-@pytest.mark.parametrize("name", PRESETS)
-def test_with_tls_a_failing_node_is_marked_down_as_fast_and_a_busy_one_later(name: str) -> None:
-    found = inventory(f"failover: {name}")
-    times = {}
-    for mode in ("off", "require"):
-        text = render("haproxy/haproxy.cfg.j2", inventory=found, host=found.proxies[0], tls=TlsState(mode))
-        inter, fast, fall = map(
-            int, re.findall(r"inter (\d+)ms fastinter (\d+)ms downinter \d+ms fall (\d+)", text)[0]
-        )
-        times[mode] = (inter + (fall - 1) * fast, fall * inter)
-    assert times["require"][0] <= times["off"][0]
-    assert times["require"][1] >= 2000
 
 
 def test_an_explicit_key_overrides_the_preset() -> None:

@@ -4,10 +4,13 @@ import pytest
 from tests.fakes.two_sites import write_inventories
 
 from kbpg.errors import InventoryError
+from kbpg.hosts.trust import TlsState
 from kbpg.inventory.load import load
 from kbpg.resources.firewall import port_rules
+from kbpg.resources.new_servers import add_new_hosts
 from kbpg.services.postgres import max_connections
 from kbpg.services.standby_site import first_site_config
+from kbpg.services.templates import render
 
 
 @pytest.mark.parametrize(
@@ -45,6 +48,18 @@ def test_sites_of_different_sizes_admit_each_other_and_have_the_same_limits(tmp_
     assert max_connections(first) == max_connections(second)
     admitted = {rule.port: set(map(str, rule.sources)) for rule in port_rules(first, first.first_db)}
     assert {"192.0.2.2/32", "192.0.2.12/32"} <= admitted[5432] & admitted[8008] - admitted[7000]
+
+
+def test_new_db_hosts_are_added_only_next_to_their_own_sites_servers(tmp_path):
+    db = [{"name": f"a-{n}", "address": f"192.0.2.3{n}"} for n in range(3)]
+    after = load(write_inventories(tmp_path, {"db": db})[0])
+    before = after.model_copy(update={"db": after.db[:1]})
+    old, new = (
+        render("haproxy/haproxy.cfg.j2", inventory=each, host=each.proxies[0], tls=TlsState("require"))
+        for each in (before, after)
+    )
+    assert after.peer.db[0].name in old
+    assert add_new_hosts(after, old) == new
 
 
 def test_empty_hosts_of_either_site_clone_the_other(tmp_path):

@@ -242,9 +242,13 @@ def checkout(machine: Machine) -> Machine:
     script.mkdir()
     shutil.copy(COMMON.with_name("test"), script)
     stubs = "make_venv() { :; }; need_docker() { :; }; need_test_programs() { :; }; need_postgresql() { :; }"
+    stubs += "; install_wheel() { :; }"
     (script / "_common.sh").write_text(f"{COMMON.read_text()}\n{stubs}\n")
     (script / "lint").symlink_to("../bin/lint")
     (machine.directory / ".venv").symlink_to(".")
+    (machine.directory / "build").mkdir()
+    for dependencies in ("newest", "lowest"):
+        (machine.directory / "build" / f"wheel-{dependencies}").symlink_to("..")
     (machine.directory / "tests").symlink_to(ROOT / "tests")
     for name in ("lint", "pytest", "kbpg", "python"):
         machine.has(name)

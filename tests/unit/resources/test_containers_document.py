@@ -78,7 +78,7 @@ def listens() -> str:
         render("haproxy/haproxy.cfg.j2", inventory=inventory, host=PROXY, tls=CONTEXT.tls),
         render("pgbouncer/pgbouncer.ini.j2", inventory=inventory, host=PROXY, tls=CONTEXT.tls),
     ]
-    words = r"^\s*-?\s*(?:listen|bind|bind_addr|listen_addr)[ :=]+.*\d.*$"
+    words = r"^\s*-?\s*(?:listen|bind|bind_addr|listen_addr)[ :=]+(?!/).*\d.*$"
     return "\n".join(line for text in files for line in re.findall(words, text, re.MULTILINE))
 
 
@@ -225,7 +225,7 @@ def test_one_off_containers_are_equally_restricted() -> None:
     runs = [m for text in SOURCES.values() for m in re.findall(r'"docker", "run",[^\n\]]*', text)]
     # `docker run --detach` is a container that stays: ContainerSpec
     assert [line for line in runs if "ONE_OFF_OPTIONS" not in line and "--detach" not in line] == []
-    assert len(runs) == 10
+    assert len(runs) == 11
 
 
 def test_changed_connection_limit_does_not_recreate_the_container() -> None:

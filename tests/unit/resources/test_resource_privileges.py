@@ -79,17 +79,19 @@ def row(entry: str, name: str = "kb_app", kind: str = "ROLE") -> tuple[str, str,
 def test_a_timeout_is_compared_in_any_unit(entries: list[str], line: str | None) -> None:
     rows = tuple(row(f"{IDLE}={text}") for text in entries)
     others = (row(f"{IDLE}=1s", "kb_admin"), row("search_path=a, b=c"), row(f"{IDLE}=2s", kind="DATABASE"))
-    assert compared(settings(), (*rows, *others)).lines == ((line,) if line else ())
+    ten_minutes = settings("postgresql: {app_idle_in_transaction_timeout: 10min}\n")
+    assert compared(ten_minutes, (*rows, *others)).lines == ((line,) if line else ())
 
 
 def test_only_the_differing_timeout_is_set(statements: Statements) -> None:
-    fix(settings("postgresql: {app_statement_timeout: 30s}\n"), (row(f"{IDLE}=600s"),))
+    fix(settings("postgresql: {app_statement_timeout: 30s}\n"), (row(f"{IDLE}=0s"),))
     assert statements.seen == ['ALTER ROLE "kb_app" SET "statement_timeout" TO \'30s\'']
     assert statements.where == {(LEADER, "kb_admin", "postgres")}
 
 
-def test_zero_timeout_is_set_explicitly(statements: Statements) -> None:
-    fix(settings("postgresql: {app_idle_in_transaction_timeout: 0}\n"), ())
+@pytest.mark.parametrize("text", ["", "postgresql: {app_idle_in_transaction_timeout: 0}\n"])
+def test_zero_timeout_is_the_default_and_is_set_explicitly(statements: Statements, text: str) -> None:
+    fix(settings(text), ())
     assert statements.seen == [f'ALTER ROLE "kb_app" SET "{IDLE}" TO \'0s\'']
 
 

@@ -126,9 +126,11 @@ def read_patroni(inventory: Inventory, found: dict[str, str], tls: TlsState) -> 
 
 def read_haproxy(inventory: Inventory, lines: list[list[str]], tls: TlsState) -> None:
     servers = [line for line in lines if line[0] == "server"]
-    assert [line[1:] for line in servers] == [
-        words for each in inventory.db for words in checked(each, inventory.ports.postgresql, tls)
-    ] * 2
+    routes = [words for each in inventory.db for words in routed(each, inventory.ports.postgresql, tls)]
+    checks = [words for each in inventory.db for words in checked(each, inventory.ports.patroni, tls)]
+    network = [[each.name, f"{each.address}:{inventory.ports.patroni}"] for each in inventory.db]
+    none = ["no.node", "/run/haproxy/none.sock"]
+    assert [line[1:] for line in servers] == [*routes, *routes, none, *checks, *network]
     sections = ("global", "defaults", "listen", "frontend", "backend")
     assert [line for line in lines if line[0] in sections] == [
         ["global"],
@@ -137,16 +139,26 @@ def read_haproxy(inventory: Inventory, lines: list[list[str]], tls: TlsState) ->
         ["frontend", "reads"],
         ["backend", "refused"],
         ["backend", "replicas"],
+        ["frontend", "checks"],
+        ["backend", "patroni"],
+        ["backend", "network"],
         ["frontend", "stats"],
     ]
     assert [line[0] for line in lines] == ordinary_haproxy(tls)
 
 
+def routed(host: Host, port: int, tls: TlsState) -> list[list[str]]:
+    """Return the tokens of a db host's server lines for clients. During a TLS change there is one per mode."""
+    old = [[f"{host.name}.old", f"{host.address}:{port}", "backup"]] if SPOKEN[tls].old else []
+    new = [[host.name, f"{host.address}:{port}"]]
+    return [*old, *new] if SPOKEN[tls].old == "plain" else [*new, *old]  # without TLS first
+
+
 def checked(host: Host, port: int, tls: TlsState) -> list[list[str]]:
-    """Return the tokens of a db host's server lines in HAProxy's file. During a TLS change there is one per mode."""
+    """The same for the health checks."""
     spoken = SPOKEN[tls]
     by_name = [
-        "check-ssl",
+        "ssl",
         "verify",
         "required",
         "ca-file",
@@ -157,9 +169,9 @@ def checked(host: Host, port: int, tls: TlsState) -> list[list[str]]:
     how: dict[str | None, list[str]] = {"plain": [], "secure": by_name}
     found = [[host.name, f"{host.address}:{port}", *how[spoken.ready]]]
     if spoken.old:
-        found.append([f"{host.name}.old", f"{host.address}:{port}", *how[spoken.old], "backup"])
+        found.append([f"{host.name}.old", f"{host.address}:{port}", *how[spoken.old]])
     # Without TLS first
-    return sorted(found, key=lambda words: "check-ssl" in words)
+    return sorted(found, key=lambda words: "ssl" in words)
 
 
 @functools.cache
@@ -182,11 +194,10 @@ def read_pgbouncer(inventory: Inventory, found: dict[str, dict[str, str]], tls: 
     assert list(found) == ["databases", "pgbouncer", "users", "peers"]
     names = [*inventory.database_names, "postgres"]
     assert set(found["databases"]) == {*names, *(f"{name}_ro" for name in names), DRILL_DATABASE, "*"}
-    hosts = ",".join(["127.0.0.1", *(str(each.address) for each in inventory.proxies[1:])])
     for name, text in found["databases"].items():
         pairs = hostile.connection(text)
         reads = name.endswith("_ro") and name.removesuffix("_ro") in names
-        assert pairs["host"] == hosts
+        assert pairs["host"] == "127.0.0.1"
         assert pairs["port"] == str(inventory.ports.replicas if reads else inventory.ports.primary)
         assert pairs.get("dbname") == (name.removesuffix("_ro") if reads else None)
         assert pairs.get("connect_query") == ("set default_transaction_read_only to on" if reads else None)

@@ -71,10 +71,8 @@ def test_old_names_are_read_from_the_haproxy_configuration(monkeypatch: pytest.M
     assert find_old_host_names(wanted.inventory, configuration(wanted)) == {}
     between = replace_old_host_names(wanted.inventory, old)
     assert "verifyhost" not in between
-    assert "server 'db-1' 192.0.2.1:5432 check-ssl verify required ca-file" in between
-    assert between.count("check-ssl verify required ca-file") == old.count(
-        "check-ssl verify required ca-file"
-    )
+    assert "server 'db-1' 192.0.2.1:8008 ssl verify required ca-file" in between
+    assert between.count(" ssl verify required ca-file") == old.count(" ssl verify required ca-file")
     assert find_old_host_names(wanted.inventory, between) == dict.fromkeys(FORMER, "")
 
 

@@ -79,8 +79,8 @@ def scenario(monkeypatch: pytest.MonkeyPatch) -> Scenario:
         scenario.pgbouncer.append(f"RECONNECT {through}")
 
     monkeypatch.setattr("kbpg.cluster.pooler_reconnect.reconnect_servers", reconnect)
-    assert scenario.apply() == [*[Status.CHANGED] * 11, Status.OK, Status.OK]
-    assert scenario.apply() == [Status.OK] * 13
+    assert scenario.apply() == [*[Status.CHANGED] * 13, Status.OK, Status.OK]
+    assert scenario.apply() == [Status.OK] * 15
     scenario.checked.clear()
     return scenario
 
@@ -89,7 +89,7 @@ def test_a_configuration_that_haproxy_refuses_never_reaches_the_disk(scenario: S
     before = scenario.host.files[CONFIG].content
     scenario.set(context("haproxy: {max_connections: 777}\n"))
     scenario.refuses = "[ALERT] config : parsing [/dev/stdin:3] : unknown keyword"
-    assert scenario.apply()[9] is Status.FAILED
+    assert scenario.apply()[11] is Status.FAILED
     (failed,) = scenario.report.outcomes_with_status(Status.FAILED)
     assert isinstance(failed.error, NotConverged)
     assert failed.error.message == "HAProxy rejected the new configuration"
@@ -101,7 +101,7 @@ def test_a_configuration_that_haproxy_refuses_never_reaches_the_disk(scenario: S
 def test_a_changed_configuration_is_checked_written_and_reloaded(scenario: Scenario) -> None:
     scenario.set(context("haproxy: {max_connections: 777}\n"))
     scenario.answers = ["Success=1\n"]
-    assert scenario.apply() == [*[Status.OK] * 9, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
+    assert scenario.apply() == [*[Status.OK] * 11, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
     assert scenario.checked == [scenario.host.files[CONFIG].content]
     assert b"777" in scenario.checked[0]
     assert scenario.ran() == [
@@ -119,7 +119,7 @@ def test_changed_balance_algorithm_is_a_reload(scenario: Scenario, balance: str)
     assert b"    balance leastconn\n" in scenario.host.files[CONFIG].content
     scenario.set(context(f"haproxy: {{balance: {balance}}}\n"))
     scenario.answers = ["Success=1\n"]
-    assert scenario.apply() == [*[Status.OK] * 9, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
+    assert scenario.apply() == [*[Status.OK] * 11, Status.CHANGED, Status.OK, Status.OK, Status.CHANGED]
     how = "hash var(sess.client)" if balance == "source" else balance
     assert f"    balance {how}\n".encode() in scenario.host.files[CONFIG].content
 
@@ -128,7 +128,7 @@ def test_higher_connection_and_memory_limits_need_only_a_reload(scenario: Scenar
     before = scenario.host.containers["haproxy"]["Id"]
     scenario.set(context("haproxy: {max_connections: 20000}\n"))
     scenario.answers = ["Success=1\n"]
-    assert scenario.apply() == [*[Status.OK] * 9, Status.CHANGED, Status.OK, Status.CHANGED, Status.CHANGED]
+    assert scenario.apply() == [*[Status.OK] * 11, Status.CHANGED, Status.OK, Status.CHANGED, Status.CHANGED]
     assert scenario.ran() == [
         "docker exec --interactive",  # beside the running one, although its limit is another
         f"rm -f {MARKER}",

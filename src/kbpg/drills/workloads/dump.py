@@ -16,6 +16,7 @@ from kbpg.drills.workloads.outcomes import Disconnected, WorkloadError, expect
 from kbpg.drills.workloads.routes import Route
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output, Writer
+from kbpg.resources.container import CLIENT_ONE_OFF_OPTIONS
 from kbpg.services.layout import patroni_image_name
 
 TABLES = ("orders", "customers")
@@ -62,7 +63,7 @@ def find_client_programs(controller: Writer, major: int, ca_file: str | None) ->
     parameters that it lacks.
     """
     container = (
-        *("docker", "run", "--rm", "--interactive", "--pull=never", "--network=host"),
+        *("docker", "run", *CLIENT_ONE_OFF_OPTIONS, "--interactive", "--pull=never", "--tmpfs=/tmp"),
         f"--user={os.getuid()}",
         *([f"--volume={ca_file}:{ca_file}:ro"] if ca_file else []),
         patroni_image_name(major),
