@@ -7,12 +7,12 @@ detection
     - An unresponsive primary: its leader lock expires `ttl` after the last renewal, which happens every `loop_wait`,
       so between `ttl - loop_wait` and `ttl` after the fault (patroni/dcs/raft.py, `KVStoreTTL.__expire_keys`, every
       Raft tick of 50 ms; the deletion wakes the other nodes, `Raft._on_delete`).
-    - A hung Patroni on the primary: the same, or sooner if the watchdog kills it (ADR 0016).
     - A PostgreSQL crash: the watchdog wakes the primary's Patroni, which would otherwise notice in its next loop,
       within `loop_wait`. With `primary_start_timeout: 0` it releases the lock at once; otherwise it first tries to
       restart PostgreSQL for that long (patroni/ha.py, `Ha.recover`).
     - A Patroni crash: PostgreSQL stops with its container. Docker restarts Patroni, which finds that it holds the
       lock while PostgreSQL is down, and proceeds in the same way.
+    - A hung Patroni on the primary: clients write until the watchdog kills it (ADR 0016), which is a Patroni crash.
     - A switchover: kbpg wakes the primary's Patroni, which stops PostgreSQL after a checkpoint. It waits one more
       second for the replicas if it sees the shutdown still in progress (patroni/ha.py, `Ha.demote`; ADR 0023).
     - A lost replica: with quorum commit, the other replicas acknowledge. Patroni before 4.0 names the synchronous
@@ -185,9 +185,6 @@ def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase
     ttl, loop_wait = float(timers.ttl), float(timers.loop_wait)
     latest = ttl + inventory.store_profile.lock_extension
     lock = RecoveryPhase("leader lock expiry", (ttl - loop_wait, latest), ttl - loop_wait / 2)
-    # `Timers.limit` of templates/patroni/watchdog.py
-    watchdog_limit = max(ttl - timers.retry_timeout - 1, loop_wait + timers.retry_timeout + 1)
-    watchdog = RecoveryPhase("watchdog timeout or leader lock expiry", (watchdog_limit - loop_wait, ttl))
     slow = RecoveryPhase(
         "election with one member unreachable",
         (ELECTION_SECONDS[0] + MEMBER_CONNECT_TIMEOUT, ELECTION_SECONDS[1] + MEMBER_CONNECT_TIMEOUT),
@@ -206,19 +203,15 @@ def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase
         "detection by a client with --fast-detection", (0.0, FAST_DETECTION_SECONDS + 0.3)
     )
     other = RecoveryPhase("reconnection to the other proxy", RECONNECT_SECONDS)
+    container = RecoveryPhase("container and Patroni restart", RESTART_SECONDS)
+    patroni_crash = (container, *retry, quick, promotion, routing)
     return {
         Fault.CRASH: (detection, *retry, quick, promotion, routing),
         Fault.POWER: (lock, slow, promotion, routing),
         Fault.NETWORK: (lock, slow, promotion, routing),
         Fault.SWITCHOVER: (detection, stop, turn, quick, promotion, routing),
-        Fault.PATRONI: (
-            RecoveryPhase("container and Patroni restart", RESTART_SECONDS),
-            *retry,
-            quick,
-            promotion,
-            routing,
-        ),
-        Fault.FROZEN: (watchdog, slow, promotion, routing),
+        Fault.PATRONI: patroni_crash,
+        Fault.FROZEN: patroni_crash,
         Fault.STALL: (stall, quick, promotion, routing),
         Fault.REPLICA: (_replica_loss_phase(inventory),),
         Fault.PROXY: (keepalive, other),
