@@ -145,7 +145,9 @@ def check_docker_settings(lab):
     assert json.loads(lab.sh(proxy, f"cat {DAEMON_JSON}")) == DOCKER_SETTINGS | {"live-restore": True}
     for name in ("haproxy", "pgbouncer"):
         assert int(lab.sh(proxy, f"docker exec {name} sh -c 'ulimit -Hn'")) > 4096
-        assert name in lab.sh(proxy, f"docker exec {name} cat /proc/1/comm")
+        assert lab.sh(proxy, f"docker exec {name} cat /proc/1/cmdline").startswith(
+            f"bash\0/etc/{name}/supervise"
+        )
     with lab.connect(proxy, 6432) as connection, connection.transaction():
         lab.everywhere(RESTART_DOCKER, (lab.leader(), proxy))
         connection.execute("select pg_current_xact_id()")

@@ -79,6 +79,7 @@ def test_no_other_module_sleeps_in_a_loop() -> None:
     sleepers = {
         str(path.relative_to(source))
         for path in source.rglob("*.py")
+        if not path.is_relative_to(source / "templates")  # in a wheel; they cannot import kbpg
         if "sleep(" in (text := path.read_text(encoding="utf-8"))
         for loop in ast.walk(ast.parse(text))
         if isinstance(loop, ast.For | ast.While)
