@@ -2,8 +2,9 @@
 
     PYTHONPATH=. .venv/bin/python bench/control_plane.py [--baseline 98a6183b] [--rounds 2]
 
-It destroys the lab's cluster. The two versions take turns applying the same inventory, with backups and monitoring,
-because the machine's speed drifts. A diagnosis counts the controller and the hosts, less what the idle hosts use.
+It destroys the lab's cluster. In each round the earlier commit installs one with backups and monitoring, and the
+current source takes it over.
+A diagnosis counts the controller and the hosts, less what the idle hosts use.
 """
 
 from __future__ import annotations
@@ -68,13 +69,13 @@ def main() -> None:
     parser.add_argument("--baseline", default=FORMAT_4, help="the commit to compare with")
     parser.add_argument("--rounds", type=int, default=2)
     options = parser.parse_args()
-    lab = snapshots.restore(LAB, "monitored")
     idle_ratios, diagnose_ratios = [], []
     with tempfile.TemporaryDirectory() as baseline:
         extract_release(options.baseline, Path(baseline))
         for _ in range(options.rounds):
-            current = measure(Path(__file__).parents[1], lab)
+            lab = snapshots.empty_hosts(LAB, "monitored")
             earlier = measure(Path(baseline), lab)
+            current = measure(Path(__file__).parents[1], lab)
             print(f"current: {current}\n{options.baseline}: {earlier}", flush=True)
             idle_ratios.append(current.idle_cores / earlier.idle_cores)
             diagnose_ratios.append(current.diagnose_seconds / earlier.diagnose_seconds)

@@ -35,7 +35,13 @@ poll_haproxy() {
     read -r read_port < /etc/pgbouncer/haproxy.port
     if { exec {connection}<> "/dev/tcp/127.0.0.1/$read_port"; } 2> /dev/null; then
         printf 'kbpgpoll' >&"$connection"
-        read -r -t 1 -u "$connection" state replicas 2> /dev/null || state=unresponsive
+        read -r -t 1 -u "$connection" state replicas 2> /dev/null
+        if (($? > 128)); then
+            state=unresponsive
+        elif [ "$state" != ready ] && [ "$state" != isolated ]; then
+            # It has closed the connection: it is reloading, is full, or has a configuration without pooler.lua
+            state=ready replicas=$previous_replicas
+        fi
         exec {connection}>&-
     else
         state=down

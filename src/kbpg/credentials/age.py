@@ -211,11 +211,9 @@ def _parse_identities(text: Secret) -> list[object]:
         with suppress(pyrage.IdentityError):
             return [pyrage.ssh.Identity.from_buffer(text.reveal().encode())]
         return [pyrage.ssh.Identity.from_buffer(_convert_to_openssh(text, None).reveal().encode())]
-    except (TypeError, ValueError, pyrage.IdentityError) as error:
-        if isinstance(error, TypeError) or "password-protected" in str(
-            error
-        ):  # ValueError in cryptography 44
-            return []
+    except TypeError:  # the key has a passphrase
+        return []
+    except (ValueError, pyrage.IdentityError):
         raise _UnusableKey("not a valid age, Ed25519 or RSA private key") from None
 
 

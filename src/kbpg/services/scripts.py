@@ -81,6 +81,6 @@ SUPERVISOR = StartupScript(
 )
 """Runs HAProxy or PgBouncer, and ends the container if it hangs: docs/adr/0038-proxy-supervision.md."""
 PGBOUNCER_LAUNCHER = StartupScript(
-    "pgbouncer/start.sh", "e26ceff241bff04a8df133c8cc2b3f75db8591b62289393be50c021cdca1c632"
+    "pgbouncer/start.sh", "b523cbb3a7a9bd53799ef168546c179851d9e421d36231a47d1ee4968bfeddd9"
 )
 """Starts PgBouncer, and chooses the HAProxy that it connects to."""

@@ -45,6 +45,16 @@ def test_pgbouncer_bypasses_an_haproxy_whose_container_is_frozen(cluster):
     await_route(cluster, PROXY)
 
 
+def test_pgbouncer_stays_with_an_haproxy_that_does_not_know_its_poll(cluster):
+    """That is the case if step 04 runs before step 03 has updated an earlier version's HAProxy."""
+    cluster.sh(
+        PROXY, "sed -i /lua.pooler_poll/d /opt/keybuzz/haproxy/haproxy.cfg; docker kill --signal USR2 haproxy"
+    )
+    with no_client_errors(cluster, [PROXY]) as load:
+        load.keep_writing_for(6)
+        assert cluster.one(PROXY, 6432, "select host(inet_client_addr())") == cluster.addresses[PROXY]
+
+
 def test_pgbouncer_returns_to_its_own_haproxy_and_then_survives_the_other_proxy(cluster):
     cluster.sh(PROXY, "docker stop -t 1 haproxy")
     await_route(cluster, OTHER)
