@@ -22,7 +22,7 @@ from tests.fakes import hostile, hostile_scenario
 from tests.golden.cases import other_files
 from tests.golden.containers import PATRONI_IMAGE, container, docker, log
 from tests.golden.test_programs import UNREACHABLE
-from tests.unit.services.test_hostile_files import SPOKEN, checked
+from tests.unit.services.test_hostile_files import SPOKEN, checked, routed
 
 from kbpg.credentials import scram
 from kbpg.credentials.model import Credentials
@@ -130,18 +130,27 @@ def test_haproxy_has_the_servers_of_the_inventory(examples: list[Example]) -> No
         assert [line.split() for line in dumped.splitlines() if line.strip()][: len(words)] == words
         header, *lines = [line for line in states.splitlines()[1:] if line]
         rows = [dict(zip(header.split()[1:], line.split(), strict=True)) for line in lines]
-        ports = example.inventory.ports
+        ports, db = example.inventory.ports, example.inventory.db
+        # Client traffic is passed through unchanged, whether or not the checks use TLS
         wanted = [
-            (part, words[0], str(each.address), str(ports.postgresql), str(ports.patroni), "0")
+            (part, words[0], str(each.address), str(ports.postgresql), "0")
             for part in ("primary", "replicas")
-            for each in example.inventory.db
-            for words in checked(each, ports.postgresql, example.tls)
+            for each in db
+            for words in routed(each, ports.postgresql, example.tls)
         ]
-        # Client traffic is passed through unchanged, whether or not the check uses TLS
-        keys = ("be_name", "srv_name", "srv_addr", "srv_port", "srv_check_port", "srv_use_ssl")
+        wanted.append(("patroni", "no.node", "-", "0", "0"))
+        wanted += [
+            ("patroni", words[0], str(each.address), str(ports.patroni), str(int("ssl" in words[2:])))
+            for each in db
+            for words in checked(each, ports.patroni, example.tls)
+        ]
+        wanted += [("network", each.name, str(each.address), str(ports.patroni), "0") for each in db]
+        keys = ("be_name", "srv_name", "srv_addr", "srv_port", "srv_use_ssl")
         assert [tuple(row[key] for key in keys) for row in rows] == wanted
         table = csv.DictReader(statistics.splitlines())
-        spare = {(part, name): str(int(name.endswith(".old"))) for part, name, *_ in wanted}
+        spare = {
+            (part, name): str(int(name.endswith(".old") and part != "patroni")) for part, name, *_ in wanted
+        }
         assert {(row["# pxname"], row["svname"]): row["bck"] for row in table if row["type"] == "2"} == spare
 
 
@@ -229,7 +238,7 @@ def test_pgbouncer_configuration_matches_the_inventory(examples: list[Example]) 
         assert {key: config[key] for key in read["pgbouncer"]} == read["pgbouncer"]
         assert config["client_tls_sslmode"] == SPOKEN[example.tls].client
         assert config["server_tls_sslmode"] == SPOKEN[example.tls].pooler
-        hosts = ",".join(["127.0.0.1", *(str(each.address) for each in inventory.proxies[1:])])
+        hosts = "127.0.0.1"
         wanted = {("pgbouncer", None, "pgbouncer", int(config["listen_port"]))}
         wanted.add((DRILL_DATABASE, hosts, DRILL_DATABASE, inventory.ports.primary))
         for name in (*inventory.database_names, "postgres"):

@@ -193,7 +193,7 @@ def test_settings_apply_to_new_sessions(cluster: RealCluster) -> None:
         "jit": "off",
     }
     shown |= {"app.it": "5 % 'a'", "search_path": 'billing, "$user", "Public"', "timezone": "Asia/Tokyo"}
-    shown |= {"idle_in_transaction_session_timeout": "10min"}
+    shown |= {"idle_in_transaction_session_timeout": "0"}
     for name, value in shown.items():
         assert cluster.execute(f"show {name}", "kb_app", "keybuzz") == [(value,)]
     assert cluster.execute(" ".join(VECTOR_DISTANCE_QUERY.split()), "kb_app", "keybuzz") == [("1",)], (

@@ -23,6 +23,11 @@ CHOWN_TIMEOUT = 600.0
 """Seconds for a recursive chown of a large database, at about a million files a minute."""
 
 
+def other_owner_test(uid: int) -> str:
+    """Return a test for `find`. Unlike `! -uid`, it is false of a file that is removed during the scan."""
+    return rf"\( -uid -{uid} -o -uid +{uid} \)"
+
+
 @dataclass(frozen=True)
 class DataDirectory:
     """The directory's owner ("uid:gid") and mode; `stranger` is the first entry found with another owner."""
@@ -53,7 +58,7 @@ class DataDirectoryFact(ShellFact[DataDirectory | None]):
         path = shlex.quote(self.path)
         return (
             f"[ -d {path} ] || exit {NOT_FOUND_STATUS}; stat -L -c '%u:%g %a' {path} && "
-            f"{{ find {path}/ -maxdepth 2 ! -uid {self.uid} -print -quit 2>/dev/null; true; }}"
+            f"{{ find {path}/ -maxdepth 2 {other_owner_test(self.uid)} -print -quit 2>/dev/null; true; }}"
         )
 
     def parse(self, output: Output) -> DataDirectory | None:

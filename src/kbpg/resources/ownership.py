@@ -11,7 +11,7 @@ from kbpg.engine.facts import Facts, ShellFact
 from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
-from kbpg.resources.files import CHOWN_TIMEOUT
+from kbpg.resources.files import CHOWN_TIMEOUT, other_owner_test
 from kbpg.services.layout import (
     ALERTMANAGER,
     CONTAINER_UID,
@@ -31,7 +31,8 @@ class ForeignFileFact(ShellFact[str]):
 
     @property
     def script(self) -> str:
-        return f"find {self.patterns} -maxdepth 2 ! -type l ! -uid {CONTAINER_UID} -print -quit 2>/dev/null; true"
+        other_owner = other_owner_test(CONTAINER_UID)
+        return f"find {self.patterns} -maxdepth 2 ! -type l {other_owner} -print -quit 2>/dev/null; true"
 
     def parse(self, output: Output) -> str:
         return output.stdout.strip()
