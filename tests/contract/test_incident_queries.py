@@ -1,10 +1,13 @@
 """The queries for incidents, against a real PostgreSQL."""
 
+from concurrent.futures import ThreadPoolExecutor
+
 import psycopg
 import pytest
 from tests.contract.postgresql import servers  # noqa: F401 (a fixture)
 
 from kbpg.health import incident_queries as queries
+from kbpg.wait import Poll
 
 
 def connect(running):
@@ -59,6 +62,25 @@ def test_a_locked_sequence_does_not_block_the_diagnosis(servers, session):  # no
     with connect(servers) as other:
         other.execute("begin; drop table t")
         assert session.execute(queries.SEQUENCES_QUERY).fetchall() == []
+
+
+def test_a_waiting_session_without_a_query_start_has_waited_no_time(servers, session):  # noqa: F811
+    """A new session also has none, if it begins to wait while pg_stat_activity is being read."""
+
+    def waiting():
+        return [
+            each
+            for row in session.execute(queries.SESSIONS_QUERY)
+            if (each := queries.Session(*row)).blocked_by
+        ]
+
+    session.execute("create table t ()")
+    with connect(servers) as holder, connect(servers) as untracked, ThreadPoolExecutor() as pool:
+        untracked.execute("set track_activities = off")
+        with holder.transaction():
+            holder.execute("lock table t")
+            pool.submit(untracked.execute, "table t")
+            assert [each.waited for each in Poll(30, 0.05).until(waiting)] == [0]
 
 
 def test_a_table_is_measured_against_its_own_maximum_age(servers, session):  # noqa: F811

@@ -19,7 +19,7 @@ select pid, coalesce(usename::text, backend_type), coalesce(datname::text, ''), 
        coalesce(extract(epoch from now() - xact_start)::int, 0), backend_type = 'client backend',
        case when wait_event_type = 'Lock' then pg_blocking_pids(pid) else '{}' end,
        case when wait_event_type = 'Lock' and wait_event not in ('advisory', 'virtualxid')
-            then extract(epoch from now() - query_start)::float8 else 0 end,
+            then coalesce(extract(epoch from now() - query_start)::float8, 0) else 0 end,
        coalesce(age(backend_xid), 0),
        case when backend_type = 'client backend'
              and pid not in (select v.pid from pg_catalog.pg_stat_progress_vacuum v)
