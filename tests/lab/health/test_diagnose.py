@@ -102,7 +102,10 @@ def test_faults_on_every_host_are_reported_together(cluster):
         " $(docker inspect -f '{{.Image}}' patroni) 600",
     )
     cluster.sh(PROXIES[0], cut(f"OUTPUT -p tcp -d {cluster.addresses[blocked]} --dport 8008"))
-    cluster.sh(PROXIES[0], "chmod 0644 /opt/keybuzz/pgbouncer/userlist.txt; pkill -STOP pgbouncer")
+    cluster.sh(PROXIES[0], "chmod 0644 /opt/keybuzz/pgbouncer/userlist.txt")
+    cluster.sh(
+        PROXIES[0], "pkill -STOP -f '[s]upervise.sh'; pkill -STOP pgbouncer"
+    )  # or it would be restarted
     cluster.sh(PROXIES[1], "docker rm -f pgbouncer")
     expected = {
         ("cluster", "scram-missing"),
