@@ -2,8 +2,21 @@
 
 local nodes = require("nodes")
 
+-- A host that refuses connections is reachable, and another proxy would fare no better.
+local function is_cut_off()
+    if not nodes.is_isolated() or nodes.has_primary() then
+        return false
+    end
+    for _, server in pairs(core.backends.network.servers) do
+        if string.find(server:get_stats()["last_chk"] or "", "refused") then
+            return false
+        end
+    end
+    return true
+end
+
 core.register_service("pooler_poll", "tcp", function(applet)
-    local words = { nodes.is_isolated() and not nodes.has_primary() and "isolated" or "ready" }
+    local words = { is_cut_off() and "isolated" or "ready" }
     for _, server in ipairs(nodes.serving("replicas")) do
         table.insert(words, nodes.address(server))
     end

@@ -22,3 +22,8 @@ pytestmark = pytest.mark.docker
 )
 def test_sessions_end_only_with_their_nodes_role(scenario):
     run_scenario(context("tls: off\nfailover: instant\n").inventory, "closing.py", scenario)
+
+
+def test_pgbouncer_is_not_sent_to_another_proxy_while_the_nodes_restart():
+    inventory = context("tls: off\n").inventory
+    run_scenario(inventory, "closing.py", "pgbouncer_stays_while_the_nodes_refuse_connections")

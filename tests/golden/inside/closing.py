@@ -129,6 +129,22 @@ def unreachable_replica():
     until(lambda: node_of(session) is None)
 
 
+def poll_as_pgbouncer():
+    with socket.create_connection(("127.0.0.1", READS)) as connection, connection.makefile() as answer:
+        connection.sendall(b"kbpgpoll")
+        return sorted(answer.readline().split())
+
+
+def pgbouncer_stays_while_the_nodes_refuse_connections():
+    assert poll_as_pgbouncer() == ["127.0.2.2", "127.0.2.3", "ready"]
+    for number, server in servers.items():
+        nodes[number] = Node(state="stopped")
+        server.shutdown()
+        server.server_close()
+    time.sleep(5)
+    assert poll_as_pgbouncer() == ["ready"]
+
+
 def checks_reuse_their_connections():
     time.sleep(SETTLE)
     before = sum(node.connections for node in nodes.values())

@@ -4,7 +4,8 @@ import subprocess
 
 import psycopg
 import pytest
-from tests.lab.harness import PROXIES
+from tests.lab.faults import cut, undone
+from tests.lab.harness import DB, PROXIES
 from tests.lab.load import no_client_errors, writing
 
 from kbpg.wait import Poll
@@ -12,13 +13,21 @@ from kbpg.wait import Poll
 PROXY, OTHER = PROXIES
 
 
-def await_route(cluster, through):
-    """Wait until the first proxy's PgBouncer has server connections through this proxy's HAProxy only."""
+def await_route(cluster, through, proxy=PROXY):
+    """Wait until a PgBouncer has server connections through one proxy's HAProxy only."""
 
     def routes():
-        return {cluster.one(PROXY, 6432, "select host(inet_client_addr())") for _ in range(8)}
+        return {cluster.one(proxy, 6432, "select host(inet_client_addr())") for _ in range(8)}
 
     assert Poll(60, 0.2).until(lambda: routes() == {cluster.addresses[through]}, psycopg.OperationalError)
+
+
+@pytest.fixture
+def cluster(cluster):
+    """A PgBouncer that started before its HAProxy uses the other for a few seconds."""
+    for proxy in PROXIES:
+        await_route(cluster, proxy, proxy)
+    return cluster
 
 
 def restarts(cluster, container):
@@ -42,6 +51,13 @@ def test_pgbouncer_bypasses_an_haproxy_whose_container_is_frozen(cluster):
     cluster.sh(PROXY, "docker pause haproxy")
     await_route(cluster, OTHER)
     cluster.sh(PROXY, "docker unpause haproxy")
+    await_route(cluster, PROXY)
+
+
+def test_pgbouncer_leaves_an_haproxy_that_reaches_no_db_host(cluster):
+    rules = cut(*(f"OUTPUT -d {cluster.addresses[host]}" for host in DB))
+    with undone(cluster, PROXY, rules, "iptables -F"):
+        await_route(cluster, OTHER)
     await_route(cluster, PROXY)
 
 
