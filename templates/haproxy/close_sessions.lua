@@ -8,8 +8,18 @@ local INTERVAL, OLD_WORKER_INTERVAL = 200, 100 -- milliseconds
 local FULL_CHECK_EVERY = 5 -- intervals; a changed health check causes one at once
 local ROLE_LOST = { primary = { "L7STS", "L7RSP" }, replicas = { "L7RSP" } }
 
+-- Return the hosts to which no connection succeeds, and for how many seconds, by address.
+local function unreachable_hosts()
+    local found = {}
+    for _, server in pairs(core.backends.network.servers) do
+        local stats = server:get_stats()
+        found[nodes.address(server)] = stats["status"] == "DOWN" and stats["lastchg"] or nil
+    end
+    return found
+end
+
 -- The only primary stays up while its Patroni is slow: the leader lock and the watchdog fence it, not this check. It
--- is marked down at once when another node has answered that it is the primary.
+-- is marked down at once when its host is unreachable, or another node has answered that it is the primary.
 local function judge_slow_primary()
     local _, claimants = nodes.claimants()
     local slow, another_has_answered = {}, false
@@ -21,7 +31,9 @@ local function judge_slow_primary()
         another_has_answered = another_has_answered or nodes.has_result(stats, "L7OK")
     end
     for _, server in ipairs(slow) do
-        if claimants == 1 then
+        if unreachable_hosts()[nodes.address(server)] then
+            server:check_force_down()
+        elseif claimants == 1 then
             server:check_force_up()
         elseif another_has_answered then
             server:check_force_down()
@@ -38,19 +50,10 @@ local function has_reported_loss(backend, stats)
     return false
 end
 
--- A node that is unreachable for this long is no member of the cluster any more, or no use to this proxy's clients.
-local function unreachable_addresses()
-    local found = {}
-    for _, server in pairs(core.backends.network.servers) do
-        local stats = server:get_stats()
-        found[nodes.address(server)] = stats["status"] == "DOWN" and stats["lastchg"] >= TTL
-    end
-    return found
-end
-
--- Return lines of the forms "claims ADDRESS" and "lost BACKEND ADDRESS".
+-- Return lines of the forms "claims ADDRESS" and "lost BACKEND ADDRESS". A node that has been unreachable for TTL is no
+-- member of the cluster any more, or no use to this proxy's clients.
 local function verdict()
-    local lines, unreachable = {}, unreachable_addresses()
+    local lines, unreachable = {}, unreachable_hosts()
     for address in pairs(nodes.claimants()) do
         table.insert(lines, "claims " .. address)
     end
@@ -59,7 +62,8 @@ local function verdict()
         for _, server in pairs(core.backends[backend].servers) do
             local address, stats = nodes.address(server), server:get_stats()
             up[address] = up[address] or nodes.is_up(stats)
-            lost[address] = lost[address] or unreachable[address] or has_reported_loss(backend, stats)
+            local is_gone = (unreachable[address] or 0) >= TTL
+            lost[address] = lost[address] or is_gone or has_reported_loss(backend, stats)
         end
         for address, is_lost in pairs(lost) do
             if is_lost and not up[address] then
