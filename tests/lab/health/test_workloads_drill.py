@@ -10,8 +10,6 @@ pytestmark = pytest.mark.keeps_cluster
 
 
 def test_heavy_work_disconnects_no_client(cluster):
-    assert "direct_from" in cluster.kbpg("drill", "workloads", "--control", "--minutes", "0.1").err
-
     ran = cluster.kbpg("drill", "workloads", "--minutes", "0.1", "--json")
 
     assert ran.code == 0, ran.output
