@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import TypedDict, Unpack
 
 from kbpg.cli import output
@@ -16,6 +17,7 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
+from kbpg.inventory.model import Inventory
 from kbpg.session import OtherProblemsCallback, Session, SessionRequirements, UserInteraction, open_session
 
 CONNECT_DEADLINE = 4.0
@@ -32,6 +34,11 @@ class SessionKwargs(TypedDict, total=False):
     besides: OtherProblemsCallback
     ahead: Callable[[Context], object]
     first: Callable[[Context], FactsByHost]
+
+
+def peer_options(options: Options, peer: Inventory) -> Options:
+    """Return the options for a session with the other site."""
+    return replace(options, chosen=peer.path, limit=frozenset(), patience=CONNECT_DEADLINE)
 
 
 def warning_printer(console: Console) -> Callable[[str], None]:

@@ -25,18 +25,13 @@ REMOVE_STANDBY = (
 
 def find_unsupported_settings(inventory: Inventory) -> Violations:
     if inventory.tls.mode != "require":
-        yield ("tls",), f"two sites need tls: require. To replace the CA, {REMOVE_STANDBY}"
+        yield ("tls",), "two sites need tls: require"
     if version_tuple(inventory.versions.patroni) < (4, 1):
         yield ("versions", "patroni"), "two sites need Patroni 4.1 or newer"
     if inventory.repository_host:
         yield (
             ("backup", "repositories"),
             "type host is lost with its site: use storage that both sites can reach",
-        )
-    if inventory.slot_names:
-        yield (
-            ("databases",),
-            "logical replication slots do not move to the other site: remove them, or `site`",
         )
     if str(inventory.postgresql.parameters.get("max_slot_wal_keep_size", "")).startswith("-"):
         key = ("postgresql", "parameters", "max_slot_wal_keep_size")

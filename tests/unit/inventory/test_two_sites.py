@@ -24,7 +24,7 @@ from kbpg.services.templates import render
         ({"site": {"name": "b", "peer": "../b/inventory.yaml"}}, "site.name: is also the name"),
         ({"site": {"name": "a", "peer": "inventory.yaml"}}, "a directory of its own"),
         ({"site": {"name": "a", "peer": "../c/inventory.yaml"}}, "c/inventory.yaml: no such file"),
-        ({"tls": "off"}, "To replace the CA, run kbpg destroy"),
+        ({"tls": "off"}, "two sites need tls: require"),
         ({"versions": {"patroni": "4.0.7"}}, "Patroni 4.1"),
         ({"backup": {"repositories": [{"type": "host"}]}}, "is lost with its site"),
         ({"postgresql": {"parameters": {"max_slot_wal_keep_size": -1}}}, "fills the source's disk"),

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
-from kbpg.cli.session_setup import CONNECT_DEADLINE
-from kbpg.engine.options import Options
+from kbpg.cli.session_setup import peer_options
 from kbpg.errors import Refused
 from kbpg.health.batch import query_hosts
-from kbpg.inventory.model import Inventory
-from kbpg.inventory.site_rules import REMOVE_STANDBY
 from kbpg.local import format_kbpg_command
 from kbpg.resources.identity import initialization_facts, is_cluster_initialized
 from kbpg.services.patroni import NodeFact
 from kbpg.session import READ_FOR_DIAGNOSIS, open_session
+from kbpg.sites.cli.upgrades import check_upgrade
 from kbpg.sites.services.state import SiteReport, peer_of, site_fact, site_name, site_report
 from kbpg.workflow import OpeningSession
 
@@ -22,21 +18,12 @@ NEED_SOURCE = ("backup", "restore", "import", "slots", "drill", "validate", "fai
 INSTALLING = ("apply-all", "step")
 
 
-def peer_options(options: Options, inventory: Inventory) -> Options:
-    return replace(options, chosen=peer_of(inventory).path, limit=frozenset(), patience=CONNECT_DEADLINE)
-
-
 def check_command(opening: OpeningSession, doing: str) -> None:
     if doing.startswith(ALWAYS_ALLOWED):
         return
     context, inventory = opening.context, opening.context.inventory
     name, peer = site_name(inventory), peer_of(inventory)
-    if context.sibling:
-        raise Refused(
-            "a second site cannot be added during an upgrade", hint="remove `site:` until it has finished"
-        )
-    if doing.startswith("upgrade"):
-        raise Refused(f"kbpg {doing} cannot run with a second site; nothing was changed", hint=REMOVE_STANDBY)
+    check_upgrade(opening, doing)
     wanted = {host: [site_fact(context)] for host in context.db_names if host in opening.hosts}
     state = site_report(context, query_hosts(opening.hosts, wanted, patient=False))
     if not (state and state.paired):
@@ -82,7 +69,7 @@ def _read_peer(opening: OpeningSession) -> tuple[SiteReport | None, set[str], li
     inventory = opening.context.inventory
     names, node = [host.name for host in peer_of(inventory).db], NodeFact(peer_of(inventory).ports.patroni)
     with open_session(
-        peer_options(opening.options, inventory), "site", READ_FOR_DIAGNOSIS, only=names
+        peer_options(opening.options, peer_of(inventory)), "site", READ_FOR_DIAGNOSIS, only=names
     ) as session:
         facts = query_hosts(session.hosts, dict.fromkeys(session.hosts, (node, site_fact(session.context))))
     identifiers = {found.system_identifier for name in names if (found := facts.get_or_none(node, name))}

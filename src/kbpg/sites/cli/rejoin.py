@@ -1,0 +1,70 @@
+"""`kbpg site rejoin` and `kbpg site discard`."""
+
+from __future__ import annotations
+
+import typer
+
+from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.session_setup import (
+    open_session_with_spinner,
+    site_for_session,
+)
+from kbpg.engine.options import Options
+from kbpg.errors import Refused
+from kbpg.session import (
+    CHANGE_ALL_HOSTS,
+    REPAIR,
+)
+from kbpg.sites.cli.sessions import load_paired, open_sites
+from kbpg.sites.operations import rejoin as rejoining
+from kbpg.sites.operations.cluster import SiteCluster
+
+
+def _format_kept(kept: dict[str, list[str]]) -> list[Line]:
+    return [Line(f"  {host}: {path}") for host, paths in kept.items() for path in paths]
+
+
+def rejoin(ctx: typer.Context) -> None:
+    """Make this site the standby with a new clone. Its present data is kept until kbpg site discard.
+
+    If interrupted, run it again.
+    """
+    options: Options = ctx.obj
+    with open_sites(options, "site rejoin", CHANGE_ALL_HOSTS, REPAIR) as (console, own, source):
+        if clone := rejoining.needs_clone(own):
+            require_confirmation(
+                options, console, f"set the data of site {own.name} aside, and clone site {source.name}?"
+            )
+        console.show_spinner("site rejoin")
+        leader = rejoining.rejoin(own, source, may_clone=clone)
+        kept = rejoining.list_kept_data(own.site)
+        lines = [
+            Line(f"site {own.name} is the standby, and {leader} streams from site {source.name}", Style.GOOD)
+        ]
+        if kept:
+            lines += [Line(f"kept until {own.command('site', 'discard')}:"), *_format_kept(kept)]
+        console.report({"standby": own.name, "leader": leader, "kept": kept}, lines)
+
+
+def discard(ctx: typer.Context) -> None:
+    """Delete the diverged data that this site has kept."""
+    options: Options = ctx.obj
+    load_paired(options)
+    with (
+        Console.from_options(options) as console,
+        open_session_with_spinner(options, console, "site discard", CHANGE_ALL_HOSTS) as session,
+    ):
+        own = SiteCluster(site_for_session(session, console))
+        state, kept = own.read_state(), rejoining.list_kept_data(own.site)
+        if kept and (state.fenced or not (state.writable or state.streaming)):
+            raise Refused(
+                f"site {own.name} has no current copy of the data yet", hint=own.command("diagnose")
+            )
+        if kept:
+            console.log(_format_kept(kept))
+            require_confirmation(options, console, "delete these permanently?", "nothing was deleted")
+            rejoining.discard(own.site, kept)
+        console.report(
+            {"removed": kept},
+            [Line("the diverged data is deleted" if kept else "there is no diverged data", Style.GOOD)],
+        )
