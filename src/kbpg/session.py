@@ -43,6 +43,7 @@ from kbpg.hosts.settings import Recorder
 from kbpg.inventory.load import load, read_inventory_bytes
 from kbpg.local import YesNoPrompt, current_username
 from kbpg.records.keeper import Records, applied_facts
+from kbpg.records.pairing import check_pair
 from kbpg.services.consensus_record import (
     describe_migration,
     find_record,
@@ -434,6 +435,7 @@ def open_session(
         options, early=needs.renewing, lenient=needs.lenient, salvaging=needs.salvaging
     )
     source = read_inventory_bytes(options.inventory_path)
+    check_pair(context.inventory, doing, talk.tell, applies=needs == PLAN or _applies_inventory(doing, needs))
     for note in context.pki.notes:
         talk.tell(note)
     left = find_unfinished_on_controller(context, options)

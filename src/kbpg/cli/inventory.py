@@ -23,8 +23,14 @@ RevisionArgument = Annotated[
 def check(ctx: typer.Context) -> None:
     """Validate the inventory file. No host is contacted."""
     from kbpg.inventory.load import load
+    from kbpg.inventory.site_rules import differences_warning
 
-    print_inventory_summary(load(ctx.obj.inventory_path), "ok", as_json=ctx.obj.json)
+    inventory = load(ctx.obj.inventory_path)
+    if inventory.pair_error:
+        raise inventory.pair_error
+    for line in differences_warning(inventory):
+        typer.echo(line, err=True)
+    print_inventory_summary(inventory, "ok", as_json=ctx.obj.json)
 
 
 @app.command()

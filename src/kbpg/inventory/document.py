@@ -57,11 +57,12 @@ class ZeroPaddedNumber(float):
 
 @dataclass(frozen=True)
 class InventoryProblem:
-    """An error at a line (1-based; 0 for the whole file) and path of the inventory."""
+    """An error at a line (1-based; 0 for the whole file) and path of the inventory, or of its shared `file`."""
 
     line: int
     loc: Loc
     text: str
+    file: str | None = None
 
 
 class DocumentError(Exception):
@@ -77,7 +78,8 @@ class Node:
     """A value with its line, its source text (for plain scalars), and its children by key or index.
 
     `key`, `start` and `end` are the character offsets of its key and of the start and end of its value. `end` is
-    exact for scalars and flow-style collections (`flow`); an implicit null has no extent.
+    exact for scalars and flow-style collections (`flow`); an implicit null has no extent. `file` is set for the
+    nodes from a shared file.
     """
 
     line: int
@@ -88,6 +90,7 @@ class Node:
     start: int = 0
     end: int = 0
     flow: bool = False
+    file: str | None = None
 
     def find(self, loc: Loc) -> tuple[int, Node | None]:
         """Return the line nearest to `loc`, and the node at `loc` or None."""
@@ -98,6 +101,20 @@ class Node:
                 return node.line, None
             node = child
         return node.line, node
+
+    def nearest(self, loc: Loc) -> Node:
+        """Return the node at `loc`, or else its closest ancestor."""
+        return self.find(loc)[1] or self.nearest(loc[:-1])
+
+    def problem_at(self, loc: Loc, text: str) -> InventoryProblem:
+        node = self.nearest(loc)
+        return InventoryProblem(node.line, loc, text, node.file)
+
+    def walk(self, loc: Loc = ()) -> Iterator[tuple[Loc, Node]]:
+        """Yield this node and all below it."""
+        yield loc, self
+        for key, child in self.children.items():
+            yield from child.walk((*loc, key))
 
 
 def parse_yaml(data: bytes | str) -> tuple[Node, list[InventoryProblem]]:

@@ -14,14 +14,16 @@ import json
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from kbpg import local
 from kbpg.errors import InventoryError, UsageError, describe_os_error
 from kbpg.inventory import document
-from kbpg.inventory.document import Node, Yaml11Boolean
+from kbpg.inventory.document import Loc, Node, Yaml11Boolean
 from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import Timers, validate_parameter_name
@@ -336,38 +338,68 @@ def _cannot_edit_error(path: Sequence[str], value: str | None) -> UsageError:
 # --- Writing the file ---
 
 
+TextChange = Callable[[str], str]
+
+
+@dataclass(frozen=True)
+class FileChange:
+    path: Path
+    before: bytes
+    after: bytes
+
+    def reversed(self) -> FileChange:
+        return FileChange(self.path, self.after, self.before)
+
+    def write(self) -> None:
+        """Raises `UsageError` if the file has changed since it was read."""
+        if self.before == self.after:
+            return
+        try:
+            if self.path.read_bytes() != self.before:
+                raise UsageError(
+                    f"{self.path}: was modified by another process", hint="run the command again"
+                )
+            replace_content_atomically(self.path, self.after)
+        except OSError as error:
+            raise UsageError(f"{self.path}: cannot be written: {describe_os_error(error)}") from error
+
+
 @dataclass(frozen=True)
 class Edit:
-    """A change to the inventory file: its content before and after, and the resulting inventory."""
+    """A change to an inventory file: its content before and after, and the resulting inventory.
+
+    With two sites, the file may be the shared one, and `others` may change with it.
+    """
 
     path: Path
     before: bytes
     after: bytes
     inventory: Inventory
+    others: tuple[FileChange, ...] = ()
+
+    @property
+    def files(self) -> tuple[FileChange, ...]:
+        return (FileChange(self.path, self.before, self.after), *self.others)
 
     @property
     def has_changes(self) -> bool:
-        return self.before != self.after
+        return any(each.before != each.after for each in self.files)
 
     def write(self) -> None:
-        """Write the new content. Raises `UsageError` if the file has changed since it was read."""
-        self._replace_if_unmodified(self.before, self.after)
+        """Write the new contents. Raises `UsageError` if a file has changed since it was read."""
+        write_all_or_none(self.files)
 
     def restore(self) -> None:
-        """Restore the old content. Raises `UsageError` if someone else has changed the file since."""
-        self._replace_if_unmodified(self.after, self.before)
+        """Restore the old contents. Raises `UsageError` if someone else has changed a file since."""
+        write_all_or_none([each.reversed() for each in self.files])
 
-    def _replace_if_unmodified(self, old: bytes, new: bytes) -> None:
-        if old == new:
-            return
-        try:
-            if self.path.read_bytes() != old:
-                raise UsageError(
-                    f"{self.path}: was modified by another process", hint="run the command again"
-                )
-            replace_content_atomically(self.path, new)
-        except OSError as error:
-            raise UsageError(f"{self.path}: cannot be written: {describe_os_error(error)}") from error
+
+def write_all_or_none(changes: Sequence[FileChange]) -> None:
+    with ExitStack() as undo:
+        for each in changes:
+            each.write()
+            undo.callback(each.reversed().write)
+        undo.pop_all()
 
 
 def prepare_settings_edit(path: Path, assignments: Sequence[SettingChange]) -> Edit:
@@ -376,26 +408,41 @@ def prepare_settings_edit(path: Path, assignments: Sequence[SettingChange]) -> E
     A changed file is always UTF-8 with LF line endings. Raises `InventoryError` if the file was already invalid, and
     `UsageError` if the new values make it invalid.
     """
-
-    def change(text: str) -> str:
-        for each in assignments:
-            text = (
-                remove_key(text, each.path) if each.value is None else set_value(text, each.path, each.value)
-            )
-        return text
-
-    return prepare_edit(path, change)
+    return prepare_key_edits(path, [(each.path, partial(_apply_setting, each)) for each in assignments])
 
 
-def prepare_edit(path: Path, change: Callable[[str], str]) -> Edit:
-    """Like `prepare_settings_edit`, for an arbitrary `change` to the inventory's text."""
-    before = read_inventory_bytes(path)
-    parse(before, path)
-    read = document.decode_inventory(before)
-    text = change(read)
-    after = text.encode() if text != read else before
+def _apply_setting(setting: SettingChange, text: str) -> str:
+    if setting.value is None:
+        return remove_key(text, setting.path)
+    return set_value(text, setting.path, setting.value)
+
+
+def prepare_key_edits(path: Path, changes: Sequence[tuple[Loc, TextChange]]) -> Edit:
+    """Like `prepare_settings_edit`, for arbitrary changes. Each is made in all the files that define its key."""
+    inventory = parse(read_inventory_bytes(path), path)
+    by_file = [(file, change) for loc, change in changes for file in inventory.files_defining(loc)]
+    return _prepare(path, by_file)
+
+
+def prepare_edit(path: Path, change: TextChange) -> Edit:
+    """Like `prepare_settings_edit`, for an arbitrary `change` to the text of this file alone."""
+    parse(read_inventory_bytes(path), path)
+    return _prepare(path, [(path, change)])
+
+
+def _prepare(path: Path, changes: Sequence[tuple[Path, TextChange]]) -> Edit:
+    files = []
+    for file in dict.fromkeys(file for file, _ in changes) or [path]:
+        before = read_inventory_bytes(file)
+        text = read = document.decode_inventory(before)
+        for change in (change for each, change in changes if each == file):
+            text = change(text)
+        files.append(FileChange(file, before, text.encode() if text != read else before))
+    first, *others = sorted(files, key=lambda each: each.before == each.after)
+    unsaved = {Path(os.path.realpath(each.path)): each.after for each in files}
+    own = next((each.after for each in files if each.path == path), None)
     try:
-        return Edit(path, before, after, parse(after, path))
+        inventory = parse(read_inventory_bytes(path) if own is None else own, path, unsaved)
     except InventoryError as error:
         problems = [problem.removeprefix(f"{path}:").partition(": ")[2] for problem in error.problems]
         raise UsageError(
@@ -403,6 +450,7 @@ def prepare_edit(path: Path, change: Callable[[str], str]) -> Edit:
             detail=problems if len(problems) > 1 else (),
             hint="see docs/inventory.md for the allowed values of each key",
         ) from error
+    return Edit(first.path, first.before, first.after, inventory, tuple(others))
 
 
 def replace_content_atomically(path: Path, content: bytes) -> None:

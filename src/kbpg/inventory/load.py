@@ -5,9 +5,11 @@ from __future__ import annotations
 import copy
 import difflib
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, get_type_hints
 
 from pydantic import ValidationError
 
@@ -26,7 +28,10 @@ from kbpg.inventory.document import (
     format_value,
 )
 from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory
-from kbpg.inventory.types import Section, digit_separator_hint, section_model_of
+from kbpg.inventory.site import SiteSettings
+from kbpg.inventory.sources import SHARED_KEY, Sources, merge_shared
+from kbpg.inventory.types import LocalPath, Section, digit_separator_hint, section_model_of
+from kbpg.local import DEFAULT_INVENTORY, expand_tilde, format_kbpg_command
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -69,9 +74,9 @@ def format_key_path(loc: Loc) -> str:
 def format_problems(file: str, problems: Iterable[InventoryProblem]) -> list[str]:
     """Return `file:line: path: problem` for each problem, in the file's order, at most `MAX_REPORTED_PROBLEMS`."""
     lines = []
-    ordered = sorted(set(problems), key=lambda p: (p.line, format_key_path(p.loc), p.text))
+    ordered = sorted(set(problems), key=lambda p: (p.file or "", p.line, format_key_path(p.loc), p.text))
     for problem in ordered[:MAX_REPORTED_PROBLEMS]:
-        where = f"{file}:{problem.line}" if problem.line else file
+        where = (problem.file or file) + (f":{problem.line}" if problem.line else "")
         path = f"{format_key_path(problem.loc)}: " if problem.loc else ""
         lines.append(escape_unprintable(f"{where}: {path}{problem.text}"))
     if len(ordered) > MAX_REPORTED_PROBLEMS:
@@ -93,8 +98,7 @@ def translate_pydantic_error(error: ErrorDetails, root: Node) -> InventoryProble
     # pydantic appends this marker to the location of an invalid mapping key
     loc = error["loc"][:-1] if error["loc"][-1:] == ("[key]",) else error["loc"]
     loc = resolve_shorthand_path(loc, root)
-    line, node = root.find(loc)
-    return InventoryProblem(line, loc, _format_error_message(error, loc, node))
+    return root.problem_at(loc, _format_error_message(error, loc, root.find(loc)[1]))
 
 
 def _format_error_message(error: ErrorDetails, loc: Loc, node: Node | None) -> str:
@@ -162,6 +166,13 @@ def model_at(loc: Loc) -> type[Section] | None:
     return model
 
 
+def is_local_path(loc: Loc) -> bool:
+    """Return whether the key names a file or directory on the controller."""
+    model = model_at(loc[:-1]) if loc else None
+    hints = get_type_hints(model, include_extras=True) if model else {}
+    return bool(hints) and hints.get(str(loc[-1])) in (LocalPath, LocalPath | None)
+
+
 def _field_description(loc: Loc) -> str:
     model = model_at(loc[:-1])
     field = model.model_fields.get(str(loc[-1])) if model and loc else None
@@ -172,14 +183,21 @@ def _field_description(loc: Loc) -> str:
 
 
 _CHECK_HINT = "correct the file, then: kbpg inventory check"
+UNKNOWN_SITE = "unknown"
+"""The name of a site whose inventory is missing."""
+
+Unsaved = Mapping[Path, bytes]
+"""Contents to use instead of those on disk, by real path."""
+_NOTHING_UNSAVED: Unsaved = MappingProxyType({})
 
 
 def load(path: str | os.PathLike[str]) -> Inventory:
     """Return the inventory in the file `path`; raises InventoryError with all its problems.
 
-    No host is contacted, and no other file is read but the other site's inventory.
+    No host is contacted, and no other file is read but the shared one and the other site's inventory. A problem with
+    the latter is left in `pair_error`, so that a site can be operated after the other's files were lost.
     """
-    return parse(read_inventory_bytes(path), path)
+    return parse_site(read_inventory_bytes(path), path)
 
 
 def read_inventory_bytes(path: str | os.PathLike[str]) -> bytes:
@@ -200,30 +218,64 @@ def read_inventory_bytes(path: str | os.PathLike[str]) -> bytes:
         raise InventoryError([f"{file}: cannot be read: {describe_os_error(exc)}"]) from exc
 
 
-def parse(data: bytes | str, path: str | os.PathLike[str]) -> Inventory:
-    """Return the inventory in `data` as if it had been read from `path`; raises InventoryError."""
-    inventory = _parse_one_site(data, path)
-    if inventory.site:
-        file = inventory.resolve_path(inventory.site.peer)
-        file = Path(os.path.realpath(file.parent), file.name)
-        try:
-            inventory._peer = _parse_one_site(read_inventory_bytes(file), file)
-        except InventoryError as error:
-            error.hint = f"site.peer in {path} names this file: both sites' inventories are needed"
-            raise
-        found = [
-            *site_rules.find_unsupported_settings(inventory),
-            *site_rules.find_mismatches(*inventory.sites),
-        ]
-        if found:
-            root = document.parse_yaml(data)[0]
-            problems = [InventoryProblem(root.find(loc)[0], loc, text) for loc, text in found]
-            raise InventoryError(format_problems(os.fspath(path), problems), hint=_CHECK_HINT)
+def parse(data: bytes | str, path: str | os.PathLike[str], unsaved: Unsaved = _NOTHING_UNSAVED) -> Inventory:
+    """Return the inventory in `data` as if it had been read from `path`; raises InventoryError, also `pair_error`."""
+    inventory = parse_site(data, path, unsaved)
+    if inventory.pair_error:
+        raise inventory.pair_error
     return inventory
 
 
-def _parse_one_site(data: bytes | str, path: str | os.PathLike[str]) -> Inventory:
-    inventory, problems = parse_and_validate(data)
+def parse_site(
+    data: bytes | str, path: str | os.PathLike[str], unsaved: Unsaved = _NOTHING_UNSAVED
+) -> Inventory:
+    """Like `parse`, but does not raise `pair_error`."""
+    inventory = _parse_one_site(data, path, unsaved)
+    if inventory.site:
+        if found := list(site_rules.find_unsupported_settings(inventory)):
+            raise _violations_error(inventory, found)
+        _attach_peer(inventory, inventory.site, unsaved)
+    return inventory
+
+
+def _attach_peer(inventory: Inventory, site: SiteSettings, unsaved: Unsaved) -> None:
+    file = _real_location(inventory.resolve_path(site.peer))
+    unknown = site.model_copy(update={"name": UNKNOWN_SITE})
+    inventory._peer = stand_in = inventory.model_copy(update={"site": unknown, "db": (), "proxies": ()})
+    stand_in._path, stand_in._sources = file, Sources()
+    try:
+        peer = _parse_one_site(_read(file, unsaved), file, unsaved)
+    except InventoryError as error:
+        pull = format_kbpg_command(inventory.path, "inventory", "pull")
+        remedy = (
+            "correct it" if os.path.lexists(file) else f"restore it from git, or from the hosts with {pull}"
+        )
+        error.hint = f"site.peer in {inventory.path} names the other site's inventory: {remedy}"
+        inventory._pair_error = error
+        return
+    found = list(site_rules.find_pairing_errors(inventory, peer))
+    if not found:
+        inventory._peer = peer
+    if found := [*found, *site_rules.find_mismatches(inventory, peer)]:
+        inventory._pair_error = _violations_error(inventory, found)
+
+
+def _violations_error(inventory: Inventory, found: Iterable[tuple[Loc, str]]) -> InventoryError:
+    problems = [inventory.sources.root.problem_at(loc, text) for loc, text in found]
+    return InventoryError(format_problems(os.fspath(inventory.path), problems), hint=_CHECK_HINT)
+
+
+def _real_location(file: Path) -> Path:
+    return Path(os.path.realpath(file.parent), file.name)
+
+
+def _read(file: Path, unsaved: Unsaved) -> bytes:
+    content = unsaved.get(Path(os.path.realpath(file)))
+    return read_inventory_bytes(file) if content is None else content
+
+
+def _parse_one_site(data: bytes | str, path: str | os.PathLike[str], unsaved: Unsaved) -> Inventory:
+    inventory, problems = parse_and_validate(data, Path(path), unsaved)
     if problems or inventory is None:
         raise InventoryError(format_problems(os.fspath(path), problems), hint=_CHECK_HINT)
     inventory = inventory.with_metrics_role()
@@ -231,8 +283,28 @@ def _parse_one_site(data: bytes | str, path: str | os.PathLike[str]) -> Inventor
     return inventory
 
 
-def parse_and_validate(data: bytes | str) -> tuple[Inventory | None, list[InventoryProblem]]:
+def parse_and_validate(
+    data: bytes | str, path: Path = DEFAULT_INVENTORY, unsaved: Unsaved = _NOTHING_UNSAVED
+) -> tuple[Inventory | None, list[InventoryProblem]]:
     """Return the inventory in `data` (None if it cannot be built) and all its errors."""
+    root, problems = _parse_mapping(data)
+    if root is None:
+        return None, problems
+    sources = Sources(data if isinstance(data, bytes) else data.encode(errors="replace"), root)
+    if errors := _add_shared_file(sources, path, unsaved):
+        return None, problems + errors
+    try:
+        inventory, errors = Inventory.model_validate(root.value), []
+        inventory._sources = sources
+    except ValidationError as exc:
+        inventory, errors = None, [translate_pydantic_error(error, root) for error in exc.errors()]
+    wrong = [error.loc for error in errors]
+    if draft := inventory or _build_partial_inventory(root.value, wrong):
+        errors += [root.problem_at(loc, text) for loc, text in rules.find_violations(draft, wrong)]
+    return inventory, problems + errors
+
+
+def _parse_mapping(data: bytes | str) -> tuple[Node | None, list[InventoryProblem]]:
     try:
         root, problems = document.parse_yaml(data)
     except DocumentError as exc:
@@ -244,16 +316,32 @@ def parse_and_validate(data: bytes | str) -> tuple[Inventory | None, list[Invent
             else "expected keys and values such as cluster:, db: and proxies:"
         )
         return None, [InventoryProblem(1, (), what)]
-    problems += _resolve_key_aliases(root)
+    return root, problems + _resolve_key_aliases(root)
+
+
+def _add_shared_file(sources: Sources, path: Path, unsaved: Unsaved) -> list[InventoryProblem]:
+    """Merge the file that `site.shared` names into `sources`, and return the errors."""
+    named = sources.root.find(SHARED_KEY)[1]
+    name = named.value if named else None
+    if not (isinstance(name, str) and name.strip() and name.isprintable()):
+        return []  # the model rejects an invalid name
+    file = sources.shared_path = _real_location(path.absolute().parent / expand_tilde(name))
     try:
-        inventory, errors = Inventory.model_validate(root.value), []
-    except ValidationError as exc:
-        inventory, errors = None, [translate_pydantic_error(error, root) for error in exc.errors()]
-    wrong = [error.loc for error in errors]
-    if draft := inventory or _build_partial_inventory(root.value, wrong):
-        for loc, text in rules.find_violations(draft, wrong):
-            errors.append(InventoryProblem(root.find(loc)[0], loc, text))
-    return inventory, problems + errors
+        sources.shared = _read(file, unsaved)
+    except InventoryError as error:
+        advice = "restore it from git, or run kbpg recover in an empty directory"
+        return [sources.root.problem_at(SHARED_KEY, f"{error.problems[0]}; {advice}")]
+    shared, problems = _parse_mapping(sources.shared)
+    problems = [replace(each, file=str(file)) for each in problems]
+    if shared is None:
+        return problems
+    for loc, node in shared.walk():
+        node.file = str(file)
+        if isinstance(node.value, str) and node.value[:1] not in ("", "~") and is_local_path(loc):
+            section = shared.nearest(loc[:-1]).value
+            assert isinstance(section, dict)  # noqa: S101 (the key is in it)
+            section[loc[-1]] = node.value = str(Path(name).parent / node.value)
+    return problems + merge_shared(sources.root, shared)
 
 
 def _resolve_key_aliases(root: Node) -> list[InventoryProblem]:

@@ -20,13 +20,13 @@ from pydantic import (
     model_validator,
 )
 
-from kbpg.errors import UsageError
+from kbpg.errors import InventoryError, UsageError
 from kbpg.inventory import document
 from kbpg.inventory.access import AccessSettings, RoleAccess
 from kbpg.inventory.backup import Backup
 from kbpg.inventory.cdc import Publication, Slot
 from kbpg.inventory.consensus import STORE_PROFILES, StoreProfile
-from kbpg.inventory.document import Yaml11Boolean, ZeroPaddedNumber, format_value
+from kbpg.inventory.document import Loc, Yaml11Boolean, ZeroPaddedNumber, format_value
 from kbpg.inventory.external_etcd import ExternalEtcd
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.services import (
@@ -46,7 +46,8 @@ from kbpg.inventory.services import (
     Tls,
     Versions,
 )
-from kbpg.inventory.site import SiteSettings
+from kbpg.inventory.site import SiteSettings, is_common_key
+from kbpg.inventory.sources import Sources
 from kbpg.inventory.types import (
     ALL_INTERFACES,
     LOOPBACK,
@@ -567,6 +568,8 @@ class Inventory(Section):
 
     _path: Path = PrivateAttr(default=Path("inventory.yaml"))
     _peer: Inventory | None = PrivateAttr(default=None)
+    _sources: Sources = PrivateAttr(default_factory=Sources)
+    _pair_error: InventoryError | None = PrivateAttr(default=None)
 
     @model_validator(mode="before")
     @classmethod
@@ -580,8 +583,40 @@ class Inventory(Section):
 
     @property
     def peer(self) -> Inventory | None:
-        """The other site's inventory, whose own `peer` is None."""
+        """The other site's inventory, whose own `peer` is None. See `peer_is_missing`."""
         return self._peer
+
+    @property
+    def peer_is_missing(self) -> bool:
+        """Whether the other site's inventory is unusable. `peer` is then a stand-in without hosts."""
+        return self._peer is not None and not self._peer.db
+
+    @property
+    def pair_error(self) -> InventoryError | None:
+        """Why no configuration may be rendered: the other site's inventory is unusable, or does not match."""
+        return self._pair_error
+
+    @property
+    def sources(self) -> Sources:
+        return self._sources
+
+    @property
+    def shared_path(self) -> Path | None:
+        return self._sources.shared_path
+
+    def files_defining(self, loc: Loc) -> list[Path]:
+        """Return the files to which an edit of this key must be written.
+
+        That is the file that sets it now, at both sites if they should agree on it. If none does, such a key belongs
+        in the shared file.
+        """
+        sites = self.sites if is_common_key(loc) else (self,)
+        is_new = is_common_key(loc) and not any(site.sources.own_sets(loc) for site in sites)
+        files = (
+            site.shared_path if site.shared_path and (is_new or site.sources.shared_sets(loc)) else site.path
+            for site in sites
+        )
+        return list(dict.fromkeys(files))
 
     @property
     def sites(self) -> tuple[Inventory, ...]:

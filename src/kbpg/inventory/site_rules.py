@@ -6,17 +6,13 @@ import os
 from collections.abc import Iterator
 from operator import attrgetter
 
-from kbpg.inventory.document import Loc, version_tuple
+from kbpg.inventory.document import Loc, format_value, version_tuple
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.site import BEHAVIOR_KEYS, SHARED_KEYS, is_common_key
 from kbpg.inventory.types import METRICS_ROLE
+from kbpg.secret import MASK, should_mask_setting_value
 
 Violations = Iterator[tuple[Loc, str]]
-SHARED_KEYS = (
-    *("cluster.name", "cluster.database", "cluster.superuser", "cluster.app_user", "cluster.base_dir"),
-    *("versions.postgresql", "postgresql.mounts", "postgresql.locale", "ports.primary", "ports.pgbouncer"),
-    *("pgbouncer.pool_size", "pgbouncer.reserve_pool_size", "pgbouncer.read_pool_size"),
-    *("databases", "access.pg_hba"),
-)
 REMOVE_STANDBY = (
     "run kbpg destroy --with-data on the standby, remove `site:` from the source's inventory and run kbpg apply-all; "
     "add the standby again afterwards (docs/sites.md)"
@@ -38,7 +34,8 @@ def find_unsupported_settings(inventory: Inventory) -> Violations:
         yield key, "without a limit, a standby that is down fills the source's disk"
 
 
-def find_mismatches(own: Inventory, peer: Inventory) -> Violations:
+def find_pairing_errors(own: Inventory, peer: Inventory) -> Violations:
+    """Yield the reasons why `peer` cannot be taken for the other site of `own`."""
     back = peer.resolve_path(peer.site.peer) if peer.site else None
     if os.path.realpath(own.directory) == os.path.realpath(peer.directory):
         yield ("site", "peer"), "each site's inventory needs a directory of its own"
@@ -47,14 +44,61 @@ def find_mismatches(own: Inventory, peer: Inventory) -> Violations:
         yield ("site", "peer"), f"site.peer in {peer.path} must name this file"
     if own.site and peer.site and own.site.name == peer.site.name:
         yield ("site", "name"), f"is also the name in {peer.path}"
-    theirs = _shared_settings(peer)
-    for key, value in _shared_settings(own).items():
-        if value != theirs[key]:
-            yield tuple(key.split(".")), f"must be the same as in {peer.path}"
     if used := sorted(_host_identities(own) & _host_identities(peer)):
         yield ("site", "peer"), f"both sites have {', '.join(used)}: host names and addresses must differ"
     if _external_store(own) & _external_store(peer):
         yield ("external_etcd",), f"is also used by {peer.path}: each site needs its own consensus store"
+
+
+def find_mismatches(own: Inventory, peer: Inventory) -> Violations:
+    theirs = _shared_settings(peer)
+    for key, value in _shared_settings(own).items():
+        if value != theirs[key]:
+            yield tuple(key.split(".")), f"must be the same as in {peer.path}"
+
+
+def describe_differences(inventory: Inventory) -> list[str]:
+    """Return the settings that differ between the sites, and so would change at a site switchover."""
+    peer = inventory.peer
+    if not (inventory.site and peer and peer.site) or inventory.peer_is_missing:
+        return []
+    own, theirs = _behavior_settings(inventory), _behavior_settings(peer)
+    lines = []
+    for key in {**own, **theirs}:
+        if _comparable(own.get(key)) != _comparable(theirs.get(key)):
+            here, there = (_format_setting(key, each.get(key)) for each in (own, theirs))
+            lines.append(f"{key}: {here} at site {inventory.site.name}, {there} at site {peer.site.name}")
+    return lines
+
+
+def differences_warning(inventory: Inventory) -> list[str]:
+    lines = [f"  {each}" for each in describe_differences(inventory)]
+    return ["warning: these settings would change at a site switchover:", *lines] if lines else []
+
+
+def _behavior_settings(inventory: Inventory) -> dict[str, object]:
+    found: dict[str, object] = {key: attrgetter(key)(inventory) for key in BEHAVIOR_KEYS}
+    if not inventory.has_failover:
+        found["cluster.synchronous"] = "off"
+    for name, value in inventory.postgresql.parameters.items():
+        if is_common_key(("postgresql", "parameters", name)):
+            found[f"postgresql.parameters.{name.lower()}"] = value
+    return found
+
+
+def _comparable(value: object) -> str:
+    """PostgreSQL reads 10 and "10" alike, and so `true` and `on`."""
+    text = str(value)
+    return {"true": "on", "false": "off"}.get(text.lower(), text)
+
+
+def _format_setting(key: str, value: object) -> str:
+    if value is None:
+        return "not set"
+    if isinstance(value, tuple):
+        return f"[{', '.join(str(getattr(each, 'name', each)) for each in value)}]"
+    name = key.partition("postgresql.parameters.")[2]
+    return MASK if should_mask_setting_value(name, str(value)) else format_value(value)
 
 
 def _shared_settings(inventory: Inventory) -> dict[str, object]:

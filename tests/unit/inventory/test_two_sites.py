@@ -5,7 +5,7 @@ from tests.fakes.two_sites import write_inventories
 
 from kbpg.errors import InventoryError
 from kbpg.hosts.trust import TlsState
-from kbpg.inventory.load import load
+from kbpg.inventory.load import load, parse
 from kbpg.resources.firewall import port_rules
 from kbpg.resources.new_servers import add_new_hosts
 from kbpg.services.postgres import max_connections
@@ -31,15 +31,16 @@ from kbpg.services.templates import render
     ],
 )
 def test_refused(tmp_path, settings, message):
+    path = write_inventories(tmp_path, settings)[0]
     with pytest.raises(InventoryError) as error:
-        load(write_inventories(tmp_path, settings)[0])
+        parse(path.read_bytes(), path)
     assert message in "\n".join(error.value.lines())
 
 
 def test_the_other_inventory_must_name_this_one(tmp_path):
-    with pytest.raises(InventoryError) as error:
-        load(write_inventories(tmp_path, second={"site": None})[0])
-    assert "must name this file" in "\n".join(error.value.lines())
+    inventory = load(write_inventories(tmp_path, second={"site": None})[0])
+    assert "must name this file" in "\n".join(inventory.pair_error.lines())
+    assert inventory.peer_is_missing
 
 
 def test_sites_of_different_sizes_admit_each_other_and_have_the_same_limits(tmp_path):

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 
 from kbpg.cli.console import Console
 from kbpg.cli.session_setup import (
     open_session_with_spinner,
     peer_options,
     site_for_session,
+    warning_printer,
 )
+from kbpg.engine.model import Site
 from kbpg.engine.options import Options
-from kbpg.errors import UsageError
+from kbpg.errors import InputError, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.session import (
-    SessionRequirements,
-)
+from kbpg.session import Session, SessionRequirements
 from kbpg.sites.operations.cluster import SiteCluster
-from kbpg.sites.services.state import peer_of
+from kbpg.sites.services.state import peer_of, site_name
 
 
 def load_paired(options: Options) -> Inventory:
@@ -35,15 +36,39 @@ def load_paired(options: Options) -> Inventory:
 def open_sites(
     options: Options, doing: str, needs: SessionRequirements, peer_needs: SessionRequirements
 ) -> Iterator[tuple[Console, SiteCluster, SiteCluster]]:
-    """Yield the console, the inventory's site and the other."""
-    theirs = peer_options(options, peer_of(load_paired(options)))
+    """Yield the console, the inventory's site and the other.
+
+    If the other site is only read, and its files are unusable, it is yielded with all its hosts unreachable.
+    """
+    inventory = load_paired(options)
+    if inventory.pair_error and inventory.peer_is_missing and not _tolerates_loss(peer_needs):
+        raise inventory.pair_error
     with (
         Console.from_options(options) as console,
         open_session_with_spinner(options, console, doing, needs) as own,
-        open_session_with_spinner(theirs, console, doing, peer_needs) as other,
+        _open_peer(options, console, doing, peer_needs, own) as other,
     ):
-        yield (
-            console,
-            SiteCluster(site_for_session(own, console)),
-            SiteCluster(site_for_session(other, console)),
-        )
+        yield console, SiteCluster(site_for_session(own, console)), SiteCluster(other)
+
+
+def _tolerates_loss(needs: SessionRequirements) -> bool:
+    return needs.partial and not needs.lock
+
+
+@contextmanager
+def _open_peer(
+    options: Options, console: Console, doing: str, needs: SessionRequirements, own: Session
+) -> Iterator[Site]:
+    inventory = own.context.inventory
+    peer = peer_of(inventory)
+    with ExitStack() as stack:
+        session = replace(own, context=replace(own.context, inventory=peer), hosts={})
+        try:
+            if not inventory.peer_is_missing:
+                theirs = peer_options(options, peer)
+                session = stack.enter_context(open_session_with_spinner(theirs, console, doing, needs))
+        except InputError as error:
+            if not _tolerates_loss(needs):
+                raise
+            warning_printer(console)(f"warning: cannot query site {site_name(peer)}: {error.message}")
+        yield site_for_session(session, console)
