@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from kbpg.health.diagnosis_hooks import DiagnosisHooks
     from kbpg.health.status_hooks import StatusHooks
     from kbpg.operations.hooks import OperationHooks
+    from kbpg.services.site_changes import SiteRole
     from kbpg.steps.hooks import InstallHooks
     from kbpg.workflow import OpeningSession, Workflow
 
@@ -78,6 +79,10 @@ class Capability:
     def slot_names(self, config: Mapping[str, Any]) -> Sequence[str]:
         """Return its slots in Patroni's dynamic configuration, which the replication limits must allow for."""
         return ()
+
+    def site_role(self, site: Site) -> SiteRole | None:
+        """If it has paired the cluster with another, return its role according to the connected hosts."""
+        return None
 
     def before_command(self, opening: OpeningSession, doing: str) -> None:
         """Raise `Refused` if this command, which writes to the cluster or its hosts, must not run."""

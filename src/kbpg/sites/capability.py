@@ -8,8 +8,10 @@ from kbpg.capability import Capability, CommandEntry
 
 if TYPE_CHECKING:
     from kbpg.drills.hooks import DrillHooks
+    from kbpg.engine.model import Site
     from kbpg.health.diagnosis_hooks import DiagnosisHooks
     from kbpg.health.status_hooks import StatusHooks
+    from kbpg.services.site_changes import SiteRole
     from kbpg.steps.hooks import InstallHooks
     from kbpg.workflow import OpeningSession
 
@@ -42,6 +44,11 @@ class Sites(Capability):
         from kbpg.sites.drills.hooks import HOOKS
 
         return HOOKS
+
+    def site_role(self, site: Site) -> SiteRole | None:
+        from kbpg.sites.health.status import read_role
+
+        return read_role(site)
 
     def before_command(self, opening: OpeningSession, doing: str) -> None:
         if opening.context.inventory.site:

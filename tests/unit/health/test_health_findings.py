@@ -1566,6 +1566,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "freeze-overdue", "sequence-limit",  # in test_incident_findings.py and test_agreement.py
         "replica-identity-missing",  # in the lab
         "site-fenced", "site-switchover-unfinished", "site-source-lost", "site-not-streaming",
+        "site-change-pending", "site-inventories-differ", "site-settings-differ",
         "site-lag",  # in test_site_findings.py
         "replica-isolated",  # in test_replica_only.py
         "replica-timeline",  # in test_agreement.py

@@ -9,11 +9,21 @@ from kbpg.local import format_kbpg_command
 from kbpg.resources.identity import initialization_facts, is_cluster_initialized
 from kbpg.services.patroni import NodeFact
 from kbpg.session import READ_FOR_DIAGNOSIS, open_session
-from kbpg.sites.cli.upgrades import check_upgrade
 from kbpg.sites.services.state import SiteReport, peer_of, site_fact, site_name, site_report
 from kbpg.workflow import OpeningSession
 
-ALWAYS_ALLOWED = ("site", "destroy", "consensus", "pause", "resume", "reconnect", "images load")
+ALWAYS_ALLOWED = (
+    "site",
+    "destroy",
+    "consensus",
+    "pause",
+    "resume",
+    "reconnect",
+    "images load",
+    "upgrade",
+    "access",
+)
+"""A fenced site's PgBouncers still admit clients, so they must learn of a revocation."""
 NEED_SOURCE = ("backup", "restore", "import", "slots", "drill", "validate", "failover", "credentials rotate")
 INSTALLING = ("apply-all", "step")
 
@@ -23,7 +33,6 @@ def check_command(opening: OpeningSession, doing: str) -> None:
         return
     context, inventory = opening.context, opening.context.inventory
     name, peer = site_name(inventory), peer_of(inventory)
-    check_upgrade(opening, doing)
     wanted = {host: [site_fact(context)] for host in context.db_names if host in opening.hosts}
     state = site_report(context, query_hosts(opening.hosts, wanted, patient=False))
     if not (state and state.paired):

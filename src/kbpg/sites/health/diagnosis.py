@@ -5,11 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from kbpg.engine.context import Context
+from kbpg.engine.facts import FactsByHost
+from kbpg.engine.model import CLUSTER
 from kbpg.health.check import Check, Observation, observe_problems
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
+from kbpg.inventory.site_rules import describe_differences
 from kbpg.local import format_kbpg_command
+from kbpg.services.site_changes import PENDING_STATE, pending_changes
 from kbpg.sites.health import status
 from kbpg.sites.services.state import peer_of, site_name, site_report
 
@@ -33,6 +38,34 @@ def check_streaming(snapshot: Snapshot) -> Iterable[Observation]:
             yield replace(seen, evidence=advice)
         else:
             yield replace(seen, remedy=format_kbpg_command(peer_of(snapshot.inventory).path, "diagnose"))
+
+
+def check_pending_changes(snapshot: Snapshot) -> Iterable[Observation]:
+    for change in pending_changes(snapshot.context, snapshot.facts) if snapshot.inventory.site else ():
+        seen = Observation(
+            CLUSTER,
+            f"not known to be in effect at both sites: {change.description}",
+            remedy=format_kbpg_command(snapshot.inventory.path, *change.command),
+            subject=" ".join((change.description, *change.command)),
+        )
+        if change.revokes_access:
+            why = "a proxy that has missed the revocation still admits the certificate"
+            seen = replace(seen, why=why, severity=Severity.CRITICAL)
+        yield seen
+
+
+def check_inventories(snapshot: Snapshot) -> Iterable[Observation]:
+    if error := snapshot.inventory.pair_error:
+        yield Observation(CLUSTER, "the inventories do not form a pair", tuple(error.lines()))
+
+
+def check_settings(snapshot: Snapshot) -> Iterable[Observation]:
+    if lines := describe_differences(snapshot.inventory):
+        yield Observation(CLUSTER, lines[0], tuple(lines[1:]))
+
+
+def _pending_facts(context: Context) -> FactsByHost:
+    return PENDING_STATE.facts_by_host(context) if context.inventory.site else {}
 
 
 OUTAGE_CHECKS = (
@@ -82,4 +115,33 @@ REPLICATION_CHECKS = (
         observe_problems(status.LAGGING),
     ),
 )
-DIAGNOSIS = DiagnosisHooks(REPLICATION_CHECKS, operation_checks=OUTAGE_CHECKS)
+AGREEMENT_CHECKS = (
+    Check(
+        "site-change-pending",
+        "a change has not reached both sites",
+        Severity.WARNING,
+        "a site was down or fenced, or kbpg was interrupted; run the remedy once both sites are available",
+        "{kbpg} apply-all --all-sites",
+        check_pending_changes,
+        explained_by=(),
+    ),
+    Check(
+        "site-inventories-differ",
+        "the other site's inventory is missing or does not match",
+        Severity.WARNING,
+        "commands that apply the inventory are refused; status, failover and site promote still work",
+        "{kbpg} inventory check",
+        check_inventories,
+        explained_by=(),
+    ),
+    Check(
+        "site-settings-differ",
+        "the sites have different settings",
+        Severity.WARNING,
+        "applications would get the other site's values after a site switchover",
+        "{kbpg} inventory check",
+        check_settings,
+        explained_by=(),
+    ),
+)
+DIAGNOSIS = DiagnosisHooks((*REPLICATION_CHECKS, *AGREEMENT_CHECKS), _pending_facts, OUTAGE_CHECKS)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER
+from kbpg.engine.model import CLUSTER, Site
+from kbpg.health.batch import query_hosts
 from kbpg.health.status_hooks import StatusHooks, StatusSection
+from kbpg.services.site_changes import SiteRole
 from kbpg.sites.services.state import SiteReport, peer_of, site_fact, site_name, site_report
 
 FENCED = ProblemKind(("site-fenced",))
@@ -18,13 +21,25 @@ NOT_STREAMING = ProblemKind(("site-not-streaming",))
 LAGGING = ProblemKind(("site-lag",))
 
 
+def read_role(site: Site) -> SiteRole | None:
+    context = site.context
+    queries = {name: [site_fact(context)] for name in context.db_names if name in site.hosts}
+    report = site_report(context, query_hosts(site.hosts, queries, patient=False))
+    return SiteRole(report.role) if report else None
+
+
+def _is_outdated(context: Context) -> bool:
+    """From an upgrade's cutover until it is finished, the standby stays on the old version."""
+    return context.serving_major != context.inventory.versions.postgresql
+
+
 def _describe_lag(report: SiteReport) -> str:
     return "lag unknown" if report.lag is None else f"lag {report.lag:.1f} s"
 
 
 def _problems(context: Context, facts: Facts) -> Iterable[Problem]:
     settings, report = context.inventory.site, site_report(context, facts)
-    if not (settings and report):
+    if not (settings and report) or _is_outdated(context):
         return
     peer, lag = site_name(peer_of(context.inventory)), _describe_lag(report)
     standby = settings.name if report.standby else peer
@@ -44,6 +59,8 @@ def _problems(context: Context, facts: Facts) -> Iterable[Problem]:
 def _section(context: Context, facts: Facts) -> StatusSection:
     if not (report := site_report(context, facts)):
         return StatusSection({"site": None})
+    if _is_outdated(context):
+        report = replace(report, streaming=False, lag=None)
     name, peer = site_name(context.inventory), site_name(peer_of(context.inventory))
     stream = f"{'streaming' if report.streaming else 'not streaming'}, {_describe_lag(report)}"
     text = f"{name} is fenced" if report.fenced else f"{name} is the {report.role} of {peer}: {stream}"

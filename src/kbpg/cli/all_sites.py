@@ -1,0 +1,204 @@
+"""Make one change at both sites. If one misses it, the other's hosts record that for `kbpg diagnose`.
+
+Without a second site, nothing here connects to a host or prints anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.session_setup import CONNECT_DEADLINE, peer_options, site_for_session
+from kbpg.engine.model import Site
+from kbpg.engine.options import Options
+from kbpg.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.health.slowness import DIAGNOSIS_PATIENCE
+from kbpg.inventory.load import load
+from kbpg.inventory.model import Inventory
+from kbpg.local import format_kbpg_command
+from kbpg.services.site_changes import SharedChange, SiteRole, clear_pending, record_pending
+from kbpg.session import READ_FOR_DIAGNOSIS, UserInteraction, open_session
+
+
+@dataclass(frozen=True)
+class Target:
+    """One site, with the `options` for a session there. `role` is None if no node reports it.
+
+    `obstacle` says why a change that needs all its hosts is impossible. `connection` has the reachable hosts, without
+    the lock.
+    """
+
+    inventory: Inventory
+    options: Options
+    role: SiteRole | None = None
+    obstacle: str | None = None
+    connection: Site | None = None
+
+    @property
+    def name(self) -> str:
+        return self.inventory.site.name if self.inventory.site else self.inventory.cluster.name
+
+    def command(self, *words: str) -> str:
+        return format_kbpg_command(self.inventory.path, *words)
+
+
+@dataclass
+class AllSites:
+    """`targets` has the source first. `missed` says why a site lacks the change, by name."""
+
+    targets: Sequence[Target]
+    own: Target
+    console: Console
+    missed: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def is_pair(self) -> bool:
+        return len(self.targets) > 1
+
+    @property
+    def source(self) -> Target:
+        return self.targets[0]
+
+    def announce(self, target: Target, doing: str | None = None) -> None:
+        if self.is_pair:
+            self.console.stop_spinner()
+            title = f"site {target.name}" + (f" ({target.role})" if target.role else "")
+            self.console.log([Line(f"{title}: {doing}" if doing else title, Style.TITLE)])
+
+    def require(self, target: Target, hint: str | None = None) -> None:
+        """Raise `Refused` if this site cannot be changed."""
+        if target.obstacle:
+            raise Refused(
+                f"nothing was changed: site {target.name} is not available",
+                detail=target.obstacle.splitlines(),
+                hint=hint or target.command("diagnose"),
+            )
+
+    def require_source(self) -> None:
+        self.require(self.source)
+        if self.source.role is SiteRole.STANDBY:
+            raise Refused(
+                "nothing was changed: neither site is the source", hint=self.own.command("diagnose")
+            )
+
+    def available(self) -> list[Target]:
+        """Return the sites that can be changed, and note that the others miss the change."""
+        self.missed |= {each.name: each.obstacle for each in self.targets if each.obstacle}
+        if len(self.missed) == len(self.targets):
+            self.require(self.own)
+        return [each for each in self.targets if not each.obstacle]
+
+    def apply(self, change: SharedChange, work: Callable[[Target], bool]) -> bool:
+        """Call `work`, which returns whether it succeeded, for the source and then for the standby.
+
+        Return False if it failed at the source, whose errors are raised. Otherwise, call `conclude` afterwards.
+        """
+        self.require_source()
+        source, *others = self.available()
+        self.announce(source)
+        if not work(source):
+            return False
+        self.record(change)
+        for target in others:
+            self.announce(target)
+            with self.attempt(target):
+                if not work(target):
+                    self.missed[target.name] = "it failed there, as shown above"
+        return True
+
+    @contextmanager
+    def attempt(self, target: Target) -> Iterator[None]:
+        """An error in the block means that this site misses the change. It is raised only without a second site."""
+        try:
+            yield
+        except KbpgError as error:
+            if not self.is_pair:
+                raise
+            self.missed[target.name] = "\n".join(error.lines())
+
+    def record(self, change: SharedChange) -> None:
+        """Record the change as pending until `conclude`, in case kbpg is killed."""
+        self._update_hosts(record_pending, change)
+
+    def conclude(self, change: SharedChange) -> None:
+        """Update the hosts' record. Raises `NotConverged` if a site has missed the change."""
+        self._update_hosts(record_pending if self.missed else clear_pending, change)
+        if self.missed:
+            raise NotConverged(
+                f"pending at site {' and '.join(self.missed)}: {change.description}",
+                detail=[line for reason in self.missed.values() for line in reason.splitlines()],
+                hint=f"once that is fixed, run {self.own.command(*change.command)}",
+            )
+
+    def to_json(self, change: SharedChange, documents: Mapping[str, dict[str, Any]]) -> dict[str, Any]:
+        """Return the result at the inventory's own site, or else at the other; for a pair also those of both."""
+        document = documents.get(self.own.name) or next(iter(documents.values()))
+        if not self.is_pair:
+            return document
+        command = self.own.command(*change.command)
+        pending = [{"site": name, "reason": why, "command": command} for name, why in self.missed.items()]
+        failed = bool(pending) or any(each.get("failed") for each in documents.values())
+        return {**document, "failed": failed, "sites": dict(documents), "pending": pending}
+
+    def _update_hosts(
+        self, update: Callable[[Site, SharedChange], list[HostError]], change: SharedChange
+    ) -> None:
+        for connection in filter(None, (target.connection for target in self.targets)):
+            for error in update(connection, change):
+                self.console.log_line(f"warning: could not record what is pending: {error}", Style.WARNING)
+
+
+@contextmanager
+def open_all_sites(options: Options, *, alone: bool = False) -> Iterator[AllSites]:
+    """Find out which site is the source, and which can be changed. `alone` leaves out the other site."""
+    own = Target(load(options.inventory_path), options)
+    if alone or own.inventory.peer is None:
+        with Console.from_options(options) as console:
+            yield AllSites([own], own, console)
+        return
+    theirs = replace(peer_options(options, own.inventory.peer), patience=options.patience)
+    other = Target(own.inventory.peer, theirs)
+    with ExitStack() as stack:
+        # Each session masks only the secrets that it knows, and one of them may generate a password
+        console = stack.enter_context(
+            Console(
+                mask=lambda text: theirs.mask(options.mask(text)), color=options.color, as_json=options.json
+            )
+        )
+        stack.callback(_extend_mask, options, theirs)
+        console.show_spinner("connecting to both sites")
+        own = connect_site(own, console, stack)
+        try:
+            other = connect_site(other, console, stack)
+        except KbpgError as error:
+            other = replace(other, obstacle="\n".join(error.lines()))
+        yield AllSites(sorted((own, other), key=_source_first), own, console)
+
+
+def _extend_mask(options: Options, other: Options) -> None:
+    own = options.mask
+    options.mask = lambda text: other.mask(own(text))
+
+
+def connect_site(target: Target, console: Console, stack: ExitStack) -> Target:
+    """Return the target with its role, obstacle and connection. Raises `KbpgError` for unusable files."""
+    options = replace(
+        target.options, patience=CONNECT_DEADLINE, slow_login_timeout=DIAGNOSIS_PATIENCE.silence
+    )
+    talk = UserInteraction(console.prompter)
+    session = stack.enter_context(open_session(options, "site roles", READ_FOR_DIAGNOSIS, talk))
+    target.options.mask = options.mask
+    site = site_for_session(session, console)
+    role = next(filter(None, (each.site_role(site) for each in CAPABILITIES)), None)
+    obstacles = [error.message for error in session.unreachable.values()]
+    if role is SiteRole.FENCED:
+        obstacles.append(f"site {target.name} is fenced: run {target.command('site', 'rejoin')}")
+    return replace(target, role=role, obstacle="\n".join(obstacles) or None, connection=site)
+
+
+def _source_first(target: Target) -> int:
+    return (SiteRole.SOURCE, None, SiteRole.STANDBY, SiteRole.FENCED).index(target.role)

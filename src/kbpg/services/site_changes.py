@@ -1,0 +1,74 @@
+"""A site's role, and the changes that the other site has missed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from enum import StrEnum
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts
+from kbpg.engine.model import Site
+from kbpg.errors import HostError
+from kbpg.services.data_directory import parse_json_object
+from kbpg.services.state_file import StateFile
+
+PENDING_STATE = StateFile("pending.json")
+"""JSON: `changes` lists what this site has, and the other may lack."""
+APPLY_TO_ALL_SITES = ("apply-all", "--all-sites")
+
+
+class SiteRole(StrEnum):
+    SOURCE = "source"
+    STANDBY = "standby"
+    FENCED = "fenced"
+
+
+@dataclass(frozen=True)
+class SharedChange:
+    """A change that both sites need. `command` has the arguments with which kbpg finishes it."""
+
+    description: str
+    command: tuple[str, ...] = APPLY_TO_ALL_SITES
+    revokes_access: bool = False
+
+    def is_included_in(self, other: SharedChange) -> bool:
+        """Return whether finishing `other` also finishes this change."""
+        is_same = self.description == other.description or other == WHOLE_INVENTORY
+        return is_same and set(self.command) <= set(other.command)
+
+
+WHOLE_INVENTORY = SharedChange("the inventory's changes")
+
+
+def pending_changes(context: Context, facts: Facts) -> list[SharedChange]:
+    """Return those that any db host lists: another may have been down when they were recorded."""
+    found: list[SharedChange] = []
+    for name in context.db_names:
+        file = facts.get_or_none(PENDING_STATE.fact(context), name)
+        with suppress(KeyError, TypeError):
+            for each in parse_json_object((file and file.text) or "")["changes"]:
+                command = tuple(map(str, each["command"]))
+                found.append(SharedChange(str(each["description"]), command, bool(each["revokes_access"])))
+    return list(dict.fromkeys(found))
+
+
+def read_pending_changes(site: Site) -> list[SharedChange]:
+    return pending_changes(site.context, PENDING_STATE.read_all(site))
+
+
+def record_pending(site: Site, change: SharedChange) -> list[HostError]:
+    """Add it on the connected db hosts, and return the errors of those that could not store it."""
+    return _save(site, dict.fromkeys((*read_pending_changes(site), change)))
+
+
+def clear_pending(site: Site, finished: SharedChange) -> list[HostError]:
+    found = read_pending_changes(site)
+    left = [each for each in found if not each.is_included_in(finished)]
+    return _save(site, left) if left != found else []
+
+
+def _save(site: Site, changes: Iterable[SharedChange]) -> list[HostError]:
+    names = [name for name in site.context.db_names if name in site.hosts]
+    return PENDING_STATE.save(site, names, {"changes": [asdict(each) for each in changes]}, optional=names)
