@@ -28,7 +28,7 @@ from kbpg.credentials.file import (
     raise_if_user_secrets_needed,
 )
 from kbpg.credentials.file import load as load_credentials
-from kbpg.credentials.model import ExtraSecrets, all_secrets, generate
+from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS, ExtraSecrets, all_secrets, generate
 from kbpg.engine.context import Context, Scope
 from kbpg.engine.facts import Facts, FactsByHost, FactStore, merge_facts
 from kbpg.engine.gather import gather
@@ -40,8 +40,11 @@ from kbpg.hosts.connect import connect_all, raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
+from kbpg.hosts.trust import CERTIFICATE, Trust
 from kbpg.inventory.load import load, read_inventory_bytes
+from kbpg.inventory.types import CLIENT
 from kbpg.local import YesNoPrompt, current_username
+from kbpg.records import outdated
 from kbpg.records.keeper import Records, applied_facts
 from kbpg.records.pairing import check_pair
 from kbpg.services.consensus_record import (
@@ -96,6 +99,10 @@ class SessionRequirements:
     run during a major version upgrade, and then sees only the cluster that serves clients. `migrates`: it makes
     the consensus store match the inventory, which must happen before any other change. `rebuilds`: it installs
     the cluster on empty db hosts from existing data, whatever the other hosts have recorded.
+
+    `secrets`: the only variables of the credentials file that it uses; the others may be missing or superseded. None
+    stands for all, and for the hosts' certificates. `configures`, with `lock`: it configures hosts from the
+    inventory. Otherwise an outdated inventory gets only a warning.
     """
 
     lock: bool = False
@@ -109,13 +116,15 @@ class SessionRequirements:
     migrates: bool = False
     rebuilds: bool = False
     unfinished_rotation: UnfinishedRotation = UnfinishedRotation.REFUSE
+    secrets: frozenset[str] | None = None
+    configures: bool = True
 
 
 READ_ALL_HOSTS = SessionRequirements()
 """Read from every host, or from those in `only`."""
 RECOVER_CREDENTIALS = SessionRequirements(partial=True, salvaging=True)
 """Read from the remaining hosts, without a credentials file if necessary."""
-READ_REACHABLE_HOSTS = SessionRequirements(partial=True, credentials_exist=True)
+READ_REACHABLE_HOSTS = SessionRequirements(partial=True, credentials_exist=True, secrets=SERVICE_SECRETS)
 READ_FOR_DIAGNOSIS = replace(READ_REACHABLE_HOSTS, lenient=True)
 """Read in order to report problems, including keys that other users can read. A hung host must not delay these
 commands, so they look for an upgrade in their own queries."""
@@ -131,6 +140,12 @@ CHANGE_WITH_CLIENT_PAUSE = replace(CHANGE_REACHABLE_HOSTS, pauses=True)
 """A change that pauses clients."""
 CHANGE_EVERY_NODE = replace(CHANGE_ALL_HOSTS, during_upgrade=False)
 """A change that the other cluster of an upgrade would miss."""
+OPERATE_NODES = replace(CHANGE_REACHABLE_HOSTS, secrets=NODE_SECRETS, configures=False)
+"""An operation on the running db hosts, such as a backup."""
+REPAIR_NODES = replace(OPERATE_NODES, unfinished_rotation=UnfinishedRotation.MEND)
+"""The same in an emergency, such as a failover."""
+OPERATE_WITH_CLIENT_PAUSE = replace(OPERATE_NODES, secrets=SERVICE_SECRETS, pauses=True)
+"""An operation that pauses clients, such as a switchover."""
 ROTATE_PASSWORDS = replace(CHANGE_EVERY_NODE, pauses=True, unfinished_rotation=UnfinishedRotation.ROTATE)
 
 
@@ -159,7 +174,7 @@ def with_unfinished_rotation(context: Context, found: ParsedCredentialsFile | No
     """
     inventory = context.inventory
     new = rotation.load_unfinished_rotation(
-        inventory.credentials_path, ExtraSecrets.from_inventory(inventory)
+        inventory.credentials_path, found.wanted if found else ExtraSecrets.from_inventory(inventory)
     )
     if new is None:
         return context
@@ -185,22 +200,7 @@ def with_unfinished_rotation(context: Context, found: ParsedCredentialsFile | No
 # --- Outdated files ---
 
 
-COMMANDS_THAT_APPLY_NOTHING = frozenset(
-    {
-        "backup",
-        "failover",
-        "pause",
-        "queries",
-        "reboot",
-        "reconnect",
-        "reinit",
-        "restart",
-        "resume",
-        "site promote",
-        "site switchover",
-        "switchover",
-    }
-)
+COMMANDS_THAT_APPLY_NOTHING = frozenset({"backup", "site promote", "site switchover"})
 """They take the lock, but do not configure the hosts from the inventory, so an outdated one gets only a warning."""
 COMMANDS_THAT_EDIT_INVENTORY = frozenset({"config set", "upgrade"})
 """They edit the file and apply that edit within one session."""
@@ -209,7 +209,9 @@ BACKGROUND_READ_TIMEOUT = 2.0
 
 
 def _applies_inventory(doing: str, needs: SessionRequirements) -> bool:
-    return needs.lock and not {doing, doing.partition(" ")[0]} & COMMANDS_THAT_APPLY_NOTHING
+    return (
+        needs.lock and needs.configures and not {doing, doing.partition(" ")[0]} & COMMANDS_THAT_APPLY_NOTHING
+    )
 
 
 def _check_local_files(
@@ -233,12 +235,33 @@ def _check_local_files(
     if needs.rebuilds:  # it requires empty db hosts, and these may be the only files left
         records.warn(records.superseded, records.stale)
         return records
-    records.require_current_secrets()
+    if records.superseded and _uses_superseded_secret(opening, needs, records, known):
+        records.require_current_secrets()
+    else:
+        records.warn(records.superseded)
     if _applies_inventory(doing, needs):
         records.require_current_inventory()
     else:
         records.warn(records.stale)
     return records
+
+
+def _uses_superseded_secret(
+    opening: OpeningSession, needs: SessionRequirements, records: Records, known: FactStore
+) -> bool:
+    """A command that installs no certificate can work with an outdated CA as long as that verifies the nodes."""
+    from kbpg.services.installed_certificates import are_nodes_trusted, installed_tls_fact
+
+    if needs.secrets is None:
+        return True
+    context, facts = opening.context, Facts(known, CONTROLLER)
+    superseded = outdated.superseded_secrets(context, records.record, facts).keys()
+    if superseded & needs.secrets:
+        return True
+    if not superseded & {outdated.OWN_CA, outdated.USER_CA}:
+        return False
+    gather(opening.hosts, known, {n: [installed_tls_fact(context, n, CERTIFICATE)] for n in context.db_names})
+    return not are_nodes_trusted(context, facts)
 
 
 def _warn_about_local_files(
@@ -306,21 +329,33 @@ class CommandWatcher(Protocol):
 
 
 def read_context(
-    options: Options, *, credentials_exist: bool = False, salvaging: bool = False
+    options: Options,
+    *,
+    credentials_exist: bool = False,
+    salvaging: bool = False,
+    secrets: frozenset[str] | None = None,
 ) -> tuple[Context, ParsedCredentialsFile | None]:
     """Read inventory and credentials; no host is contacted and nothing is written.
 
     If the credentials file is missing or incomplete, passwords are generated in memory, unless `credentials_exist` is
-    set. For `salvaging`, see `SessionRequirements`. Expired certificates are not an error. Raises `InputError`.
+    set. For `salvaging` and `secrets`, see `SessionRequirements`. Expired certificates are not an error. Raises
+    `InputError`.
     """
-    context, found = _load_inventory_and_credentials(options, early=False, salvaging=salvaging)
+    context, found = _load_inventory_and_credentials(
+        options, early=False, salvaging=salvaging, secrets=secrets
+    )
     if credentials_exist:
         _require_complete_credentials(context, found)
     return context, found
 
 
 def _load_inventory_and_credentials(
-    options: Options, *, early: bool, lenient: bool = False, salvaging: bool = False
+    options: Options,
+    *,
+    early: bool,
+    lenient: bool = False,
+    salvaging: bool = False,
+    secrets: frozenset[str] | None = None,
 ) -> tuple[Context, ParsedCredentialsFile | None]:
     """Read the inventory, credentials and certificates; `early` reissues in memory those that expire soon.
 
@@ -334,7 +369,7 @@ def _load_inventory_and_credentials(
     for name in sorted(options.limit):
         inventory.host(name)
     cluster = inventory.cluster
-    wanted = ExtraSecrets.from_inventory(inventory)
+    wanted = replace(ExtraSecrets.from_inventory(inventory), used=secrets)
     found = load_credentials(inventory.credentials_path, wanted)
     if found:
         check_users_match_inventory(found, superuser=cluster.superuser, app_user=cluster.app_user)
@@ -359,9 +394,18 @@ def _load_inventory_and_credentials(
 
 
 def _require_complete_credentials(context: Context, found: ParsedCredentialsFile | None) -> None:
-    if found is None or found.missing_names:
-        what = f"{', '.join(found.missing_names)} missing" if found else "no such file"
+    if found is None or found.missing_needed_names:
+        what = f"{', '.join(found.missing_needed_names)} missing" if found else "no such file"
         raise CredentialsError(f"{context.inventory.credentials_path}: {what}", hint="run kbpg step 00 first")
+
+
+def _require_client_certificate(context: Context) -> None:
+    trust = Trust.from_inventory(context.inventory)
+    if trust.client_name is None:
+        raise CredentialsError(
+            f"{trust.directory} has neither {CLIENT}.crt nor the certificate of a db host, and Patroni requires one",
+            hint="restore the directory from a backup, or run kbpg recover",
+        )
 
 
 def _read_missing_passwords_from_hosts(
@@ -432,7 +476,7 @@ def open_session(
     Raises `InputError` before any connection is opened, and afterwards `KbpgError` with every host's problem.
     """
     context, found = _load_inventory_and_credentials(
-        options, early=needs.renewing, lenient=needs.lenient, salvaging=needs.salvaging
+        options, early=needs.renewing, lenient=needs.lenient, salvaging=needs.salvaging, secrets=needs.secrets
     )
     source = read_inventory_bytes(options.inventory_path)
     check_pair(context.inventory, doing, talk.tell, applies=needs == PLAN or _applies_inventory(doing, needs))
@@ -443,6 +487,8 @@ def open_session(
         _report_or_refuse_unfinished(work, needs, talk.tell)
     if needs.credentials_exist and (found is None or found.has_only_external_secrets):
         _require_complete_credentials(context, found)
+    if needs.lock and CLIENT in context.pki.unavailable:
+        _require_client_certificate(context)
     with ExitStack() as stack:
         redactor = Redactor.from_context(context)
         about = run_metadata(options.words, options.inventory_path)
@@ -480,12 +526,23 @@ def open_session(
         elif not (needs.lenient or needs.salvaging):
             gather(hosts, known, merge_facts(UPGRADE_STATE.facts_by_host(context), state))
         getting_ready.join()
+        if needs.secrets is not None and any(not each.only_before_pause for each in interrupted):
+            needs = replace(needs, secrets=None)  # finishing a restore or an upgrade may install any of them
+            load_credentials(
+                context.inventory.credentials_path, ExtraSecrets.from_inventory(context.inventory)
+            )
         read_records = functools.partial(
             Records, opening, doing, source, ask=talk.ask, rebuilds=needs.rebuilds
         )
         if needs.lenient:
             stack.callback(_warn_in_background(opening, read_records).join)
         records = _check_local_files(opening, doing, needs, read_records, known)
+        installs_certificates = needs.renewing or (needs.lock and needs.secrets is None)
+        if context.pki.unavailable and installs_certificates:
+            from kbpg.services.installed_certificates import with_certificates_from_hosts
+
+            context = with_certificates_from_hosts(context, hosts, early=needs.renewing)
+            redactor.add(context.pki.private_keys())
         context = _with_installed_store(context, Facts(known, CONTROLLER), needs)
         if records and _applies_inventory(doing, needs) and doing != "destroy" and not needs.rebuilds:
             records.confirm_guarded(records.guarded_changes(context))
@@ -504,7 +561,9 @@ def open_session(
                 whole, opening.make_site().refresh_facts(UPGRADE_STATE.facts_by_host(whole))
             )
         unknown = None
-        if found and found.missing_names and not found.has_only_external_secrets:
+        # A command that changes something does not wait for passwords that it will not use
+        missing = found and (found.missing_needed_names if needs.lock else found.missing_names)
+        if found and missing and not found.has_only_external_secrets:
             context, completed = _read_missing_passwords_from_hosts(
                 context, found, hosts, redactor, strict=needs.lock
             )

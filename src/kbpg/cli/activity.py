@@ -24,7 +24,7 @@ from kbpg.health.activity import (
     list_top_statements,
     reset_statement_stats,
 )
-from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
+from kbpg.session import OPERATE_NODES, READ_REACHABLE_HOSTS
 
 app = command_group()
 DEFAULT_ROW_LIMIT = 20
@@ -75,7 +75,7 @@ def queries(
         )
     with Console.from_options(options) as console:
         with open_session_with_spinner(
-            options, console, "queries", CHANGE_REACHABLE_HOSTS if resetting else READ_REACHABLE_HOSTS
+            options, console, "queries", OPERATE_NODES if resetting else READ_REACHABLE_HOSTS
         ) as session:
             site = site_for_session(session, console)
             if resetting:

@@ -6,7 +6,6 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, cast
 
@@ -26,11 +25,12 @@ from kbpg.operations import attach as client
 from kbpg.operations import attach as log
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, primary_from_facts
-from kbpg.session import READ_ALL_HOSTS, READ_REACHABLE_HOSTS, Session, read_context
+from kbpg.session import Session, SessionRequirements, read_context
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
 
+LOGS_NEEDS = SessionRequirements(secrets=frozenset())
 _READ_SIZE = 1 << 15
 
 
@@ -103,7 +103,7 @@ def _is_caused_by_interrupt(error: BaseException | None) -> bool:
 
 
 def _stream_container_log(console: Console, options: Options, host: str, request: log.LogRequest) -> None:
-    with open_cli_session(options, console, "logs", READ_ALL_HOSTS, only=(host,)) as session:
+    with open_cli_session(options, console, "logs", LOGS_NEEDS, only=(host,)) as session:
         if session.found is None:
             console.log_line("no credentials file: passwords cannot be masked", Style.WARNING)
         target = cast("SshHost", session.hosts[host])
@@ -149,11 +149,12 @@ def psql(
 
     words = [word for text in command or () for word in ("--command", text)]
     options: Options = ctx.obj
-    context, _ = read_context(options, credentials_exist=True)
+    secrets = frozenset({"POSTGRES_APP_PASS"} if pooled else ())  # the superuser needs none on its own host
+    context, _ = read_context(options, credentials_exist=True, secrets=secrets)
     if host is not None:
         context.inventory.require_db_host(context.inventory.host(host).name)
     options.patience = None if host else STATUS_CONNECT_DEADLINE
-    needs, status = replace(READ_REACHABLE_HOSTS, partial=host is None), 0
+    needs, status = SessionRequirements(partial=host is None, secrets=secrets), 0
     with (
         _until_pipe_closes(),
         Console.from_options(options) as console,
@@ -190,7 +191,7 @@ def logs(
 ) -> None:
     """Show a service's log, including that of replaced containers. Passwords are masked."""
     options: Options = ctx.obj
-    context, _ = read_context(options)
+    context, _ = read_context(options, secrets=LOGS_NEEDS.secrets)
     container = log.container_for_component(context, host, component)
     request = log.LogRequest(container, follow=follow, since=since, lines=lines)
     try:

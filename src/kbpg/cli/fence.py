@@ -2,31 +2,36 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
 from kbpg.cluster.switchover import switchover
+from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, Refused, UsageError
 from kbpg.health.batch import query_hosts
 from kbpg.inventory.load import load
 from kbpg.operations import fence
 from kbpg.services.serving import effective_context, effective_context_facts
-from kbpg.session import READ_FOR_DIAGNOSIS, REPAIR
+from kbpg.session import READ_FOR_DIAGNOSIS, REPAIR_NODES
 
 
 def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
     inventory, options.patience = load(options.inventory_path), CONNECT_DEADLINE
     if to:
         inventory.require_db_host(to)
+    # With `to`, a switchover may follow
+    needs = replace(REPAIR_NODES, secrets=SERVICE_SECRETS) if to else REPAIR_NODES
     with Console.from_options(options) as console:
         plan = _plan(options, console, [host.name for host in inventory.db])
         _confirm(options, console, plan, to, accept_loss=accept_loss)
         others = [host.name for host in inventory.hosts if host.name != plan.primary]
-        with open_session_with_spinner(options, console, "failover", REPAIR, only=others) as session:
+        with open_session_with_spinner(options, console, "failover", needs, only=others) as session:
             fenced = fence.request_fencing(site_for_session(session, console), plan)
         if not fenced:
             _kill_over_ssh(options, console, plan.primary)
-        with open_session_with_spinner(options, console, "failover", REPAIR, only=others) as session:
+        with open_session_with_spinner(options, console, "failover", needs, only=others) as session:
             site = site_for_session(session, console)
             leader = fence.await_successor(site, plan)
             if to and to != leader:  # only the election knows which replica has every commit
@@ -67,7 +72,7 @@ def _confirm(
 def _kill_over_ssh(options: Options, console: Console, primary: str) -> None:
     console.log_line(f"Patroni on {primary} did not fence it; killing its container", Style.WARNING)
     try:
-        with open_session_with_spinner(options, console, "failover", REPAIR, only=[primary]) as session:
+        with open_session_with_spinner(options, console, "failover", REPAIR_NODES, only=[primary]) as session:
             if primary in session.unreachable:
                 raise session.unreachable[primary]
             fence.kill_container(session.hosts[primary])

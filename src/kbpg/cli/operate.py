@@ -46,13 +46,16 @@ from kbpg.resources.wal_position import most_advanced_host
 from kbpg.services.divergence import describe_divergence
 from kbpg.services.patroni import NodeStatus
 from kbpg.session import (
-    CHANGE_REACHABLE_HOSTS,
-    CHANGE_WITH_CLIENT_PAUSE,
-    REPAIR,
+    OPERATE_NODES,
+    OPERATE_WITH_CLIENT_PAUSE,
+    REPAIR_NODES,
     Session,
     SessionRequirements,
-    read_context,
+    UnfinishedRotation,
 )
+
+RECONNECT_NEEDS = replace(OPERATE_NODES, secrets=frozenset({"PGBOUNCER_AUTH_PASS"}))
+REINIT_NEEDS = replace(OPERATE_WITH_CLIENT_PAUSE, unfinished_rotation=UnfinishedRotation.MEND)
 
 
 def _format_switchover_result(done: SwitchoverResult) -> list[Line]:
@@ -71,7 +74,7 @@ def restart_postgresql(
     _require_known_proxies(inventory, without)
     with (
         Console.from_options(options) as console,
-        _open_session_and_site(options, console, "restart", CHANGE_WITH_CLIENT_PAUSE) as (session, site),
+        _open_session_and_site(options, console, "restart", OPERATE_WITH_CLIENT_PAUSE) as (session, site),
     ):
         _require_proxies_reachable(session, without)
         started = time.monotonic()
@@ -163,9 +166,9 @@ def _format_maintenance_mode(seen: patroni_pause.PauseObservation) -> list[Line]
 
 def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
     """Show what would be lost, promote `to` if the user agreed, and return the exit code."""
-    context, _ = read_context(options, credentials_exist=True)
-    context.inventory.require_db_host(context.inventory.host(to).name)
-    require_voter(context.inventory, to)
+    inventory = load(options.inventory_path)
+    inventory.require_db_host(inventory.host(to).name)
+    require_voter(inventory, to)
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(options, console, "failover") as site:
             seen = read_failover_state(site, to)
@@ -173,7 +176,7 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
             console.log(format_wal_positions(seen))
             if refusal := why_not_fail_over(seen):
                 raise refusal
-            console.log(format_data_loss(seen, context.inventory.cluster.synchronous))
+            console.log(format_data_loss(seen, inventory.cluster.synchronous))
             if seen.nodes_ahead_of_candidate and not accept_loss:
                 raise data_loss_error(seen)
             if not options.yes:
@@ -255,8 +258,8 @@ def _failover_result_to_json(seen: FailoverState, timeline: int) -> dict[str, An
 @contextmanager
 def _connect_and_lock_db_hosts(options: Options, console: Console, doing: str) -> Iterator[Site]:
     options.patience = CONNECT_DEADLINE
-    context, _ = read_context(options, credentials_exist=True)
-    with open_session_with_spinner(options, console, doing, REPAIR, only=context.db_names) as session:
+    names = [host.name for host in load(options.inventory_path).db]
+    with open_session_with_spinner(options, console, doing, REPAIR_NODES, only=names) as session:
         yield site_for_session(session, console)
 
 
@@ -354,7 +357,7 @@ def switchover(
     _require_known_proxies(load(options.inventory_path), without)
     with (
         Console.from_options(options) as console,
-        _open_session_and_site(options, console, "switchover", CHANGE_WITH_CLIENT_PAUSE) as (session, site),
+        _open_session_and_site(options, console, "switchover", OPERATE_WITH_CLIENT_PAUSE) as (session, site),
     ):
         _require_proxies_reachable(session, without)
         leaving = find_primary(site)
@@ -378,18 +381,18 @@ def reconnect(ctx: typer.Context) -> None:
     after a migration, and clears locks and settings that clients left behind.
     """
     options: Options = ctx.obj
-    context, _ = read_context(options, credentials_exist=True)
+    proxies = [host.name for host in load(options.inventory_path).proxies]
     with Console.from_options(options) as console:
         with open_session_with_spinner(
-            options, console, "reconnect", CHANGE_REACHABLE_HOSTS, only=context.proxy_names
+            options, console, "reconnect", RECONNECT_NEEDS, only=proxies
         ) as session:
             problems = {name: error.reason for name, error in session.unreachable.items()}
-            for name in (name for name in context.proxy_names if name in session.hosts):
+            for name in (name for name in proxies if name in session.hosts):
                 try:
                     pooler_reconnect.reconnect_servers(session.context, session.hosts[name])
                 except HostError as error:
                     problems[name] = error.reason
-        done = [name for name in context.proxy_names if name not in problems]
+        done = [name for name in proxies if name not in problems]
         text = (
             f"replacing PgBouncer's server connections on {', '.join(done)}"
             if done
@@ -432,7 +435,7 @@ def reinit(
     load(options.inventory_path).require_db_host(host)
     with (
         Console.from_options(options) as console,
-        _open_session_and_site(options, console, "reinit", replace(REPAIR, pauses=True)) as (session, site),
+        _open_session_and_site(options, console, "reinit", REINIT_NEEDS) as (session, site),
     ):
         if host not in session.hosts:
             raise session.unreachable[host]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from functools import partial
 from typing import Annotated
 
@@ -17,10 +18,10 @@ from kbpg.errors import KbpgError
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.inventory.load import load
 from kbpg.operations import reboot as operation
-from kbpg.session import SessionRequirements
+from kbpg.session import OPERATE_WITH_CLIENT_PAUSE
 
 app = command_group()
-REBOOT_NEEDS = SessionRequirements(lock=True, credentials_exist=True, pauses=True, during_upgrade=False)
+REBOOT_NEEDS = replace(OPERATE_WITH_CLIENT_PAUSE, partial=False, during_upgrade=False)
 
 
 @app.command("reboot")

@@ -65,6 +65,7 @@ def uri(
 
     By default it is the application's, as a libpq URI.
     """
+    from kbpg.credentials.model import role_password_name
     from kbpg.inventory.access_rules import access_of, default_database
     from kbpg.services.connection_strings import FORMATS, Endpoint, UriKind
     from kbpg.session import read_context
@@ -76,7 +77,7 @@ def uri(
     else:
         kind = UriKind.DIRECT if direct else UriKind.POOLED
     require_format(form, fast_detection)
-    context, _ = read_context(ctx.obj, credentials_exist=show_password)
+    context, _ = read_context(ctx.obj, secrets=frozenset())
     inventory, credentials = context.inventory, context.credentials
     require_one_of("database", database, inventory.database_names)
     users = {credentials.app_user: "app", credentials.superuser: "superuser"}
@@ -94,9 +95,13 @@ def uri(
     if note := METHOD_NOTES.get(access.method):
         typer.echo(f"note: {name} {note}", err=True)
         show_password = False
+    if show_password:
+        variables = {credentials.app_user: "POSTGRES_APP_PASS", credentials.superuser: "POSTGRES_SUPERPASS"}
+        variable = variables.get(name) or role_password_name(name)
+        context, _ = read_context(ctx.obj, credentials_exist=True, secrets=frozenset({variable}))
     endpoint = Endpoint.from_inventory(
         inventory,
-        credentials,
+        context.credentials,
         kind,
         user="superuser" if role == credentials.superuser else "app",
         role=None if role in users else role,

@@ -30,6 +30,7 @@ RENEW_BEFORE = timedelta(days=455)
 """Step 00 renews a certificate that expires sooner, so certificates are valid for 15 months after any apply-all."""
 WARN_BEFORE = timedelta(days=30)
 """`kbpg diagnose` warns about a certificate that expires sooner."""
+REPLACE_CA_COMMAND = "kbpg credentials replace-ca"
 
 
 @dataclass(frozen=True)
@@ -47,11 +48,14 @@ class LeafCertificate:
 class Pki:
     """All certificates and keys that the cluster uses.
 
-    `ca` is the PEM of the trusted CA, and `ca_key` its key, or None if the user supplies the certificates. `hosts` is
-    keyed by host name; `client` is kbpg's client certificate. `fresh` lists the files that were just generated and
-    have not been saved yet. `exposed` has the mode of each key, or of their directory, that other users can access,
-    if that was tolerated. `notes` are warnings about user-supplied certificates that the cluster's services accept
-    but strict TLS clients reject. `ldap_ca` verifies the servers of `access.ldap`.
+    `ca` is the PEM of the trusted CAs. `ca_key` is the key of the one that issues certificates; None if the user
+    supplies the certificates, or with `ca_key_lost`. `hosts` is keyed by host name; `client` is kbpg's client
+    certificate. Those in `unavailable` are missing or unusable and cannot be issued: they are placeholders that
+    no service accepts. `fresh` lists the files that were just generated and have not been saved yet.
+
+    `exposed` has the mode of each key, or of their directory, that other users can access, if that was tolerated.
+    `notes` are warnings about user-supplied certificates that the cluster's services accept but strict TLS clients
+    reject. `ldap_ca` verifies the servers of `access.ldap`.
     """
 
     ca: bytes
@@ -62,6 +66,12 @@ class Pki:
     exposed: Mapping[Path, int] = field(default_factory=dict, hash=False, compare=False)
     notes: tuple[str, ...] = field(default=(), compare=False)
     ldap_ca: bytes = b""
+    ca_key_lost: bool = False
+    unavailable: frozenset[str] = frozenset()
+
+    @property
+    def is_user_supplied(self) -> bool:
+        return self.ca_key is None and not self.ca_key_lost
 
     def private_keys(self) -> tuple[Secret, ...]:
         """Return every private key, so that they can be masked in output."""
@@ -70,12 +80,15 @@ class Pki:
 
     def file_contents(self) -> dict[str, Secret]:
         """Return the content of every file by name; empty if the user supplies the certificates."""
-        if self.ca_key is None:
+        if self.is_user_supplied:
             return {}
-        found = {certificate_file_name(CA): Secret(self.ca.decode()), key_file_name(CA): self.ca_key}
+        found = {certificate_file_name(CA): Secret(self.ca.decode())}
+        if self.ca_key is not None:
+            found[key_file_name(CA)] = self.ca_key
         for name, leaf in {CLIENT: self.client, **self.hosts}.items():
-            found[certificate_file_name(name)] = Secret(leaf.certificate.decode())
-            found[key_file_name(name)] = leaf.key
+            if name not in self.unavailable:
+                found[certificate_file_name(name)] = Secret(leaf.certificate.decode())
+                found[key_file_name(name)] = leaf.key
         return found
 
 

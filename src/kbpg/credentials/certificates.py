@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from pathlib import Path
+from types import MappingProxyType
 from typing import TYPE_CHECKING, TypeVar
 
 from cryptography import x509
@@ -27,8 +28,10 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
+from kbpg.credentials import storage
 from kbpg.credentials.certificate_store import (
     RENEW_BEFORE,
+    REPLACE_CA_COMMAND,
     LeafCertificate,
     Pki,
     StoredCertificates,
@@ -121,6 +124,11 @@ def sort_chain(found: list[x509.Certificate], key: PrivateKey) -> list[x509.Cert
 def key_matches_certificate(key: PrivateKey, certificate: x509.Certificate) -> bool:
     form = (Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return key.public_key().public_bytes(*form) == certificate.public_key().public_bytes(*form)
+
+
+def certificate_for_key(found: list[x509.Certificate], key: PrivateKey) -> x509.Certificate:
+    """Return the certificate that matches the key, or else the first."""
+    return next((each for each in found if key_matches_certificate(key, each)), found[0])
 
 
 def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
@@ -260,11 +268,18 @@ def issue_temporary_client_certificate(pki: Pki, name: str) -> LeafCertificate |
     if pki.ca_key is None:
         return None
     key = new_key()
-    issuer, issuer_key = parse_certificates(pki.ca)[0], parse_private_key(pki.ca_key)
+    issuer_key = parse_private_key(pki.ca_key)
+    issuer = certificate_for_key(parse_certificates(pki.ca), issuer_key)
     certificate = issue_leaf_certificate(
         key, name, CLIENT_ONLY, issuer, issuer_key, datetime.now(UTC), timedelta(days=7)
     )
     return LeafCertificate(certificate_pem(certificate), key_pem(key))
+
+
+def _placeholder_leaf(name: str) -> LeafCertificate:
+    key = new_key()
+    made = create_self_signed_client_certificate(key, _x509_name(name), datetime.now(UTC), LEAF_LIFETIME)
+    return LeafCertificate(certificate_pem(made), key_pem(key))
 
 
 def create_self_signed_client_certificate(
@@ -345,13 +360,17 @@ def complete_pki(
 
     `renew`: reissue every leaf certificate, with a new key. `early=False`: ignore expiry dates, for commands that do
     not save what they issue and must not fail because time has passed. Raises CredentialsError listing every broken
-    file, or if the CA's key is lost.
+    file. If the CA's key is lost, nothing is issued: see `Pki.unavailable`.
     """
     moment = now or datetime.now(UTC)
     work = _PkiBuilder(stored, moment)
-    authority = work.load_or_create_ca(cluster)
     purposes = {CLIENT: CLIENT_ONLY}
     purposes |= {name: CertificateRequirements(wanted, HOST_USAGES) for name, wanted in names.items()}
+    if certificate_file_name(CA) in stored.files and key_file_name(CA) not in stored.files:
+        if renew:
+            raise lost_ca_key_error(stored.directory, "renew the certificates")
+        return _pki_without_ca_key(stored, purposes, moment, dates=early)
+    authority = work.load_or_create_ca(cluster)
     found = {name: work.load_key_and_certificate(name) for name in purposes}
     if work.problems or authority is None:
         raise CredentialsError("\n".join(work.problems), hint=_HINT)
@@ -360,12 +379,15 @@ def complete_pki(
         for name, (_, certificate) in found.items()
         if certificate is not None
         and not renew
-        and _meets_requirements(certificate, name, purposes[name], authority)
+        and _meets_requirements(certificate, name, purposes[name], [authority.certificate])
         and (not early or _is_valid_long_enough(certificate, authority, moment))
     }
     late = validity_period_error(authority.certificate, moment)
-    if late and (early or good != set(purposes)):
-        raise CredentialsError(f"{stored.path(certificate_file_name(CA))}: {late}", hint=_REPLACE_CA_HINT)
+    if late and early:
+        hint = REPLACE_CA_COMMAND if authority.certificate.not_valid_after_utc <= moment else None
+        raise CredentialsError(f"{stored.path(certificate_file_name(CA))}: {late}", hint=hint)
+    if late:
+        return replace(_usable_leaves(work, purposes, good), ca_key=authority.key_pem)
     leaves = {}
     for name, purpose in purposes.items():
         key = None if renew else found[name][0]
@@ -376,17 +398,48 @@ def complete_pki(
     return Pki(authority.pem, authority.key_pem, leaves, client, frozenset(work.fresh), stored.exposed)
 
 
+def _pki_without_ca_key(
+    stored: StoredCertificates, purposes: Mapping[str, CertificateRequirements], now: datetime, *, dates: bool
+) -> Pki:
+    work, good = _PkiBuilder(stored, now), set[str]()
+    trusted = work.load_certificates(CA)
+    for name, purpose in purposes.items():
+        _, certificate = work.load_key_and_certificate(name)
+        if certificate is None or (dates and validity_period_error(certificate, now)):
+            continue
+        if _meets_requirements(certificate, name, purpose, trusted):
+            good.add(name)
+    if work.problems:
+        raise CredentialsError("\n".join(work.problems), hint=_HINT)
+    return replace(_usable_leaves(work, purposes, good), ca_key_lost=True)
+
+
+def _usable_leaves(work: _PkiBuilder, names: Collection[str], good: Collection[str]) -> Pki:
+    """Return the stored certificates that are `good`, and placeholders for the others."""
+    leaves = {name: work.stored_leaf(name) if name in good else _placeholder_leaf(name) for name in names}
+    client = leaves.pop(CLIENT)
+    ca = work.stored.files[certificate_file_name(CA)].reveal().encode()
+    unavailable = frozenset(names).difference(good)
+    return Pki(ca, None, leaves, client, exposed=work.stored.exposed, unavailable=unavailable)
+
+
+def lost_ca_key_error(directory: Path, action: str) -> CredentialsError:
+    return CredentialsError(
+        f"cannot {action}: {directory / key_file_name(CA)} is missing",
+        hint=f"restore it from a backup, or replace the CA with {REPLACE_CA_COMMAND}",
+    )
+
+
 _HINT = (
     "restore the files from a backup, or remove the .crt and .key of a host or of kbpg to have them reissued"
 )
-_REPLACE_CA_HINT = "see docs/tls.md for how to replace the cluster's CA"
 
 
 class _PkiBuilder:
     """Parses the stored files, issues what is missing, and collects errors."""
 
     def __init__(self, stored: StoredCertificates, now: datetime) -> None:
-        self._stored, self._now = stored, now
+        self.stored, self._now = stored, now
         self.problems: list[str] = []
         self.fresh: set[str] = set()
 
@@ -394,11 +447,8 @@ class _PkiBuilder:
         """Return the CA, creating one if there is none; None if its files are unusable."""
         certificate_name, key_name = certificate_file_name(CA), key_file_name(CA)
         key, certificate = self.load_key_and_certificate(CA)
-        files = self._stored.files
+        files = self.stored.files
         if key is None and key_name not in files:
-            if certificate_name in files:
-                self._add_problem(key_name, f"missing, although {certificate_name} exists")
-                return None
             key = new_key()
             self.fresh.add(key_name)
         if key is None or (certificate is None and certificate_name in files):
@@ -419,24 +469,33 @@ class _PkiBuilder:
     def load_key_and_certificate(self, name: str) -> tuple[PrivateKey | None, x509.Certificate | None]:
         """Return the stored key and certificate, with None for one that is missing or invalid."""
         key: PrivateKey | None = None
-        certificate: x509.Certificate | None = None
-        files = self._stored.files
+        files = self.stored.files
         if (file := key_file_name(name)) in files:
             try:
                 key = parse_private_key(files[file])
             except UnusablePemError as error:
                 self._add_problem(file, str(error))
-        if (file := certificate_file_name(name)) in files:
-            try:
-                certificate = parse_certificates(files[file].reveal().encode())[0]
-            except UnusablePemError as error:
-                self._add_problem(file, str(error))
-        if key and certificate and not key_matches_certificate(key, certificate):
+        found = self.load_certificates(name)
+        if key is None or not found:
+            return key, None
+        certificate = certificate_for_key(found, key)
+        if not key_matches_certificate(key, certificate):
             self._add_problem(certificate_file_name(name), f"does not match the key in {key_file_name(name)}")
-        return key, certificate if key else None
+        return key, certificate
+
+    def load_certificates(self, name: str) -> list[x509.Certificate]:
+        """Return the certificates in a file; none if it is missing or invalid."""
+        file = certificate_file_name(name)
+        if file not in self.stored.files:
+            return []
+        try:
+            return parse_certificates(self.stored.files[file].reveal().encode())
+        except UnusablePemError as error:
+            self._add_problem(file, str(error))
+            return []
 
     def stored_leaf(self, name: str) -> LeafCertificate:
-        files = self._stored.files
+        files = self.stored.files
         return LeafCertificate(
             files[certificate_file_name(name)].reveal().encode(), files[key_file_name(name)]
         )
@@ -449,7 +508,7 @@ class _PkiBuilder:
         authority: _CertificateAuthority,
     ) -> LeafCertificate:
         self.fresh.add(certificate_file_name(name))
-        text = self._stored.files.get(key_file_name(name)) if key else None
+        text = self.stored.files.get(key_file_name(name)) if key else None
         if key is None or text is None:
             self.fresh.add(key_file_name(name))
             key = new_key()
@@ -458,14 +517,14 @@ class _PkiBuilder:
         return LeafCertificate(certificate_pem(made), text)
 
     def _add_problem(self, file: str, text: str) -> None:
-        self.problems.append(f"{self._stored.path(file)}: {text}")
+        self.problems.append(f"{self.stored.path(file)}: {text}")
 
 
 def _meets_requirements(
     certificate: x509.Certificate,
     name: str,
     purpose: CertificateRequirements,
-    authority: _CertificateAuthority,
+    issuers: list[x509.Certificate],
 ) -> bool:
     """Return whether a leaf certificate has the names, usages and issuer that a new one would have."""
     has = subject_alt_names(certificate)
@@ -473,7 +532,7 @@ def _meets_requirements(
         common_name(certificate) == name
         and frozenset(has.as_strings()) == frozenset(purpose.names.as_strings())
         and extended_key_usages(certificate) == frozenset(purpose.usages)
-        and is_issued_by(certificate, authority.certificate)
+        and any(is_issued_by(certificate, issuer) for issuer in issuers)
     )
 
 
@@ -616,14 +675,19 @@ def load_user_certificates(
     `dates`: reject certificates that have expired or that the cluster's services would reject; turn it off to operate
     a cluster that already runs with such certificates. `python` is the version in the Patroni image. 3.13 and newer
     are strict; with an older version, what only they reject is reported in `Pki.notes`. `lenient`, for read-only
-    commands: report a key that others can read in `Pki.exposed` instead of failing.
+    commands: report a key that others can read in `Pki.exposed` instead of failing. Without `dates`, a certificate
+    whose files are both missing is listed in `Pki.unavailable`.
     """
     reader = _UserCertificateReader(directory, (now or datetime.now(UTC)) if dates else None, lenient=lenient)
     trusted = reader.read_ca_certificates()
-    client = reader.read_leaf(CLIENT, CLIENT_ONLY, trusted)
+    missing = frozenset(name for name in (CLIENT, *names) if not (dates or _has_leaf_file(directory, name)))
+
+    def read_leaf(name: str, purpose: CertificateRequirements) -> LeafCertificate | None:
+        return _placeholder_leaf(name) if name in missing else reader.read_leaf(name, purpose, trusted)
+
+    client = read_leaf(CLIENT, CLIENT_ONLY)
     hosts = {
-        name: reader.read_leaf(name, CertificateRequirements(wanted, HOST_USAGES), trusted)
-        for name, wanted in names.items()
+        name: read_leaf(name, CertificateRequirements(wanted, HOST_USAGES)) for name, wanted in names.items()
     }
     found = {name: leaf for name, leaf in hosts.items() if leaf is not None}
     if dates and client and not reader.problems:
@@ -634,7 +698,14 @@ def load_user_certificates(
             hint="correct the files; kbpg does not issue certificates when tls.certificates is set (docs/tls.md)",
         )
     notes = tuple(dict.fromkeys(reader.notes))
-    return Pki(reader.authority, None, found, client, exposed=reader.exposed or {}, notes=notes)
+    return Pki(
+        reader.authority, None, found, client, exposed=reader.exposed or {}, notes=notes, unavailable=missing
+    )
+
+
+def _has_leaf_file(directory: Path, name: str) -> bool:
+    files = (directory / certificate_file_name(name), storage.locate(directory / key_file_name(name)))
+    return any(map(os.path.lexists, files))
 
 
 def load_user_leaf(directory: Path, name: str) -> LeafCertificate:
@@ -818,12 +889,13 @@ def pki_for_inventory(
     renew: bool = False,
     early: bool = True,
     lenient: bool = False,
+    from_hosts: Mapping[str, Secret] = MappingProxyType({}),
 ) -> Pki:
     """Return the inventory's certificates: those the user supplies, or the stored ones, completed in memory.
 
     `renew` and `early` are as in `complete_pki`. For user-supplied certificates, which are never issued, `early`
-    rejects those that have expired or that the cluster's services would reject. `lenient` is as in `load`. Raises
-    CredentialsError.
+    rejects those that have expired or that the cluster's services would reject. `lenient` is as in `load`. The
+    files `from_hosts` take the place of stored ones. Raises CredentialsError.
     """
     names = required_alt_names(inventory)
     if inventory.user_certificates_path:
@@ -833,6 +905,7 @@ def pki_for_inventory(
         )
     else:
         stored = load(inventory.pki_path, lenient=lenient)
+        stored = replace(stored, files={**stored.files, **from_hosts})
         pki = complete_pki(stored, names, inventory.cluster.name, now=now, renew=renew, early=early)
     ldap = inventory.access.ldap
     return replace(pki, ldap_ca=_read_ldap_ca(inventory.resolve_path(ldap.ca_file))) if ldap else pki

@@ -298,6 +298,10 @@ class ParsedCredentialsFile:
         return tuple(name for name in self.expected_names if name not in self.values)
 
     @property
+    def missing_needed_names(self) -> tuple[str, ...]:
+        return tuple(filter(self.wanted.is_needed, self.missing_names))
+
+    @property
     def has_only_external_secrets(self) -> bool:
         """Whether the file has only external secrets, which the user wrote before the cluster had credentials."""
         return not any(name in self.values for name in NAMES)
@@ -374,7 +378,7 @@ def parse(
         n in reading.lines for n in NAMES
     )
     for name in () if external_only else REQUIRED:
-        if name not in reading.lines:
+        if name not in reading.lines and wanted.is_needed(name):
             reading.add_problem(
                 last_line, name, "missing: add it (kbpg generates it only if the file does not exist)"
             )

@@ -54,6 +54,11 @@ EXTERNAL_SECRET_NAMES = (
 )
 """The variables for repositories and an external etcd. Those that the inventory does not need are ignored."""
 
+NODE_SECRETS = frozenset({"POSTGRES_SUPERPASS", "PATRONI_REST_PASS", "RAFT_PASS", ETCD_PASSWORD})
+"""The variables with which kbpg logs in to PostgreSQL, Patroni and the consensus store."""
+SERVICE_SECRETS = NODE_SECRETS | {"PGBOUNCER_AUTH_PASS"}
+"""The same, and PgBouncer's console."""
+
 ALPHABET = string.ascii_letters + string.digits
 """The characters of generated passwords, which need no quoting in a shell, URL, YAML, ini or SQL text."""
 LENGTH = 32
@@ -62,10 +67,14 @@ LENGTH = 32
 
 @dataclass(frozen=True)
 class ExtraSecrets:
-    """The secrets that an inventory needs in addition to `NAMES`: role passwords and external secrets."""
+    """The secrets that an inventory needs in addition to `NAMES`: role passwords and external secrets.
+
+    `used` has the only variables that the command needs, if it does not need all. The others may be missing.
+    """
 
     roles: tuple[str, ...] = ()
     external: tuple[str, ...] = ()
+    used: frozenset[str] | None = None
 
     @classmethod
     def from_inventory(cls, inventory: Inventory) -> ExtraSecrets:
@@ -84,8 +93,11 @@ class ExtraSecrets:
 
     @property
     def user_supplied_names(self) -> tuple[str, ...]:
-        """The variables whose values kbpg cannot generate."""
-        return tuple(name for name in self.external if name != BACKUP_KEY)
+        """The needed variables whose values kbpg cannot generate."""
+        return tuple(name for name in self.external if name != BACKUP_KEY and self.is_needed(name))
+
+    def is_needed(self, name: str) -> bool:
+        return self.used is None or name in self.used or name in USERS
 
 
 NO_EXTRA_SECRETS = ExtraSecrets()
@@ -140,13 +152,12 @@ def generate(
 ) -> Credentials:
     """Return credentials for these users, with a random value for each secret that is not `given`.
 
-    `given` is indexed by variable name, and must include all of `wanted.user_supplied_names`.
+    `given` is indexed by variable name.
     """
     passwords = {field_: given.get(name) or generate_password() for name, field_ in PASSWORDS.items()}
     own = {role: given.get(role_password_name(role)) or generate_password() for role in wanted.roles}
-    known = {BACKUP_KEY: generate_password(), **given}
-    external = {name: known[name] for name in wanted.external}
-    names = frozenset((*PASSWORDS, *wanted.names)) - given.keys() - {*wanted.user_supplied_names}
+    external = {name: given.get(name) or generate_password() for name in wanted.external}
+    names = frozenset((*PASSWORDS, *wanted.names)) - given.keys()
     return Credentials(
         superuser, app_user, **passwords, roles=own, external=external, generated=names, previous=None
     )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from kbpg.errors import CommandTimeout, HostError, KbpgError, LoginTimeout
 from kbpg.hosts.options import ConnectOptions
 from kbpg.hosts.settings import Recorder
-from kbpg.hosts.trust import Trust, ca_certificate_file, certificate_directory
+from kbpg.hosts.trust import Trust
 from kbpg.inventory.model import Inventory, Ssh
 from kbpg.local import YesNoPrompt, run_parallel_jobs
 
@@ -58,9 +58,7 @@ def connect_all(
     # Importing paramiko takes 0.1 s, so wait until the inventory is validated
     from kbpg.hosts.ssh import connect
 
-    trust = Trust(
-        certificate_directory(inventory), inventory.tls.mode, authority=ca_certificate_file(inventory)
-    )
+    trust = Trust.from_inventory(inventory)
 
     def try_connect(name: str, address: str, ask: YesNoPrompt | None) -> SshHost | HostError:
         log_in = partial(

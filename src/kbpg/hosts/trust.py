@@ -125,19 +125,36 @@ class Trust:
 
     `authority`: the CA certificate file, if it is not the one in `directory`.
     `changing`: this run changes `tls`, so a service may legitimately still be in the other mode.
+    `db_names`: if kbpg's own client certificate is lost, it presents that of one of these hosts.
     """
 
     directory: Path
     mode: Mode
     changing: bool = False
     authority: Path | None = None
+    db_names: tuple[str, ...] = ()
     _spoken: dict[tuple[str, int], bool] = field(default_factory=dict)
     _clients: dict[bytes, ssl.SSLContext] = field(default_factory=dict, repr=False)
     _loading: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
+    @classmethod
+    def from_inventory(cls, inventory: Inventory) -> Trust:
+        return cls(
+            certificate_directory(inventory),
+            inventory.tls.mode,
+            authority=ca_certificate_file(inventory),
+            db_names=tuple(host.name for site in inventory.sites for host in site.db),
+        )
+
     @property
     def ca_file(self) -> Path:
         return self.authority or self.directory / certificate_file_name(CA)
+
+    @property
+    def client_name(self) -> str | None:
+        """Return whose certificate kbpg presents; None if the directory has none."""
+        names = (CLIENT, *self.db_names)
+        return next((name for name in names if (self.directory / certificate_file_name(name)).exists()), None)
 
     def expects_tls(self, host: str, port: int) -> bool:
         """Return whether a service is expected to use TLS: as last observed, else as the inventory specifies."""
@@ -149,21 +166,24 @@ class Trust:
     @property
     def ssl_context_with_client_cert(self) -> ssl.SSLContext:
         """Return a context that verifies Patroni's REST API and presents kbpg's certificate. Raises `OSError`."""
+        name = self.client_name
+        if name is None:
+            return self.ssl_context_without_client_cert
         # Step 00 may replace an expired certificate after it was first used
-        certificate = (self.directory / certificate_file_name(CLIENT)).read_bytes()
+        certificate = (self.directory / certificate_file_name(name)).read_bytes()
         with self._loading:  # all first requests start at once
             if certificate not in self._clients:
-                self._clients[certificate] = self._load_client_ssl_context()
+                self._clients[certificate] = self._load_client_ssl_context(name)
         return self._clients[certificate]
 
-    def _load_client_ssl_context(self) -> ssl.SSLContext:
+    def _load_client_ssl_context(self, name: str) -> ssl.SSLContext:
         from kbpg.credentials.certificates import (
             load_into_ssl_context,
             load_user_leaf,  # imports cryptography
         )
 
         context = self._new_verifying_ssl_context()
-        load_into_ssl_context(context, load_user_leaf(self.directory, CLIENT))
+        load_into_ssl_context(context, load_user_leaf(self.directory, name))
         return context
 
     @cached_property

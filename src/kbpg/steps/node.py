@@ -339,7 +339,7 @@ def _pooler_common_names(context: Context) -> list[str]:
 
 
 def _common_name(context: Context, host: str, client: str, alternative: str) -> str:
-    if context.pki.ca_key is not None:
+    if not context.pki.is_user_supplied:
         return host
     leaf = context.pki.hosts.get(host) or _peer_certificate(context, host)
     name = common_name(parse_certificates(leaf.certificate)[0])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from kbpg.credentials import file
@@ -58,7 +58,7 @@ class StoredFact(LocalFact[StoredCertificates]):
 
 
 class CaKeyNotLost(Requirement):
-    """Never generate a CA for a cluster that trusts one: if the CA key is missing, the host must have no CA file."""
+    """Never generate a CA for a cluster that trusts one: without the CA's files, the host must have no CA file."""
 
     id = "certificates:lost"
 
@@ -71,13 +71,18 @@ class CaKeyNotLost(Requirement):
         return [(CONTROLLER, self._stored), (place, self._there)]
 
     def problem(self, facts: Facts) -> list[str]:
-        if key_file_name(CA) in facts.get(self._stored, CONTROLLER).files or facts.get(self._there) is None:
+        stored = facts.get(self._stored, CONTROLLER).files
+        if (
+            key_file_name(CA) in stored
+            or certificate_file_name(CA) in stored
+            or facts.get(self._there) is None
+        ):
             return []
         missing = self._stored.directory / key_file_name(CA)
         return [
             f"{missing} is missing, but this host has a CA certificate in {self._there.path}",
-            f"hint: restore {self._stored.directory} from a backup; a new CA would lock out every client that "
-            "trusts the old one (to create one anyway, see docs/tls.md)",
+            f"hint: restore {self._stored.directory} from a backup, or run kbpg recover; a new CA would "
+            "lock out every client that trusts the old one",
         ]
 
 
@@ -133,7 +138,7 @@ class PkiFiles(Resource):
 
 def certificate_requirement_stages(context: Context) -> Iterator[Stage]:
     """Yield the checks that must pass before certificates are written; none for user-supplied certificates."""
-    if context.pki.ca_key is None:
+    if context.pki.is_user_supplied:
         return
     hosts = context.inventory.hosts
     lost = tuple(Placed(host.name, CaKeyNotLost(context, host)) for host in hosts)
@@ -143,7 +148,7 @@ def certificate_requirement_stages(context: Context) -> Iterator[Stage]:
 
 def certificate_stages(context: Context) -> Iterator[Stage]:
     """Yield the stage that writes the certificates, if kbpg issues them."""
-    if context.pki.ca_key is not None:
+    if not context.pki.is_user_supplied:
         yield Stage("certificates", (Placed(CONTROLLER, PkiFiles(context)),))
 
 
@@ -159,7 +164,9 @@ class CredentialsFact(LocalFact[ParsedCredentialsFile | None]):
 
     @classmethod
     def from_context(cls, context: Context) -> CredentialsFact:
-        return cls(context.inventory.credentials_path, ExtraSecrets.from_inventory(context.inventory))
+        """The session has checked that the file has the variables that the command needs."""
+        wanted = replace(ExtraSecrets.from_inventory(context.inventory), used=frozenset())
+        return cls(context.inventory.credentials_path, wanted)
 
     @property
     def key(self) -> str:

@@ -139,7 +139,6 @@ def test_superseded_password_is_refused_before_any_change(alice, hosts):
     changing = (
         "apply-all",
         "step 3",
-        "switchover",
         "config set work_mem=9MB",
         "credentials rotate app",
         "destroy",
@@ -267,7 +266,7 @@ def test_outdated_inventory_is_refused_until_it_is_pulled(alice, bob, git):
     assert "roles[hers].name: hers → unset (revision 3" in bob.kbpg("plan", 3)
     for command in ("apply-all", "config set work_mem=9MB", "destroy"):
         assert "inventory pull" in bob.kbpg(f"{command} --yes", 1)
-    with session.open_session(Options(chosen=bob.inventory), "failover", session.REPAIR):
+    with session.open_session(Options(chosen=bob.inventory), "failover", session.REPAIR_NODES):
         pass
     assert "never applied" in bob.kbpg("inventory pull", 1)
     bob.kbpg("inventory pull --yes")

@@ -124,11 +124,17 @@ def test_missing_files_are_issued(kept: Store, removed: list[str], fresh: set[st
     assert kept.run().fresh == frozenset()
 
 
-def test_a_ca_without_its_key_is_refused(kept: Store) -> None:
-    (kept.directory / "ca.key").unlink()
-    text = refused(kept)
-    assert f"{kept.directory}/ca.key: missing, although ca.crt exists" in text
-    assert "backup" in text
+def test_without_the_ca_key_nothing_is_issued_or_written(kept: Store) -> None:
+    for name in ("ca.key", "kbpg.crt", "db-2.key"):
+        (kept.directory / name).unlink()
+    before = kept.files()
+    pki = kept.run(NOW + 800 * DAY)
+    assert (pki.ca_key_lost, pki.unavailable, pki.fresh) == (True, {"kbpg", "db-2"}, set())
+    assert pki.hosts["db-1"].certificate == before["db-1.crt"]
+    assert kept.files() == before
+    assert kept.complete(NOW + 900 * DAY).unavailable == set(NAMES)
+    with pytest.raises(CredentialsError, match=r"ca\.key is missing"):
+        kept.complete(renew=True)
 
 
 @pytest.mark.parametrize("name", sorted(ALL))
@@ -155,12 +161,12 @@ def test_a_leaf_certificate_is_refused_as_the_ca(kept: Store) -> None:
 def test_an_expired_or_not_yet_valid_ca_is_refused(kept: Store) -> None:
     text = refused(kept, NOW + CA_LIFETIME)
     assert f"{kept.directory}/ca.crt: expired on 2036-" in text
-    assert "docs/tls.md" in text
+    assert "replace-ca" in text
     assert refused(kept, NOW - DAY).startswith(
         f"{kept.directory}/ca.crt: is not valid until 2026-06-01 11:00 UTC"
     )
     (kept.directory / "db-1.crt").unlink()
-    assert "expired" in refused(kept, NOW + CA_LIFETIME, early=False)
+    assert kept.complete(NOW + CA_LIFETIME, early=False).unavailable == {"db-1"}
 
 
 def test_a_certificate_does_not_outlive_its_ca(kept: Store) -> None:
