@@ -222,6 +222,8 @@ class Connection:
         elif text in ("PAUSE", "RESUME"):
             with scenario.act(f"{self.host}: {text}"):
                 (scenario.paused.add if text == "PAUSE" else scenario.paused.discard)(self.host)
+        elif "pg_last_wal_replay_lsn" in text:
+            return [(1,)]
         elif "pg_is_in_recovery" in text:
             return [(self.host != scenario.leader,)]
         elif "inet_server_addr" in text:
@@ -229,8 +231,13 @@ class Connection:
         elif text == "SHOW POOLS":
             return [(0,)]
         elif text == "show pools":
-            gone = ("gone", "kb_app")  # a pool outlives its database
-            return [("keybuzz", "kb_app"), ("keybuzz_ro", "kb_app"), ("keybuzz", "reporting"), gone]
+            gone = ("gone", "kb_app", 0, 0)  # a pool outlives its database
+            return [
+                ("keybuzz", "kb_app", 2, 0),
+                ("keybuzz_ro", "kb_app", 0, 0),
+                ("keybuzz", "reporting", 0, 0),
+                gone,
+            ]
         elif "pg_database" in text:
             return [("keybuzz",), ("postgres",)]
         return [(1,)]

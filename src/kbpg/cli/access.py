@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
-from dataclasses import asdict
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import asdict, dataclass, replace
 from datetime import UTC, datetime, timedelta
 from ipaddress import IPv4Address
 from pathlib import Path
@@ -11,20 +13,23 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.cli.all_sites import AllSites, open_all_sites
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
 from kbpg.credentials import client_certificates
 from kbpg.credentials.client_certificates import ClientCertificate, ClientCertificates
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, UsageError, describe_os_error
+from kbpg.errors import Exit, NotConverged, UsageError, describe_os_error
 from kbpg.inventory.access_rules import certificate_roles, default_database
 from kbpg.inventory.load import load
 from kbpg.inventory.types import RESERVED_ROLES
 from kbpg.operations import access
 from kbpg.operations.client_certificates import publish, read_known
-from kbpg.session import READ_REACHABLE_HOSTS, REPAIR
+from kbpg.records.outdated import guarded_parts, parts_in_effect
+from kbpg.services.site_changes import SharedChange
+from kbpg.session import READ_REACHABLE_HOSTS, REPAIR, Session
 
 app = command_group("Explain the access rules; issue and revoke client certificates.")
 
@@ -97,16 +102,15 @@ def issue(
     file, key_file = (directory.absolute() / f"{role}{suffix}" for suffix in (".crt", ".key"))
     for path in filter(os.path.lexists, (file, key_file)):
         raise UsageError(f"{path} already exists", hint="choose another directory")
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "access issue", REPAIR) as session:
-            site = site_for_session(session, console)
-            new, key = client_certificates.issue(role, datetime.now(UTC), timedelta(days=days))
+    with open_all_sites(options) as sites, _lock_proxies(sites, "access issue") as proxies:
+        new, key = client_certificates.issue(role, datetime.now(UTC), timedelta(days=days))
+        for session in proxies.sessions.values():
             session.learn([key])
-            known = read_known(site) | ClientCertificates(frozenset({new}))
-            _write_private_file(key_file, key.reveal().encode())
-            _write_private_file(file, new.pem)
-            publish(site, known, f"issued {new} as {file}")
-        console.report(
+        known = proxies.read_known() | ClientCertificates(frozenset({new}))
+        _write_private_file(key_file, key.reveal().encode())
+        _write_private_file(file, new.pem)
+        proxies.publish(known, SharedChange(f"the new {new}"), f"issued {new} as {file}")
+        sites.console.report(
             {**_describe(new, known), "sslcert": str(file), "sslkey": str(key_file)},
             [
                 Line(f"issued {new}, valid until {new.expires:%Y-%m-%d}", Style.GOOD),
@@ -120,13 +124,24 @@ def issue(
 def list_certificates(ctx: typer.Context) -> None:
     """List the client certificates that were issued, here or from another checkout."""
     options: Options = ctx.obj
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(
-            options, console, "access certificates", READ_REACHABLE_HOSTS
-        ) as session:
-            known = read_known(site_for_session(session, console))
-        for name in filter(session.context.inventory.is_proxy, session.unreachable):
-            console.log([Line(f"{name} is unreachable, and may have another list", Style.WARNING)])
+    with open_all_sites(options) as sites, ExitStack() as stack:
+        console, known = sites.console, ClientCertificates()
+        for target in sites.targets:
+            site = target.connection
+            if not sites.is_pair:
+                opening = open_session_with_spinner(
+                    options, console, "access certificates", READ_REACHABLE_HOSTS
+                )
+                site = site_for_session(stack.enter_context(opening), console)
+            if site:
+                known |= read_known(site)
+            missing = (
+                [n for n in site.context.proxy_names if n not in site.hosts]
+                if site
+                else [f"site {target.name}"]
+            )
+            for name in missing:
+                console.log([Line(f"{name} is unreachable, and may have another list", Style.WARNING)])
         found = [_describe(each, known) for each in sorted(known.issued | known.revoked)]
         rows = [(each["id"], each["role"], each["expires"][:10], each["state"]) for each in found]
         table = format_table([("id", "role", "expires", "state"), *rows])
@@ -141,25 +156,92 @@ def revoke(
         bool, typer.Option("--disconnect", help="Also close all client connections of its role.")
     ] = False,
 ) -> None:
-    """Revoke a client certificate. This cannot be undone."""
+    """Revoke a client certificate, at both sites if there are two. This cannot be undone."""
     options: Options = ctx.obj
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "access revoke", REPAIR) as session:
-            site = site_for_session(session, console)
-            known = read_known(site)
-            found = next((each for each in known.issued | known.revoked if each.id == certificate), None)
-            if found is None:
-                raise UsageError(f"no certificate {certificate}", hint="kbpg access certificates")
-            console.stop_spinner()
-            require_confirmation(options, console, f"revoke {found}?")
-            known |= ClientCertificates(revoked=frozenset({found}))
-            publish(site, known, f"revoked {found}", disconnect=found.role if disconnect else "")
+    with open_all_sites(options) as sites, _lock_proxies(sites, "access revoke") as proxies:
+        known = proxies.read_known()
+        found = next((each for each in known.issued | known.revoked if each.id == certificate), None)
+        if found is None:
+            raise UsageError(f"no certificate {certificate}", hint="kbpg access certificates")
+        require_confirmation(options, sites.console, f"revoke {found}?")
+        known |= ClientCertificates(revoked=frozenset({found}))
+        command = ("access", "revoke", found.id, *(["--disconnect"] if disconnect else []))
+        change = SharedChange(f"the revocation of {found}", command, revokes_access=True)
+        proxies.publish(known, change, f"revoked {found}", disconnect=found.role if disconnect else None)
         rest = (
             "closed the role's connections"
             if disconnect
             else "open connections stay, unless you add --disconnect"
         )
-        console.report(_describe(found, known), [Line(f"revoked {found}; {rest}", Style.GOOD)])
+        sites.console.report(_describe(found, known), [Line(f"revoked {found}; {rest}", Style.GOOD)])
+
+
+@dataclass(frozen=True)
+class _Proxies:
+    """The reachable proxies of all sites. `sessions` are by the site's name."""
+
+    sites: AllSites
+    sessions: Mapping[str, Session]
+
+    def read_known(self) -> ClientCertificates:
+        known = ClientCertificates()
+        for session in self.sessions.values():
+            known |= read_known(site_for_session(session, self.sites.console))
+        return known
+
+    def publish(
+        self, known: ClientCertificates, change: SharedChange, done: str, *, disconnect: str | None = None
+    ) -> None:
+        """Raises `NotConverged`, after trying all proxies, unless the change is in effect on each."""
+        sites = self.sites
+        remedy = (
+            None if sites.is_pair else sites.own.command(*(change.command if disconnect else ["apply-all"]))
+        )
+        sites.record(change)
+        for target in (each for each in sites.targets if each.name in self.sessions):
+            session = self.sessions[target.name]
+            with sites.attempt(target):
+                publish(
+                    site_for_session(session, sites.console),
+                    known,
+                    done,
+                    disconnect=disconnect,
+                    remedy=remedy,
+                )
+                if change.revokes_access:
+                    _require_no_unlisted_proxies(session, done)
+        sites.conclude(change)
+
+
+@contextmanager
+def _lock_proxies(sites: AllSites, doing: str) -> Iterator[_Proxies]:
+    """A fenced site is included, because its proxies forward their clients to the source."""
+    with ExitStack() as stack:
+        sessions = {}
+        for target in sites.targets:
+            if target.obstacle and not (target.connection and target.connection.hosts):
+                sites.missed[target.name] = target.obstacle
+                continue
+            options = (
+                replace(target.options, patience=CONNECT_DEADLINE) if target.obstacle else target.options
+            )
+            with sites.attempt(target):
+                opening = open_session_with_spinner(options, sites.console, doing, REPAIR)
+                sessions[target.name] = stack.enter_context(opening)
+        sites.require_any()
+        yield _Proxies(sites, sessions)
+
+
+def _require_no_unlisted_proxies(session: Session, done: str) -> None:
+    """An inventory that is outdated, or was edited and not applied, may lack proxies that still serve clients."""
+    installed = parts_in_effect(session.records.record.revisions) if session.records else {}
+    listed = guarded_parts(session.context.inventory)
+    if unlisted := [part for part in installed if part.startswith(("proxy ", "site")) and part not in listed]:
+        raise NotConverged(
+            f"{done}, but this is not in effect on the proxies that {session.context.inventory.path} does not list",
+            detail=["the other site" if part == "site" else part for part in unlisted],
+            hint="get the current inventory, or remove them with kbpg apply-all; then run this command again",
+        )
 
 
 def _describe(each: ClientCertificate, known: ClientCertificates) -> dict[str, Any]:

@@ -5,14 +5,15 @@ Without a second site, nothing here connects to a host or prints anything.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session_setup import CONNECT_DEADLINE, peer_options, site_for_session
+from kbpg.cluster.combined_sites import await_replay
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
@@ -63,6 +64,16 @@ class AllSites:
     def source(self) -> Target:
         return self.targets[0]
 
+    @property
+    def standby(self) -> Target | None:
+        """Return the other site, whatever its state."""
+        return self.targets[1] if self.is_pair else None
+
+    def mask(self, text: str) -> str:
+        for target in self.targets:
+            text = target.options.mask(text)
+        return text
+
     def announce(self, target: Target, doing: str | None = None) -> None:
         if self.is_pair:
             self.console.stop_spinner()
@@ -85,11 +96,28 @@ class AllSites:
                 "nothing was changed: neither site is the source", hint=self.own.command("diagnose")
             )
 
+    def require_standby_for(self, limits: Collection[str]) -> None:
+        """Refuse to raise these limits at the source if a standby that may be replaying cannot have them first."""
+        standby = self.standby
+        if limits and standby and standby.name in self.missed and standby.role is not SiteRole.FENCED:
+            raise Refused(
+                f"nothing was changed: site {standby.name} must get the higher {', '.join(limits)} first",
+                detail=self._reasons(),
+                hint=f"to go on without it, edit the inventory and run {self.source.command('apply-all')}",
+            )
+
+    def require_any(self) -> None:
+        """Call this before the first change."""
+        if len(self.missed) == len(self.targets):
+            raise Refused("nothing was changed: neither site is available", detail=self._reasons())
+
+    def _reasons(self) -> list[str]:
+        return [line for reason in self.missed.values() for line in reason.splitlines()]
+
     def available(self) -> list[Target]:
         """Return the sites that can be changed, and note that the others miss the change."""
         self.missed |= {each.name: each.obstacle for each in self.targets if each.obstacle}
-        if len(self.missed) == len(self.targets):
-            self.require(self.own)
+        self.require_any()
         return [each for each in self.targets if not each.obstacle]
 
     def apply(self, change: SharedChange, work: Callable[[Target], bool]) -> bool:
@@ -106,9 +134,17 @@ class AllSites:
         for target in others:
             self.announce(target)
             with self.attempt(target):
+                self._await_replay(target)
                 if not work(target):
                     self.missed[target.name] = "it failed there, as shown above"
         return True
+
+    def _await_replay(self, standby: Target) -> None:
+        """`work` may be what repairs the standby, so it gets its turn in any case."""
+        if standby.role is SiteRole.STANDBY and standby.connection and self.source.connection:
+            self.console.show_spinner(f"waiting for site {standby.name} to replay the change")
+            with suppress(NotConverged):
+                await_replay(self.source.connection, [standby.connection])
 
     @contextmanager
     def attempt(self, target: Target) -> Iterator[None]:
@@ -130,7 +166,7 @@ class AllSites:
         if self.missed:
             raise NotConverged(
                 f"pending at site {' and '.join(self.missed)}: {change.description}",
-                detail=[line for reason in self.missed.values() for line in reason.splitlines()],
+                detail=self._reasons(),
                 hint=f"once that is fixed, run {self.own.command(*change.command)}",
             )
 
@@ -139,15 +175,19 @@ class AllSites:
         document = documents.get(self.own.name) or next(iter(documents.values()))
         if not self.is_pair:
             return document
+        failed = bool(self.missed) or any(each.get("failed") for each in documents.values())
+        return {**document, "failed": failed, "sites": dict(documents), **self.pending_to_json(change)}
+
+    def pending_to_json(self, change: SharedChange) -> dict[str, Any]:
         command = self.own.command(*change.command)
         pending = [{"site": name, "reason": why, "command": command} for name, why in self.missed.items()]
-        failed = bool(pending) or any(each.get("failed") for each in documents.values())
-        return {**document, "failed": failed, "sites": dict(documents), "pending": pending}
+        return {"pending": pending} if self.is_pair else {}
 
     def _update_hosts(
         self, update: Callable[[Site, SharedChange], list[HostError]], change: SharedChange
     ) -> None:
-        for connection in filter(None, (target.connection for target in self.targets)):
+        installed = (each for each in self.targets if each.role or each is self.source)
+        for connection in filter(None, (each.connection for each in installed)):
             for error in update(connection, change):
                 self.console.log_line(f"warning: could not record what is pending: {error}", Style.WARNING)
 
@@ -198,6 +238,11 @@ def connect_site(target: Target, console: Console, stack: ExitStack) -> Target:
     if role is SiteRole.FENCED:
         obstacles.append(f"site {target.name} is fenced: run {target.command('site', 'rejoin')}")
     return replace(target, role=role, obstacle="\n".join(obstacles) or None, connection=site)
+
+
+def whole_system_command(inventory: Inventory, command: str) -> str:
+    """Return `plan` or `apply-all`, for both sites if there are two."""
+    return format_kbpg_command(inventory.path, command, *(["--all-sites"] if inventory.site else []))
 
 
 def _source_first(target: Target) -> int:

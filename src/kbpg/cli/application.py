@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import difflib
 import json
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from kbpg import steps as catalogue
 from kbpg.cli import output
+from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_command
 from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confirmation
 from kbpg.cli.install import READING_HOSTS_MESSAGE, apply_with_tls_transition
 from kbpg.cli.options import command_group
@@ -25,13 +29,14 @@ from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
-from kbpg.inventory.document import validate_identifier
-from kbpg.inventory.edit import Edit, append_list_entry, prepare_edit
+from kbpg.inventory.document import Loc, validate_identifier
+from kbpg.inventory.edit import Edit, TextChange, append_list_entry, prepare_key_edits
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.records.keeper import OutdatedFiles
 from kbpg.secret import mask_json_strings
 from kbpg.services.connection_strings import FORMATS, Endpoint
+from kbpg.services.site_changes import SharedChange
 from kbpg.session import SessionRequirements, read_context
 from kbpg.workflow import find_unfinished_on_controller
 
@@ -54,7 +59,7 @@ def add_app_command(
     """Add a database and its owner role for an application, and print the connection settings.
 
     After confirmation both are added to the inventory and created. Standard output is only the .env text,
-    including the password, or another --format. Running it again changes nothing.
+    including the password, or another --format. Running it again changes nothing. A second site gets both too.
     """
     options: Options = ctx.obj
     require_format(form, fast_detection)
@@ -66,42 +71,72 @@ def add_app_command(
         if work.refusal:
             raise work.refusal
     edit = inventory_edit_for_application(options.inventory_path, name)
-    with Console.from_options(options) as console:
+    change = SharedChange(f"database and role {name}")
+    with open_all_sites(options) as sites:
+        sites.require_source()
         if edit.has_changes:
-            console.log(_format_inventory_diff(edit))
-            require_confirmation(options, console, f"add database and role {name}?")
+            sites.console.log(_format_inventory_diff(edit))
+            require_confirmation(options, sites.console, f"add database and role {name}?")
             edit.write()
-        try:
-            context, report, left = _create_database_and_role(options, console, name)
-        except OutdatedFiles:
-            edit.restore()
-            raise
-        except KbpgError:
-            console.stop_spinner()
-            console.log(_format_state_after_failure(edit, name, context))
-            raise
-        console.stop_spinner()
-        if report.has_failures:
-            console.log(
-                [*output.format_failure_report(report), *_format_state_after_failure(edit, name, context)]
-            )
-        elif left:
-            console.log([_format_remaining_changes(context, left)])
-    text = None if report.has_failures else _connection_settings(context, name, form, fast_detection)
-    if options.json:
-        document = {
-            "name": name,
-            "inventory": str(options.inventory_path),
-            "written": edit.has_changes,
-            "failed": report.has_failures,
-            "outcomes": output.outcomes_to_json(o for o in report.outcomes if o.status is not Status.OK),
-            "left": output.outcomes_to_json(left),
+        results: dict[str, _Result] = {}
+
+        def create(target: Target) -> bool:
+            result = results[target.name] = _create_and_report(sites, target, edit, name, context)
+            return not result.report.has_failures
+
+        created = sites.apply(change, create)
+        text = None
+        if created:
+            serving = sites.source if sites.own.name in sites.missed else sites.own
+            text = _connection_settings(results[serving.name].context, name, form, fast_detection)
+        if options.json:
+            about = {"name": name, "inventory": str(options.inventory_path), "written": edit.has_changes}
+            document = sites.to_json(change, {site: about | each.to_json() for site, each in results.items()})
+            shown = mask_json_strings(document, sites.mask) | {"format": form, "uri": text}
+            print_unmasked(json.dumps(shown, indent=2, ensure_ascii=False))
+        elif text is not None:
+            print_unmasked(text)
+        if created:
+            sites.conclude(change)
+    raise typer.Exit(int(Exit.OK if created else Exit.FAILED))
+
+
+@dataclass(frozen=True)
+class _Result:
+    """The run at one site. `left` are the changes that remain for `apply-all`."""
+
+    context: Context
+    report: Report
+    left: Sequence[ResourceOutcome] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        changes = (each for each in self.report.outcomes if each.status is not Status.OK)
+        return {
+            "failed": self.report.has_failures,
+            "outcomes": output.outcomes_to_json(changes),
+            "left": output.outcomes_to_json(self.left),
         }
-        shown = mask_json_strings(document, options.mask) | {"format": form, "uri": text}
-        print_unmasked(json.dumps(shown, indent=2, ensure_ascii=False))
-    elif text is not None:
-        print_unmasked(text)
-    raise typer.Exit(int(Exit.FAILED if report.has_failures else Exit.OK))
+
+
+def _create_and_report(sites: AllSites, target: Target, edit: Edit, name: str, context: Context) -> _Result:
+    console, is_source = sites.console, target is sites.source
+    state = _format_state_after_failure(edit, name, context) if is_source else []
+    try:
+        result = _create_database_and_role(target.options, console, name)
+    except OutdatedFiles:
+        if is_source:
+            edit.restore()
+        raise
+    except KbpgError:
+        console.stop_spinner()
+        console.log(state)
+        raise
+    console.stop_spinner()
+    if result.report.has_failures:
+        console.log([*output.format_failure_report(result.report), *state])
+    elif result.left:
+        console.log([_format_remaining_changes(result.context, result.left)])
+    return result
 
 
 def inventory_edit_for_application(path: Path, name: str) -> Edit:
@@ -113,14 +148,13 @@ def inventory_edit_for_application(path: Path, name: str) -> Edit:
     inventory = load(path)
     _require_name_available(inventory, name)
 
-    def add_role_and_database(text: str) -> str:
-        if name not in (role.name for role in inventory.roles):
-            text = append_list_entry(text, "roles", {"name": name})
-        if name not in inventory.database_names:
-            text = append_list_entry(text, "databases", {"name": name, "owner": name})
-        return text
-
-    return prepare_edit(path, add_role_and_database)
+    changes: list[tuple[Loc, TextChange]] = []
+    if name not in (role.name for role in inventory.roles):
+        changes.append((("roles",), partial(append_list_entry, key="roles", entry={"name": name})))
+    if name not in inventory.database_names:
+        database = {"name": name, "owner": name}
+        changes.append((("databases",), partial(append_list_entry, key="databases", entry=database)))
+    return prepare_key_edits(path, changes)
 
 
 def _require_name_available(inventory: Inventory, name: str) -> None:
@@ -139,10 +173,8 @@ def _require_name_available(inventory: Inventory, name: str) -> None:
         raise UsageError(f"role {name} is a group role and cannot log in", hint="choose another name")
 
 
-def _create_database_and_role(
-    options: Options, console: Console, name: str
-) -> tuple[Context, Report, list[ResourceOutcome]]:
-    """Create the database and role; also return the changes left for `apply-all`. Raises `KbpgError`."""
+def _create_database_and_role(options: Options, console: Console, name: str) -> _Result:
+    """At a standby, which has replayed both, only the proxies change. Raises `KbpgError`."""
     steps = [step for number in ADD_APP_STEPS for step in catalogue.ALL if step.number == number]
     before = [step for step in catalogue.ALL if step.number < max(ADD_APP_STEPS) and step not in steps]
     part = f"app {name}"
@@ -157,14 +189,14 @@ def _create_database_and_role(
             session, steps, lambda: apply_with_tls_transition(session, Progress(console), steps, before, part)
         )
         if report.has_failures:
-            return context, report, []
+            return _Result(context, report)
         console.show_spinner("checking for remaining changes")
         left = (
             Run(context, hosts, controller)
             .plan(catalogue.ALL)
             .outcomes_with_status(Status.DIFFERS, Status.UNKNOWN)
         )
-        return context, report, list(left)
+        return _Result(context, report, left)
 
 
 def _require_no_restart(planned: Report, context: Context) -> None:
@@ -178,15 +210,16 @@ def _require_no_restart(planned: Report, context: Context) -> None:
         names = ", ".join(dict.fromkeys(outcome.resource for outcome in costly))
         raise Refused(
             f"other pending changes would disconnect clients: {names}",
-            hint=f"apply them first, at a suitable time: {output.suggested_command(context, 'apply-all')}",
+            hint=f"apply them first, at a suitable time: {whole_system_command(context.inventory, 'apply-all')}",
         )
 
 
-def _format_inventory_diff(edit: Edit) -> list[Line]:
-    before, after = (text.decode(errors="replace").splitlines() for text in (edit.before, edit.after))
-    lines = list(difflib.unified_diff(before, after, lineterm="", n=0))[2:]
-    changed = [output.format_diff_line(line, 2) for line in lines if not line.startswith("@@")]
-    return [Line(str(edit.path), Style.TITLE), *changed]
+def _format_inventory_diff(edit: Edit) -> Iterator[Line]:
+    for file in (each for each in edit.files if each.before != each.after):
+        before, after = (text.decode(errors="replace").splitlines() for text in (file.before, file.after))
+        lines = list(difflib.unified_diff(before, after, lineterm="", n=0))[2:]
+        yield Line(str(file.path), Style.TITLE)
+        yield from (output.format_diff_line(line, 2) for line in lines if not line.startswith("@@"))
 
 
 def _format_state_after_failure(edit: Edit, name: str, context: Context) -> list[Line]:
@@ -199,11 +232,11 @@ def _format_state_after_failure(edit: Edit, name: str, context: Context) -> list
     ]
 
 
-def _format_remaining_changes(context: Context, left: list[ResourceOutcome]) -> Line:
+def _format_remaining_changes(context: Context, left: Sequence[ResourceOutcome]) -> Line:
     impact = max(outcome.impact for outcome in left)
     what = output.format_count(len(left), "other resource")
     return Line(
-        f"apply-all would change {what} (impact: {impact}): {output.suggested_command(context, 'plan')}",
+        f"apply-all would change {what} (impact: {impact}): {whole_system_command(context.inventory, 'plan')}",
         Style.WARNING,
     )
 

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
 
 from kbpg.cli import output
+from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_command
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.options import CONFIG_SET_LIMIT_HINT, command_group, secrets_in_assignments
 from kbpg.cli.output import Progress, suggested_command
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
 from kbpg.credentials.certificate_store import require_saved_to_disk
-from kbpg.engine.compare import ResourceOutcome
+from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Impact, Status
@@ -22,10 +27,19 @@ from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, NotConverged, Refused
 from kbpg.inventory.edit import Edit, SettingChange, parse_assignments, prepare_settings_edit
+from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
-from kbpg.operations import config
-from kbpg.operations.config import ApplyResult, ConfigComparison, SettingRow, VerificationResult
+from kbpg.operations import config, standby_first
+from kbpg.operations.config import (
+    ApplyResult,
+    ConfigComparison,
+    SettingRow,
+    ValueValidation,
+    VerificationResult,
+)
+from kbpg.secret import Secret
 from kbpg.services.patroni import max_lag_on_failover
+from kbpg.services.site_changes import SharedChange
 from kbpg.session import CHANGE_ALL_HOSTS, READ_REACHABLE_HOSTS, Session
 from kbpg.steps import ALL
 
@@ -70,81 +84,181 @@ def set_(
     """Change settings in the inventory and the cluster, with a rolling restart if needed.
 
     Values are validated first. The inventory keeps its comments and order. If the cluster rejects a change, both
-    are rolled back.
+    are rolled back. A second site is changed too, except for timers and settings that depend on its hardware.
     """
     options: Options = ctx.obj
     words = settings or []
     wanted = parse_assignments(words, unset or [])
     edited = prepare_settings_edit(options.inventory_path, wanted)
-    with (
-        Console.from_options(options) as console,
-        open_session_with_spinner(
-            options,
-            console,
+    with open_all_sites(options) as sites, ExitStack() as stack:
+        updates = _prepare_updates(sites, stack, edited, wanted, secrets_in_assignments(words))
+        code = _apply_updates(sites, updates, edited, wanted)
+    raise typer.Exit(code)
+
+
+def _settings_for(sites: AllSites, target: Target, wanted: Sequence[SettingChange]) -> list[SettingChange]:
+    """The other site gets those that are written to a file that it reads."""
+    own = sites.own.inventory
+    return [each for each in wanted if target is sites.own or own.files_defining(each.path) != [own.path]]
+
+
+def _prepare_updates(
+    sites: AllSites, stack: ExitStack, edit: Edit, wanted: Sequence[SettingChange], secrets: Sequence[Secret]
+) -> list[_SettingsUpdate]:
+    """Lock and check each site that has something to change. Return the standby's update first."""
+    if any(not _settings_for(sites, target, wanted) for target in sites.targets):
+        sites.require(sites.own)
+    updates: list[_SettingsUpdate] = []
+    limits: Mapping[str, int] = {}
+    for target in sites.targets:
+        settings = _settings_for(sites, target, wanted)
+        if not (settings or limits):
+            continue
+        if target.obstacle:
+            sites.missed[target.name] = target.obstacle
+            continue
+        opening = open_session_with_spinner(
+            target.options,
+            sites.console,
             "config set",
             CHANGE_ALL_HOSTS,
             besides=lambda context, hosts, controller: [
                 f"config set needs all hosts to be reachable; {CONFIG_SET_LIMIT_HINT}"
             ],
-        ) as session,
-    ):
-        session.learn(secrets_in_assignments(words))
+        )
+        session = stack.enter_context(opening)
+        session.learn(secrets)
         require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
-        code = _SettingsUpdate(session, console, edited, wanted).apply_and_report(options)
-    raise typer.Exit(code)
+        inventory = edit.inventory if target is sites.own else _edited_peer(edit, target.inventory.path)
+        update = _SettingsUpdate(target, session, sites.console, inventory, settings, limits)
+        update.prepare(edit, written=any(each.corrected for each in updates))
+        if sites.is_pair and target is sites.source:
+            limits = standby_first.growing_limits(update.site)
+        updates.insert(0, update)
+    sites.require_any()
+    sites.require_standby_for(limits)
+    return updates
+
+
+def _edited_peer(edit: Edit, path: Path) -> Inventory:
+    unsaved = {Path(os.path.realpath(each.path)): each.after for each in edit.files}
+    return parse(unsaved.get(Path(os.path.realpath(path))) or read_inventory_bytes(path), path, unsaved)
+
+
+def _apply_updates(
+    sites: AllSites, updates: Sequence[_SettingsUpdate], edit: Edit, wanted: Sequence[SettingChange]
+) -> int:
+    """Apply the settings, print the result and return the exit code. A failure rolls back both sites."""
+    change = SharedChange(f"the new {', '.join(each.name for each in wanted)}")
+    corrected = any(each.corrected for each in updates)
+    in_use = _without_rollback(edit) if corrected else edit
+    for index, update in enumerate(updates):
+        sites.announce(update.target)
+        applied = update.apply(in_use, written=index > 0)
+        if applied.report.has_failures:
+            for earlier in updates[:index] if applied.back else ():
+                sites.announce(earlier.target, "rolling back")
+                rollback = earlier.roll_back()
+                applied = replace(applied, back=rollback) if rollback.has_failures else applied
+            code = update.report_rollback(applied, edit)
+            if index and applied.back and not applied.back.has_failures:
+                sites.conclude(change)  # neither site has it now
+            return code
+        if update is not updates[-1]:
+            sites.record(change)
+    documents, lines = {}, []
+    for update in updates:
+        documents[update.target.name], text = update.verify(edit)
+        lines += (
+            [Line(), Line(f"site {update.target.name}", Style.TITLE), *text[1:]] if sites.is_pair else text
+        )
+    lines += _format_own_settings_note(sites, wanted)
+    sites.console.report(sites.to_json(change, documents), lines)
+    sites.conclude(change)
+    return int(Exit.FAILED if any(each["failed"] for each in documents.values()) else Exit.OK)
+
+
+def _without_rollback(edit: Edit) -> Edit:
+    return replace(edit, before=edit.after, others=())
+
+
+def _format_own_settings_note(sites: AllSites, wanted: Sequence[SettingChange]) -> Iterator[Line]:
+    for other in sites.targets:
+        if names := [each.name for each in wanted if each not in _settings_for(sites, other, wanted)]:
+            command = other.command("config", "set")
+            yield Line(
+                f"site {other.name} has its own {', '.join(names)}; to change that: {command} …",
+                Style.WARNING,
+            )
 
 
 class _SettingsUpdate:
-    """One `config set`, on an open session."""
+    """One `config set` at one site, on an open session. `limits` are those that a standby must have at least."""
 
     def __init__(
-        self, session: Session, console: Console, edited: Edit, wanted: Sequence[SettingChange]
+        self,
+        target: Target,
+        session: Session,
+        console: Console,
+        inventory: Inventory,
+        wanted: Sequence[SettingChange],
+        limits: Mapping[str, int],
     ) -> None:
-        self._session, self._console = session, console
-        self._edit, self._wanted = edited, wanted
+        self.target, self._session, self._console, self._wanted = target, session, console, wanted
         self._progress = Progress(console)
         self._old = session.context
-        self._new = replace(session.context, inventory=edited.inventory)
-        self._site = make_cluster_site(
+        self._new = replace(session.context, inventory=inventory)
+        self.site = make_cluster_site(
             self._new, session.hosts, session.controller, self._progress.report_progress
         )
+        self._steps = config.steps_for_settings(wanted) if wanted else ()
+        self._raising = (standby_first.raise_limits_step(limits),) if limits else ()
+        self._trials: Mapping[str, ValueValidation] = {}
+        self._applied = ApplyResult(Report())
+        self.corrected = False
+        """The inventory is written, because a value that it replaces may keep PostgreSQL from starting."""
 
-    def apply_and_report(self, options: Options) -> int:
-        """Apply the settings, print the result and return the exit code."""
-        steps = config.steps_for_settings(self._wanted)
-        corrected = False
+    def prepare(self, edit: Edit, *, written: bool) -> None:
+        """Raises `KbpgError` if the values are invalid, or the cluster is not ready for them."""
+        correct = partial(
+            config.correct_startup_parameters, self.site, _without_rollback(edit) if written else edit
+        )
         try:
-            trials = config.validate_settings(self._site, self._wanted)
+            self._trials = config.validate_settings(self.site, self._wanted)
         except NotConverged:  # there may be no primary because of the value that is being replaced
-            if not (corrected := config.correct_startup_parameters(self._site, self._edit)):
+            self.corrected = correct()
+            if not self.corrected:
                 raise
-            trials = {}
-        plan = self._create_run(self._new, quiet=True).plan(steps)
-        if not corrected and (obstacles := config.blocking_outcomes(plan)):
-            corrected = not plan.has_failures and config.correct_startup_parameters(self._site, self._edit)
-            self._require_no_obstacles(() if corrected else obstacles)
+        plan = self._create_run(self._new, quiet=True).plan(self._steps)
+        if not self.corrected and (obstacles := config.blocking_outcomes(plan)):
+            self.corrected = not plan.has_failures and correct()
+            self._require_no_obstacles(() if self.corrected else obstacles)
         if any(outcome.impact is Impact.SWITCHOVER for outcome in plan.outcomes):
-            confirm_switchover(options, self._console, self._site)
-        applied = config.apply_with_rollback(
-            self._site,
-            replace(self._edit, before=self._edit.after) if corrected else self._edit,
-            steps,
+            confirm_switchover(self.target.options, self._console, self.site)
+
+    def apply(self, edit: Edit, *, written: bool) -> ApplyResult:
+        self._applied = config.apply_with_rollback(
+            self.site,
+            edit,
+            (*self._steps, *self._raising),
             lambda: self._create_run(self._new),
             lambda: self._create_run(self._old),
+            written=written,
         )
-        if applied.report.has_failures:
-            return self._report_rollback(applied, as_json=options.json)
+        return self._applied
+
+    def roll_back(self) -> Report:
+        return self._create_run(self._old).apply(self._steps)
+
+    def verify(self, edit: Edit) -> tuple[dict[str, Any], list[Line]]:
+        """Return the result as JSON and as text."""
         self._console.show_spinner("verifying the settings")
-        verified = config.verify_effective_settings(self._site, trials)
-        left = (
-            self._create_run(self._new, quiet=True)
-            .plan(ALL)
-            .outcomes_with_status(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
+        verified = config.verify_effective_settings(self.site, self._trials)
+        plan = self._create_run(self._new, quiet=True).plan(ALL)
+        left = plan.outcomes_with_status(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
+        return self._result_to_json(edit, self._applied, verified, left), self._format_result(
+            edit, verified, left
         )
-        self._console.report(
-            self._result_to_json(applied, verified, left), self._format_result(verified, left)
-        )
-        return int(Exit.FAILED if verified.problems else Exit.OK)
 
     def _require_no_obstacles(self, in_the_way: Sequence[ResourceOutcome]) -> None:
         if in_the_way:
@@ -157,20 +271,24 @@ class _SettingsUpdate:
         listener = None if quiet else self._progress
         return Run(context, self._session.hosts, self._session.controller, listener)
 
-    def _report_rollback(self, applied: ApplyResult, *, as_json: bool) -> int:
+    def report_rollback(self, applied: ApplyResult, edit: Edit) -> int:
         self._console.stop_spinner()
-        state = format_state_after_failure(applied, self._edit, suggested_command(self._new, "apply-all"))
+        state = format_state_after_failure(
+            applied, edit, whole_system_command(self._new.inventory, "apply-all")
+        )
         self._console.log([*format_failures(applied), Line(), *state])
-        if as_json:
-            self._console.print_json(self._result_to_json(applied, VerificationResult(), ()))
+        if self.target.options.json:
+            self._console.print_json(self._result_to_json(edit, applied, VerificationResult(), ()))
         return int(Exit.FAILED)
 
-    def _format_result(self, verified: VerificationResult, left: Sequence[ResourceOutcome]) -> list[Line]:
-        path = self._edit.path
+    def _format_result(
+        self, edit: Edit, verified: VerificationResult, left: Sequence[ResourceOutcome]
+    ) -> list[Line]:
+        paths = ", ".join(str(each.path) for each in edit.files)
         written = (
-            f"{path}: {', '.join(map(str, self._wanted))}"
-            if self._edit.has_changes
-            else f"{path} already has these settings"
+            f"{paths}: {', '.join(map(str, self._wanted)) or 'no setting of this site'}"
+            if edit.has_changes
+            else f"{edit.path} already has these settings"
         )
         lines = [Line(), Line(written), *format_effective_settings(verified)]
         lines += [Line(f"not in effect on {problem}", Style.BAD) for problem in verified.problems]
@@ -192,13 +310,13 @@ class _SettingsUpdate:
         return lines
 
     def _result_to_json(
-        self, applied: ApplyResult, verified: VerificationResult, left: Sequence[ResourceOutcome]
+        self, edit: Edit, applied: ApplyResult, verified: VerificationResult, left: Sequence[ResourceOutcome]
     ) -> dict[str, Any]:
         back = applied.back
         return {
             "settings": {each.name: each.value for each in self._wanted},
-            "inventory": str(self._edit.path),
-            "written": self._edit.has_changes and not applied.report.has_failures,
+            "inventory": str(edit.path),
+            "written": edit.has_changes and not applied.report.has_failures,
             "failed": applied.report.has_failures or bool(verified.problems),
             "brought_back": None if not applied.report.has_failures else bool(back and not back.has_failures),
             "outcomes": output.outcomes_to_json(

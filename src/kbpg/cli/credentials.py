@@ -6,18 +6,22 @@ import getpass
 import json
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
 from kbpg.cli import credentials_files, output
+from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_command
 from kbpg.cli.console import Console, Line, Style, print_unmasked
-from kbpg.cli.install import apply_steps
+from kbpg.cli.install import Applied, run_at_each_site, run_steps
 from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, command_group
 from kbpg.cli.output import Progress, format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
+from kbpg.cluster.combined_sites import await_replay
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.credentials import file, rotation, storage
 from kbpg.credentials.file import (
@@ -26,7 +30,7 @@ from kbpg.credentials.file import (
     complete_credentials,
     quote,
 )
-from kbpg.credentials.model import USERS, ExtraSecrets, all_secrets, role_password_name
+from kbpg.credentials.model import USERS, Credentials, ExtraSecrets, all_secrets, role_password_name
 from kbpg.credentials.rotation import RESUME_COMMAND, ROTATABLE_PASSWORDS, ROTATED_SEPARATELY
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
@@ -34,15 +38,14 @@ from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
-from kbpg.errors import CredentialsError, Exit, KbpgError, Refused, UsageError
+from kbpg.errors import CredentialsError, Exit, KbpgError, NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
-from kbpg.inventory.site_rules import REMOVE_STANDBY
-from kbpg.local import format_kbpg_command
 from kbpg.operations import credential_recovery, password_rotation
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
-from kbpg.operations.password_rotation import PasswordRotationPhase
+from kbpg.operations.password_rotation import PasswordRotationPhase, RotatingSite
 from kbpg.operations.raft_password import raft_rotation_blockers
 from kbpg.secret import MASK, Secret
+from kbpg.services.site_changes import SharedChange, SiteRole
 from kbpg.session import (
     RECOVER_CREDENTIALS,
     ROTATE_PASSWORDS,
@@ -132,7 +135,7 @@ def recover(
 def renew_tls(ctx: typer.Context) -> None:
     """Replace all certificates and keys, one host at a time; also recovers from expired certificates.
 
-    Clients see no error, and open connections stay open.
+    Clients see no error, and open connections stay open. A second site follows the source.
     The CA stays. apply-all also renews certificates, once they have less than 15 months left.
     """
     if (own := load(ctx.obj.inventory_path).user_certificates_path) is not None:
@@ -140,9 +143,15 @@ def renew_tls(ctx: typer.Context) -> None:
             f"kbpg does not manage the certificates in {own}",
             hint="replace them there, then run kbpg apply-all",
         )
-    steps = certificate_steps(read_context(ctx.obj)[0])
     ctx.obj.renew_tls = True
-    raise typer.Exit(apply_steps(ctx.obj, steps, doing="credentials renew-tls"))
+    with open_all_sites(ctx.obj, alone=bool(ctx.obj.limit)) as sites:
+
+        def renew(target: Target) -> Applied:
+            steps = certificate_steps(read_context(target.options)[0])
+            return run_steps(target.options, sites.console, steps, doing="credentials renew-tls")
+
+        code = run_at_each_site(sites, SharedChange("new certificates", ("credentials", "renew-tls")), renew)
+    raise typer.Exit(code)
 
 
 @app.command()
@@ -165,7 +174,7 @@ def rotate(
         ),
     ] = False,
 ) -> None:
-    """Rotate passwords one at a time, while the cluster keeps serving.
+    """Rotate passwords one at a time, while the cluster keeps serving; at both sites if there are two.
 
     The credentials file is replaced only after each new password is verified to work and each old one to fail.
     Until then the new ones are in postgres.env.new. If interrupted, continue with --resume.
@@ -305,32 +314,37 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
     """Rotate the passwords that `words` name, or finish an interrupted rotation. Return the exit code."""
     context, found = read_context(options, credentials_exist=True)
     names = _parse_password_names(context, words, resume=resume)
-    peer = context.inventory.peer
-    if peer and ROTATED_SEPARATELY in names:
-        raise Refused(
-            "the consensus password cannot be rotated with a second site; nothing was changed",
-            hint=f"name only the other passwords, or {REMOVE_STANDBY}",
-        )
     if resume and context.credentials.previous is None:
         return _report_nothing_to_resume(options)
-    if context.credentials.previous is not None and found is not None:
-        _require_part_of_interrupted_rotation(found, names)
-    with (
-        Console.from_options(options) as console,
-        open_session_with_spinner(
-            options,
-            console,
-            "credentials rotate",
-            ROTATE_PASSWORDS,
-            besides=lambda context, hosts, controller: [ROTATION_NEEDS_ALL_HOSTS],
-        ) as session,
-    ):
-        if peer:
-            command = format_kbpg_command(peer.path, "apply-all")
-            console.log_line(
-                f"afterwards run {command}; until then, logins at that site may fail", Style.WARNING
+    begun = _interrupted_names(found) if found else ()
+    if begun:
+        _require_part_of_interrupted_rotation(begun, names)
+    with open_all_sites(options) as sites, ExitStack() as stack:
+        _require_sites_for_rotation(sites, {*begun, *names})
+        sessions = {}
+        for target in sites.available():
+            opening = open_session_with_spinner(
+                target.options,
+                sites.console,
+                "credentials rotate",
+                ROTATE_PASSWORDS,
+                besides=lambda context, hosts, controller: [ROTATION_NEEDS_ALL_HOSTS],
             )
-        return _RotationRunner(session, console).rotate_and_report(options, names, cut=cut)
+            sessions[target.name] = stack.enter_context(opening)
+        return _RotationRunner(sites, list(sessions.values())).rotate_and_report(names, cut=cut)
+
+
+def _require_sites_for_rotation(sites: AllSites, names: Collection[str]) -> None:
+    """Only an application's password can wait for a site that is down or fenced: it needs the others to rejoin."""
+    sites.require_source()
+    if not (standby := sites.standby):
+        return
+    if password_rotation.application_password_keys(names) != set(names):
+        sites.require(
+            standby, "without it, only app and role NAME can be rotated; if it is lost, remove `site:`"
+        )
+    if standby.role is not SiteRole.FENCED and standby.connection and standby.connection.hosts:
+        sites.require(standby, ROTATION_NEEDS_ALL_HOSTS)
 
 
 def _parse_password_names(context: Context, words: Sequence[str], *, resume: bool) -> tuple[str, ...]:
@@ -353,10 +367,13 @@ def _report_nothing_to_resume(options: Options) -> int:
     return int(Exit.OK)
 
 
-def _require_part_of_interrupted_rotation(found: ParsedCredentialsFile, names: Sequence[str]) -> None:
-    """Raise `UsageError` if `names` includes passwords that are not part of the interrupted rotation."""
+def _interrupted_names(found: ParsedCredentialsFile) -> tuple[str, ...]:
     new = rotation.load_unfinished_rotation(found.path, found.wanted)
-    begun = rotation.changed_variables(found, new) if new else ()
+    return rotation.changed_variables(found, new) if new else ()
+
+
+def _require_part_of_interrupted_rotation(begun: Sequence[str], names: Sequence[str]) -> None:
+    """Raise `UsageError` if `names` includes passwords that are not part of the interrupted rotation."""
     later = {ROTATED_SEPARATELY} - set(begun)  # rotated separately, after the interrupted rotation
     if more := [name for name in names if name not in begun and name not in later]:
         what = ", ".join(rotation.arguments_for_variables(begun))
@@ -368,17 +385,18 @@ def _require_part_of_interrupted_rotation(found: ParsedCredentialsFile, names: S
 
 
 class _RotationRunner:
-    """Runs the rotations of one command in sequence, on an open session."""
+    """Runs the rotations of one command in sequence. There is an open session for each site, the source's first."""
 
-    def __init__(self, session: Session, console: Console) -> None:
-        assert session.found is not None  # noqa: S101 (the session was opened with `credentials_exist`)
-        self._session, self._console = session, console
-        self._old = session.found
-        self._progress = Progress(console)
-        self._context = session.context
+    def __init__(self, sites: AllSites, sessions: Sequence[Session]) -> None:
+        found = sessions[0].found
+        assert found is not None  # noqa: S101 (the session was opened with `credentials_exist`)
+        self._sites, self._sessions, self._console = sites, sessions, sites.console
+        self._old = found
+        self._progress = Progress(sites.console)
+        self._credentials = sessions[0].context.credentials
         self._resumed = False
 
-    def rotate_and_report(self, options: Options, names: Sequence[str], *, cut: bool) -> int:
+    def rotate_and_report(self, names: Sequence[str], *, cut: bool) -> int:
         """Finish any interrupted rotation, rotate the remaining `names`, print the result, return the exit code."""
         new = self._reload_interrupted_rotation()
         self._resumed = new is not None
@@ -389,7 +407,8 @@ class _RotationRunner:
                 proven += self._apply_new_passwords(new, cut=cut)
             parts = rotation.split_into_batches([name for name in names if name not in rotated])
             if any(ROTATED_SEPARATELY in part for part in parts):
-                self._require_no_obstacles(raft_rotation_blockers(self._create_site()), rotated)
+                for session in self._sessions:
+                    self._require_no_obstacles(raft_rotation_blockers(self._create_site(session)), rotated)
             for part in parts:
                 proven += self._apply_new_passwords(self._begin_rotation(part, rotated), cut=cut)
                 rotated += part
@@ -404,7 +423,11 @@ class _RotationRunner:
             raise
         words = rotation.arguments_for_variables(rotated)
         document = _rotation_result_to_json(words, resumed=self._resumed, proven=proven)
-        self._console.report(document, self._format_result(rotated, proven))
+        change = SharedChange(f"the new password of {', '.join(words)}")
+        self._console.report(
+            document | self._sites.pending_to_json(change), self._format_result(rotated, proven)
+        )
+        self._sites.conclude(change)
         return int(Exit.OK)
 
     def _apply_new_passwords(self, new: ParsedCredentialsFile, *, cut: bool) -> list[str]:
@@ -414,10 +437,13 @@ class _RotationRunner:
         """
         held = rotation.acquire_rotation_lock(new)
         try:
-            site = self._create_site()
+            sites = [
+                RotatingSite(self._create_site(each), partial(self._apply_steps, each))
+                for each in self._sessions
+            ]
             names = rotation.changed_variables(self._old, new)
             try:
-                proven = password_rotation.rotate(site, names, self._apply_steps, PauseOptions(cut=cut))
+                proven = password_rotation.rotate(sites, names, PauseOptions(cut=cut))
             except KbpgError as error:
                 error.detail = (*error.detail, BOTH_FILES_KEPT)
                 raise
@@ -430,7 +456,7 @@ class _RotationRunner:
         """Reread the files and return the new one of an interrupted rotation. Raises `CredentialsError`."""
         path, wanted = self._old.path, self._old.wanted
         new, old = rotation.load_unfinished_rotation(path, wanted), file.load(path, wanted)
-        as_read = self._context.credentials.previous is not None
+        as_read = self._credentials.previous is not None
         if old is None or old.text != self._old.text or (new is not None) != as_read:
             raise CredentialsError(
                 f"{path}: changed while this command was starting", hint="run the same command again"
@@ -446,40 +472,51 @@ class _RotationRunner:
     def _require_no_obstacles(self, in_the_way: Sequence[str], rotated: Sequence[str]) -> None:
         if not in_the_way:
             return
-        context = self._context
+        own = self._sites.own
         done = f"rotated {', '.join(rotation.arguments_for_variables(rotated))}, but nothing else"
         raise Refused(
             f"{done if rotated else 'nothing'} was changed: password rotation requires a healthy cluster "
             "that matches the inventory",
             detail=list(in_the_way),
-            hint=f"{output.suggested_command(context, 'diagnose')}, then "
-            f"{output.suggested_command(context, 'apply-all')}",
+            hint=f"{own.command('diagnose')}, then {whole_system_command(own.inventory, 'apply-all')}",
         )
 
     def _begin_rotation(self, names: Sequence[str], rotated: Sequence[str]) -> ParsedCredentialsFile:
         """Write the new file if the cluster matches the old one. Otherwise raise `Refused` and change nothing."""
-        context = self._context
         self._console.show_spinner("checking the cluster's health")
-        report = Run(context, self._session.hosts, self._session.controller).plan(ALL_ROTATION_STEPS)
-        self._require_no_obstacles(password_rotation.rotation_blockers(report), rotated)
+        source, *standbys = sites = [self._create_site(session) for session in self._sessions]
+        for site in sites:
+            report = Run(site.context, site.hosts, site.controller).plan(ALL_ROTATION_STEPS)
+            self._require_no_obstacles(password_rotation.rotation_blockers(report), rotated)
+        try:
+            await_replay(source, standbys)
+        except NotConverged as error:
+            self._require_no_obstacles([error.message], rotated)
         new = rotation.start_rotation(self._old, names)
         credentials = complete_credentials(new)
-        self._session.learn(all_secrets(credentials))
+        for session in self._sessions:
+            session.learn(all_secrets(credentials))
         self._record_in_journal("written", str(new.path))
         PasswordRotationPhase.RECORD_START.begin()
-        self._context = replace(context, credentials=replace(credentials, previous=context.credentials))
-        if self._session.records:
-            self._session.records.record_rotation(self._context)
+        self._use_credentials(replace(credentials, previous=self._credentials))
         return new
 
-    def _create_site(self) -> Site:
+    def _use_credentials(self, credentials: Credentials) -> None:
+        self._credentials = credentials
+        for session in self._sessions:
+            if session.records:
+                session.records.record_rotation(self._context(session))
+
+    def _context(self, session: Session) -> Context:
+        return replace(session.context, credentials=self._credentials)
+
+    def _create_site(self, session: Session) -> Site:
         return make_cluster_site(
-            self._context, self._session.hosts, self._session.controller, self._progress.report_progress
+            self._context(session), session.hosts, session.controller, self._progress.report_progress
         )
 
-    def _apply_steps(self, steps: Sequence[Step], *, watched: bool = True) -> Report:
-        session = self._session
-        run = Run(self._context, session.hosts, session.controller, self._progress, watched=watched)
+    def _apply_steps(self, session: Session, steps: Sequence[Step], *, watched: bool = True) -> Report:
+        run = Run(self._context(session), session.hosts, session.controller, self._progress, watched=watched)
         return run.apply(steps)
 
     def _finish_rotation(self, new: ParsedCredentialsFile) -> None:
@@ -487,28 +524,26 @@ class _RotationRunner:
         rotation.finish_rotation(self._old, new)
         self._record_in_journal("replaced", str(self._old.path))
         PasswordRotationPhase.RECORD_END.begin()
-        self._context = self._context.with_previous_credentials(None)
-        if self._session.records:
-            self._session.records.record_rotation(self._context)
+        self._use_credentials(replace(self._credentials, previous=None))
         self._old = file.load(self._old.path, self._old.wanted) or new
 
     def _record_in_journal(self, *words: str) -> None:
         """Record a change to the files in the journal, whose first line already names the passwords."""
-        self._session.controller.record_in_journal(("credentials file", *words), status=0, seconds=0.0)
+        self._sessions[0].controller.record_in_journal(("credentials file", *words), status=0, seconds=0.0)
 
     def _format_result(self, names: Sequence[str], proven: Sequence[str]) -> list[Line]:
-        context = self._context
+        own = self._sites.own
         lines = [Line(text, Style.GOOD) for text in proven]
         if self._resumed and ROTATED_SEPARATELY not in names:
-            again = output.suggested_command(context, "credentials", "rotate", "raft")
+            again = own.command("credentials", "rotate", "raft")
             lines.append(Line(f"the Raft password is unchanged; to rotate it too: {again}"))
         advice = "commit and push it" if self._old.is_encrypted else "keep a copy of it"
         lines.append(Line(f"{self._old.path} has the new passwords; {advice}"))
         users = {APP_PASSWORD: ("applications", list[str]())}
-        users |= {role_password_name(r): (f"role {r}", ["--role", r]) for r in context.inventory.login_roles}
+        users |= {role_password_name(r): (f"role {r}", ["--role", r]) for r in own.inventory.login_roles}
         for who, option in (user for name, user in users.items() if name in names):
             lines.append(Line(f"{who} must use the new password from now on; to print it:", Style.WARNING))
-            lines.append(Line(f"  {output.suggested_command(context, 'uri', *option, '--show-password')}"))
+            lines.append(Line(f"  {own.command('uri', *option, '--show-password')}"))
         return lines
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.client_certificates import ClientCertificates
 from kbpg.engine.facts import NotKnown
@@ -23,10 +25,24 @@ def read_known(site: Site) -> ClientCertificates:
     return merged_with_proxies(store.load(context.inventory.pki_path), context, facts)
 
 
-def publish(site: Site, known: ClientCertificates, done: str, *, disconnect: str = "") -> None:
+def merge_into_controller(sites: Sequence[Site]) -> None:
+    """Save what the proxies of these sites know, so that step 04 takes it from each site to the other."""
+    for site in sites:
+        if certificate_roles(site.context.inventory):
+            store.save(site.context.inventory.pki_path, read_known(site))
+
+
+def publish(
+    site: Site,
+    known: ClientCertificates,
+    done: str,
+    *,
+    disconnect: str | None = None,
+    remedy: str | None = None,
+) -> None:
     """Save the lists, load them on every proxy, and close the client connections of the role `disconnect`.
 
-    Raises `NotConverged`, beginning with what is `done`, after trying all proxies.
+    Raises `NotConverged`, beginning with what is `done`, after trying all proxies. `remedy` is the command to run.
     """
     store.save(site.context.inventory.pki_path, known)
     failed = {name: "unreachable" for name in site.context.proxy_names if name not in site.hosts}
@@ -41,7 +57,7 @@ def publish(site: Site, known: ClientCertificates, done: str, *, disconnect: str
         raise NotConverged(
             f"{done}, but this is not in effect on {', '.join(failed)}",
             detail=[f"{name}: {reason}" for name, reason in failed.items()],
-            hint="run kbpg apply-all as soon as every proxy is reachable",
+            hint=remedy and f"run {remedy} as soon as every proxy is reachable",
         )
 
 

@@ -316,14 +316,21 @@ class ApplyResult:
 
 
 def apply_with_rollback(
-    site: Site, edit: Edit, steps: Sequence[Step], forth: Callable[[], Run], back: Callable[[], Run]
+    site: Site,
+    edit: Edit,
+    steps: Sequence[Step],
+    forth: Callable[[], Run],
+    back: Callable[[], Run],
+    *,
+    written: bool = False,
 ) -> ApplyResult:
     """Write the inventory and apply `steps`; roll both back on failure.
 
     `forth` creates the run for the new inventory, and `back` for the old one. Raises `UsageError` if the file cannot
-    be written, in which case nothing has changed.
+    be written, in which case nothing has changed. `written`: the other site's turn has written it.
     """
-    edit.write()
+    if not written:
+        edit.write()
     report = forth().apply(steps)
     if not report.has_failures or not edit.has_changes:
         return ApplyResult(report)

@@ -35,8 +35,13 @@ class StoreOperations:
     def _plan_new_quorum(self, without: tuple[str, ...]) -> RebuildPlan | Rebuild:
         return store_rebuild.plan_rebuild(self.site, without, reset=True)
 
-    def change_password(self, write: WritePatroniFiles, pause_options: PauseOptions) -> list[str]:
-        """Do what a reload of Patroni does not, and return lines that describe the impact."""
+    def change_password(
+        self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Site
+    ) -> list[str]:
+        """Do what a reload of Patroni does not, and return lines that describe the impact.
+
+        `proxies` has the PgBouncers of all sites.
+        """
         return []
 
     def keep_quorum_without(self, host: str, address: str) -> None:
@@ -62,8 +67,10 @@ class RaftOperations(StoreOperations):
     def _plan_new_quorum(self, without: tuple[str, ...]) -> Rebuild:
         return Rebuild(self.site, without)
 
-    def change_password(self, write: WritePatroniFiles, pause_options: PauseOptions) -> list[str]:
-        return rotate_raft_password(self.site, write, pause_options)
+    def change_password(
+        self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Site
+    ) -> list[str]:
+        return rotate_raft_password(self.site, write, pause_options, proxies)
 
     def keep_quorum_without(self, host: str, address: str) -> None:
         take_leadership_from(self.site, host)

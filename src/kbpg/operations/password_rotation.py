@@ -16,24 +16,27 @@ change, so the same calls finish an interrupted rotation:
    change, and clients resume. The pause guard resumes them if kbpg is killed. If that happens in the fraction of a
    second between the ALTER ROLE and the reload, logins are rejected until the rotation is resumed.
 3. Application roles come last, because from their ALTER ROLE on the old password is rejected and no client has the
-   new one yet. Existing sessions continue. PgBouncer keeps the keys of each user's last login to each database and
-   opens server connections with them; the verification logs in to each pool, so that older sessions get new server
-   connections too. PgBouncer's file also has the verifiers of these roles and the superuser, and is updated right
-   away: until then PgBouncer accepts the old password, afterwards the new one. This must follow step 2, whose
-   password is in the same file. The exporters, which log in as one of these roles, start with its new password.
+   new one yet. PgBouncer opens server connections with the keys of the role's last login, so it cannot open any
+   until its file has the new verifier and kbpg has logged in with the new password. If the role has clients, they are
+   paused meanwhile, and their sessions continue. This must follow step 2, whose password is in the same file. The
+   exporters, which log in as one of these roles, start with its new password.
 4. The Raft password, which is rotated separately (`rotate_raft_password`).
 5. Verification that each new password is accepted and each old one rejected (`verify_passwords`).
+
+With two sites, each step is applied at the source and then at the standby, and the PgBouncers of both are paused.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from kbpg.cluster.combined_sites import await_replay, combine_sites
 from kbpg.cluster.patroni_change import wake_patroni
-from kbpg.cluster.pooler_pause import PauseOptions, pause_clients
+from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients
 from kbpg.cluster.replicas import find_primary
 from kbpg.credentials import rotation, storage
 from kbpg.credentials.scram import verifier_matches
@@ -43,8 +46,14 @@ from kbpg.engine.model import Site, Status, Step
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, HostError, KbpgError, LockHeld, NotConverged
 from kbpg.operations.consensus import store_operations
-from kbpg.operations.password_verification import verify_passwords
+from kbpg.operations.password_verification import (
+    log_in_to_pools,
+    pools_in_use,
+    role_for_password_key,
+    verify_passwords,
+)
 from kbpg.phases import Begins, Phase
+from kbpg.secret import Secret
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
 from kbpg.steps import rotation as steps
@@ -55,6 +64,8 @@ DB_HOST_PASSWORD_KEYS = frozenset(
 )
 """Keys of the passwords that are stored on the db hosts."""
 POOLER_PASSWORD_KEY = "PGBOUNCER_AUTH_PASS"  # noqa: S105
+READ_POOL_TIMEOUT = 2.0
+"""Seconds for which paused clients wait until the replicas have their new password."""
 
 
 class PasswordRotationPhase(Phase):
@@ -86,36 +97,74 @@ class RotationStepFailed(KbpgError):
         self.report = report
 
 
-def rotate(site: Site, names: Collection[str], apply: ApplySteps, pause_options: PauseOptions) -> list[str]:
+@dataclass(frozen=True)
+class RotatingSite:
+    site: Site
+    apply: ApplySteps
+
+    def run(self, step: Step, *, watched: bool = True) -> None:
+        _raise_if_failed(self.apply([step], watched=watched))
+
+
+def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options: PauseOptions) -> list[str]:
     """Put the new passwords of `names` into effect and verify them. Return lines on the verification and the impact.
 
-    `names` is one of `rotation.split_into_batches`. Work done by an interrupted rotation is kept. Raises
-    `RotationStepFailed`, `NotConverged` if clients cannot be paused or the verification fails, and `HostError`.
+    `sites` has the source first. `names` is one of `rotation.split_into_batches`. Work done by an interrupted
+    rotation is kept. Raises `RotationStepFailed`, `NotConverged` if clients cannot be paused or the verification
+    fails, and `HostError`.
     """
+    source, *standbys = sites
 
     def run(phase: PasswordRotationPhase, step: Step) -> None:
         phase.begin()
-        _raise_if_failed(apply([step]))
+        for each in sites:
+            each.run(step)
+
+    def write_db_host_passwords() -> None:
+        PasswordRotationPhase.DB_HOSTS.begin()
+        source.run(steps.DB_HOST_PASSWORDS_STEP)
+        for each in standbys:
+            each.run(steps.STANDBY_PASSWORDS_STEP)
 
     cost: list[str] = []
     if rotation.ROTATED_SEPARATELY in names:
-        write = partial(_write_patroni_files, apply)
-        cost = store_operations(site).change_password(write, pause_options)
+        for each in reversed(sites):
+            write, paused = partial(_write_patroni_files, each.apply), _all_proxies(sites)
+            cost += store_operations(each.site).change_password(write, pause_options, paused)
         # This is all that etcd needs. With Raft it records the files that an interrupted run did not record
-        run(PasswordRotationPhase.DB_HOSTS, steps.DB_HOST_PASSWORDS_STEP)
+        write_db_host_passwords()
     if DB_HOST_PASSWORD_KEYS & set(names):
-        run(PasswordRotationPhase.DB_HOSTS, steps.DB_HOST_PASSWORDS_STEP)
-        _wake_all_patronis(site)
+        write_db_host_passwords()
+        for each in sites:
+            _wake_all_patronis(each.site)
+    await_replay(source.site, [each.site for each in standbys])
     if POOLER_PASSWORD_KEY in names:
         run(PasswordRotationPhase.PGBOUNCER_FILES, steps.POOLER_FILE_STEP)
-        _switch_pgbouncer_password(site, apply, pause_options)
-        _raise_if_failed(apply([steps.POOLER_PROBE_STEP]))
-    if set(names) - DB_HOST_PASSWORD_KEYS - {POOLER_PASSWORD_KEY, rotation.ROTATED_SEPARATELY}:
-        run(PasswordRotationPhase.APPLICATIONS, steps.APPLICATIONS_STEP)
-    run(PasswordRotationPhase.USERLIST, steps.LOGINS_STEP)
+        _switch_pgbouncer_password(sites, pause_options)
+        for each in sites:
+            each.run(steps.POOLER_PROBE_STEP)
+    _switch_application_passwords(sites, names)
     run(PasswordRotationPhase.OTHER_SERVICES, steps.OTHER_SERVICES_STEP)
-    PasswordRotationPhase.VERIFY.begin(site.say)
-    return [*verify_passwords(site, names), *cost]
+    PasswordRotationPhase.VERIFY.begin(source.site.say)
+    return [*verify_passwords([each.site for each in sites], names), *cost]
+
+
+def application_password_keys(names: Collection[str]) -> set[str]:
+    """Return those that no service of kbpg's needs in order to replicate or to be managed."""
+    return set(names) - DB_HOST_PASSWORD_KEYS - {POOLER_PASSWORD_KEY, rotation.ROTATED_SEPARATELY}
+
+
+def _all_proxies(sites: Sequence[RotatingSite]) -> Site:
+    return combine_sites(*(each.site for each in sites))
+
+
+def _in_replication_order(sites: Sequence[RotatingSite]) -> Iterator[RotatingSite]:
+    """Yield the source, and then the standby once it has replayed what was done there."""
+    source, *standbys = sites
+    yield source
+    for each in standbys:
+        await_replay(source.site, [each.site], steps.REPLAY_DEADLINE)
+        yield each
 
 
 def _write_patroni_files(apply: ApplySteps, host: str) -> None:
@@ -135,31 +184,71 @@ def _wake_all_patronis(site: Site) -> None:
             wake_patroni(site.context, site.hosts[name])
 
 
-def _switch_pgbouncer_password(site: Site, apply: ApplySteps, pause_options: PauseOptions) -> None:
+def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: PauseOptions) -> None:
     """Alter PgBouncer's role and reload all PgBouncers while clients are paused.
 
     If an interrupted rotation has already altered the role, pausing would only prolong the login failures.
     """
-    if _pgbouncer_role_has_new_password(site):
-        _raise_if_failed(apply([steps.POOLER_PASSWORD_STEP]))
+    source = sites[0].site
+    if _has_password(source, POOLER_USER, source.context.credentials.pgbouncer_password):
+        for each in _in_replication_order(sites):
+            each.run(steps.POOLER_PASSWORD_STEP)
         return
-    with pause_clients(
-        site, find_primary(site), "PgBouncer password rotation", pause_options, stays=True
-    ) as clients:
+    with _pause_all_clients(sites, "PgBouncer password rotation", pause_options):
         PasswordRotationPhase.PGBOUNCER_ROLE.begin()
-        report = apply([steps.POOLER_PASSWORD_STEP], watched=False)
-        clients.resume_clients()
-    _raise_if_failed(report)
-    problems = [f"{name}: {text}" for name, text in clients.problems.items()]
-    if problems:
+        for each in _in_replication_order(sites):
+            each.run(steps.POOLER_PASSWORD_STEP, watched=False)
+
+
+def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collection[str]) -> None:
+    """Alter the applications' roles, and update PgBouncer for them and for the superuser."""
+    source, keys = sites[0], application_password_keys(names)
+    with ExitStack() as stack:
+        paused = False
+        if _needs_pause(sites, keys):
+            try:
+                stack.enter_context(_pause_all_clients(sites, "password rotation", LENIENT_PAUSE))
+                paused = True
+            except NotConverged:
+                source.site.say(
+                    "open transactions did not finish, so clients that wait for a pool may be disconnected"
+                )
+        if keys:
+            PasswordRotationPhase.APPLICATIONS.begin()
+            source.run(steps.APPLICATIONS_STEP, watched=not paused)
+        PasswordRotationPhase.USERLIST.begin()
+        for each in _in_replication_order(sites):
+            each.run(steps.LOGINS_STEP, watched=not paused)
+            log_in_to_pools(each.site, names)
+        with suppress(NotConverged):  # a replica that lags must not hold up the writes
+            await_replay(source.site, [source.site] if paused else [], READ_POOL_TIMEOUT)
+
+
+def _needs_pause(sites: Sequence[RotatingSite], keys: Collection[str]) -> bool:
+    """Return whether a role that has clients still has its old password."""
+    source, credentials = sites[0].site, sites[0].site.context.credentials
+    in_use = {pool.name for each in sites for pool in pools_in_use(each.site, keys)} if keys else set()
+    return not all(
+        _has_password(source, role_for_password_key(credentials, key), credentials.values()[key])
+        for key in in_use
+    )
+
+
+@contextmanager
+def _pause_all_clients(
+    sites: Sequence[RotatingSite], doing: str, pause_options: PauseOptions
+) -> Iterator[None]:
+    with pause_clients(
+        _all_proxies(sites), find_primary(sites[0].site), doing, pause_options, stays=True
+    ) as clients:
+        yield
+    if problems := [f"{name}: {text}" for name, text in clients.problems.items()]:
         raise NotConverged("some PgBouncer clients may still be paused", detail=problems, hint="kbpg status")
 
 
-def _pgbouncer_role_has_new_password(site: Site) -> bool:
-    context = site.context
-    found = site.read(RolesFact(context.superuser_login()), find_primary(site)) or {}
-    verifier = (found.get(POOLER_USER) or {}).get("verifier")
-    return verifier_matches(verifier or "", context.credentials.pgbouncer_password)
+def _has_password(site: Site, role: str, password: Secret) -> bool:
+    found = site.read(RolesFact(site.context.superuser_login()), find_primary(site)) or {}
+    return verifier_matches((found.get(role) or {}).get("verifier") or "", password)
 
 
 def rotation_blockers(report: Report) -> list[str]:

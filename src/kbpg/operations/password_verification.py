@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import http.client
 import time
-from collections.abc import Callable, Collection, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -26,6 +26,7 @@ from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.access_rules import default_database
 from kbpg.inventory.types import READ_SUFFIX
+from kbpg.local import run_in_background
 from kbpg.operations.access import accepts_password_on_proxy
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.secret import Secret
@@ -63,15 +64,17 @@ class LoginEndpoint:
     accepts: PasswordTest
 
 
-def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
+def verify_passwords(sites: Sequence[Site], names: Collection[str]) -> list[str]:
     """Test every endpoint of the passwords `names`, and return one line per password.
 
     Raises `NotConverged` with each endpoint that, at the timeout, rejects the new password or accepts the old one.
     """
-    context = site.context
+    context = sites[0].context
     new, old = context.credentials.values(), (context.credentials.previous or context.credentials).values()
     deadline = 2 * context.inventory.timers.loop_wait + RELOAD_MARGIN
-    endpoints = [endpoint for name in names for endpoint in _endpoints_for_password(site, name)]
+    endpoints = [
+        endpoint for site in sites for name in names for endpoint in _endpoints_for_password(site, name)
+    ]
     with ThreadPoolExecutor(WORKERS) as pool:
         tried = pool.map(
             lambda endpoint: _check_endpoint(endpoint, new[endpoint.name], old[endpoint.name], deadline),
@@ -85,7 +88,7 @@ def verify_passwords(site: Site, names: Collection[str]) -> list[str]:
         f"{word}: the new password is accepted, the old one rejected ({counts[name]} endpoints)"
         if counts[name]
         else f"{word}: the password has changed, but no proxy accepts a password for this role"
-        if _role_for_password_key(context.credentials, name)
+        if role_for_password_key(context.credentials, name)
         else f"{word}: the password has changed, but no service uses it"
         for name, word in zip(names, arguments_for_variables(names), strict=True)
     ]
@@ -109,6 +112,48 @@ def _await_login_result(endpoint: LoginEndpoint, password: Secret, ends: float, 
         except LoginInconclusive as reason:
             why = f"could not test {which}: {reason}"
     return why
+
+
+# --- PgBouncer's keys ---
+# It logs in to PostgreSQL with the SCRAM keys of the role's last client. After a new password they are useless: a
+# pool that grows then disconnects its waiting clients.
+
+
+POOL_LOGIN_TIMEOUT = 3.0
+"""Seconds. A paused pool that has had no server yet does not finish a login, but has the keys within milliseconds."""
+
+
+def pools_in_use(site: Site, names: Collection[str]) -> list[LoginEndpoint]:
+    """Return a login, without a query, for each pool that has clients with one of the passwords `names`."""
+    context, fact = site.context, _pools_fact(site.context)
+    credentials, port = context.credentials, context.inventory.ports.pgbouncer
+    name_of = {role_for_password_key(credentials, name): name for name in names}
+    if "POSTGRES_SUPERPASS" in names:
+        name_of[credentials.superuser] = "POSTGRES_SUPERPASS"
+    facts = site.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
+    return [
+        _sql_endpoint(site, name_of[user], proxy, user, database, port, query="")
+        for proxy in context.proxy_names
+        for database, user, active, waiting, *_ in facts.get_or_none(fact, proxy) or ()
+        if user in name_of and (int(active) or int(waiting))
+        if accepts_password_on_proxy(context.inventory, proxy, port, user, database)
+    ]
+
+
+def log_in_to_pools(site: Site, names: Collection[str]) -> None:
+    """Give each PgBouncer the keys of the new passwords. A failure is left for the verification to report."""
+    pools, passwords = pools_in_use(site, names), site.context.credentials.values()
+    ends = time.monotonic() + POOL_LOGIN_TIMEOUT
+    logins = [
+        run_in_background(partial(_await_login_result, pool, passwords[pool.name], ends, wanted=True))
+        for pool in pools
+    ]
+    wait(logins, POOL_LOGIN_TIMEOUT)
+
+
+def _pools_fact(context: Context) -> RowsFact:
+    """Its first columns are database, user, cl_active and cl_waiting (PgBouncer's manual)."""
+    return RowsFact(pgbouncer.console_login(context), "pools", "show pools", pooled=True, live=True)
 
 
 # --- Login endpoints ---
@@ -144,11 +189,11 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
         for proxy in context.proxy_names:
             yield _sql_endpoint(site, name, proxy, POOLER_USER, "pgbouncer", ports.pgbouncer, _CONSOLE)
             yield _sql_endpoint(site, name, proxy, POOLER_USER, "postgres", ports.pgbouncer)
-    elif user := _role_for_password_key(own, name):
+    elif user := role_for_password_key(own, name):
         yield from _application_role_endpoints(site, name, user)
 
 
-def _role_for_password_key(own: Credentials, name: str) -> str:
+def role_for_password_key(own: Credentials, name: str) -> str:
     """Return the application role or inventory role that has this password key, or ""."""
     users = {role_password_name(role): role for role in own.roles}
     return users.get(name, own.app_user if PASSWORDS.get(name) == "app_password" else "")
@@ -161,14 +206,13 @@ def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[Lo
     """
     context = site.context
     inventory = context.inventory
-    pools = RowsFact(pgbouncer.console_login(context), "pools", "show pools", pooled=True, live=True)
+    pools = _pools_fact(context)
     there = RowsFact(context.superuser_login(), "open databases", _DATABASES, live=True)
     facts = site.refresh_facts(
         merge_facts(dict.fromkeys(context.proxy_names, (pools,)), dict.fromkeys(context.db_names, (there,)))
     )
     existing = {row[0] for host in undelayed_names(context) for row in facts.get_or_none(there, host) or ()}
     for proxy in context.proxy_names:
-        # PgBouncer's manual, SHOW POOLS: database and user are the first two columns
         rows = facts.get_or_none(pools, proxy) or ()
         used = [row[0] for row in rows if row[1] == user and row[0].removesuffix(READ_SUFFIX) in existing]
         own = default_database(inventory, user)
@@ -184,7 +228,6 @@ def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[Lo
 def _sql_endpoint(
     site: Site, name: str, host: str, user: str, database: str, port: int, query: str = _QUERY
 ) -> LoginEndpoint:
-    """Without a `query`, the connection is one for replication."""
 
     def accepts_password(password: Secret) -> bool:
         import psycopg
@@ -197,7 +240,7 @@ def _sql_endpoint(
                 Login(user, password, database, port),
                 query,
                 pooled=port == site.context.inventory.ports.pgbouncer,
-                replication=not query,
+                replication=user == REPLICATION_USER,
                 seconds=sql.CONNECT_TIMEOUT,
             )
         except HostError as error:

@@ -37,6 +37,7 @@ from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind
 from kbpg.cluster.switchover import (
     await_first_promoted,
     checkpoint,
+    is_standby_leader,
     resume_when_writable,
     wake_patroni_while_paused,
 )
@@ -217,7 +218,9 @@ def _describe_non_streaming_replicas(site: Site) -> list[str]:
     return [f"{n} is not streaming" for n in voter_names(site.context) if n != leader and n not in streaming]
 
 
-def rotate_raft_password(site: Site, write: WritePatroniFiles, pause_options: PauseOptions) -> list[str]:
+def rotate_raft_password(
+    site: Site, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Site
+) -> list[str]:
     """Move all members to the new password, and return lines that describe the impact.
 
     Raises `NotConverged` if the next member cannot be restarted, or `HostError`; --resume continues from there.
@@ -232,8 +235,13 @@ def rotate_raft_password(site: Site, write: WritePatroniFiles, pause_options: Pa
         # Without a majority on either side there is no primary, until the next restart restores one
         leader = _await_primary(site, READY_TIMEOUT) if seen.has_side_with_majority else ""
         host = next_host_to_restart(seen, leader, member_addresses(site.context))
-        if host == leader:
-            lines.append(_restart_primary_with_new_password(site, seen, leader, write, pause_options))
+        if host == leader and is_standby_leader(site, leader):
+            _restart_standby_leader_with_new_password(site, seen, leader, write)
+            lines.append(f"{host} was restarted")
+        elif host == leader:
+            lines.append(
+                _restart_primary_with_new_password(site, seen, leader, write, pause_options, proxies)
+            )
         else:
             _restart_replica_with_new_password(site, seen, host, leader, write)
             lines.append(f"{host} was restarted")
@@ -349,7 +357,7 @@ def _await_safe_to_restart(site: Site, seen: RaftPasswordState, host: str) -> No
         kinds = {
             name: each.sync_state for name, each in streaming.items() if each.sync_state in SYNCHRONOUS_STATES
         }
-        off = site.context.inventory.cluster.synchronous == "off"
+        off = site.context.inventory.cluster.synchronous == "off" or is_standby_leader(site, leader)
         return off or not would_lack_synchronous_standby([*kinds], host, any_of="quorum" in kinds.values())
 
     _await_condition(
@@ -360,20 +368,41 @@ def _await_safe_to_restart(site: Site, seen: RaftPasswordState, host: str) -> No
     )
 
 
+def _restart_standby_leader_with_new_password(
+    site: Site, seen: RaftPasswordState, leader: str, write: WritePatroniFiles
+) -> None:
+    """No client is paused: they write to the other site."""
+    _await_streaming(site, seen.new, READY_TIMEOUT)
+    _require_majority(site, f"the standby leader {leader}", why_not_restart_primary)
+    write(leader)
+    RaftPasswordPhase.RESTART_REPLICA.begin(site.say, host=leader)
+    _restart_without_releasing_lock(site, leader)
+    _await_primary(site, REJOIN_TIMEOUT, leader)
+
+
+def _restart_without_releasing_lock(site: Site, leader: str) -> None:
+    script = detached_script(_RESTART_PRIMARY_SCRIPT, "kbpg-raft", PATRONI, _FREEZE_AND_STOP_SCRIPT)
+    site.hosts[leader].run(script, timeout=PRIMARY_STOP_TIMEOUT + 60.0)
+
+
 def _restart_primary_with_new_password(
-    site: Site, seen: RaftPasswordState, leader: str, write: WritePatroniFiles, pause_options: PauseOptions
+    site: Site,
+    seen: RaftPasswordState,
+    leader: str,
+    write: WritePatroniFiles,
+    pause_options: PauseOptions,
+    proxies: Site,
 ) -> str:
     """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
     _await_streaming(site, seen.new, READY_TIMEOUT)
     checkpoint(site, leader)
     _require_majority(site, f"the primary {leader}", why_not_restart_primary)
-    with pause_clients(site, leader, "Raft password rotation", pause_options, stays=True) as clients:
+    with pause_clients(proxies, leader, "Raft password rotation", pause_options, stays=True) as clients:
         write(leader)
         RaftPasswordPhase.RESTART_PRIMARY.begin(site.say, host=leader)
-        script = detached_script(_RESTART_PRIMARY_SCRIPT, "kbpg-raft", PATRONI, _FREEZE_AND_STOP_SCRIPT)
-        site.hosts[leader].run(script, timeout=PRIMARY_STOP_TIMEOUT + 60.0)
+        _restart_without_releasing_lock(site, leader)
         RaftPasswordPhase.AWAIT_PRIMARY.begin()
-        leads, text = _await_primary_and_resume_clients(site, clients, [leader, *seen.new])
+        leads, text = _await_primary_and_resume_clients(proxies, clients, [leader, *seen.new])
     for name, problem in clients.problems.items():
         site.say(f"{name}: {problem}")
     if not leads:

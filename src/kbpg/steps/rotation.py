@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
 from kbpg.credentials.rotation import ROTATABLE_PASSWORDS
 from kbpg.engine.context import Context
@@ -33,7 +35,7 @@ RELOAD_TITLES = (s02_patroni.NODES, s02_patroni.CLUSTER_HEALTHY)
 the ALTER ROLE on, so the files are written immediately after it. `nodes` reloads one Patroni at a time."""
 
 
-def db_host_password_stages(context: Context) -> Sequence[Stage]:
+def db_host_password_stages(context: Context, role_titles: Sequence[str] = ROLE_TITLES) -> Sequence[Stage]:
     """Return the stages for the roles that the db hosts themselves log in with, and Patroni's files."""
     every = s02_patroni.stages(context)
     files = tuple(
@@ -42,7 +44,7 @@ def db_host_password_stages(context: Context) -> Sequence[Stage]:
         for file in patroni_file_resources(context, host)
     )
     return [
-        *select_stages(every, (*REQUIREMENT_TITLES, *ROLE_TITLES)),
+        *select_stages(every, (*REQUIREMENT_TITLES, *role_titles)),
         *select_stages(every, (), (consensus.USER,)),
         Stage("files", files),
         *select_stages(every, RELOAD_TITLES, (consensus.FORMER_USERS,)),
@@ -139,6 +141,10 @@ def _verifier_replicated_probe(context: Context) -> Probe:
 DB_HOST_PASSWORDS_STEP = Step(
     2, "patroni", "passwords that the db hosts log in with", db_host_password_stages
 )
+STANDBY_PASSWORDS_STEP = replace(
+    DB_HOST_PASSWORDS_STEP, stages=partial(db_host_password_stages, role_titles=())
+)
+"""A standby site replays the roles, and may need the new replication password to do so."""
 POOLER_FILE_STEP = Step(4, "pgbouncer", "PgBouncer's files", pgbouncer_file_stages)
 POOLER_PASSWORD_STEP = Step(4, "pgbouncer", "PgBouncer's password", pgbouncer_password_stages)
 POOLER_PROBE_STEP = Step(4, "pgbouncer", "wait until every PgBouncer serves queries", pgbouncer_probe_stages)

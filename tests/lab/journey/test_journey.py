@@ -17,6 +17,7 @@ from tests.lab import snapshots
 from tests.lab.faults import psql
 from tests.lab.harness import DB, PROXIES, Lab
 from tests.lab.load import no_client_errors, writing
+from tests.lab.shared_changes import growing_pools
 
 from kbpg.inventory.load import load
 from kbpg.monitoring.services.scrape_targets import list_scrape_targets
@@ -186,7 +187,7 @@ def test_failover_after_power_loss(cluster: Lab) -> None:
 def test_password_rotation(cluster: Lab) -> None:
     old_uri = kbpg(cluster, "uri", "--show-password")["uri"]
     shutil.copytree(cluster.directory / "credentials", cluster.directory / "outdated", dirs_exist_ok=True)
-    with no_client_errors(cluster):
+    with no_client_errors(cluster), growing_pools(cluster, PROXIES):
         assert kbpg(cluster, "credentials", "rotate", "app")["rotated"] == ["app"]
     assert orders(cluster) == ORDERS
     with pytest.raises(psycopg.OperationalError, match="authentication failed"):

@@ -83,7 +83,7 @@ def assert_in_force(scenario: Scenario, before: str, *names: str) -> None:
 
 
 TOGETHER = (*(word for word in rotation.ROTATABLE_PASSWORDS if word != "raft"), "role", "reporting")
-ACTS = 34
+ACTS = 38
 """The number of changes in a rotation of these passwords, which one test verifies. Raft's is tested separately."""
 EVERY = (*TOGETHER[:-2], "POSTGRES_ROLE_REPORTING_PASS")
 
@@ -115,8 +115,10 @@ def test_all_passwords_are_rotated_in_order(scenario: Scenario, capsys: pytest.C
     last = {act: number for number, act in enumerate(order)}
     assert last["alter replicator"] < first["db-1: write secrets.yml"] < first["db-1: reload"]
     assert last["db-3: reload"] < first["px: write userlist.txt"] < first["px: PAUSE"]
-    assert last["px: PAUSE"] < first["alter pgbouncer_auth"] < first["px: kill -HUP 1 pgbouncer"]
-    assert first["px: kill -HUP 1 pgbouncer"] < first["px: RESUME"] < first["alter kb_app"]
+    assert first["px: PAUSE"] < first["alter pgbouncer_auth"] < first["px: kill -HUP 1 pgbouncer"]
+    assert (
+        first["px: kill -HUP 1 pgbouncer"] < first["px: RESUME"] < last["px: PAUSE"] < first["alter kb_app"]
+    )
     assert last["alter reporting"] < last["px: write userlist.txt"] < last["px: kill -HUP 1 pgbouncer"]
     shown = "".join(capsys.readouterr())
     assert not [
@@ -130,7 +132,7 @@ def test_rotating_one_password_keeps_the_others(scenario: Scenario, word: str) -
     assert rotate(scenario, word) == 0
     assert_in_force(scenario, before, word)
     assert sorted(act for act in scenario.acts if "RESUME" in act) == (
-        [f"{name}: RESUME" for name in PROXIES] if word in ("pgbouncer", "raft") else []
+        [f"{name}: RESUME" for name in PROXIES] if word in ("app", "pgbouncer", "raft") else []
     )
 
 
@@ -147,6 +149,45 @@ def test_client_logins_never_fail_during_a_pgbouncer_password_rotation(
     monkeypatch.setattr(Scenario, "act", act)
     assert rotate(scenario, "pgbouncer") == 0
     assert met == []
+
+
+def test_a_pool_can_grow_whenever_its_clients_are_not_paused(scenario, monkeypatch):
+    """PgBouncer opens a server connection with the password of the role's last client."""
+    last_login = dict.fromkeys(PROXIES, complete_credentials(_found(scenario)).app_password)
+    lets_in, act, stuck = Scenario.lets_in, Scenario.act, []
+
+    def remember_keys(self, host, login, password):
+        error = lets_in(self, host, login, password)
+        if not error and (login.user, login.port) == ("kb_app", 6432):
+            last_login[host] = password
+        return error
+
+    def grow_pools(self, text):
+        running = (name for name in PROXIES if name not in self.paused or text == f"{name}: RESUME")
+        stuck.extend(
+            text for name in running if not scram.verifier_matches(self.roles["kb_app"], last_login[name])
+        )
+        return act(self, text)
+
+    monkeypatch.setattr(Scenario, "lets_in", remember_keys)
+    monkeypatch.setattr(Scenario, "act", grow_pools)
+    assert rotate(scenario, "app") == 0
+    assert stuck == []
+
+
+def test_no_pause_for_a_role_without_clients_and_no_failure_for_a_long_transaction(
+    scenario, monkeypatch, capsys
+):
+    def never_finish(*_):
+        raise NotConverged("timed out")
+
+    assert rotate(scenario, "role", "reporting") == 0
+    monkeypatch.setattr("kbpg.cluster.pooler_pause.await_no_long_transactions", never_finish)
+    before = scenario.path.read_text()
+    assert rotate(scenario, "app") == 0
+    assert_in_force(scenario, before, "app")
+    assert not [act for act in scenario.acts if "PAUSE" in act]
+    assert capsys.readouterr().err.count("open transactions did not finish") == 1
 
 
 def test_pgbouncer_always_has_the_old_or_new_password_of_each_role(

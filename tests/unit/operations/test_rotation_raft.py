@@ -279,7 +279,7 @@ def test_member_on_a_lost_host_is_unresponsive(lost: Site) -> None:
 def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Site, scenario: Scenario) -> None:
     scenario.rafts["db-3"] = "another"
     with pytest.raises(NotConverged, match="could not verify the new passwords") as caught:
-        verify_passwords(lost, ["RAFT_PASS"])
+        verify_passwords([lost], ["RAFT_PASS"])
     assert caught.value.detail == (
         "db-2: Raft: could not test the new password: the SSH connection was lost",
         "db-3: Raft: the new password is rejected",

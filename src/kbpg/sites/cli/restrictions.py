@@ -24,7 +24,7 @@ ALWAYS_ALLOWED = (
     "access",
 )
 """A fenced site's PgBouncers still admit clients, so they must learn of a revocation."""
-NEED_SOURCE = ("backup", "restore", "import", "slots", "drill", "validate", "failover", "credentials rotate")
+NEED_SOURCE = ("backup", "restore", "import", "slots", "drill", "validate", "failover")
 INSTALLING = ("apply-all", "step")
 
 

@@ -1,0 +1,246 @@
+"""Commands that change both sites: their order, and what they record if a site misses the change."""
+
+import json
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from tests.fakes.fake_docker import with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.two_sites import write_inventories
+from tests.unit.cli.conftest import CREDENTIALS, Scenario, Thing
+
+from kbpg.__main__ import run_command_line
+from kbpg.credentials import client_certificates as store
+from kbpg.credentials.certificate_store import load as load_certificates
+from kbpg.credentials.certificate_store import write as write_certificates
+from kbpg.credentials.certificates import pki_for_inventory
+from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Stage, Step
+from kbpg.engine.options import Options
+from kbpg.errors import NotConverged, Unreachable
+from kbpg.hosts.controller import LocalHost
+from kbpg.hosts.settings import NullRecorder
+from kbpg.inventory.load import load
+from kbpg.operations import config, standby_first
+from kbpg.services.site_changes import SiteRole, read_pending_changes
+from kbpg.session import Session, read_context
+from kbpg.sites.capability import Sites
+from kbpg.steps.s00_credentials import CredentialsFile
+
+A, B = "a/inventory.yaml", "b/inventory.yaml"
+
+
+@dataclass
+class Pair:
+    """`done` lists each site's steps in the order in which they changed something."""
+
+    hosts: dict
+    roles: dict = field(default_factory=lambda: {"a": SiteRole.SOURCE, "b": SiteRole.STANDBY})
+    down: set = field(default_factory=set)
+    failing: set = field(default_factory=set)
+    limits: dict = field(default_factory=dict)
+    done: list = field(default_factory=list)
+    records: object = None
+    state: Scenario = field(default_factory=Scenario)
+
+    def step(self, number, name):
+        def stages(context):
+            site, inventory = context.inventory.site.name, context.inventory
+            want = {"inventory": f"{inventory.database_names} {inventory.postgresql.parameters}"}
+
+            def fix(*_):
+                self.done.append(f"{site}: {name}")
+                if site in self.failing and inventory.postgresql.parameters:
+                    raise NotConverged("rejected")
+                self.state.states[CLUSTER, f"{site}: {name}"] = want
+
+            self.state.broken[CLUSTER, f"{site}: {name}"] = fix
+            thing = Thing(self.state, CLUSTER, f"{site}: {name}", want, Impact.NONE)
+            return [Stage(name, (Placed(CLUSTER, thing),))]
+
+        return Step(number, name, "", stages)
+
+    @contextmanager
+    def open_session(self, options, doing, needs, *_, **more):
+        context, found = read_context(options)
+        names = context.host_names
+        unreachable = {name: Unreachable(name, "timed out") for name in names if name in self.down}
+        if unreachable and not needs.partial:
+            raise next(iter(unreachable.values()))
+        hosts = {name: self.hosts[name] for name in names if name not in unreachable}
+        yield Session(context, found, hosts, LocalHost(), NullRecorder(), unreachable, records=self.records)
+
+    def role(self, site):
+        return self.roles[site.context.inventory.site.name] if site.hosts else None
+
+    def pending(self, name="a"):
+        context, _ = read_context(Options(chosen=Path(name, "inventory.yaml")))
+        site = make_cluster_site(context, self.hosts, LocalHost())
+        return [" ".join(each.command) for each in read_pending_changes(site)]
+
+
+@pytest.fixture
+def pair(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    roles = {"roles": [{"name": "service", "access": "cert"}]}
+    paths = write_inventories(tmp_path, roles, roles)
+    Path("credentials").mkdir()
+    Path("credentials/postgres.env").write_text(f"{CREDENTIALS}POSTGRES_ROLE_SERVICE_PASS='{'x' * 24}'\n")
+    Path("credentials/postgres.env").chmod(0o600)
+    for inventory in map(load, paths):
+        write_certificates(pki_for_inventory(inventory), load_certificates(inventory.pki_path))
+    pair = Pair({name: FakeHost(name) for name in ("a-db", "a-proxy", "b-db", "b-proxy")})
+    for host in pair.hosts.values():
+        with_docker(host, "/opt/keybuzz/kbpg")
+    first = Step(
+        0, "credentials", "", lambda context: [Stage("", (Placed(CONTROLLER, CredentialsFile(context)),))]
+    )
+    steps = (first, pair.step(2, "nodes"), pair.step(5, "roles"))
+    for target in ("kbpg.steps.ALL", "kbpg.cli.config.ALL"):
+        monkeypatch.setattr(target, steps)
+    for module in ("session_setup", "all_sites"):
+        monkeypatch.setattr(f"kbpg.cli.{module}.open_session", pair.open_session)
+    monkeypatch.setattr(Sites, "site_role", lambda _, site: pair.role(site))
+    monkeypatch.setattr("kbpg.cli.all_sites.await_replay", lambda *_: None)
+    monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
+    monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, **more: False)
+    monkeypatch.setattr("kbpg.resources.certificate_names.refuse_partial_run_during_rename", lambda *_: None)
+    monkeypatch.setattr("kbpg.cli.install._find_unlisted_hosts", lambda _: [])
+    monkeypatch.setattr(standby_first, "can_precede_source", lambda _: True)
+    monkeypatch.setattr(standby_first, "growing_limits", lambda _: pair.limits)
+    monkeypatch.setattr(standby_first, "raise_limits_step", lambda _: pair.step(2, "limits"))
+    monkeypatch.setattr(config, "steps_for_settings", lambda _: steps[1:2])
+    monkeypatch.setattr(config, "validate_settings", lambda *_: {})
+    monkeypatch.setattr(config, "verify_effective_settings", lambda *_: config.VerificationResult())
+    monkeypatch.setattr(config, "_await_primary", lambda _: None)
+    return pair
+
+
+def kbpg(inventory, command):
+    return run_command_line(["-i", inventory, "--yes", *command.split()])
+
+
+@pytest.mark.parametrize("given", [A, B])
+def test_app_edits_both_files_and_begins_at_the_source(pair, given, capsys):
+    pair.roles = {"a": SiteRole.STANDBY, "b": SiteRole.SOURCE}
+    assert kbpg(given, "app shop") == 0
+    assert pair.done == ["b: roles", "a: roles"]
+    assert all("shop" in load(path).database_names for path in (A, B))
+    assert load(given).proxies[0].address in capsys.readouterr().out
+    assert pair.pending() == pair.pending("b") == []
+
+
+def test_app_without_the_standby_is_pending_until_the_remedy_has_run(pair, capsys):
+    pair.down = {"b-db", "b-proxy"}
+    assert kbpg(B, "app shop --json") == 1
+    out, err = capsys.readouterr()
+    document = json.loads(out)
+    assert load(A).proxies[0].address in document["uri"]
+    assert document["pending"][0]["command"] == f"kbpg -i {B} apply-all --all-sites"
+    assert "error: pending at site b: database and role shop\n  b-db: timed out" in err
+    assert kbpg(A, "apply-all --all-sites") == 1
+    pair.down = set()
+    assert kbpg(A, "apply-all") == 0
+    assert (
+        "site b has 2 pending changes: run kbpg -i a/inventory.yaml apply-all --all-sites"
+        in capsys.readouterr().err
+    )
+    assert kbpg(A, "plan --all-sites") == 3
+    assert set(pair.pending()) == {"apply-all --all-sites"}
+    assert kbpg(B, "apply-all --all-sites") == 0
+    assert pair.pending() == []
+    assert kbpg(A, "plan --all-sites") == 0
+
+
+def test_nothing_is_edited_without_the_source(pair, capsys):
+    pair.down, before = {"a-db", "a-proxy"}, Path(B).read_text()
+    assert kbpg(B, "app shop") == 1
+    assert "nothing was changed: site a is not available" in capsys.readouterr().err
+    assert (Path(B).read_text(), pair.done) == (before, [])
+
+
+def test_apply_gives_the_standby_its_nodes_and_limits_first_and_its_roles_last(pair):
+    pair.limits = {"max_connections": 500}
+    assert kbpg(A, "apply-all --all-sites") == 0
+    assert pair.done == ["b: nodes", "b: limits", "a: nodes", "a: roles", "b: roles"]
+
+
+@pytest.mark.parametrize("command", ["apply-all --all-sites", "config set max_connections=500"])
+def test_a_limit_is_not_raised_above_an_unreachable_standbys(pair, command, capsys):
+    pair.limits, pair.down, before = {"max_connections": 500}, {"b-db"}, Path(A).read_text()
+    assert kbpg(A, command) == 1
+    assert "site b must get the higher max_connections first" in capsys.readouterr().err
+    assert (Path(A).read_text(), pair.done) == (before, [])
+
+
+def test_config_set_begins_at_the_standby_and_leaves_it_its_own_sizes(pair, capsys):
+    assert kbpg(A, "config set jit=off work_mem=8MB") == 0
+    assert pair.done == ["b: nodes", "a: nodes"]
+    assert [set(load(path).postgresql.parameters) for path in (A, B)] == [{"jit", "work_mem"}, {"jit"}]
+    assert "site b has its own work_mem" in capsys.readouterr().out
+    assert pair.pending() == []
+
+
+def test_config_set_that_the_source_rejects_is_rolled_back_at_both_sites(pair):
+    assert kbpg(A, "apply-all --all-sites") == 0
+    files, states = [Path(path).read_text() for path in (A, B)], dict(pair.state.states)
+    pair.failing, pair.done = {"a"}, []
+    assert kbpg(B, "config set jit=off") == 1
+    assert pair.done == ["b: nodes", "a: nodes", "b: nodes"]
+    assert ([Path(path).read_text() for path in (A, B)], pair.state.states) == (files, states)
+    assert pair.pending() == []
+
+
+@pytest.mark.parametrize(
+    ("what", "down", "said"),
+    [
+        ("replication", {"b-db", "b-proxy"}, "only app and role NAME"),
+        ("app", {"b-db"}, "all hosts must be reachable"),
+    ],
+)
+def test_rotation_that_would_lock_the_standby_or_its_clients_out_is_refused(pair, what, down, said, capsys):
+    pair.down = down
+    assert kbpg(A, f"credentials rotate {what}") == 1
+    assert said in capsys.readouterr().err
+    assert not Path("credentials/postgres.env.new").exists()
+
+
+@pytest.fixture
+def revoke(pair, monkeypatch):
+    certificate, _ = store.issue("service", datetime.now(UTC), timedelta(days=1))
+    store.save(load(A).pki_path, store.ClientCertificates(frozenset({certificate})))
+    operations = "kbpg.operations.client_certificates"
+    monkeypatch.setattr(f"{operations}._load_lists", lambda site, _: pair.done.append(f"{site.place}: load"))
+    monkeypatch.setattr(
+        f"{operations}._disconnect_clients", lambda site, _: pair.done.append(f"{site.place}: close")
+    )
+    return f"access revoke {certificate.id}"
+
+
+def test_revocation_reaches_the_proxies_of_a_fenced_site(pair, revoke):
+    pair.roles["a"], pair.roles["b"] = SiteRole.FENCED, SiteRole.SOURCE
+    assert kbpg(B, f"{revoke} --disconnect") == 0
+    assert pair.done == ["b-proxy: load", "b-proxy: close", "a-proxy: load", "a-proxy: close"]
+
+
+@pytest.mark.parametrize("down", [{"b-proxy"}, {"b-db", "b-proxy"}])
+def test_revocation_fails_until_it_has_reached_every_proxy(pair, revoke, down):
+    pair.down = down
+    assert kbpg(B, f"{revoke} --disconnect") == 1
+    assert pair.done == ["a-proxy: load", "a-proxy: close"]
+    pair.down = set()
+    assert kbpg(A, "apply-all --all-sites") == kbpg(A, revoke) == 0  # neither closes the sessions
+    assert pair.pending() == [f"{revoke} --disconnect"]
+    assert kbpg(A, f"{revoke} --disconnect") == 0
+    assert pair.pending() == pair.pending("b") == []
+
+
+def test_revocation_fails_if_the_inventory_lacks_an_installed_proxy(pair, revoke, capsys):
+    revision = SimpleNamespace(result="applied", guarded={"proxy 192.0.2.99": ""})
+    pair.records = SimpleNamespace(record=SimpleNamespace(revisions=[revision]))
+    assert kbpg(A, revoke) == 1
+    assert "proxy 192.0.2.99" in capsys.readouterr().err
