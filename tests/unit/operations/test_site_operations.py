@@ -22,6 +22,7 @@ def sites(tmp_path, monkeypatch):
         "_combine",
         "_require_ready",
         "checkpoint",
+        "mark_slots_lost",
         "pause_clients",
         "pause_time_limit",
         "resume_when_writable",

@@ -26,9 +26,12 @@ def list_slots(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "slots list", READ_REACHABLE_HOSTS) as session:
-            slots = describe_slots(read_slots(site_for_session(session, console)))
+            found = read_slots(site_for_session(session, console))
+        slots = describe_slots(found)
         if options.json:
             console.print_json({"slots": slots})
+        elif found.is_standby_site and not slots:
+            console.print_result([Line("this site is the standby: slots exist only at the source")])
         else:
             console.print_result(format_slots(slots) if slots else [Line("no logical replication slots")])
 
@@ -70,7 +73,8 @@ def drop(ctx: typer.Context, name: SlotName) -> None:
 def describe_slots(found: ClusterSlots) -> list[dict[str, Any]]:
     """Return the slots as `--json` shows them, including those that are lost."""
     described = []
-    for name, slot in sorted(found.on_primary.merged_with(found.permanent).items()):
+    expected = {} if found.is_standby_site else found.permanent
+    for name, slot in sorted(found.on_primary.merged_with(expected).items()):
         lost = bool(found.on_primary.why_lost(slot))
         state = None if lost else found.on_primary.slots.get(name)
         described.append(

@@ -34,6 +34,7 @@ class ClusterSlots:
     permanent: Mapping[str, PermanentSlot]
     on_primary: NodeSlots
     on_replicas: Mapping[str, NodeSlots]
+    is_standby_site: bool = False
 
     def replicas_with(self, name: str) -> list[str]:
         return [host for host, found in self.on_replicas.items() if found.has_valid(name)]
@@ -60,6 +61,7 @@ def read_slots(site: Site) -> ClusterSlots:
             permanent_slots(facts.get(config, primary)),
             facts.get(slots, primary),
             {name: facts.get_or_none(slots, name) or NodeSlots({}) for name in names if name in streaming},
+            "standby_cluster" in facts.get(config, primary),
         )
     except NotKnown as error:
         raise NotConverged(f"could not read the slots: {error.reason}", hint="kbpg diagnose") from error

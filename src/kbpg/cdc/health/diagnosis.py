@@ -21,11 +21,11 @@ MAX_LISTED_TABLES = 12
 
 
 def _slots_of_primary(snapshot: Snapshot) -> tuple[dict[str, PermanentSlot], NodeSlots]:
-    """Raises `NotKnown`."""
+    """At the standby site, only a slot that Patroni has not dropped yet matters. Raises `NotKnown`."""
     if not snapshot.primary:
         return {}, NodeSlots({})
     config = snapshot.facts.get(snapshot.ask.config, snapshot.primary)
-    return permanent_slots(config), snapshot.facts.get(
+    return {} if "standby_cluster" in config else permanent_slots(config), snapshot.facts.get(
         SlotsFact(snapshot.context.superuser_login()), snapshot.primary
     )
 
@@ -100,7 +100,8 @@ CDC_CHECKS = (
         "logical replication slot lost",
         Severity.CRITICAL,
         "its consumer has missed changes, and must copy the data again once the slot is reset; a slot is lost in a "
-        "restore, when it exceeds max_slot_wal_keep_size, or in a failover to a replica that lacks it",
+        "restore, a site switchover or promotion, when it exceeds max_slot_wal_keep_size, or in a failover to a "
+        "replica that lacks it",
         "{kbpg} slots reset NAME",
         check_lost_slots,
         explained_by=NO_SINGLE_PRIMARY,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kbpg.cdc.cluster.site_change import mark_slots_lost, standby_slot_changes
 from kbpg.cdc.cluster.slots import create_slot, read_slots, register_slot
 from kbpg.cdc.services.slots import NOT_CREATED_YET, PermanentSlot, SlotsFact, permanent_slots
 from kbpg.engine.context import Context
@@ -9,23 +10,58 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
 from kbpg.errors import Refused
 from kbpg.inventory.cdc import Slot
+from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import ConfigFact, NodeFact, primary_from_facts
 
 
-class ManagedSlot(Resource):
-    """A slot has been created once. If it is lost, only `kbpg slots reset` recreates it."""
+class _SlotEntries(Resource):
+    """Entries of `slots` in Patroni's dynamic configuration."""
 
-    def __init__(self, context: Context, database: str, slot: Slot) -> None:
-        self.id = f"slot:{slot.name}"
+    def __init__(self, context: Context) -> None:
         self._context = context
-        self._slot = PermanentSlot(slot.name, database, slot.plugin, NOT_CREATED_YET)
         port = context.inventory.ports.patroni
         self._node, self._config = NodeFact(port), ConfigFact(port)
-        self._slots = SlotsFact(context.superuser_login())
-        self.facts = (self._node, self._config, self._slots)
+        self.facts = (self._node, self._config)
 
     def _primary(self, facts: Facts) -> str:
         return primary_from_facts(facts, self._node, self._context.db_names)
+
+    def _is_standby(self, facts: Facts) -> bool:
+        return facts.get(self._node, self._primary(facts)).is_standby_leader
+
+
+class StandbySlots(_SlotEntries):
+    """At the standby site, the inventory's slots are marked as lost, which they will be if it is promoted."""
+
+    id = "slots of the source"
+
+    def want(self, facts: Facts) -> Want:
+        return {"not recorded": "none"}
+
+    def have(self, facts: Facts) -> Want:
+        if not self._is_standby(facts):
+            return self.want(facts)
+        changes = standby_slot_changes(self._context.inventory, facts.get(self._config, self._primary(facts)))
+        return {"not recorded": ", ".join(changes) or "none"}
+
+    def fix(self, site: Site, change: Change) -> None:
+        leader, inventory = self._primary(site.facts), self._context.inventory
+        mark_slots_lost(site, leader)
+        timeout = 2 * inventory.timers.loop_wait + RELOAD_MARGIN
+        site.wait_for(
+            self._config, leader, timeout, lambda config: not standby_slot_changes(inventory, config)
+        )
+
+
+class ManagedSlot(_SlotEntries):
+    """A slot has been created once, at the source. If it is lost, only `kbpg slots reset` recreates it."""
+
+    def __init__(self, context: Context, database: str, slot: Slot) -> None:
+        super().__init__(context)
+        self.id = f"slot:{slot.name}"
+        self._slot = PermanentSlot(slot.name, database, slot.plugin, NOT_CREATED_YET)
+        self._slots = SlotsFact(context.superuser_login())
+        self.facts = (*self.facts, self._slots)
 
     def _entry(self, facts: Facts) -> PermanentSlot | None:
         return permanent_slots(facts.get(self._config, self._primary(facts))).get(self._slot.name)
@@ -34,10 +70,14 @@ class ManagedSlot(Resource):
         return _state(self._slot, created=True)
 
     def have(self, facts: Facts) -> Want:
+        if self._is_standby(facts):
+            return self.want(facts)
         entry = self._entry(facts)
         return _state(entry, created=bool(entry.timeline)) if entry else ABSENT
 
     def plan_notes(self, facts: Facts) -> list[str]:
+        if self._is_standby(facts):
+            return []
         entry, slots = self._entry(facts), facts.get_or_none(self._slots, self._primary(facts))
         why = entry and slots and slots.why_lost(entry)
         return (

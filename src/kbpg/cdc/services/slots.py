@@ -19,7 +19,7 @@ TIMELINE_KEY = "kbpg_timeline"
 """The timeline on which kbpg created the slot; also in templates/patroni/patches/logical-slots.patch."""
 NOT_CREATED_YET = 0
 LOST_WITH_CLUSTER = -1
-"""After disaster recovery. No history has this timeline, so the slot counts as lost until it is reset."""
+"""After disaster recovery, and at a standby site. No history has this timeline, so the slot is lost until a reset."""
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kbpg.cdc.resources.publications import ManagedPublication
-from kbpg.cdc.resources.slots import ManagedSlot
+from kbpg.cdc.resources.slots import ManagedSlot, StandbySlots
 from kbpg.cdc.services.slots import lost_slots_config
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Stage
@@ -22,4 +22,12 @@ def _database_stages(context: Context) -> Iterator[Stage]:
         yield Stage("slots", tuple(Placed(CLUSTER, each) for each in slots))
 
 
-INSTALL = InstallHooks(recovery_config=lost_slots_config, database_stages=_database_stages)
+def _standby_stages(context: Context) -> Iterator[Stage]:
+    """This precedes Patroni's configuration, whose wal_level depends on the entries."""
+    if context.inventory.site:
+        yield Stage("slots of the source", (Placed(CLUSTER, StandbySlots(context)),))
+
+
+INSTALL = InstallHooks(
+    recovery_config=lost_slots_config, cleanup_stages=_standby_stages, database_stages=_database_stages
+)

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Sequence
 from dataclasses import asdict
 from typing import Annotated
 
 import typer
 
-from kbpg.cli.console import Line, Style
+from kbpg.cdc.cluster.site_change import describe_slot_loss, describe_slot_resets, intact_slot_names
+from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.operate import CutTransactionsOption
 from kbpg.cli.session_setup import (
     confirm_switchover,
 )
 from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, UsageError
+from kbpg.errors import Exit, Refused, UsageError
+from kbpg.inventory.site_rules import describe_differences
 from kbpg.session import (
-    CHANGE_WITH_CLIENT_PAUSE,
+    OPERATE_WITH_CLIENT_PAUSE,
 )
 from kbpg.sites.cli.sessions import load_paired, open_sites
 from kbpg.sites.operations.switchover import switch_sites
@@ -27,6 +31,12 @@ def switchover(
     ctx: typer.Context,
     to: Annotated[str, typer.Option("--to", metavar="SITE", help="The site that is to accept writes.")],
     cut_transactions: CutTransactionsOption = False,
+    lose_slots: Annotated[
+        bool,
+        typer.Option(
+            "--lose-slots", help="Switch although the logical replication slots are lost; --yes does not."
+        ),
+    ] = False,
 ) -> None:
     """Swap the source and the standby without losing a commit.
 
@@ -36,10 +46,15 @@ def switchover(
     names = list(map(site_name, load_paired(options).sites))
     if to not in names:
         raise UsageError(f"there is no site {to}", hint=f"sites: {', '.join(names)}")
-    needs = CHANGE_WITH_CLIENT_PAUSE
+    needs = OPERATE_WITH_CLIENT_PAUSE
     with open_sites(options, "site switchover", needs, needs) as (console, own, other):
         old, new = (other, own) if own.name == to else (own, other)
+        slots = list[str]()
         if old.read_state().writable:
+            differences = describe_differences(own.site.context.inventory)
+            console.log([Line(f"warning: the sites differ in {each}", Style.WARNING) for each in differences])
+            slots = intact_slot_names(old.site)
+            _confirm_slot_loss(options, console, slots, allowed=lose_slots)
             confirm_switchover(options, console, old.site)
         done = switch_sites(old, new, PauseOptions(cut=cut_transactions))
         lines = [
@@ -50,6 +65,19 @@ def switchover(
             ),
             *(Line(f"clients of {name} waited {seconds:.1f} s") for name, seconds in done.waited.items()),
             *(Line(f"{name}: {problem}", Style.BAD) for name, problem in done.problems.items()),
+            *(Line(text, Style.HINT) for text in describe_slot_resets(new.site.context.inventory, slots)),
         ]
-        console.report(asdict(done), lines)
+        console.report(asdict(done) | {"lost_slots": slots}, lines)
     raise typer.Exit(int(Exit.FAILED if done.problems else Exit.OK))
+
+
+def _confirm_slot_loss(options: Options, console: Console, slots: Sequence[str], *, allowed: bool) -> None:
+    """--yes is no consent: the script that has it may be older than the slots. Raises `Refused`."""
+    console.log([Line(text, Style.WARNING) for text in describe_slot_loss(slots)])
+    if not slots or allowed:
+        return
+    if options.yes or not sys.stdin.isatty() or not console.confirm("switch sites, and lose these slots?"):
+        raise Refused(
+            f"nothing was changed: the switchover would lose the slots {', '.join(slots)}",
+            hint="use --lose-slots to switch anyway (docs/cdc.md)",
+        )

@@ -6,6 +6,7 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
+from kbpg.cdc.cluster.site_change import mark_slots_lost
 from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
@@ -73,6 +74,7 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
     SiteSwitchoverPhase.CONFIRM.begin(old.site.say, old=old.name)
     done.leader = new.await_writable()
     old.await_leader("stream", lambda report: report.standby and report.streaming and not report.releasing)
+    mark_slots_lost(old.site, old.read()[0])
     return done
 
 
@@ -82,6 +84,7 @@ def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, don
     epoch = next_epoch(old.read_state(), new.read_state())
     SiteSwitchoverPhase.ANNOUNCE.begin(both.say, old=old.name, new=new.name)
     checkpoint(old.site, primary)
+    mark_slots_lost(new.site, new.read()[0])
     try:
         new.record(expects=epoch)
         new.await_leader("expect the switchover", lambda report: report.expects == epoch, READY_TIMEOUT)
