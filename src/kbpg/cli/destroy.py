@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated, Any
 
 import typer
@@ -11,10 +11,13 @@ import typer
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, site_for_session
+from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
+from kbpg.inventory.model import Inventory
+from kbpg.local import format_kbpg_command
 from kbpg.operations import uninstall
-from kbpg.operations.hooks import operation_hooks
+from kbpg.operations.hooks import SiteIdentity, operation_hooks
 from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
 from kbpg.services.layout import host_paths
 from kbpg.session import CHANGE_REACHABLE_HOSTS, Session, read_context
@@ -30,7 +33,11 @@ def destroy(
     ] = False,
     confirm: Annotated[
         str | None,
-        typer.Option("--confirm", metavar="NAME", help="The cluster's name, to confirm without a prompt."),
+        typer.Option(
+            "--confirm",
+            metavar="NAME",
+            help="The cluster's name, or CLUSTER/SITE/ROLE, to confirm without a prompt.",
+        ),
     ] = None,
     force: Annotated[
         bool, typer.Option("--force", help="Continue even if clients are connected or hosts are unreachable.")
@@ -49,7 +56,7 @@ def destroy(
     options: Options = ctx.obj
     context, _ = read_context(options, credentials_exist=True)
     name = context.inventory.cluster.name
-    if confirm is not None and confirm != name:
+    if confirm is not None and confirm != name and not confirm.startswith(f"{name}/"):
         raise UsageError(f"--confirm {confirm}: the cluster's name is {name}")
     options.patience = CONNECT_DEADLINE
     with Console.from_options(options) as console:
@@ -57,46 +64,90 @@ def destroy(
         with open_cli_session(
             options, console, "destroy", replace(CHANGE_REACHABLE_HOSTS, during_upgrade=False)
         ) as session:
-            removed = _confirm_and_destroy(session, console, options, wanted, confirm)
-        document = _result_to_json(session, wanted, removed)
+            target, removed = _confirm_and_destroy(session, console, options, wanted, confirm)
+        document = _result_to_json(session, wanted, removed, target.site)
         console.report(document, _format_removal_result(session, wanted, removed))
 
 
 # --- Implementation ---
 
 
+@dataclass(frozen=True)
+class Target:
+    """What is to be destroyed. Both sites have the cluster's name, so that alone does not confirm every removal."""
+
+    inventory: Inventory
+    site: SiteIdentity | None
+
+    @property
+    def full_name(self) -> str:
+        """The role is part of it, so that a script written for the standby fails after a switchover."""
+        cluster = self.inventory.cluster.name
+        return f"{cluster}/{self.site.name}/{self.site.role}" if self.site else cluster
+
+    @property
+    def confirmations(self) -> tuple[str, ...]:
+        """The names that confirm deleting the data."""
+        if self.site and not self.site.is_dispensable:
+            return (self.full_name,)
+        return (self.full_name, self.inventory.cluster.name)
+
+    def describe_site(self) -> list[str]:
+        if self.site is None:
+            return []
+        lines = [f"site {self.site.name}, role {self.site.role}: {self.site.remark}"]
+        if self.site.role == "source" and self.inventory.peer:
+            command = format_kbpg_command(self.inventory.peer.path, "destroy", "--with-data")
+            lines.append(f"to remove the standby instead, run {command}")
+        return lines
+
+
+def _read_target(site: Site) -> Target:
+    identities = (hooks.site_identity(site) for hooks in operation_hooks())
+    return Target(site.context.inventory, next(filter(None, identities), None))
+
+
 def _confirm_and_destroy(
     session: Session, console: Console, options: Options, wanted: RemovalOptions, confirm: str | None
-) -> RemovedItems:
+) -> tuple[Target, RemovedItems]:
     site = site_for_session(session, console)
     console.show_spinner("reading the hosts")
-    before = uninstall.read_state_before_removal(site)
+    before, target = uninstall.read_state_before_removal(site), _read_target(site)
     console.stop_spinner()
     console.log(format_removal_plan(session, before, wanted))
+    console.log([Line(text, Style.WARNING) for text in target.describe_site()])
     if refusal := why_not_destroy(site, before, wanted):
         raise refusal
-    _confirm_removal(session, console, options, wanted, confirm)
-    console.show_spinner("destroy")
-    # Inspect again: the prompt has no time limit, so the primary may have changed or clients reconnected
-    return uninstall.destroy(site, uninstall.read_state_before_removal(site), wanted)
-
-
-def _confirm_removal(
-    session: Session, console: Console, options: Options, wanted: RemovalOptions, confirm: str | None
-) -> None:
-    """Ask for confirmation. Raises `Refused` without it; --yes alone does not allow deleting data."""
-    if not wanted.with_data:
+    if wanted.with_data:
+        confirm = _ask_for_name(target) if confirm is None else confirm
+    else:
         require_confirmation(options, console, "remove all of this? the data is kept", "nothing was removed")
-        return
-    if confirm is not None:
-        return
-    name = session.context.inventory.cluster.name
+    console.show_spinner("destroy")
+    # Inspect again: the prompt has no time limit, so the roles may have changed or clients reconnected
+    before, target = uninstall.read_state_before_removal(site), _read_target(site)
+    if wanted.with_data and confirm not in target.confirmations:
+        raise _unconfirmed(target)
+    return target, uninstall.destroy(site, before, wanted)
+
+
+def _ask_for_name(target: Target) -> str:
+    """Raises `Refused` without a terminal: --yes alone does not allow deleting data."""
+    name = target.full_name
     if not sys.stdin.isatty():
         raise Refused("nothing was removed", hint=f"use --confirm {name} to proceed without a prompt")
     sys.stderr.write(f'the data of {name} will be deleted permanently; type "{name}" to continue: ')
     sys.stderr.flush()
-    if sys.stdin.readline().strip() != name:
-        raise Refused("nothing was removed: that is not the cluster's name")
+    return sys.stdin.readline().strip()
+
+
+def _unconfirmed(target: Target) -> Refused:
+    if target.site is None:
+        return Refused("nothing was removed: that is not the cluster's name")
+    return Refused(
+        "nothing was removed: the confirmation must name this site and its current role",
+        detail=target.describe_site(),
+        hint=f"to delete this site's data anyway, use --confirm {target.full_name}",
+    )
 
 
 def format_removal_plan(session: Session, before: BeforeRemoval, wanted: RemovalOptions) -> list[Line]:
@@ -126,7 +177,9 @@ def _format_removal_result(session: Session, wanted: RemovalOptions, removed: Re
 def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
     context = session.context
     credentials, paths = context.inventory.credentials_path, host_paths(context)
-    if wanted.with_data:
+    if wanted.with_data and context.inventory.site:
+        left = [f"kept: {credentials}, which the other site uses too"]
+    elif wanted.with_data:
         left = [f"kept: {credentials}; a new cluster would reuse its passwords"]
     else:
         left = [
@@ -138,9 +191,12 @@ def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
     return [*left, "not changed: Docker, base images, and kernel settings (until the next boot)"]
 
 
-def _result_to_json(session: Session, wanted: RemovalOptions, removed: RemovedItems) -> dict[str, Any]:
+def _result_to_json(
+    session: Session, wanted: RemovalOptions, removed: RemovedItems, site: SiteIdentity | None
+) -> dict[str, Any]:
     return {
         "cluster": session.context.inventory.cluster.name,
+        "site": site and {"name": site.name, "role": site.role},
         "data": "removed" if wanted.with_data else "kept",
         "removed": removed.items,
         "unreachable": list(session.unreachable),

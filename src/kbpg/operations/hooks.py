@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact
+from kbpg.engine.model import Site
 from kbpg.inventory.model import Inventory
 from kbpg.secret import Secret
 
@@ -22,11 +23,22 @@ class Component:
 
 
 @dataclass(frozen=True)
+class SiteIdentity:
+    """One of two sites, and what its nodes report. `is_dispensable`: the other site is seen to serve without it."""
+
+    name: str
+    role: str
+    remark: str
+    is_dispensable: bool
+
+
+@dataclass(frozen=True)
 class OperationHooks:
     components: Callable[[Context], Iterable[Component]] = lambda context: ()
     secret_facts: Callable[[Inventory], Iterable[Fact[Mapping[str, Secret]]]] = lambda inventory: ()
     """The queries for its secrets on a db host, which return them by their names in the credentials file."""
     kept_by_destroy: Callable[[Context], Iterable[str]] = lambda context: ()
+    site_identity: Callable[[Site], SiteIdentity | None] = lambda site: None
 
 
 def operation_hooks() -> list[OperationHooks]:

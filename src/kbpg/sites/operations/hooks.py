@@ -1,0 +1,45 @@
+"""Tell `kbpg destroy` which site it is about to remove."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from kbpg.engine.model import Site
+from kbpg.inventory.model import Inventory
+from kbpg.operations.hooks import OperationHooks, SiteIdentity
+from kbpg.sites.services.state import SiteReport, site_fact, site_name
+
+UNKNOWN = "unknown"
+
+
+def read_identity(site: Site) -> SiteIdentity | None:
+    """The nodes are asked even without `site:`, which may have been removed from the wrong file."""
+    context, fact = site.context, site_fact(site.context)
+    facts = site.refresh_facts({name: (fact,) for name in context.db_names if name in site.hosts})
+    reports = [report for name in context.db_names if (report := facts.get_or_none(fact, name))]
+    return identify(context.inventory, reports)
+
+
+def identify(inventory: Inventory, reports: Collection[SiteReport]) -> SiteIdentity | None:
+    if not (inventory.site or any(each.paired for each in reports)):
+        return None
+    roles = {each.role for each in reports}
+    role = next((each for each in ("source", "fenced", "standby") if each in roles), UNKNOWN)
+    other_is_writable = any(each.peer_writable for each in reports)
+    name = site_name(inventory) or "unnamed"
+    if role == "source":
+        return SiteIdentity(name, role, "it has the current data, which the other site only copies", False)
+    if role == UNKNOWN:
+        return SiteIdentity(name, role, "none of its nodes responds, so it may be the source", False)
+    if not other_is_writable:
+        return SiteIdentity(
+            name, role, "it sees no primary at the other site, so it may have the last copy", False
+        )
+    if role == "fenced":
+        return SiteIdentity(
+            name, role, "the other site was promoted, and may lack this one's last commits", True
+        )
+    return SiteIdentity(name, role, "the other site accepts writes", True)
+
+
+HOOKS = OperationHooks(site_identity=read_identity)
