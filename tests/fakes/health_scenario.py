@@ -534,6 +534,7 @@ class Scenario:
             "extensions": (("plpgsql", "1.0"), ("pg_stat_statements", "1.10")),
             "pg_hba.conf rules": (("host", ["replication"], ["replicator"], "all", None, "scram-sha-256"),),
             "recorded passwords": (),
+            "roles with an access rule": (),
             "data directory": (("/var/lib/postgresql/data/pgdata",),),
         }
         return known.get(fact.key, by_name.get(fact.name))

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
+import psycopg
 from tests.golden.containers import container, docker, wait_for
 from tests.lab.commands import passwords
 from tests.lab.harness import Lab
@@ -159,3 +160,20 @@ def role(name, **more):
         "grants": [{"on": each, "access": "connect"} for each in ("keybuzz", "shop")],
         **more,
     }
+
+
+def admitting_ports(lab, proxy, user, password=None):
+    """Return the proxy's ports on which this machine can run a query as the role."""
+    found = set()
+    login = {"user": user, "password": password or passwords(lab)[f"POSTGRES_ROLE_{user.upper()}_PASS"]}
+    for port in (5432, 5433, 6432):
+        try:
+            with psycopg.connect(
+                host=lab.addresses[proxy], port=port, dbname="keybuzz", connect_timeout=15, **login
+            ) as connection:
+                connection.execute("select 1")
+            found.add(port)
+        except psycopg.OperationalError as error:
+            if not any(text in str(error) for text in (*REFUSALS, "not permitted to log in")):
+                raise
+    return found

@@ -14,6 +14,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Stage, StartFailed, Status, Step
 from kbpg.errors import HostError, WriteOutage
 from kbpg.inventory.access_rules import application_needs_pooler
+from kbpg.inventory.admissions import Admission, Selection
 from kbpg.local import format_kbpg_command
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import host_paths
@@ -90,7 +91,12 @@ def format_plan(report: Report, unmet: Sequence[ResourceOutcome] = ()) -> list[L
             lines += _format_grouped_by_host([each for each in outcomes if each.step.label == label], show)
         lines.append(Line())
     notes = [_format_note(text) for text in notes_of_unchanged_resources(report)]
+    notes += format_admissions(report.admissions)
     return [*lines, *notes, *([Line()] if notes else []), format_plan_summary(report, unmet)]
+
+
+def format_admissions(admissions: Iterable[Admission]) -> list[Line]:
+    return [Line(f"newly admitted: {each}", Style.WARNING) for each in admissions]
 
 
 def is_first_installation(report: Report, context: Context) -> bool:
@@ -331,6 +337,7 @@ def plan_to_json(report: Report, unmet: Sequence[ResourceOutcome]) -> dict[str, 
         "changes": outcomes_to_json(changes),
         "unmet": outcomes_to_json(unmet),
         "notes": notes_of_unchanged_resources(report),
+        "admits": list(map(_admission_to_json, report.admissions)),
     }
 
 
@@ -347,6 +354,28 @@ def apply_result_to_json(report: Report, context: Context, seconds: float) -> di
             outcome for outcome in report.outcomes if outcome.status is not Status.OK
         ),
         "uris": masked_connection_strings(context),
+        "admits": list(map(_admission_to_json, report.admissions)),
+    }
+
+
+def _admission_to_json(admission: Admission) -> dict[str, Any]:
+    def selected(key: str, selection: Selection) -> dict[str, list[str]]:
+        items = list(selection.items)
+        return (
+            {key: ["all"], f"except_{key}": items}
+            if selection.inverted
+            else {key: items, f"except_{key}": []}
+        )
+
+    return {
+        **selected("roles", admission.roles),
+        **selected("databases", admission.databases),
+        **selected("networks", admission.networks),
+        "hosts": admission.route.hosts,
+        "ports": list(admission.route.ports),
+        "method": admission.method,
+        "without_tls": admission.without_tls,
+        "text": str(admission),
     }
 
 
@@ -377,6 +406,7 @@ class Progress:
     def __init__(self, console: Console) -> None:
         self._console = console
         self._stage: list[ResourceOutcome] = []
+        self._admissions: list[Admission] = []
         self._lock = threading.Lock()
 
     def step_started(self, step: Step) -> None:
@@ -390,6 +420,10 @@ class Progress:
 
     def resource_done(self, outcome: ResourceOutcome) -> None:
         """Buffer the outcome until its stage ends, so that identical outcomes on several hosts print once."""
+        new = [each for each in outcome.admissions if each not in self._admissions]
+        self._admissions += new
+        if new:  # at once: these come with the requirements, before any change
+            self._console.log(format_admissions(new))
         with self._lock:
             self._stage.append(outcome)
 

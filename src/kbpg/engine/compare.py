@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.lock import to_user_error
 from kbpg.engine.model import Change, Impact, Placed, Stage, Status, Step, Unknown
 from kbpg.errors import KbpgError
+
+if TYPE_CHECKING:
+    from kbpg.inventory.admissions import Admission
 
 
 @dataclass(frozen=True)
@@ -23,6 +26,7 @@ class Comparison:
     change: Change | None
     impact: Impact = Impact.NONE
     lines: tuple[str, ...] = ()
+    admissions: tuple[Admission, ...] = ()
 
     @property
     def is_unknown(self) -> bool:
@@ -58,7 +62,8 @@ def _compare_states(placed: Placed, facts: Facts) -> Comparison:
     resource = placed.resource
     want, have = resource.want(facts), resource.have(facts)
     if have == want:
-        return Comparison(placed, None, lines=tuple(resource.plan_notes(facts)))
+        notes, admissions = tuple(resource.plan_notes(facts)), tuple(resource.admissions(facts))
+        return Comparison(placed, None, lines=notes, admissions=admissions)
     change = Change(have, want)
     return Comparison(placed, change, resource.impact(change, facts), tuple(resource.diff(change, facts)))
 
@@ -79,6 +84,7 @@ class ResourceOutcome:
     error: KbpgError | None = None
     commands: tuple[str, ...] = ()
     seconds: float = 0.0
+    admissions: tuple[Admission, ...] = ()
 
     @classmethod
     def from_comparison(
@@ -95,7 +101,18 @@ class ResourceOutcome:
         """Return the outcome of a compared resource. `lines` default to its difference."""
         item = found.placed
         shown = found.lines if lines is None else lines
-        return cls(step, item.place, item.resource.id, status, shown, found.impact, error, commands, seconds)
+        return cls(
+            step,
+            item.place,
+            item.resource.id,
+            status,
+            shown,
+            found.impact,
+            error,
+            commands,
+            seconds,
+            found.admissions,
+        )
 
     @property
     def title(self) -> str:
@@ -112,6 +129,10 @@ class Report:
 
     def outcomes_with_status(self, *statuses: Status) -> list[ResourceOutcome]:
         return [outcome for outcome in self.outcomes if outcome.status in statuses]
+
+    @property
+    def admissions(self) -> list[Admission]:
+        return list(dict.fromkeys(each for outcome in self.outcomes for each in outcome.admissions))
 
     @property
     def has_failures(self) -> bool:

@@ -22,6 +22,7 @@ from kbpg.wait import Poll
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
+    from kbpg.inventory.admissions import Admission
 
 
 # --- Sites ---
@@ -314,6 +315,10 @@ class Resource(ABC):
     def plan_notes(self, facts: Facts) -> list[str]:
         """Return notes that `plan` shows although the resource has no difference."""
         return []
+
+    def admissions(self, facts: Facts) -> Sequence[Admission]:
+        """Return the logins that the run will newly admit. Like the notes, they are shown without a difference."""
+        return ()
 
     def plan_warnings(self, site: Site) -> list[str]:
         """Return likely failures and side effects of the fix. Only `plan` calls this, if there is a difference."""

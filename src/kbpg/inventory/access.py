@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, ClassVar, Literal
 
-from pydantic import AfterValidator, BeforeValidator, Field, WithJsonSchema
+from pydantic import AfterValidator, BeforeValidator, Field, PrivateAttr, WithJsonSchema
 
 from kbpg.inventory.document import format_value
 from kbpg.inventory.hba import parse_record
@@ -112,3 +113,14 @@ class AccessSettings(Section):
         description="custom lines for pg_hba.conf, for roles without an access rule; clients of a proxy have that "
         "proxy's address",
     )
+    _locked_roles: tuple[str, ...] = PrivateAttr(())
+
+    @property
+    def locked_roles(self) -> tuple[str, ...]:
+        """The roles that had an access rule when they left the inventory. They come from the hosts, not the file."""
+        return self._locked_roles
+
+    def with_locked_roles(self, names: Iterable[str]) -> AccessSettings:
+        copy = self.model_copy()
+        copy._locked_roles = tuple(sorted(names))
+        return copy

@@ -7,7 +7,7 @@ presents and HAProxy's clients do not have.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 
@@ -89,10 +89,12 @@ def certificate_roles(inventory: Inventory) -> list[str]:
 
 def groups_of(inventory: Inventory, name: str) -> frozenset[str]:
     """Return the roles of which the inventory makes this one a member, directly or not."""
+    return all_groups({role.name: role.member_of for role in inventory.roles}, name)
+
+
+def all_groups(direct_groups: Mapping[str, Iterable[str]], name: str) -> frozenset[str]:
     found = {name}
-    while (
-        new := {group for role in inventory.roles if role.name in found for group in role.member_of} - found
-    ):
+    while new := {group for member in found for group in direct_groups.get(member, ())} - found:
         found |= new
     return frozenset(found - {name})
 
@@ -112,7 +114,22 @@ def _role_record(role: OwnRole, kind: str, databases: tuple[str, ...], *rest: st
     return replace(HbaRecord(kind, databases, (role.name,), *rest), origin=f"roles[{role.name}].access")
 
 
+def _locking_records(inventory: Inventory, databases: tuple[str, ...]) -> list[HbaRecord]:
+    return [
+        HbaRecord("host", databases, (name,), EVERYWHERE, REJECT) for name in inventory.access.locked_roles
+    ]
+
+
 # --- PostgreSQL ---
+
+
+def is_for_pooler(record: HbaRecord) -> bool:
+    return record.options in (POOLER_BY_CA, POOLER_BY_NAME)
+
+
+def admits_pooler(record: HbaRecord | None) -> bool:
+    """Return whether PgBouncer can log in under this record."""
+    return record is not None and (is_for_pooler(record) or (record.method, record.options) == (SCRAM, ""))
 
 
 def pg_hba_sections(inventory: Inventory, kind: str) -> Iterator[tuple[str, list[HbaRecord]]]:
@@ -142,6 +159,11 @@ def pg_hba_sections(inventory: Inventory, kind: str) -> Iterator[tuple[str, list
         )
     for role in restricted_roles(inventory):
         yield f"The access rule of {role.name}.", list(_server_records(inventory, role, kind, proxies))
+    if locking := _locking_records(inventory, (ALL, REPLICATION)):  # read by services/locked_roles.py
+        yield (
+            "These roles had an access rule, and are rejected until the inventory lists them again.",
+            locking,
+        )
     if custom := custom_records(inventory):
         closed = [HbaRecord("host", (ALL, REPLICATION), tuple(NODE_ROLES), each, REJECT) for each in proxies]
         yield "access.pg_hba, which cannot open the proxies to the nodes' own roles.", [*closed, *custom]
@@ -212,7 +234,7 @@ def direct_networks(inventory: Inventory) -> list[str]:
 
 
 def pgbouncer_auth_type(inventory: Inventory) -> str:
-    return "hba" if restricted_roles(inventory) else SCRAM
+    return "hba" if restricted_roles(inventory) or inventory.access.locked_roles else SCRAM
 
 
 def pgbouncer_records(inventory: Inventory) -> list[HbaRecord]:
@@ -232,7 +254,11 @@ def pgbouncer_records(inventory: Inventory) -> list[HbaRecord]:
                     for address in _own_client_addresses(inventory, role)
                 ]
         found.append(_role_record(role, "host", (ALL,), EVERYWHERE, REJECT))
-    return [*found, HbaRecord("host", (ALL,), (ALL,), EVERYWHERE, SCRAM)]
+    return [
+        *found,
+        *_locking_records(inventory, (ALL,)),
+        HbaRecord("host", (ALL,), (ALL,), EVERYWHERE, SCRAM),
+    ]
 
 
 def _own_client_addresses(inventory: Inventory, role: OwnRole) -> list[str]:

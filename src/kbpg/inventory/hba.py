@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from kbpg.inventory.document import format_value
@@ -49,21 +50,37 @@ class HbaRecord:
     def covers(self, address: str) -> bool:
         return ipaddress.ip_address(address) in ipaddress.ip_network(self.network)
 
+    def matches_role(self, role: str, groups: Iterable[str]) -> bool:
+        return not {ALL, role, *(f"+{group}" for group in (role, *groups))}.isdisjoint(self.roles)
+
     def matches(self, login: Connection) -> bool:
         databases = {login.database}
         if login.database != REPLICATION:
             databases |= {ALL, "sameuser"} if login.database == login.role else {ALL}
-        roles = {ALL, login.role, *(f"+{group}" for group in (login.role, *login.groups))}
         return (
             self.type in ("host", "hostssl" if login.tls else "hostnossl")
             and not databases.isdisjoint(self.databases)
-            and not roles.isdisjoint(self.roles)
+            and self.matches_role(login.role, login.groups)
             and self.covers(login.address)
         )
 
 
 def first_match(records: Iterable[HbaRecord], login: Connection) -> HbaRecord | None:
     return next((record for record in records if record.matches(login)), None)
+
+
+def read_records(text: str) -> tuple[HbaRecord, ...]:
+    """Return the records of a file for TCP over IPv4. Lines in a form that kbpg never writes may be left out."""
+    found = []
+    for line in text.splitlines():
+        with suppress(ValueError):
+            kind, databases, roles, address, method, *options = line.partition("ldapbindpasswd")[0].split()
+            network = EVERYWHERE if address == ALL else str(ipaddress.IPv4Network(address))
+            if kind in _TYPES and method[:1].isalpha():
+                names = tuple(databases.split(",")), tuple(roles.split(","))
+                method = SCRAM if method in ("md5", "password") else method
+                found.append(HbaRecord(kind, *names, network, method, " ".join(options)))
+    return tuple(found)
 
 
 def parse_record(line: str) -> HbaRecord:

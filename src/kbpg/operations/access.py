@@ -68,7 +68,7 @@ def _barred(inventory: Inventory, host: Host, port: int, login: Connection) -> D
 
 def _to_node(inventory: Inventory, host: Host, login: Connection) -> Decision:
     record = _server_record(inventory, login)
-    if record and _is_for_pooler(record):
+    if record and access_rules.is_for_pooler(record):
         return Decision(None, record.origin, "only PgBouncer can enforce this rule")
     return _decision(record, "pg_hba.conf")
 
@@ -86,9 +86,7 @@ def _through_pgbouncer(inventory: Inventory, proxy: Host, login: Connection) -> 
     database = access_rules.pooled_databases(inventory).get(login.database, login.database)
     onward = replace(login, database=database, address=proxy.address, tls=inventory.tls.mode == "require")
     server = _server_record(inventory, onward)
-    if not client.method or (
-        server and (_is_for_pooler(server) or (server.method, server.options) == (SCRAM, ""))
-    ):
+    if not client.method or access_rules.admits_pooler(server):
         return client
     found = _generalize(_decision(server, "pg_hba.conf"), proxy)
     return (
@@ -100,10 +98,6 @@ def _server_record(inventory: Inventory, login: Connection) -> HbaRecord | None:
     return first_match(
         access_rules.pg_hba_records(inventory, TlsState(inventory.tls.mode).hba_record_type), login
     )
-
-
-def _is_for_pooler(record: HbaRecord) -> bool:
-    return record.options in (access_rules.POOLER_BY_CA, access_rules.POOLER_BY_NAME)
 
 
 def _decision(record: HbaRecord | None, place: str) -> Decision:

@@ -45,6 +45,10 @@ select p.prosrc, p.prosecdef, coalesce(array_to_string(p.proconfig, ', '), ''), 
 """
 
 
+def auth_function_fact(context: Context) -> RowsFact:
+    return RowsFact(context.superuser_login(), "auth query", _AUTH_FUNCTION_QUERY)
+
+
 class AuthQuery(PrimaryResource):
     """Schema and function `pgbouncer.user_lookup` in database postgres, usable only by PgBouncer's auth role."""
 
@@ -53,7 +57,7 @@ class AuthQuery(PrimaryResource):
     def __init__(self, context: Context) -> None:
         super().__init__(context)
         self._context = context
-        self._fact = RowsFact(self._login, "auth query", _AUTH_FUNCTION_QUERY)
+        self._fact = auth_function_fact(context)
         self.facts = (self._fact,)
 
     def want(self, facts: Facts) -> Want:

@@ -6,6 +6,7 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.services.consensus_record import record_facts, with_installed_store
+from kbpg.services.locked_roles import with_locked_roles
 from kbpg.services.state_file import UPGRADE_STATE
 
 
@@ -22,6 +23,6 @@ def effective_context_facts(context: Context) -> tuple[Fact[object], ...]:
 
 
 def effective_context(context: Context, facts: Facts) -> Context:
-    """Return the serving cluster's context, with the consensus store in use; the same object if nothing differs."""
-    context = with_installed_store(context, facts)
+    """Return the serving cluster's context, with its consensus store and locked roles; the same object if it has."""
+    context = with_installed_store(with_locked_roles(context, facts), facts)
     return context if context.sibling else serving_context(context, facts)

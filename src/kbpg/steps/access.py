@@ -1,4 +1,4 @@
-"""The stages that access rules add to step 02; none for an inventory without rules."""
+"""The stages that access rules add to step 02."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Resource, Site, Stage, Want, on_each
 from kbpg.inventory.access_rules import pooler_only_roles, restricted_roles
 from kbpg.resources.access import AccessLimits, ImageSupportsLdap, PgHbaWritten, PoolerCanPresentCertificate
+from kbpg.resources.locked_roles import LockedRoles
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
 from kbpg.services.files import FileFact
@@ -33,9 +34,15 @@ def stages_before_nodes(context: Context, *, adopting: bool) -> Iterator[Stage]:
 
 
 def stages_after_nodes(context: Context) -> Iterator[Stage]:
-    if restricted_roles(context.inventory) or context.inventory.access.pg_hba:
+    access = context.inventory.access
+    if restricted_roles(context.inventory) or access.pg_hba or access.locked_roles:
         notes = Placed(CLUSTER, AccessLimits(context.inventory))
         yield Stage("access rules", (*on_each(context.db_names, PgHbaWritten(context)), notes))
+
+
+def locked_roles_stage(context: Context) -> Stage:
+    """Return the stage that restored data needs before any proxy serves it."""
+    return Stage("locked roles", (Placed(CLUSTER, LockedRoles(context)),))
 
 
 class PoolerPresentsCertificate(Resource):

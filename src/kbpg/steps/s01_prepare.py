@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from pathlib import PurePosixPath
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import Placed, Resource, Stage
+from kbpg.engine.model import CLUSTER, Placed, Resource, Stage
 from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.model import Host
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources import firewall, system
+from kbpg.resources.admissions import NoAccidentalAdmission
 from kbpg.resources.files import DataDirectoryOwner, Directory, File
 from kbpg.resources.firewall import FIREWALL_UNIT, FirewallRules, SystemdUnit
 from kbpg.resources.live_restore import LiveRestore
@@ -69,6 +70,8 @@ def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     if prepare.firewall == "managed":
         found.append(Stage("nftables", tuple(Placed(host.name, Nftables()) for host in hosts)))
     found.append(Stage("firewall", tuple(p for host in hosts for p in _firewall_resources(context, host))))
+    admissions = NoAccidentalAdmission(context, adopting=adopting)
+    found.append(Stage("access", (Placed(CLUSTER, admissions),), requirement=True))
     return found
 
 

@@ -112,6 +112,7 @@ def stages(
         *access.stages_after_nodes(context),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),  # before any stage that logs in
         *(stage for hooks in install_hooks() for stage in hooks.cleanup_stages(context)),
+        access.locked_roles_stage(context),
         Stage(CONFIGURATION, (Placed(CLUSTER, config),)),
         Stage(
             RESTARTS,

@@ -126,7 +126,7 @@ def _access_files(directory: ConfigDirectory) -> list[File]:
         found += [
             ClientCertificateList(context, directory.host.name, name) for name in (REVOKED_FILE, TRUSTED_FILE)
         ]
-    if access_rules.restricted_roles(inventory):
+    if access_rules.pgbouncer_auth_type(inventory) == "hba":
         found.append(
             directory.file("hba.conf", render("pgbouncer/hba.conf.j2", inventory=inventory).encode())
         )

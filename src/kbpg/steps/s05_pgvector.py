@@ -19,6 +19,8 @@ from kbpg.resources.databases import (
     extensions_fact,
 )
 from kbpg.resources.grants import DatabaseGrant, OwnerAccess, SchemaGrant, table_creator_roles
+from kbpg.resources.locked_roles import RuleMarkers
+from kbpg.resources.pooled_connections import NoRejectedServerConnections
 from kbpg.resources.probe import Probe
 from kbpg.resources.roles import (
     ManagedRole,
@@ -163,7 +165,9 @@ def stages(context: Context) -> Sequence[Stage]:
     return (
         Stage(ROLE, (Placed(CLUSTER, application_role(context)),)),
         *role_stages(context),
+        Stage("access rules", _place_on_cluster([RuleMarkers(context)])),
         userlist_stage(context),
+        *_server_connection_stages(context),
         *database_stages(context),
         *(stage for hooks in install_hooks() for stage in hooks.database_stages(context)),
         Stage("recorded passwords", on_each(undelayed_names(context), NoPasswordsInStatStatements(context))),
@@ -176,6 +180,12 @@ def stages(context: Context) -> Sequence[Stage]:
             tuple(Placed(name, vector_query_probe(context, name)) for name in context.proxy_names),
         ),
     )
+
+
+def _server_connection_stages(context: Context) -> Iterator[Stage]:
+    """Yield the stage that follows both pg_hba.conf and the memberships, to which its lines may refer."""
+    if context.inventory.access.pg_hba:
+        yield Stage("server connections", on_each(context.proxy_names, NoRejectedServerConnections(context)))
 
 
 def pgvector_version_probe(context: Context, host: str) -> Probe:

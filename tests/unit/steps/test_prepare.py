@@ -64,7 +64,7 @@ def ids(stage: Stage, host: str) -> list[str]:
 # --- stages ------------------------------------------------------------------------------------------
 
 
-def test_only_the_preflight_is_a_requirement() -> None:
+def test_the_requirements() -> None:
     found = stages(context())
     assert [(stage.title, stage.requirement) for stage in found] == [
         ("preflight", True),
@@ -74,6 +74,7 @@ def test_only_the_preflight_is_a_requirement() -> None:
         ("sysctls", False),
         ("clock", False),
         ("firewall", False),
+        ("access", True),
     ]
     assert [item.place for item in found[0].items] == ["db-1", "db-2", "db-3", "px-1"]
 
@@ -85,6 +86,7 @@ def test_report_mode_omits_the_stages_that_change_hosts() -> None:
         "directories",
         "docker restarts",
         "firewall",
+        "access",
     ]
 
 

@@ -227,7 +227,7 @@ def test_requirement_stages_of_each_step(cluster: Context) -> None:
         (0, False),
         (0, True),
         (0, False),
-        (1, False),
+        *[(1, False)] * 2,
         *[(2, False)] * (5 if cluster.inventory.backup else 4),  # the fifth: no interrupted restore
         *former,
     ]

@@ -1,0 +1,236 @@
+"""Whom the inventory admits that the hosts do not, and whom a run would admit only on its way there."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Network, ip_network
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts, NotKnown
+from kbpg.engine.model import Requirement
+from kbpg.hosts.trust import TlsState
+from kbpg.inventory import access_rules
+from kbpg.inventory.admissions import (
+    UNNAMED,
+    Admission,
+    Case,
+    LoginRole,
+    Pooler,
+    Route,
+    Rules,
+    Selection,
+    find_admissions,
+)
+from kbpg.inventory.hba import ALL, EVERYWHERE, SCRAM, HbaRecord, read_records
+from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.types import LOOPBACK
+from kbpg.resources import firewall
+from kbpg.resources.access import PgHbaFact
+from kbpg.resources.roles import auth_function_fact, role_attributes_fact
+from kbpg.services.files import FileFact
+from kbpg.services.layout import host_paths
+from kbpg.services.locked_roles import rule_file_facts
+from kbpg.services.patroni import NodeFact, primary_from_facts
+from kbpg.services.sql_facts import RolesFact
+from kbpg.services.templates import sql_literal
+
+DB_HOSTS, PROXIES = "db hosts", "proxies"
+Networks = tuple[IPv4Network, ...] | None
+Roles = Mapping[str, LoginRole]
+
+
+@dataclass(frozen=True)
+class Transition:
+    """One route's rules on the hosts, and in the inventory."""
+
+    old: Rules
+    new: Rules
+
+    def intermediate_rules(self, *, in_order: bool) -> Iterator[Rules]:
+        """Yield the rules that may hold meanwhile. The firewall changes first, and the roles last.
+
+        PgBouncer usually follows PostgreSQL, but precedes it in a single step, and at a standby site.
+        """
+        old, new = self.old, self.new
+        for networks in (new.firewall,) if in_order else (new.firewall, old.firewall):
+            for server in (old.server, new.server):
+                for pooler in (old.pooler, new.pooler):
+                    yield replace(old, firewall=networks, server=server, pooler=pooler)
+
+
+class NoAccidentalAdmission(Requirement):
+    """Between its steps, the run admits nobody whom both the hosts and the inventory reject.
+
+    A host whose rules cannot be read is left out: this must not keep a damaged cluster from being repaired.
+    """
+
+    id = "admitted logins"
+
+    def __init__(self, context: Context, *, adopting: bool) -> None:
+        paths = host_paths(context)
+        self._context, self._adopting = context, adopting
+        self._firewall, self._pg_hba = firewall.RulesFact(), PgHbaFact(f"{paths.pgdata}/pg_hba.conf")
+        self._ini = FileFact(f"{paths.pgbouncer_dir}/pgbouncer.ini")
+        self._pooler_hba = FileFact(f"{paths.pgbouncer_dir}/hba.conf")
+        self._node, self._roles = (
+            NodeFact(context.inventory.ports.patroni),
+            RolesFact(context.superuser_login()),
+        )
+        self._attributes, self._lookup = role_attributes_fact(context), auth_function_fact(context)
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        of_roles = (self._node, self._roles, self._attributes, self._lookup)
+        on_nodes = (self._firewall, self._pg_hba, *rule_file_facts(context), *of_roles)
+        on_proxies = (self._firewall, self._ini, self._pooler_hba)
+        yield from ((name, fact) for name in context.db_names for fact in on_nodes)
+        yield from ((name, fact) for name in context.proxy_names for fact in on_proxies)
+
+    def admissions(self, facts: Facts) -> Sequence[Admission]:
+        """A known proxy may itself connect to the db hosts as its clients may, which is not worth a second entry."""
+        transitions = list(self._transitions(facts))
+        found = find_admissions(Case(each.new, (each.old,)) for each in transitions)
+        admitted = {
+            record.network for each in transitions for record in each.old.server if ALL in record.roles
+        }
+        proxies = access_rules.admitted_proxies(self._context.inventory).values()
+        known = Selection.of_networks(IPv4Network(each) for each in proxies if f"{each}/32" in admitted)
+        return [each for each in found if (each.route.hosts, each.networks) != (DB_HOSTS, known)]
+
+    def problem(self, facts: Facts) -> list[str]:
+        if self._adopting:  # another tool's configuration is understood only in part
+            return []
+        cases = [
+            Case(between, (each.old, each.new))
+            for each in self._transitions(facts)
+            for between in each.intermediate_rules(in_order=not self._context.scope.is_limited)
+        ]
+        own = {LOOPBACK, *(host.address for site in self._context.inventory.sites for host in site.hosts)}
+        if not (found := find_admissions(cases, ignored_addresses=own, tls_only=True)):
+            return []
+        return [
+            "the firewall, PostgreSQL, PgBouncer and the roles change one after the other, and would meanwhile admit",
+            *(f"  {each}" for each in found),
+            "hint: use two runs: first add the new restriction, then remove the old one. If they exclude each "
+            "other, give the role login: false in the first run",
+        ]
+
+    # --- Routes ---
+
+    def _transitions(self, facts: Facts) -> Iterator[Transition]:
+        inventory, ports = self._context.inventory, self._context.inventory.ports
+        old_roles, new_roles = self._read_roles(facts)
+        tls = TlsState(inventory.tls.mode)
+        desired = _as_read(access_rules.pg_hba_records(inventory, tls.hba_record_type))
+
+        def transition(
+            host: Host, route: Route, server: tuple[HbaRecord, ...], proxy: str | None
+        ) -> Transition:
+            port = route.ports[0]
+            return Transition(
+                Rules(route, self._read_firewall(facts, host, port), server, old_roles, proxy),
+                Rules(route, _desired_firewall(inventory, host, port), desired, new_roles, proxy),
+            )
+
+        servers = {}
+        for node in self._context.db_hosts:
+            if file := facts.get_or_none(self._pg_hba, node.name):
+                servers[node.name] = read_records(file.text or "")
+                yield transition(node, Route(DB_HOSTS, (ports.postgresql,)), servers[node.name], None)
+        for host in inventory.proxies:
+            if (pooler := self._read_pooler(facts, host)) is None:
+                continue
+            for server in dict.fromkeys(servers.values()):
+                yield transition(host, Route(PROXIES, (ports.primary, ports.replicas)), server, host.address)
+                pooled = transition(host, Route(PROXIES, (ports.pgbouncer,)), server, host.address)
+                yield Transition(
+                    replace(pooled.old, pooler=pooler), replace(pooled.new, pooler=_desired_pooler(inventory))
+                )
+
+    def _read_firewall(self, facts: Facts, host: Host, port: int) -> Networks:
+        found = facts.get_or_none(self._firewall, host.name)
+        if found is None or (found.error and self._context.inventory.prepare.firewall == "managed"):
+            return _desired_firewall(self._context.inventory, host, port)
+        sources = firewall.allowed_sources_by_port(found.lines or ()).get(port, "everyone").split(", ")
+        if "everyone" in sources:
+            return None
+        return _ipv4_only(ip_network(each) for each in sources if each != "nobody")
+
+    def _read_pooler(self, facts: Facts, host: Host) -> Pooler | None:
+        ini, hba = (facts.get_or_none(fact, host.name) for fact in (self._ini, self._pooler_hba))
+        if ini is None:
+            return None
+        settings = dict(re.findall(r"^(\w+) *= *(.*)$", ini.text or "", re.MULTILINE))
+        records: tuple[HbaRecord, ...] = (HbaRecord("host", (ALL,), (ALL,), EVERYWHERE, SCRAM),)
+        if settings.get("auth_type") == "hba":
+            records = read_records((hba and hba.text) or "")
+        return _pooler(records, settings.get("client_tls_sslmode"), settings.get("server_tls_sslmode"))
+
+    # --- Roles ---
+
+    def _read_roles(self, facts: Facts) -> tuple[Roles, Roles]:
+        """Return the present and the desired ones. Without a primary, only the inventory's are compared."""
+        inventory = self._context.inventory
+        try:
+            primary = primary_from_facts(facts, self._node, self._context.db_names)
+            found = facts.get(self._roles, primary)
+            groups = {row[0]: tuple(row[6]) for row in facts.get(self._attributes, primary)}
+            lookup = facts.get(self._lookup, primary)
+        except NotKnown:
+            named = [name for record in access_rules.custom_records(inventory) for name in record.roles]
+            names = {inventory.cluster.app_user, *inventory.access.locked_roles, *named} - {ALL}
+            assumed = _desired_roles(inventory, {name: LoginRole() for name in names if name[0] != "+"}, {})
+            return assumed, assumed
+        superuser = inventory.cluster.superuser
+        serves_superuser = any(sql_literal(superuser) in row[0] for row in lookup)
+        present = {UNNAMED: LoginRole()}
+        for name, role in found.items():
+            if role["login"] and role["valid"]:
+                privileged = role["superuser"] or role["replication"]
+                pooled = serves_superuser if name == superuser else not privileged
+                present[name] = LoginRole(access_rules.all_groups(groups, name), pooled, privileged)
+        return present, _desired_roles(inventory, present, groups)
+
+
+def _desired_roles(inventory: Inventory, present: Roles, groups: Mapping[str, Sequence[str]]) -> Roles:
+    """Return the roles after step 05, which leaves alone those that the inventory does not list."""
+    desired, groups = {**present, UNNAMED: LoginRole()}, dict(groups)
+    for role in inventory.roles:
+        desired.pop(role.name, None)
+        if role.login:
+            desired[role.name] = LoginRole(pooled=not role.replication, replication=role.replication)
+        if role.name != inventory.cluster.app_user or "member_of" in role.model_fields_set:
+            groups[role.name] = role.member_of
+    superuser = LoginRole(pooled=inventory.pgbouncer.superuser_access, replication=True)
+    desired[inventory.cluster.superuser] = superuser
+    return {
+        name: replace(role, groups=access_rules.all_groups(groups, name)) for name, role in desired.items()
+    }
+
+
+def _as_read(records: Iterable[HbaRecord]) -> tuple[HbaRecord, ...]:
+    """Return the records as they would be read from their file, so that equal rules compare equal."""
+    return read_records("\n".join(map(str, records)))
+
+
+def _desired_pooler(inventory: Inventory) -> Pooler:
+    tls, records = TlsState(inventory.tls.mode), _as_read(access_rules.pgbouncer_records(inventory))
+    return _pooler(records, tls.pgbouncer_client_sslmode, tls.pgbouncer_server_sslmode)
+
+
+def _pooler(records: Iterable[HbaRecord], client_sslmode: str | None, server_sslmode: str | None) -> Pooler:
+    kind = "hostssl" if client_sslmode == "require" else "host"
+    return Pooler(tuple(replace(each, type=kind) for each in records), uses_tls=server_sslmode != "disable")
+
+
+def _desired_firewall(inventory: Inventory, host: Host, port: int) -> Networks:
+    if inventory.prepare.firewall != "managed":
+        return None
+    sources = next(rule.sources for rule in firewall.port_rules(inventory, host) if rule.port == port)
+    return None if sources is None else _ipv4_only(sources)
+
+
+def _ipv4_only(networks: Iterable[firewall.Network]) -> tuple[IPv4Network, ...]:
+    """The services listen only on IPv4 addresses."""
+    return tuple(each for each in networks if isinstance(each, IPv4Network))

@@ -1,0 +1,103 @@
+"""With two sites: removed roles, logical slots, and destroying the right site."""
+
+import pytest
+from tests.lab.access import admitting_ports
+from tests.lab.backups import PROXY, REPOSITORY_HOST, until
+from tests.lab.faults import psql
+from tests.lab.harness import DB
+from tests.lab.sites import describe_second_site, install_first_site, open_sites
+
+pytestmark = pytest.mark.timeout(900)
+
+CONNECT = [{"on": "keybuzz", "access": "connect"}]
+NEAR = {"name": "near", "grants": CONNECT, "access": {"networks": ["198.51.100.0/24"]}}
+SLOTS = [{"name": "keybuzz", "slots": [{"name": "orders", "plugin": "test_decoding"}]}]
+DESTROY = ("destroy", "--with-data", "--keep-images", "--confirm")
+
+
+@pytest.fixture
+def sites(bare):
+    bare.edit(roles=[NEAR])
+    install_first_site(bare, DB[:1], REPOSITORY_HOST)
+    describe_second_site(bare, DB[1:2], PROXY)
+    first, second = open_sites(bare.directory)
+    for site in (first, second):
+        site.apply()
+    return first, second
+
+
+def edit_both(sites, **sections):
+    for site in sites:
+        site.edit(**sections)
+
+
+def logical_slots(site):
+    query = "select slot_name from pg_replication_slots where slot_type = 'logical'"
+    return psql(site, site.leader(), query).split()
+
+
+def slot_findings(site):
+    return {name for name in site.findings() if name.startswith("slot-")}
+
+
+def assert_standby_has_no_slot(standby):
+    until(lambda: not logical_slots(standby), 30, "Patroni to drop the slot")
+    assert standby.json("slots", "list")["slots"] == []
+    assert "slot" not in str(standby.json("plan")["notes"])
+    assert standby.json("status")["status"] == "healthy"
+    assert slot_findings(standby) == set()
+
+
+def assert_lost_until_reset(source):
+    source.apply()
+    assert logical_slots(source) == []
+    assert source.findings()["slot-lost"]["remedy"].endswith("slots reset orders")
+    source.json("slots", "reset", "orders")
+    source.create_table(7)
+    changes = source.sql("select array_agg(data) from pg_logical_slot_peek_changes('orders', null, null)")
+    assert "n[integer]:7" in str(changes)
+    assert slot_findings(source) == set()
+
+
+def replace_a_role_one_site_at_a_time(source, standby):
+    """The standby's PgBouncer does not know the rule of the new role until its own apply-all."""
+    edit_both((source, standby), roles=[NEAR | {"name": "added"}])
+    for applied in (source, standby):
+        applied.apply()
+        for site in (source, standby):
+            assert [admitting_ports(site, site.proxy, name) for name in ("near", "added")] == [set(), set()]
+    source.sql("alter role near login")
+    assert admitting_ports(standby, standby.proxy, "near") == set()
+    source.apply()
+
+
+def test_access_slots_and_destroy(sites):
+    first, second = sites
+    replace_a_role_one_site_at_a_time(first, second)
+
+    edit_both(sites, databases=SLOTS)
+    for site in sites:
+        print(site.apply().output)
+    assert logical_slots(first) == ["orders"]
+    assert_standby_has_no_slot(second)
+
+    print(refusal := first.fails("site", "switchover", "--to", second.name))
+    assert "would lose the slots orders" in refusal
+    assert logical_slots(first) == ["orders"]
+    for old, new in (sites, sites[::-1], sites):
+        assert old.json("site", "switchover", "--to", new.name, "--lose-slots")["lost_slots"] == ["orders"]
+        assert_standby_has_no_slot(old)
+        assert_lost_until_reset(new)
+
+    for name in ("keybuzz", f"keybuzz/{second.name}/standby"):
+        print(refusal := second.fails(*DESTROY, name))
+        assert f"site {second.name}, role source" in refusal
+    with second.powered_off(DB[1]):
+        until(lambda: not first.rest(DB[0], "/site")["peer_writable"], 30, "the standby to miss the source")
+        assert "may have the last copy" in first.fails(*DESTROY, "keybuzz")
+        assert "role unknown" in second.fails(*DESTROY, "keybuzz", "--force")
+        first.json("site", "promote", "--force")
+        assert_lost_until_reset(first)
+    until(lambda: second.rest(DB[1], "/site")["fenced"], 120, "the old source to fence itself")
+    assert second.json(*DESTROY, "keybuzz")["site"] == {"name": second.name, "role": "fenced"}
+    assert first.query("select 1") == 1
