@@ -54,6 +54,7 @@ from kbpg.services.consensus_record import (
     record_facts,
     with_installed_store,
 )
+from kbpg.services.locked_roles import rule_file_facts, with_locked_roles
 from kbpg.services.serving import serving_context
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.workflow import (
@@ -516,7 +517,8 @@ def open_session(
             others = functools.partial(besides, context, hosts, LocalHost(recorder))
             raise_if_unreachable(unreachable, options.limit, others)
         opening, interrupted, known = replace(opening, hosts=hosts), list[Workflow](), FactStore()
-        state = merge_facts(dict.fromkeys(context.db_names, record_facts(context)), applied_facts(context))
+        on_nodes = (*record_facts(context), *rule_file_facts(context))
+        state = merge_facts(dict.fromkeys(context.db_names, on_nodes), applied_facts(context))
         if needs.lock:
             who = f"{current_username()}@{socket.gethostname()}"
             stack.enter_context(HostLocks.acquire(hosts.values(), who=who, doing=doing))
@@ -543,6 +545,7 @@ def open_session(
 
             context = with_certificates_from_hosts(context, hosts, early=needs.renewing)
             redactor.add(context.pki.private_keys())
+        context = with_locked_roles(context, Facts(known, CONTROLLER))
         context = _with_installed_store(context, Facts(known, CONTROLLER), needs)
         if records and _applies_inventory(doing, needs) and doing != "destroy" and not needs.rebuilds:
             records.confirm_guarded(records.guarded_changes(context))
