@@ -61,6 +61,9 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
         CommandEntry("destroy", "kbpg.cli.destroy", "uninstall the cluster; the data is kept"),
     ),
     "Recover": (
+        CommandEntry(
+            "recover", "kbpg.cli.recover", "rebuild a lost inventory and credentials from the hosts"
+        ),
         CommandEntry("reinit", "kbpg.cli.operate", "reinitialize a replica from the primary"),
         CommandEntry("failover", "kbpg.cli.operate", "promote a node when there is no primary, or it hangs"),
         CommandEntry(

@@ -16,7 +16,7 @@ from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
-from kbpg.inventory.edit import prepare_edit, set_string_value
+from kbpg.inventory.edit import prepare_key_edits, set_string_value
 from kbpg.operations import image_bundle, images
 from kbpg.operations.images import PackageChange
 from kbpg.session import CHANGE_EVERY_NODE, SessionRequirements, read_context
@@ -83,8 +83,9 @@ def rollback(ctx: typer.Context) -> None:
 
 
 def _set_revision(options: Options, revision: str) -> None:
-    prepare_edit(
-        options.inventory_path, lambda text: set_string_value(text, ("build", "revision"), revision)
+    key = ("build", "revision")
+    prepare_key_edits(
+        options.inventory_path, [(key, lambda text: set_string_value(text, key, revision))]
     ).write()
 
 

@@ -28,8 +28,8 @@ def check(ctx: typer.Context) -> None:
     inventory = load(ctx.obj.inventory_path)
     if inventory.pair_error:
         raise inventory.pair_error
-    for line in differences_warning(inventory):
-        typer.echo(line, err=True)
+    if warning := differences_warning(inventory):
+        typer.echo("warning: " + "\n".join(warning.lines()), err=True)
     print_inventory_summary(inventory, "ok", as_json=ctx.obj.json)
 
 

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
+from pathlib import Path
 
 from kbpg import steps as catalogue
 from kbpg.cli.console import Console, Line, Style, require_confirmation
@@ -13,17 +16,23 @@ from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.model import CLUSTER, Status, Step
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, UsageError
-from kbpg.inventory.document import escape_unprintable, parse_yaml
-from kbpg.inventory.edit import prepare_edit, remove_key, set_string_value
+from kbpg.inventory.document import escape_unprintable
+from kbpg.inventory.edit import FileChange, write_all_or_none
+from kbpg.inventory.load import load
+from kbpg.inventory.model import Inventory
+from kbpg.inventory.site_rules import differences_warning
 from kbpg.local import replace_file
+from kbpg.operations.recover.directory import NewFiles
+from kbpg.operations.recover.peer import reconstruct_peer
 from kbpg.records.applied import Revision
 from kbpg.records.keeper import Records
-from kbpg.records.snapshot import PERSONAL_KEYS, Settings, changed_keys, take_snapshot
+from kbpg.records.pull import pulled_files, pulled_peer_files
+from kbpg.records.snapshot import Settings, Snapshot, changed_keys, snapshot_of_contents
 from kbpg.session import RECOVER_CREDENTIALS, Session
 
 ROLES_STEP = 5
 """The step that sets passwords in PostgreSQL."""
-BEFORE_PULL = "inventory.before-pull.yaml"
+BEFORE_PULL, SHARED_BEFORE_PULL = "inventory.before-pull.yaml", "shared.before-pull.yaml"
 
 
 def run_and_record(session: Session, steps: Sequence[Step], run: Callable[[], Report]) -> Report:
@@ -43,6 +52,7 @@ def plan_outcomes(session: Session) -> list[ResourceOutcome]:
     if records is None:
         return []
     records.print_notices()
+    records.warn(differences_warning(session.context.inventory))
     outcome = partial(ResourceOutcome, catalogue.ALL[0], CLUSTER)
     if records.superseded:
         found.append(outcome("credentials:superseded", Status.FAILED, tuple(records.superseded.lines())))
@@ -60,13 +70,19 @@ def plan_outcomes(session: Session) -> list[ResourceOutcome]:
     return found
 
 
-def _read_records(options: Options, console: Console, doing: str) -> Records:
+@contextmanager
+def _open_records(options: Options, console: Console, doing: str) -> Iterator[tuple[Session, Records]]:
     """Read the record from the reachable hosts; no credentials are needed."""
     options.patience = CONNECT_DEADLINE
     with open_session_with_spinner(options, console, doing, RECOVER_CREDENTIALS) as session:
         if not session.hosts or session.records is None:
             raise KbpgError("no host is reachable")
-        return session.records
+        yield session, session.records
+
+
+def _read_records(options: Options, console: Console, doing: str) -> Records:
+    with _open_records(options, console, doing) as (_, records):
+        return records
 
 
 def _find_revision(records: Records, number: int | None) -> Revision:
@@ -136,39 +152,69 @@ def show_diff(options: Options, number: int | None) -> int:
 
 
 def pull_inventory(options: Options, number: int | None) -> None:
-    path, saved = options.inventory_path, options.state_directory / BEFORE_PULL
-    with Console.from_options(options) as console:
-        records = _read_records(options, console, "inventory pull")
+    path = options.inventory_path
+    with (
+        Console.from_options(options) as console,
+        _open_records(options, console, "inventory pull") as (session, records),
+    ):
         revision, local = _find_revision(records, number), records.snapshot
-        differs, text = revision.settings != local.settings, local.reveal_in(revision.text)
+        differs = revision.settings != local.settings
+        inventory, kept = session.context.declared, list[Path]()
         if differs:
-            edit = prepare_edit(path, partial(_with_personal_keys, text))
+            changes = pulled_files(inventory, revision, local)
+            console.stop_spinner()
             console.log(_format_changes(local.settings, revision.settings))
             if all(each.settings != local.settings for each in records.record.revisions):
                 refusal = f"{path} has edits that were never applied, and was not replaced"
                 require_confirmation(options, console, f"discard the edits in {path}?", refusal)
-            try:
-                saved.parent.mkdir(mode=0o700, exist_ok=True)
-                replace_file(saved, edit.before, mode=0o600)
-            except OSError as error:
-                raise KbpgError(f"{saved}: cannot be written: {error.strerror}") from error
-            edit.write()
+            kept = _replace_files(options, changes)
         records.checkout.mark_seen(records.record.revisions[-1].id)
-        missing = take_snapshot(text, records.record.fingerprint).unresolved_keys
-        kept = [Line(f"the previous file is {saved}")] if differs else []
-        document = {"revision": revision.number, "written": differs, "redacted": missing}
-        console.report(document, [Line(f"{path} matches {_describe(revision)}"), *kept])
+        lines = [
+            Line(f"{path} matches {_describe(revision)}"),
+            *(Line(f"the previous file is {each}") for each in kept),
+        ]
+        if peer := _restore_missing_peer(session, load(path), revision, local):
+            lines.append(Line(f"wrote the other site's inventory, {peer}"))
+        inventory = load(path)
+        sources = inventory.sources
+        missing = snapshot_of_contents(
+            sources.own, sources.shared, records.record.fingerprint
+        ).unresolved_keys
+        console.report({"revision": revision.number, "written": differs, "redacted": missing}, lines)
         console.log(
             Line(f"warning: fill in {key}: the hosts record no secrets", Style.WARNING) for key in missing
         )
-        records.warn(records.superseded)
+        records.warn(records.superseded, inventory.pair_error)
 
 
-def _with_personal_keys(pulled: str, local: str) -> str:
-    for key in PERSONAL_KEYS:
-        theirs, own = (
-            node.value if (node := parse_yaml(each)[0].find(key)[1]) else None for each in (pulled, local)
-        )
-        if theirs != own:
-            pulled = remove_key(pulled, key) if own is None else set_string_value(pulled, key, str(own))
-    return pulled
+def _replace_files(options: Options, changes: Sequence[FileChange]) -> list[Path]:
+    """Return the copies of the previous files."""
+    copies = []
+    for each in changes:
+        if not each.before:
+            NewFiles().add_inventory(each.path, each.after.decode())
+        elif each.before != each.after:
+            saved = options.state_directory / (
+                BEFORE_PULL if each.path == options.inventory_path else SHARED_BEFORE_PULL
+            )
+            try:
+                saved.parent.mkdir(mode=0o700, exist_ok=True)
+                replace_file(saved, each.before, mode=0o600)
+            except OSError as error:
+                raise KbpgError(f"{saved}: cannot be written: {error.strerror}") from error
+            copies.append(saved)
+    write_all_or_none([each for each in changes if each.before])
+    return copies
+
+
+def _restore_missing_peer(
+    session: Session, inventory: Inventory, revision: Revision, local: Snapshot
+) -> Path | None:
+    if inventory.peer is None or os.path.lexists(inventory.peer.path):
+        return None
+    peer = revision.peer or reconstruct_peer(inventory, revision.files, session.hosts)
+    if peer is None:
+        return None
+    for file, text in pulled_peer_files(inventory, peer, local).items():
+        NewFiles().add_inventory(file, text)
+    return inventory.peer.path

@@ -30,8 +30,11 @@ from kbpg.credentials.model import (
     Credentials,
     ExtraSecrets,
     generate,
+    role_password_name,
 )
+from kbpg.credentials.scram import is_verifier
 from kbpg.errors import CredentialsError, describe_os_error
+from kbpg.inventory.types import METRICS_ROLE
 from kbpg.local import EncodingError, decode_text
 from kbpg.secret import Secret
 
@@ -64,11 +67,19 @@ _ASCII_ONLY = {
 }
 
 
+def is_client_password(name: str) -> bool:
+    """Return whether only applications log in with it, and none of the cluster's services."""
+    is_role = ROLE_PASSWORD_PATTERN.fullmatch(name) and name != role_password_name(METRICS_ROLE)
+    return name == "POSTGRES_APP_PASS" or bool(is_role)
+
+
 def password_problems(name: str, password: Secret) -> Iterator[str]:
     """Yield the errors in the password of the variable `name`. The messages never include the password."""
     value = password.reveal()
     if not value:
         yield "is empty: expected a password"
+        return
+    if is_verifier(password) and is_client_password(name):
         return
     yield from _character_problems(value)
     if len(value) < MIN_CHARACTERS:

@@ -28,6 +28,8 @@ SALT_BYTES = 16
 _VERIFIER_PATTERN = re.compile(
     r"SCRAM-SHA-256\$([0-9]{1,10}):([A-Za-z0-9+/=]+)\$([A-Za-z0-9+/=]+):([A-Za-z0-9+/=]+)"
 )
+_KEY_CHARACTERS = 44
+"""A SHA-256 digest in base64."""
 _PROHIBITED = (
     stringprep.in_table_c12,
     stringprep.in_table_c21_c22,
@@ -42,12 +44,23 @@ _PROHIBITED = (
 )
 
 
+def is_verifier(value: Secret) -> bool:
+    """Return whether a value of the credentials file stands for a password that only the applications know.
+
+    kbpg then never changes the role's password, and uses the verifier only to create the role.
+    """
+    found = _VERIFIER_PATTERN.fullmatch(value.reveal())
+    return found is not None and len(found[3]) == len(found[4]) == _KEY_CHARACTERS
+
+
 def make_verifier(password: Secret, *, salt: bytes | None = None, iterations: int = ITERATIONS) -> str:
     """Return what PostgreSQL would store for `password`.
 
     `salt` is random unless given; the same salt and iterations give the same verifier. Raises ValueError for
     iterations outside 1 to `MAX_ITERATIONS`, or an empty salt.
     """
+    if is_verifier(password):
+        return password.reveal()
     if not 1 <= iterations <= MAX_ITERATIONS:
         raise ValueError(f"iterations must be between 1 and {MAX_ITERATIONS}: {iterations}")
     if salt is None:
@@ -63,11 +76,13 @@ def verifier_matches(stored: str | None, password: Secret) -> bool:
     """Return whether `stored`, a `rolpassword`, is a SCRAM-SHA-256 verifier of `password`.
 
     False for anything else: no password (None), an MD5 hash (even of the same password), a broken verifier.
-    The keys are compared in constant time.
+    The keys are compared in constant time. An unknown password (`is_verifier`) matches any verifier.
     """
     found = _VERIFIER_PATTERN.fullmatch(stored or "")
     if not found:
         return False
+    if is_verifier(password):
+        return True
     iterations = int(found[1])
     if not 1 <= iterations <= MAX_ITERATIONS:
         return False

@@ -32,6 +32,7 @@ import yaml
 from kbpg import __version__
 from kbpg.credentials.model import all_secrets
 from kbpg.errors import KbpgError
+from kbpg.inventory.build_args import secret_args
 from kbpg.local import current_username, is_locked
 from kbpg.secret import MASK, Secret, mask_sql_passwords
 
@@ -253,6 +254,8 @@ MIN_SECRET_LENGTH = 4
 """Shorter values are not redacted, because they would match too much ordinary text."""
 
 
+MIN_BUILD_ARG_LENGTH = 16
+"""A shorter build argument is more likely a word, such as `noninteractive`, than a token."""
 MIN_KEY_LINE_LENGTH = 16
 """Minimum length of a key line to redact (96 bits). Only the last line can be shorter, and it reveals little."""
 _PEM_PRIVATE_KEY = re.compile(
@@ -277,6 +280,8 @@ class Redactor:
         client = context.etcd_certificates.client if context.etcd_certificates else None
         keys = (*context.pki.private_keys(), *([client.key] if client else ()))
         redactor = cls(all_secrets(context.credentials), keys=keys)
+        arguments = secret_args(context.inventory.build.args).values()
+        redactor.add(Secret(value) for value in arguments if len(value) >= MIN_BUILD_ARG_LENGTH)
         if context.credentials.previous:
             redactor.add(all_secrets(context.credentials.previous))
         return redactor

@@ -42,6 +42,7 @@ from kbpg.services.layout import (
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
+from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.services.virtual_ip import ReachableFact, virtual_ip_queries
@@ -303,7 +304,7 @@ class SqlQueries:
 
     def __init__(self, context: Context) -> None:
         self._context, ports = context, context.inventory.ports
-        superuser, app = context.superuser_login(), context.application_login(ports.pgbouncer)
+        superuser, app = context.superuser_login(), pooled_login(context)
         self.versions = versions_fact(context)
         self.on_db_hosts, self.on_proxies = [self.versions], list[RowsFact]()
 

@@ -233,6 +233,8 @@ class Snapshot:
 
     def drifted_resources(self, *kinds: type[Resource]) -> Iterable[tuple[Step, Comparison]]:
         """Yield the resources of these kinds (default: all) that are known to differ from their desired state."""
+        if self.context.inventory.peer_is_missing:  # the desired state is unknown
+            return
         for step, item in self.placed:
             if not kinds or isinstance(item.resource, kinds):
                 found = self._compare_resource(step, item)

@@ -129,6 +129,16 @@ def set_string_value(text: str, path: Sequence[str], value: str) -> str:
     return _set_scalar(text, path, value, to_yaml_string(value), value)
 
 
+def replace_scalars(text: str, values: Mapping[Loc, str | None]) -> str:
+    """Return `text` with new strings, or null, for keys that it has. They may be in lists."""
+    nodes = [(node, values[loc]) for loc, node in _parse_document(text).walk() if loc in values]
+    for node, value in reversed(nodes):
+        scalar = "null" if value is None else to_yaml_string(value)
+        end = node.start + len(text[node.start : node.end].rstrip())
+        text = f"{text[: node.start]}{' ' if node.start == end else ''}{scalar}{text[end:]}"
+    return text
+
+
 def append_list_entry(text: str, key: str, entry: Mapping[str, str]) -> str:
     """Return `text` with `entry` appended to the top-level list `key`.
 

@@ -173,6 +173,12 @@ def is_local_path(loc: Loc) -> bool:
     return bool(hints) and hints.get(str(loc[-1])) in (LocalPath, LocalPath | None)
 
 
+def local_paths(root: Node) -> dict[Loc, str]:
+    return {
+        loc: node.value for loc, node in root.walk() if isinstance(node.value, str) and is_local_path(loc)
+    }
+
+
 def _field_description(loc: Loc) -> str:
     model = model_at(loc[:-1])
     field = model.model_fields.get(str(loc[-1])) if model and loc else None

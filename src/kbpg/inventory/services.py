@@ -9,6 +9,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, WithJsonSchema
 
+from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.document import (
     SIZE_UNITS,
     Yaml11Boolean,
@@ -113,7 +114,9 @@ class Build(Section):
         description="PEM file with the CA certificates that builds trust (null: those of the base image)",
     )
     args: dict[ArgumentName, FreeText] = Field(
-        {}, description="build arguments, such as the address of an HTTP proxy; no secrets"
+        {},
+        description="build arguments for pip and apt, such as the address of an HTTP proxy; the hosts record "
+        "only values that are known to be no secret (docs/teams.md)",
     )
     network: Network | None = Field(
         None, description="Docker network of the build, such as host (null: Docker's default)"
@@ -133,6 +136,14 @@ class Build(Section):
         "", description="any text; a change rebuilds the images. kbpg images update sets it"
     )
     images: BuildImages = Field(BuildImages(), description="overrides for the default base images")
+
+    @property
+    def public_args(self) -> list[str]:
+        """The arguments that an image's last stage may declare: `docker history` shows their values.
+
+        apt needs only the proxy variables, which Docker passes without a declaration, and then does not record.
+        """
+        return sorted(self.args.keys() - secret_args(self.args).keys())
 
 
 class Prepare(Section):

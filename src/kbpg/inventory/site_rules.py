@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from operator import attrgetter
 
+from kbpg.errors import KbpgError
 from kbpg.inventory.document import Loc, format_value, version_tuple
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.site import BEHAVIOR_KEYS, SHARED_KEYS, is_common_key
@@ -71,9 +72,9 @@ def describe_differences(inventory: Inventory) -> list[str]:
     return lines
 
 
-def differences_warning(inventory: Inventory) -> list[str]:
-    lines = [f"  {each}" for each in describe_differences(inventory)]
-    return ["warning: these settings would change at a site switchover:", *lines] if lines else []
+def differences_warning(inventory: Inventory) -> KbpgError | None:
+    lines = describe_differences(inventory)
+    return KbpgError("these settings would change at a site switchover", detail=lines) if lines else None
 
 
 def _behavior_settings(inventory: Inventory) -> dict[str, object]:

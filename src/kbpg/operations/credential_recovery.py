@@ -22,7 +22,10 @@ from kbpg.credentials.model import (
 from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
+from kbpg.hosts.host import Reader, Writer
+from kbpg.inventory.model import Inventory
 from kbpg.operations.password_adoption import (
+    SecretsInUse,
     compare_across_hosts,
     find_invalid_passwords,
     read_secrets_in_use,
@@ -62,30 +65,40 @@ class RecoveredSecrets:
         return {name: value for name, value in self.passwords.items() if name in EXTERNAL_SECRET_NAMES}
 
 
-def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
-    """Read the secrets from the connected hosts. Changes and stores nothing."""
-    found = read_secrets_in_use(site.context.inventory, site.hosts)
-    told, silent, superusers = found.secrets, found.unread, set[str]()
+def read_secrets_by_host(inventory: Inventory, hosts: Mapping[str, Reader]) -> SecretsInUse:
+    """Like `read_secrets_in_use`, with the passwords of the superuser and of an external etcd."""
+    found = read_secrets_in_use(inventory, hosts)
     for name, running in found.patroni.items():
         if "superuser" in running.roles:
-            user, told[name]["POSTGRES_SUPERPASS"] = running.roles["superuser"]
-            superusers.add(user)
+            found.secrets[name]["POSTGRES_SUPERPASS"] = running.roles["superuser"][1]
         if running.external_etcd:
-            told[name][ETCD_PASSWORD] = running.external_etcd
-    agreed, differing = compare_across_hosts(told)
-    sources = {key: tuple(host for host in told if key in told[host]) for key in agreed}
+            found.secrets[name][ETCD_PASSWORD] = running.external_etcd
+    return found
+
+
+def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
+    """Read the secrets from the connected hosts. Changes and stores nothing."""
+    inventory = site.context.inventory
+    found = read_secrets_by_host(inventory, site.hosts)
+    superusers = {each.roles["superuser"][0] for each in found.patroni.values() if "superuser" in each.roles}
+    agreed, differing = compare_across_hosts(found.secrets)
+    sources = {key: tuple(host for host, each in found.secrets.items() if key in each) for key in agreed}
     user = " or ".join(sorted(superusers))
-    return RecoveredSecrets(user, agreed, sources, differing, _read_password_verifiers(site, user), silent)
+    verifiers = read_password_verifiers(inventory, site.hosts, user)
+    return RecoveredSecrets(user, agreed, sources, differing, verifiers, found.unread)
 
 
-def _read_password_verifiers(site: Site, superuser: str) -> dict[str, str]:
-    """Return the verifiers of all login roles from the first node that responds, or {}.
+def read_password_verifiers(
+    inventory: Inventory, hosts: Mapping[str, Writer], superuser: str
+) -> dict[str, str]:
+    """Return the verifiers of all login roles from the first node that responds, or {}. Delayed replicas come last.
 
     The query goes over the node's socket, which needs no password.
     """
-    port = str(site.context.inventory.ports.postgresql)
+    port = str(inventory.ports.postgresql)
     psql = ["psql", "-XAtq", "-U", superuser, "-p", port, "-d", "postgres", "-c", _VERIFIERS]
-    for host in (site.hosts[name] for name in site.context.db_names if name in site.hosts):
+    names = sorted((host.name for host in inventory.db), key=inventory.delay_of)
+    for host in (hosts[name] for name in names if name in hosts):
         try:
             output = host.run(["docker", "exec", "--user", OWNER, PATRONI, *psql], check=False)
         except HostError:
@@ -142,14 +155,19 @@ def _invalid_passwords_error(seen: RecoveredSecrets) -> Refused:
     )
 
 
-def match_passwords_to_verifiers(context: Context, seen: RecoveredSecrets) -> dict[str, bool | None]:
-    """Return, by key, whether each role's password matches the server's verifier; None if unknown."""
-    roles = {
-        "POSTGRES_SUPERPASS": context.inventory.cluster.superuser,
+def service_roles(inventory: Inventory) -> dict[str, str]:
+    """Return the roles with which the cluster's services log in, by the key of their password."""
+    return {
+        "POSTGRES_SUPERPASS": inventory.cluster.superuser,
         "POSTGRES_REPLICATION_PASS": REPLICATION_USER,
         "POSTGRES_REWIND_PASS": REWIND_USER,
         _POOLER_PASSWORD_KEY: POOLER_USER,
     }
+
+
+def match_passwords_to_verifiers(context: Context, seen: RecoveredSecrets) -> dict[str, bool | None]:
+    """Return, by key, whether each role's password matches the server's verifier; None if unknown."""
+    roles = service_roles(context.inventory)
     return {
         name: scram.verifier_matches(seen.verifiers[role], seen.passwords[name])
         if role in seen.verifiers and name in seen.passwords
@@ -166,7 +184,7 @@ def is_application_password(context: Context, seen: RecoveredSecrets, password: 
             "could not verify the application's password: no PostgreSQL server returned its verifier",
             hint="start a db host, or use --new-app-password",
         )
-    return scram.verifier_matches(stored, password)
+    return not scram.is_verifier(password) and scram.verifier_matches(stored, password)
 
 
 def build_credentials(context: Context, seen: RecoveredSecrets, app_password: Secret | None) -> Credentials:

@@ -18,6 +18,7 @@ from kbpg import __version__
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.errors import Refused
+from kbpg.records.snapshot import may_expose_secret, take_snapshot, without_locations
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.state_file import StateFile
 
@@ -45,8 +46,18 @@ class Origin(BaseModel):
         return f"{self.who} at {self.at}"
 
 
+class SiteFiles(BaseModel):
+    """The text of a site's inventory, and of the file that its `site.shared` names."""
+
+    text: str
+    shared_text: str | None = None
+
+
 class Revision(BaseModel):
-    """An applied inventory. Unlike `number`, `id` is unique. For `guarded`, see `outdated.guarded_parts`."""
+    """An applied inventory. Unlike `number`, `id` is unique. For `guarded`, see `outdated.guarded_parts`.
+
+    `peer` has the other site's files, unless an earlier kbpg made the record.
+    """
 
     number: int
     id: str
@@ -55,6 +66,12 @@ class Revision(BaseModel):
     text: str
     settings: dict[str, str]
     guarded: dict[str, str]
+    shared_text: str | None = None
+    peer: SiteFiles | None = None
+
+    @property
+    def files(self) -> SiteFiles:
+        return SiteFiles(text=self.text, shared_text=self.shared_text)
 
 
 class SecretHistory(BaseModel):
@@ -100,6 +117,18 @@ class AppliedRecord(BaseModel):
             )
         self.all_secrets = self.fingerprint(json.dumps(values, sort_keys=True))
 
+    def redact_revisions(self) -> None:
+        """Redact what an earlier kbpg recorded in plain text."""
+        for index, each in enumerate(self.revisions):
+            if may_expose_secret(each.text, each.settings):
+                clean = take_snapshot(each.text, self.fingerprint, each.shared_text)
+                update = {
+                    "text": clean.text,
+                    "shared_text": clean.shared_text,
+                    "settings": dict(clean.settings),
+                }
+                self.revisions[index] = each.model_copy(update=update)
+
     def advance_serial(self) -> None:
         """The time orders copies that were written without seeing each other."""
         self.serial = max(self.serial + 1, int(time.time()))
@@ -125,14 +154,15 @@ def read_copies(context: Context, facts: Facts) -> dict[str, AppliedRecord | Non
     for host in context.inventory.hosts:
         if file := facts.get_or_none(APPLIED_STATE.fact(context), host.name):
             if file.digest not in parsed:
-                parsed[file.digest] = _parse(file.text or "", host.name)
+                parsed[file.digest] = parse_record(file.text or "", host.name)
             found[host.name] = parsed[file.digest]
     return {
         n: each for n, each in found.items() if not each or each.cluster == context.inventory.cluster.name
     }
 
 
-def _parse(text: str, host: str) -> AppliedRecord | None:
+def parse_record(text: str, host: str) -> AppliedRecord | None:
+    """Return None if it is damaged. Raises `Refused` for a newer format."""
     fields = parse_json_object(text)
     if isinstance(fields.get("format"), int) and fields["format"] > STATE_FORMAT:
         raise Refused(
@@ -142,6 +172,7 @@ def _parse(text: str, host: str) -> AppliedRecord | None:
         )
     try:
         revisions = json.loads(lzma.decompress(base64.b64decode(fields["revisions"])))
+        revisions = [{**each, "settings": without_locations(each["settings"])} for each in revisions]
         return AppliedRecord.model_validate({**fields, "revisions": revisions})
-    except (KeyError, TypeError, ValueError, lzma.LZMAError):
+    except (AttributeError, KeyError, TypeError, ValueError, lzma.LZMAError):
         return None

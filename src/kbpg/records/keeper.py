@@ -15,14 +15,21 @@ from kbpg.engine.journal import run_metadata
 from kbpg.engine.model import CONTROLLER, Status
 from kbpg.errors import HostError, InputError, KbpgError, Refused, UsageError
 from kbpg.hosts.host import Writer
-from kbpg.inventory.document import decode_inventory
 from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.local import YesNoPrompt, format_kbpg_command, parallel_map
 from kbpg.records import outdated
-from kbpg.records.applied import APPLIED_STATE, AppliedRecord, Origin, Result, Revision, read_copies
+from kbpg.records.applied import (
+    APPLIED_STATE,
+    AppliedRecord,
+    Origin,
+    Result,
+    Revision,
+    SiteFiles,
+    read_copies,
+)
 from kbpg.records.checkout import Checkout
-from kbpg.records.snapshot import Snapshot, take_snapshot
+from kbpg.records.snapshot import Settings, Snapshot, settings_with_ssh, snapshot_of_contents
 from kbpg.workflow import OpeningSession
 
 UNPROTECTED_NOTICE = (
@@ -40,6 +47,11 @@ def applied_facts(context: Context) -> FactsByHost:
         dict.fromkeys(context.host_names, (APPLIED_STATE.fact(context),)),
         dict.fromkeys(context.db_names, (outdated.installed_ca_fact(context),)),
     )
+
+
+def _recoverable_part(files: SiteFiles | None) -> Settings | None:
+    """Unlike a revision's settings, it includes how the hosts are reached, which `kbpg recover` needs."""
+    return settings_with_ssh(files.text, files.shared_text) if files else None
 
 
 class Records:
@@ -70,7 +82,8 @@ class Records:
             filter(None, copies.values()), key=lambda each: each.serial, default=AppliedRecord(cluster=name)
         )
         self._stored = self.record.model_dump()
-        self.checkout = Checkout(self._inventory.path, name)
+        self.record.redact_revisions()
+        self.checkout = Checkout(self._inventory.path, name, self._inventory.shared_path)
         self._in_effect = outdated.parts_in_effect(self.record.revisions)
         if copies and not any(copies.values()):
             self._say(f"{APPLIED_STATE.path(self._context)} is damaged: outdated files cannot be recognized")
@@ -80,7 +93,7 @@ class Records:
 
     @cached_property
     def snapshot(self) -> Snapshot:
-        return take_snapshot(decode_inventory(self._source), self.record.fingerprint)
+        return snapshot_of_contents(self._source, self._inventory.sources.shared, self.record.fingerprint)
 
     def _command(self, *words: str) -> str:
         return format_kbpg_command(self._inventory.path, *words)
@@ -142,7 +155,7 @@ class Records:
         """`--yes` does not answer this question, because pipelines always pass it."""
         if keys := self.snapshot.unresolved_keys:
             raise UsageError(
-                f"{self._inventory.path} has placeholders from kbpg inventory pull: {', '.join(keys)}",
+                f"{self._inventory.path} has placeholders from the hosts' record: {', '.join(keys)}",
                 hint="fill in their values, which the hosts do not record",
             )
         if not self._serials:
@@ -232,16 +245,14 @@ class Records:
         """Record the inventory if this command has edited it, and has not rolled that back."""
         try:
             source = read_inventory_bytes(self._inventory.path)
-            if source == self._source:
-                return
             inventory = parse(source, self._inventory.path)
         except InputError:
             return
+        if (source, inventory.sources.shared) == (self._source, self._inventory.sources.shared):
+            return
         if not self.record.revisions:  # the value from before identifies outdated copies
             self._set_revision(self._inventory, self.snapshot, "partial")
-        self._set_revision(
-            inventory, take_snapshot(decode_inventory(source), self.record.fingerprint), "partial"
-        )
+        self._set_revision(inventory, self._snapshot_of(inventory), "partial")
         self._save(everywhere=True)
 
     def record_rotation(self, context: Context) -> None:
@@ -279,12 +290,25 @@ class Records:
         self.record.set_secrets(values, str(self._origin))
         self.record.rotation = self._origin if context.credentials.previous else None
 
+    def _snapshot_of(self, inventory: Inventory) -> Snapshot:
+        return snapshot_of_contents(inventory.sources.own, inventory.sources.shared, self.record.fingerprint)
+
+    def _peer_files(self, inventory: Inventory) -> SiteFiles | None:
+        if inventory.peer is None or inventory.peer_is_missing:
+            return None
+        snapshot = self._snapshot_of(inventory.peer)
+        return SiteFiles(text=snapshot.text, shared_text=snapshot.shared_text)
+
     def _set_revision(self, inventory: Inventory, snapshot: Snapshot, result: Result) -> None:
-        """Add a revision, or improve the result of the last one if it has the same settings."""
-        revisions = self.record.revisions
+        """Add a revision, or update the last one if it has the same settings."""
+        revisions, peer = self.record.revisions, self._peer_files(inventory)
+        own = SiteFiles(text=snapshot.text, shared_text=snapshot.shared_text)
         if revisions and revisions[-1].settings == snapshot.settings:
             best = min(result, revisions[-1].result, key=("applied", "partial", "failed", "unfinished").index)
             revisions[-1] = revisions[-1].model_copy(update={"result": best})
+            recorded = [revisions[-1].files, revisions[-1].peer]
+            if list(map(_recoverable_part, recorded)) != list(map(_recoverable_part, (own, peer))):
+                revisions[-1] = revisions[-1].model_copy(update={**own.model_dump(), "peer": peer})
         else:
             revisions.append(
                 Revision(
@@ -293,6 +317,8 @@ class Records:
                     origin=self._origin,
                     result=result,
                     text=snapshot.text,
+                    shared_text=snapshot.shared_text,
+                    peer=peer,
                     settings=dict(snapshot.settings),
                     guarded=outdated.guarded_parts(inventory),
                 )

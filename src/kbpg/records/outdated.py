@@ -9,13 +9,14 @@ from functools import cache
 from itertools import pairwise
 
 from kbpg.credentials.model import BACKUP_KEY, USERS, Credentials
+from kbpg.credentials.scram import is_verifier
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.inventory.document import DocumentError, decode_inventory, escape_unprintable
+from kbpg.inventory.document import DocumentError, escape_unprintable
 from kbpg.inventory.model import Inventory
 from kbpg.records.applied import AppliedRecord, Revision
 from kbpg.records.checkout import Checkout
-from kbpg.records.snapshot import Settings, changed_keys, take_snapshot
+from kbpg.records.snapshot import Settings, changed_keys, snapshot_of_contents
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
 
@@ -27,7 +28,8 @@ OWN_CA, USER_CA = "the CA", "the CA in tls.certificates"
 
 def secret_values(context: Context, credentials: Credentials) -> dict[str, str]:
     """Return what is fingerprinted. The backup key never changes, which step 00 checks."""
-    values = {n: each.reveal() for n, each in credentials.values().items() if n not in (*USERS, BACKUP_KEY)}
+    known = {name: each for name, each in credentials.values().items() if not is_verifier(each)}
+    values = {name: each.reveal() for name, each in known.items() if name not in (*USERS, BACKUP_KEY)}
     name = USER_CA if context.inventory.user_certificates_path else OWN_CA
     return {**values, name: "".join(sorted(_subjects_by_key(context.pki.ca)))}
 
@@ -178,9 +180,9 @@ def find_reverts(record: AppliedRecord, settings: Settings, checkout: Checkout) 
 
 def _committed_settings(record: AppliedRecord, checkout: Checkout) -> list[Settings]:
     found = []
-    for content in checkout.committed_versions():
+    for files in checkout.committed_versions():
         with suppress(DocumentError):
-            found.append(take_snapshot(decode_inventory(content), record.fingerprint).settings)
+            found.append(snapshot_of_contents(files.own, files.shared, record.fingerprint).settings)
     return found
 
 

@@ -10,7 +10,8 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from kbpg.inventory.document import Loc, Node, parse_yaml
+from kbpg.inventory import build_args
+from kbpg.inventory.document import Loc, Node, decode_inventory, parse_yaml
 from kbpg.secret import MASK, should_mask_setting_value
 
 REDACTED = "kbpg-redacted-"
@@ -26,24 +27,31 @@ _PLACEHOLDER = re.compile(rf"{REDACTED}\w+")
 _CONTROLLER_ONLY = re.compile(
     r"((db|proxies)\[.*\]\.)?ssh|credentials|drills|build\.(on|network|ca_bundle|wheels)"
 )
+_FILE_LOCATION = re.compile(
+    r"site\.(peer|shared)|backup\.repositories\[.*\]\.(key|ca)|tls\.certificates|access\.ldap\.ca_file"
+    r"|monitoring\.receivers|external_etcd\.(ca|certificate|key)"
+)
 _USERINFO = re.compile(r"[^\s/@\"']+:[^\s/@]+@(?!sha256:)|(?<=://)[^\s/@]+@")
 _SECRET_NAME = re.compile(r"(?i)pass|secret|token|[._]key\b|auth|conninfo|_command|power_o")
 _COMMENTED_VALUE = re.compile(r"([\w.]+)[\"']?(?:: +|=)(?!null\b)")
+_COMMENTED_VARIABLE = re.compile(r"#[# ]*[\"']?[A-Z][A-Z0-9]*_[A-Z0-9_]+[\"']?: +(?=[^\s*])")
 _COMMENT = re.compile(r"(?<!\S)#.*")
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """`hidden` has the YAML that each placeholder in `text` stands for."""
+    """`hidden` has the YAML that each placeholder in `text` stands for. `settings` include the shared file's."""
 
     text: str
     settings: Settings
     hidden: Mapping[str, str] = field(repr=False)
+    shared_text: str | None = None
 
     def reveal_in(self, text: str) -> str:
         """Replace those placeholders of another snapshot's `text` whose values this one has."""
-        known = {f"{REDACTED}power_off": "null", f"{REDACTED}power_on": "null", **self.hidden}
-        return _PLACEHOLDER.sub(lambda found: known.get(found[0], found[0]), text)
+        return without_drill_commands(
+            _PLACEHOLDER.sub(lambda found: self.hidden.get(found[0], found[0]), text)
+        )
 
     @property
     def unresolved_keys(self) -> list[str]:
@@ -51,8 +59,35 @@ class Snapshot:
         return [k for k, value in self.settings.items() if REDACTED in value and value not in self.hidden]
 
 
-def take_snapshot(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
-    """Raises `DocumentError` if `text` is not YAML."""
+def without_drill_commands(text: str) -> str:
+    """Only drills need them, so their placeholders must not block other commands."""
+    return re.sub(rf"{REDACTED}power_o(n|ff)\b", "null", text)
+
+
+def take_snapshot(text: str, fingerprint: Callable[[str], str], shared_text: str | None = None) -> Snapshot:
+    """Raises `DocumentError` if a text is not YAML."""
+    own = _snapshot_of_file(text, fingerprint)
+    if shared_text is None:
+        return own
+    shared = _snapshot_of_file(shared_text, fingerprint)
+    return Snapshot(
+        own.text, {**shared.settings, **own.settings}, {**shared.hidden, **own.hidden}, shared.text
+    )
+
+
+def snapshot_of_contents(own: bytes, shared: bytes | None, fingerprint: Callable[[str], str]) -> Snapshot:
+    return take_snapshot(decode_inventory(own), fingerprint, decode_inventory(shared) if shared else None)
+
+
+def may_expose_secret(text: str, settings: Settings) -> bool:
+    """Return whether a snapshot has a build argument that an earlier kbpg did not redact."""
+    args = {key.rpartition(".")[2]: value for key, value in settings.items() if key.startswith("build.args.")}
+    if any(_may_be_secret(("build", "args", name), value) for name, value in args.items()):
+        return True
+    return any(_COMMENTED_VARIABLE.match(comment) for comment in _COMMENT.findall(text))
+
+
+def _snapshot_of_file(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
     root, hidden, parts, position = parse_yaml(text)[0], dict[str, str](), [], 0
     for loc, node, secret in _leaves(root, ()):
         last = node
@@ -70,7 +105,7 @@ def take_snapshot(text: str, fingerprint: Callable[[str], str]) -> Snapshot:
         else:
             parts.append(text[start:position])
     parts.append(_COMMENT.sub(_redact_comment, text[position:]))
-    return Snapshot("".join(parts), dict(_flatten(root, "")), hidden)
+    return Snapshot("".join(parts), without_locations(dict(_flatten(root, ""))), hidden)
 
 
 def _leaves(node: Node, loc: Loc) -> Iterator[tuple[Loc, Node, bool]]:
@@ -90,11 +125,15 @@ def _may_be_secret(loc: Loc, value: object) -> bool:
     name, text = str(loc[-1]), str(value)
     if isinstance(value, bool) or text.startswith(REDACTED):
         return False
+    if section == "args":
+        return not build_args.is_public(name, text)
     return bool(_USERINFO.search(text) or _SECRET_NAME.search(name)) or should_mask_setting_value(name, text)
 
 
 def _redact_comment(found: re.Match[str]) -> str:
     """Mask what looks like a secret that was commented out."""
+    if variable := _COMMENTED_VARIABLE.match(found[0]):
+        return f"{variable[0]}{MASK}"
     comment = _USERINFO.sub(f"{MASK}@", found[0])
     key = next((each for each in _COMMENTED_VALUE.finditer(comment) if _SECRET_NAME.search(each[1])), None)
     is_prose = key and re.search(r"\w $", comment[: key.start()]) and not key[0].endswith("=")
@@ -119,6 +158,23 @@ def _flatten(node: Node, key: str) -> Iterator[tuple[str, str]]:
                 yield f"{key}[{child.value}]", PRESENT
     else:
         yield key, str(node.value) if isinstance(node.value, str) else json.dumps(node.value)
+
+
+def settings_with_ssh(text: str, shared_text: str | None) -> Settings:
+    """Return the settings of a snapshot's texts, with those SSH settings that a team has in common."""
+    found: dict[str, str] = {}
+    for each in filter(None, (text, shared_text)):
+        root = parse_yaml(each)[0]
+        found |= without_locations(dict(_flatten(root, "")))
+        for loc, node in root.walk():
+            if "ssh" in loc and not node.children and node.value is not None and loc not in PERSONAL_KEYS:
+                found[".".join(map(str, loc))] = str(node.value)
+    return found
+
+
+def without_locations(settings: Settings) -> dict[str, str]:
+    """It matters whether a key names a file, but not where each controller keeps that."""
+    return {key: PRESENT if _FILE_LOCATION.fullmatch(key) else value for key, value in settings.items()}
 
 
 def changed_keys(old: Settings, new: Settings) -> list[str]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import io
 import tarfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from kbpg.engine.context import Context
@@ -20,7 +20,7 @@ from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import CommandFailed, HostError, KbpgError
 from kbpg.hosts.host import Writer
 from kbpg.local import parallel_map
-from kbpg.services.build_access import unreachable_sources
+from kbpg.services.build_access import export_command, unreachable_sources
 from kbpg.services.docker import LABEL_INPUTS, Image, ImagesFact, inspect_images
 from kbpg.services.machine import SystemFact, cpu_architecture
 
@@ -34,6 +34,7 @@ new=$(docker image inspect --format '{{.Id}}' "$2") || exit
 docker tag "$1" "$2" 2>/dev/null
 docker tag "$new" "$1"
 """
+_EXPORT_FIRST_LINE_SCRIPT = 'IFS= read -r line && eval "$line" && exec "$@"'
 _NEEDS_INTERNET_HINT = (
     "a build needs a container registry, and Debian and Python packages; without internet access, use "
     "kbpg images save and kbpg images load"
@@ -53,13 +54,15 @@ def previous_image_name(name: str) -> str:
 class ImageSpec:
     """An image: its name, the digest of its inputs, and how to build it.
 
-    `files` returns the build context. It is called only for a build, because a wheelhouse is large.
+    `files` returns the build context. It is called only for a build, because a wheelhouse is large. `secret_args`
+    reach Docker through its environment, so that no process has them in its arguments.
     """
 
     name: str
     inputs: str
     files: Callable[[], Mapping[str, bytes]]
     options: tuple[str, ...] = ()
+    secret_args: Mapping[str, str] = field(default_factory=dict, repr=False, hash=False)
 
     @property
     def previous_tag(self) -> str:
@@ -70,10 +73,16 @@ class ImageSpec:
         return image is not None and image.inputs == self.inputs and architecture in ("", image.architecture)
 
     def build_command(self) -> list[str]:
-        """Return the command that builds it from a context on standard input, with the classic builder."""
+        """Return the command that builds it from `build_input`, with the classic builder."""
         argv = ["env", "DOCKER_BUILDKIT=0", "docker", "build", "--force-rm", "--tag", self.name]
+        if self.secret_args:
+            argv = ["sh", "-c", _EXPORT_FIRST_LINE_SCRIPT, "build", *argv]
         low_priority = ["--cpu-shares", "64"]  # the build may run next to a primary
         return [*argv, *low_priority, "--label", f"{LABEL_INPUTS}={self.inputs}", *self.options, "-"]
+
+    def build_input(self) -> bytes:
+        first_line = f"{export_command(self.secret_args)}\n" if self.secret_args else ""
+        return first_line.encode() + self.build_context_tar()
 
     def build_context_tar(self) -> bytes:
         """Return the build context as a reproducible tar archive."""
@@ -197,7 +206,7 @@ def build_images(host: Writer, specs: Sequence[ImageSpec], say: Callable[[str], 
     for spec in specs:
         say(f"building {spec.name} on {host.name}")
         try:
-            host.run(spec.build_command(), stdin=spec.build_context_tar(), timeout=BUILD_TIMEOUT)
+            host.run(spec.build_command(), stdin=spec.build_input(), timeout=BUILD_TIMEOUT)
         except CommandFailed as error:
             error.hint = _NEEDS_INTERNET_HINT
             raise

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from kbpg.engine.facts import ShellFact
 from kbpg.hosts.host import Output, Reader
+from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.model import Inventory
 from kbpg.services.files import content_digest
 from kbpg.services.templates import templates_directory
@@ -17,22 +19,36 @@ TIMEOUT = 90.0
 
 @dataclass(frozen=True)
 class BuildAccessFact(ShellFact[list[str]]):
-    """What a machine cannot download, with the reasons. `arguments` are passed to build-access.sh."""
+    """What a machine cannot download, with the reasons. `arguments` are passed to build-access.sh.
+
+    `setup` is a shell command that runs first, and may contain secrets.
+    """
 
     arguments: tuple[str, ...]
+    setup: str = field(default=":", repr=False)
 
     @property
     def key(self) -> str:
         """Return a key that hides the arguments, which may contain an HTTP proxy's password."""
-        return f"build access:{content_digest(repr(self.arguments).encode(), secret=True)[:12]}"
+        return f"build access:{content_digest(repr((self.arguments, self.setup)).encode(), secret=True)[:12]}"
 
     @property
     def script(self) -> str:
         text = (templates_directory() / "docker/build-access.sh").read_text(encoding="utf-8")
-        return shlex.join(["sh", "-c", text, "build-access", *self.arguments])
+        command = shlex.join(["sh", "-c", text, "build-access", *self.arguments])
+        return f"({self.setup}; {command})"
 
     def parse(self, output: Output) -> list[str]:
         return sorted(output.stdout.splitlines())
+
+
+def export_command(variables: Mapping[str, str]) -> str:
+    """Return a line of shell that sets these environment variables."""
+    return (
+        shlex.join(["export", *(f"{name}={value}" for name, value in variables.items())])
+        if variables
+        else ":"
+    )
 
 
 _results: WeakKeyDictionary[Reader, dict[BuildAccessFact, list[str]]] = WeakKeyDictionary()
@@ -44,8 +60,12 @@ def unreachable_sources(builder: Reader, inventory: Inventory) -> list[str]:
     images, build = inventory.images, inventory.build
     requirement = "" if build.wheels else f"patroni=={inventory.versions.patroni}"
     options = ["--network", build.network] if build.network else []
-    options += [f"--env={name}={value}" for name, value in build.args.items()]
-    fact = BuildAccessFact((images.python, f"{images.debian} {images.pgvector}", requirement, *options))
+    secret = secret_args(build.args)
+    options += [
+        f"--env={name}" if name in secret else f"--env={name}={value}" for name, value in build.args.items()
+    ]
+    arguments = (images.python, f"{images.debian} {images.pgvector}", requirement, *options)
+    fact = BuildAccessFact(arguments, export_command(secret))
     known = _results.setdefault(builder, {})
     if fact not in known:
         known[fact] = fact.parse(builder.read([fact], timeout=TIMEOUT)[fact.key])

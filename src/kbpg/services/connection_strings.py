@@ -10,7 +10,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Literal
 from urllib.parse import quote, urlencode
 
-from kbpg.errors import UsageError
+from kbpg.credentials.scram import is_verifier
+from kbpg.errors import CredentialsError, UsageError
 from kbpg.hosts.trust import ca_certificate_file
 from kbpg.inventory import client_timeouts
 from kbpg.inventory.types import read_only_database_name
@@ -78,6 +79,11 @@ class Endpoint:
         password = credentials.app_password if user == "app" else credentials.superuser_password
         if role is not None:
             name, password = role, credentials.roles[role]
+        if show_password and is_verifier(password):
+            raise CredentialsError(
+                f"the password of {name} is unknown: {inventory.credentials_path} has only its verifier",
+                hint="take it from your application's configuration, or set a new one with kbpg credentials rotate",
+            )
         ports, balancer = inventory.ports, inventory.client_address
         database = database or inventory.cluster.database
         return cls(

@@ -12,6 +12,7 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
 from kbpg.services.layout import KEEPALIVED
+from kbpg.services.pooled_login import pooled_login
 
 CONNECT_TIMEOUT = 1.5
 
@@ -113,9 +114,7 @@ class OtherHolderFact(ShellFact[Machine | None]):
 
 def _client_query(context: Context) -> ClientQueryFact:
     inventory = context.inventory
-    return ClientQueryFact(
-        str(inventory.cluster.virtual_ip), context.application_login(inventory.ports.pgbouncer)
-    )
+    return ClientQueryFact(str(inventory.cluster.virtual_ip), pooled_login(context))
 
 
 def virtual_ip_queries(context: Context, host: str, *, login: bool = True) -> list[Fact[object]]:

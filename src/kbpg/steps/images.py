@@ -11,6 +11,7 @@ from pathlib import Path
 from kbpg.credentials.certificate_store import normalize_pem
 from kbpg.engine.context import Context
 from kbpg.errors import CredentialsError
+from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.model import Inventory
 from kbpg.local import EncodingError
 from kbpg.resources.image import ImageSpec
@@ -64,6 +65,7 @@ def _image_spec(context: Context, name: str, template: str) -> ImageSpec:
         image_inputs_digest(inventory, template),
         partial(_build_context_files, inventory, dockerfile),
         _docker_build_options(inventory),
+        secret_args(inventory.build.args),
     )
 
 
@@ -121,7 +123,7 @@ def read_build_ca_bundle(path: Path) -> bytes:
 def _docker_build_options(inventory: Inventory) -> tuple[str, ...]:
     build = inventory.build
     network = ("--network", build.network) if build.network else ()
-    arguments = [
-        word for key, value in sorted(build.args.items()) for word in ("--build-arg", f"{key}={value}")
-    ]
+    secret = secret_args(build.args)
+    values = (name if name in secret else f"{name}={value}" for name, value in sorted(build.args.items()))
+    arguments = [word for value in values for word in ("--build-arg", value)]
     return (*network, *arguments)

@@ -21,6 +21,7 @@ from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
 from kbpg.services.node_roles import undelayed_names, voter_names
 from kbpg.services.patroni import ClusterFact, NodeFact
+from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.steps.s03_haproxy import primary_route_probe
 from kbpg.steps.s05_pgvector import pgvector_version_probe, vector_query_probe
@@ -114,7 +115,7 @@ def _quorum_probe(context: Context, host: str) -> Probe:
 
 def _read_only_query_probe(context: Context, proxy: str) -> Probe:
     """The application can query its read-only database through this proxy's PgBouncer."""
-    login = context.application_login(context.inventory.ports.pgbouncer)
+    login = pooled_login(context)
     login = replace(login, database=read_only_database_name(login.database))
     fact = RowsFact(login, "reads", "select 1", pooled=True, live=True)
 

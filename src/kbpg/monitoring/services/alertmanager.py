@@ -47,7 +47,9 @@ def render_alertmanager_config(context: Context) -> bytes:
         wanted = _node_to_python(_load_receivers_file(context.inventory.resolve_path(monitoring.receivers)))
     first = wanted["receivers"][0].get("name", "")
     wanted["route"] = {"receiver": first, **DEFAULT_ROUTE, **(wanted.get("route") or {})}
-    wanted["inhibit_rules"] = [*INHIBITIONS, *(wanted.get("inhibit_rules") or ())]
+    # A file from kbpg recover is a rendered configuration, and already has kbpg's rules
+    own_rules = [rule for rule in wanted.get("inhibit_rules") or () if rule not in INHIBITIONS]
+    wanted["inhibit_rules"] = [*INHIBITIONS, *own_rules]
     return yaml.dump(wanted, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=1000).encode()
 
 

@@ -1,6 +1,5 @@
 # HAProxy. The first part is the same in the PgBouncer image.
 FROM debian:trixie-slim
-ARG APT_MIRROR
 ARG PIP_INDEX_URL
 COPY ca-bundle.crt /etc/ssl/kbpg-build.crt
 LABEL kbpg.revision="it's \"one\" \$HOME \\ more"

@@ -1,6 +1,5 @@
 # PgBouncer. The first part is the same in the HAProxy image.
 FROM debian:trixie-slim
-ARG APT_MIRROR
 ARG PIP_INDEX_URL
 COPY ca-bundle.crt /etc/ssl/kbpg-build.crt
 LABEL kbpg.revision="it's \"one\" \$HOME \\ more"

@@ -1,0 +1,368 @@
+"""`kbpg recover`: rebuild the inventories and credentials from the hosts of one site."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.options import command_group
+from kbpg.cli.output import format_skipped_hosts
+from kbpg.cli.session_setup import CONNECT_DEADLINE
+from kbpg.credentials import client_certificates, scram, storage
+from kbpg.credentials.certificate_store import key_file_name
+from kbpg.engine.journal import Journal, Redactor, run_metadata
+from kbpg.engine.options import Options
+from kbpg.errors import Exit, HostError, KbpgError, Refused, UsageError
+from kbpg.hosts import ssh
+from kbpg.hosts.connect import connect_all
+from kbpg.hosts.host import Writer
+from kbpg.hosts.trust import CA_FILE, certificate_directory
+from kbpg.inventory.document import escape_unprintable, split_jump_host, validate_base_dir, validate_jump_host
+from kbpg.inventory.load import format_key_path, load, parse_site, read_inventory_bytes
+from kbpg.inventory.model import Inventory, Ssh, SshSettings
+from kbpg.inventory.services import Cluster
+from kbpg.inventory.types import CA
+from kbpg.local import format_kbpg_command
+from kbpg.operations.credential_recovery import APP_PASSWORD
+from kbpg.operations.recover import key_files
+from kbpg.operations.recover.directory import NewFiles
+from kbpg.operations.recover.host_files import HostFiles
+from kbpg.operations.recover.inventories import RecoveredInventories, arrange_files
+from kbpg.operations.recover.passwords import RecoveredPasswords, recover_passwords
+from kbpg.operations.recover.peer import reconstruct_peer
+from kbpg.records.applied import APPLIED_STATE, AppliedRecord, SiteFiles, parse_record
+from kbpg.records.checkout import Checkout
+from kbpg.records.snapshot import snapshot_of_contents
+from kbpg.secret import Secret
+from kbpg.services.layout import Layout
+
+DEFAULT_BASE_DIR = Cluster.model_fields["base_dir"].default
+_OPTIONAL_HINT = "kbpg recover also works without --ask-app-password"
+app = command_group()
+
+
+@app.command("recover")
+def recover(
+    ctx: typer.Context,
+    *,
+    target: Annotated[
+        str,
+        typer.Argument(
+            metavar="[USER@]HOST[:PORT]", help="Any host of the cluster, or of the surviving site."
+        ),
+    ],
+    key: Annotated[
+        Path | None, typer.Option("--key", metavar="FILE", help="The private key for SSH.")
+    ] = None,
+    known_hosts: Annotated[
+        Path | None, typer.Option("--known-hosts", metavar="FILE", help="The file with the host keys.")
+    ] = None,
+    jump: Annotated[
+        str | None, typer.Option("--jump", metavar="USER@HOST[:PORT]", help="A jump host.")
+    ] = None,
+    base_dir: Annotated[
+        str, typer.Option("--base-dir", metavar="DIR", help="The cluster's base_dir.")
+    ] = DEFAULT_BASE_DIR,
+    ask_app_password: Annotated[
+        bool,
+        typer.Option(
+            "--ask-app-password", help="Read the application's password from standard input, and verify it."
+        ),
+    ] = False,
+) -> None:
+    """Rebuild the inventory and the credentials from the hosts, in the current directory.
+
+    No file is replaced, and nothing changes on the hosts. Exit code 3: the files were written, but something that the
+    hosts should have is missing.
+    """
+    options: Options = ctx.obj
+    try:
+        user, address, port = split_jump_host(target)
+        validate_base_dir(base_dir)
+        jump = jump and validate_jump_host(jump)
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+    settings = Ssh(
+        host=None,
+        port=port,
+        user=user,
+        key=key and key.absolute(),
+        jump=jump,
+        known_hosts=known_hosts and known_hosts.absolute(),
+        connect_timeout=SshSettings().connect_timeout,
+        sudo=True,
+    )
+    about = run_metadata(options.words, options.inventory_path)
+    with ExitStack() as stack:
+        console = stack.enter_context(Console.from_options(options))
+        journal = stack.enter_context(Journal(options.journal_directory, "recover", Redactor(), about))
+        options.journals.append(journal)
+        recovery = _Recovery(options, console, journal, stack, settings)
+        recovery.connect(address, base_dir)
+        recovery.write_inventories()
+        recovery.write_credentials(ask_app_password=ask_app_password)
+        raise typer.Exit(recovery.report())
+
+
+@dataclass(frozen=True)
+class _Gap:
+    """Something that was not recovered. It is `expected` if no host ever has it."""
+
+    what: str
+    why: str
+    remedy: str
+    expected: bool = False
+
+
+class _Recovery:
+    _record: AppliedRecord
+    _files: RecoveredInventories
+    _inventory: Inventory
+    _hosts: Mapping[str, Writer]
+    _unreachable: Mapping[str, HostError]
+
+    def __init__(
+        self, options: Options, console: Console, journal: Journal, stack: ExitStack, settings: Ssh
+    ) -> None:
+        self._options, self._console, self._journal, self._stack = options, console, journal, stack
+        self._settings = settings
+        self._new = NewFiles()
+        self._gaps: list[_Gap] = []
+
+    def _command(self, *words: str) -> str:
+        return format_kbpg_command(self._files.own, *words)
+
+    # --- Inventories ---
+
+    def connect(self, address: str, base_dir: str) -> None:
+        """Connect to the hosts in the newest record: the first host may have been down during the last changes."""
+        self._console.show_spinner("connecting to the hosts")
+        options, path = self._options, f"{Layout(base_dir).state_dir}/{APPLIED_STATE.name}"
+        first = ssh.connect(
+            address,
+            address,
+            self._settings,
+            journal=self._journal,
+            ask=self._console.prompter,
+            accept_new=options.accept_new_host_keys,
+            passwords=options.passwords,
+        )
+        self._stack.callback(first.close)
+        newest = _newest_record({address: first}, path)
+        if newest is None:
+            raise KbpgError(
+                f"{address} has no usable record of an inventory in {path}",
+                hint="try another host, or pass the cluster's --base-dir; without any record, write the inventory "
+                "with kbpg init and run kbpg credentials recover",
+            )
+        options.patience = CONNECT_DEADLINE
+        while newest:
+            self._record = newest
+            self._arrange(newest.revisions[-1].peer)
+            self._hosts, self._unreachable = connect_all(
+                self._inventory, options, self._journal, self._console.prompter, self._stack
+            )
+            newest = _newest_record(self._hosts, path, newer_than=self._record)
+        self._console.log(format_skipped_hosts(self._unreachable))
+
+    def _arrange(self, peer: SiteFiles | None) -> None:
+        """An inventory that already exists is used instead of the recorded one."""
+        given = {key: getattr(self._settings, key) for key in ("user", "port", "key", "known_hosts", "jump")}
+        values = {key: str(value) for key, value in given.items() if value}
+        own = self._record.revisions[-1].files
+        self._files = files = arrange_files(self._options.inventory_path, own, peer, values)
+        texts = {Path(os.path.realpath(path)): text.encode() for path, text in files.texts.items()}
+        contents = {path: _existing_content(path) or text for path, text in texts.items()}
+        self._inventory = parse_site(contents[Path(os.path.realpath(files.own))], files.own, contents)
+        if self._inventory.cluster.name != self._record.cluster:
+            raise Refused(
+                f"{files.own} is for cluster {self._inventory.cluster.name}, not {self._record.cluster}",
+                hint="run kbpg recover in an empty directory",
+            )
+
+    def write_inventories(self) -> None:
+        revision = self._record.revisions[-1]
+        if self._inventory.site and revision.peer is None and self._inventory.peer_is_missing:
+            self._reconstruct_peer()
+        for path, text in self._files.texts.items():
+            self._new.add_inventory(path, text)
+        self._inventory = inventory = load(self._files.own)
+        if self._files.own in self._new.written:
+            Checkout(inventory.path, inventory.cluster.name).mark_seen(revision.id)
+        self._gaps += self._inventory_gaps()
+
+    def _reconstruct_peer(self) -> None:
+        peer = reconstruct_peer(self._inventory, self._record.revisions[-1].files, self._hosts)
+        if peer is None:
+            return
+        self._arrange(peer)
+        path = next(each for each in self._files.texts if each != self._files.own)
+        why = "these hosts did not record it, so only its hosts and ports were reconstructed"
+        remedy = f"before you apply it to that site, run {format_kbpg_command(path, 'inventory', 'pull')}"
+        self._gaps.append(_Gap("the other site's inventory", why, remedy, expected=True))
+
+    def _inventory_gaps(self) -> Iterator[_Gap]:
+        inventory, revision = self._inventory, self._record.revisions[-1]
+        if error := inventory.pair_error:
+            yield _Gap(
+                "a matching pair of inventories", "; ".join(error.problems), "correct the files by hand"
+            )
+        if revision.result in ("failed", "unfinished"):
+            why = f"the last run, {revision.origin}, is recorded as {revision.result}"
+            yield _Gap(
+                "an inventory that is known to work",
+                why,
+                self._command("inventory", "history"),
+                expected=True,
+            )
+        for site in inventory.sites:
+            if site.sources.own:
+                snapshot = snapshot_of_contents(
+                    site.sources.own, site.sources.shared, self._record.fingerprint
+                )
+                for key in snapshot.unresolved_keys:
+                    remedy = "replace the placeholder, or remove the key, before a command that applies the inventory"
+                    yield _Gap(f"{key} in {_shown(site.path)}", "it may be a secret", remedy, expected=True)
+        for loc in sorted(loc for loc in self._files.dropped if loc[0] == "build"):
+            remedy = "it is null now; set it again before images are built"
+            yield _Gap(format_key_path(loc), "no host has this file", remedy, expected=True)
+
+    # --- Credentials ---
+
+    def write_credentials(self, *, ask_app_password: bool) -> None:
+        inventory, hosts = self._inventory, self._hosts
+        if not any(map(inventory.is_db, hosts)):
+            raise KbpgError(
+                f"no db host in {self._files.own} is reachable, so no credentials were recovered",
+                hint="start one, or correct the SSH settings in that file; then run this command again",
+            )
+        self._console.show_spinner("reading the credentials")
+        passwords = recover_passwords(inventory, hosts, self._record)
+        if ask_app_password:
+            self._console.stop_spinner()
+            _add_app_password(passwords, inventory.cluster.app_user)
+        self._add_secrets({inventory.credentials_path: passwords.render()})
+        if os.path.realpath(inventory.credentials_path) not in map(str, self._new.kept):
+            self._gaps += self._password_gaps(passwords)
+        named = key_files.recover_named_files(inventory, hosts)
+        self._add_secrets(named.contents)
+        for path in (each for each in named.missing if not each.exists()):
+            remedy = "copy it there, or run this command again when more hosts are up"
+            self._gaps.append(_Gap(_shown(path), "no reachable host has it", remedy))
+        self._write_certificates()
+
+    def _add_secrets(self, contents: Mapping[Path, Secret]) -> None:
+        for path, content in contents.items():
+            self._new.add_secret(path, content, self._inventory.credentials_path.parent)
+
+    def _password_gaps(self, passwords: RecoveredPasswords) -> Iterator[_Gap]:
+        shown = _shown(self._inventory.credentials_path)
+        for name, why in passwords.problems.items():
+            yield _Gap(name, why, f"set it in {shown}, or remove that file and run this command again later")
+        if passwords.unknown:
+            yield _Gap(
+                f"the passwords of {', '.join(passwords.unknown)}",
+                f"the hosts have only their verifiers, which are now in {shown}",
+                "applications keep working, and kbpg leaves these passwords unchanged. For commands that log in as "
+                "these roles, such as validate, replace the verifiers with the passwords",
+                expected=True,
+            )
+
+    def _write_certificates(self) -> None:
+        """Certificates from another CA than the directory's would be unusable there."""
+        inventory = self._inventory
+        found = key_files.recover_certificates(inventory, self._hosts)
+        ca = certificate_directory(inventory) / CA_FILE
+        if ca in found:
+            self._add_secrets({ca: found.pop(ca)})
+        if os.path.realpath(ca) not in map(str, self._new.kept):
+            self._add_secrets(found)
+        clients = key_files.recover_client_certificates(inventory, self._hosts)
+        if clients.issued or clients.revoked:
+            client_certificates.save(
+                inventory.pki_path, clients | client_certificates.load(inventory.pki_path)
+            )
+        if not any(map(inventory.is_proxy, self._hosts)):
+            remedy = "run this command again when one is up"
+            self._gaps.append(
+                _Gap("the trusted and the revoked client certificates", "no proxy is reachable", remedy)
+            )
+        if inventory.tls.certificates:
+            remedy = (
+                f"a db host's stands in for it; put a new one, and any missing host's, in {_shown(ca.parent)}"
+            )
+            self._gaps.append(_Gap("kbpg's client certificate", "no host has it", remedy, expected=True))
+        elif not storage.locate(inventory.pki_path / key_file_name(CA)).exists():
+            remedy = (
+                f"to issue and renew certificates again, run {self._command('credentials', 'replace-ca')}"
+            )
+            self._gaps.append(_Gap("the CA's key", "no host has it", remedy, expected=True))
+
+    # --- The result ---
+
+    def report(self) -> int:
+        revision = self._record.revisions[-1]
+        written, kept = list(map(_shown, self._new.written)), list(map(_shown, self._new.kept))
+        title = (
+            f"recovered cluster {self._record.cluster} from revision {revision.number} ({revision.origin})"
+        )
+        lines = [Line(escape_unprintable(title), Style.GOOD), *(Line(f"wrote {path}") for path in written)]
+        lines += [Line(f"kept {path}, which differs from the hosts' copy", Style.WARNING) for path in kept]
+        for gap in self._gaps:
+            lines += [
+                Line(f"not recovered: {gap.what}: {gap.why}", Style.WARNING),
+                Line(f"  {gap.remedy}", Style.HINT),
+            ]
+        document = {
+            "cluster": self._record.cluster,
+            "revision": revision.number,
+            "inventory": str(self._files.own),
+            "written": written,
+            "kept": kept,
+            "not_recovered": list(map(asdict, self._gaps)),
+        }
+        self._console.report(document, [*lines, Line(f"next: {self._command('status')}", Style.HINT)])
+        return int(Exit.OK if all(gap.expected for gap in self._gaps) else Exit.DIFFERS)
+
+
+def _newest_record(
+    hosts: Mapping[str, Writer], path: str, newer_than: AppliedRecord | None = None
+) -> AppliedRecord | None:
+    copies = (parse_record(text, host) for host, text in HostFiles(hosts, [path]).all_copies(path).items())
+    usable = [each for each in copies if each and each.revisions]
+    if newer_than:
+        usable = [
+            each for each in usable if each.cluster == newer_than.cluster and each.serial > newer_than.serial
+        ]
+    return max(usable, key=lambda each: each.serial, default=None)
+
+
+def _existing_content(path: Path) -> bytes | None:
+    return read_inventory_bytes(path) if os.path.lexists(path) else None
+
+
+def _add_app_password(passwords: RecoveredPasswords, user: str) -> None:
+    if user not in passwords.unknown:
+        raise Refused(
+            f"could not verify the password of {user}: {passwords.problems[APP_PASSWORD]}",
+            hint=_OPTIONAL_HINT,
+        )
+    prompt = f"password of {user}: "
+    given = Secret(getpass.getpass(prompt) if sys.stdin.isatty() else sys.stdin.readline().rstrip("\n"))
+    if scram.is_verifier(given) or not scram.verifier_matches(passwords.values[APP_PASSWORD].reveal(), given):
+        raise Refused(f"wrong password for {user}; no credentials were written", hint=_OPTIONAL_HINT)
+    passwords.values[APP_PASSWORD] = given
+    passwords.unknown.remove(user)
+
+
+def _shown(path: Path) -> str:
+    return os.path.relpath(os.path.realpath(path))

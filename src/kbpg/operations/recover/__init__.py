@@ -1,0 +1,1 @@
+"""Rebuild the controller's files from what the hosts of one site have."""

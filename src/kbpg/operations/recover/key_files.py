@@ -1,0 +1,107 @@
+"""Copy the certificates, and the other files that the inventory names, back from the hosts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from kbpg.credentials.certificate_store import certificate_file_name, key_file_name, normalize_pem
+from kbpg.credentials.client_certificates import ClientCertificates, parse_bundle
+from kbpg.hosts.host import Reader
+from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
+from kbpg.inventory.model import Inventory
+from kbpg.inventory.types import CLIENT
+from kbpg.operations.recover.host_files import HostFiles
+from kbpg.operations.recover.inventories import repository_file_name
+from kbpg.resources.client_certificates import REVOKED_FILE, TRUSTED_FILE
+from kbpg.secret import Secret
+from kbpg.services import external_etcd
+from kbpg.services.layout import ALERTMANAGER, Layout
+from kbpg.steps.node import LDAP_CA
+
+FORMER_CA_ON_HOST, FORMER_CA = "former-ca.crt", "ca.former.crt"
+
+
+@dataclass
+class RecoveredFiles:
+    """`missing` are the files that the inventory names, and no reachable host has."""
+
+    contents: dict[Path, Secret] = field(default_factory=dict)
+    missing: list[Path] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class _Copy:
+    """A file on the controller, and its copy on the hosts. `pem_suffix` selects its part of a bundle."""
+
+    local: Path
+    remote: str
+    pem_suffix: str | None = None
+
+
+def recover_named_files(inventory: Inventory, hosts: Mapping[str, Reader]) -> RecoveredFiles:
+    copies, found = list(_named_files(inventory)), RecoveredFiles()
+    files = HostFiles(hosts, {each.remote for each in copies})
+    for each in copies:
+        if text := files.most_common(each.remote):
+            found.contents[each.local] = Secret(
+                normalize_pem(text.encode(), each.pem_suffix) if each.pem_suffix else text
+            )
+        else:
+            found.missing.append(each.local)
+    return found
+
+
+def _named_files(inventory: Inventory) -> Iterator[_Copy]:
+    paths, resolve = Layout(inventory.cluster.base_dir), inventory.resolve_path
+    for repository in inventory.backup.repositories if inventory.backup else ():
+        for key, name in (("key", repository.key), ("ca", repository.ca)):
+            if name:
+                yield _Copy(
+                    resolve(name), f"{paths.backup_config_dir}/{repository_file_name(repository.type, key)}"
+                )
+    if ldap := inventory.access.ldap:
+        yield _Copy(resolve(ldap.ca_file), f"{paths.patroni_dir}/{LDAP_CA}")
+    if inventory.monitoring and inventory.monitoring.receivers:
+        config = f"{paths.monitoring_service_dir(ALERTMANAGER)}/alertmanager.yml"
+        yield _Copy(resolve(inventory.monitoring.receivers), config)
+    etcd = inventory.external_etcd
+    if etcd and etcd.ca:
+        yield _Copy(resolve(etcd.ca), f"{paths.etcd_client_dir}/{external_etcd.CA_FILE}")
+    if etcd and etcd.certificate and etcd.key:
+        bundle = f"{paths.etcd_client_dir}/{external_etcd.CLIENT_FILE}"
+        yield _Copy(resolve(etcd.certificate), bundle, ".crt")
+        yield _Copy(resolve(etcd.key), bundle, ".key")
+
+
+def recover_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> dict[Path, Secret]:
+    """Return the CA's certificate, and each reachable host's certificate and key."""
+    paths, directory = Layout(inventory.cluster.base_dir), certificate_directory(inventory)
+    on_db, on_proxy = (f"{each}/{TLS_DIRECTORY}" for each in (paths.patroni_dir, paths.pgbouncer_dir))
+    names = (CA_FILE, FORMER_CA_ON_HOST, CERTIFICATE, KEY)
+    files = HostFiles(hosts, [f"{place}/{name}" for place in (on_db, on_proxy) for name in names])
+    found = {
+        CA_FILE: files.most_common(f"{on_db}/{CA_FILE}"),
+        FORMER_CA: files.most_common(f"{on_db}/{FORMER_CA_ON_HOST}"),
+    }
+    for host in hosts:
+        place = on_db if inventory.is_db(host) else on_proxy
+        certificate, key = files.on(host, f"{place}/{CERTIFICATE}"), files.on(host, f"{place}/{KEY}")
+        if not (certificate and key):
+            continue
+        needs_client = (
+            inventory.tls.certificates and inventory.is_db(host) and key_file_name(CLIENT) not in found
+        )
+        for name in (host, CLIENT) if needs_client else (host,):
+            found |= {key_file_name(name): key, certificate_file_name(name): certificate}
+    return {directory / name: Secret(text) for name, text in found.items() if text}
+
+
+def recover_client_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> ClientCertificates:
+    """Return what any proxy trusts or has revoked."""
+    directory = f"{Layout(inventory.cluster.base_dir).pgbouncer_dir}/{TLS_DIRECTORY}"
+    paths = (f"{directory}/{TRUSTED_FILE}", f"{directory}/{REVOKED_FILE}")
+    files = HostFiles(hosts, paths)
+    trusted, revoked = (parse_bundle("".join(files.all_copies(path).values())) for path in paths)
+    return ClientCertificates(trusted, revoked)

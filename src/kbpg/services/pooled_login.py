@@ -1,0 +1,18 @@
+"""The login with which kbpg checks that PgBouncer serves the application's database."""
+
+from __future__ import annotations
+
+from kbpg.credentials.scram import is_verifier
+from kbpg.engine.context import Context
+from kbpg.hosts.sql import Login
+
+
+def pooled_login(context: Context) -> Login:
+    """Return the application's login, or the superuser's if the application's password is unknown."""
+    inventory, credentials = context.inventory, context.credentials
+    port = inventory.ports.pgbouncer
+    if is_verifier(credentials.app_password):
+        return context.make_login(
+            credentials.superuser, "superuser_password", inventory.cluster.database, port
+        )
+    return context.application_login(port)
