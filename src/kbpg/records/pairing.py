@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from kbpg.inventory.model import Inventory
 
-COMMANDS_THAT_RENDER_NOTHING = ("destroy", "site discard", "slots")
+COMMANDS_THAT_RENDER_NOTHING = ("access revoke", "destroy", "site discard", "slots")
 """They refuse an outdated inventory, but write no configuration that names the other site."""
 
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import psycopg
 import pytest
 import yaml
-from tests.lab.backups import PROXY
+from tests.lab.backups import PROXY, until
 from tests.lab.harness import DB, ENVIRONMENT, KBPG
 from tests.lab.layouts import power
 from tests.lab.sites import describe_second_site, install_first_site, open_sites
@@ -50,7 +50,10 @@ class Operator:
 
     def follow(self, command, codes=(0,)):
         assert f"kbpg {command}" in RUNBOOK
-        return self.run(["--yes", *shlex.split(command.replace("helsinki", "second"))], codes)
+        return self.run(
+            ["--yes", *shlex.split(command.replace("helsinki", "second").replace("frankfurt", "first"))],
+            codes,
+        )
 
     def recover(self, host):
         assert "kbpg recover root@ADDRESS" in RUNBOOK
@@ -134,6 +137,15 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
     operator.follow("-i helsinki/inventory.yaml plan")
     second.everywhere(f"mv {RECORD}.new {RECORD}", second.hosts)
 
+    before = set(second.findings())
+    first.inventory.rename(hidden := first.inventory.with_suffix(".hidden"))
+    try:
+        assert second.status()["status"] == "healthy"
+        assert set(second.findings()) - before == {"site-inventories-differ"}
+        assert "accepts writes" in second.fails("site", "promote", "--force")
+    finally:
+        hidden.rename(first.inventory)
+
     for host in first.hosts:
         power("kill", host)
     with files_lost(first, "shared.yaml", second.inventory.parent.name):
@@ -147,7 +159,7 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
 
         operator.follow("-i helsinki/inventory.yaml credentials replace-ca")
         assert query(uri, password, "select count(*) from orders") == 2
-        operator.follow("-i helsinki/inventory.yaml credentials replace-ca --finish")
+        operator.follow("-i helsinki/inventory.yaml credentials replace-ca --finish", (1,))
         assert old_ca not in (operator.directory / "credentials/pki/ca.crt").read_bytes()
         assert query(uri, password, "select count(*) from orders") == 2
         assert query(uri, secrets["POSTGRES_ROLE_SHOP_PASS"], "select current_user", user="shop") == "shop"
@@ -158,6 +170,19 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
         operator.follow("-i helsinki/inventory.yaml plan", (2,))
         operator.follow("-i helsinki/inventory.yaml inventory pull")
         operator.follow("-i helsinki/inventory.yaml plan")
+
+        for host in first.hosts:
+            power("start", host)
+        until(
+            lambda: all(first.sh(host, "docker ps -q", check=False) for host in first.hosts),
+            60,
+            "the old site",
+        )
+        operator.follow("-i helsinki/inventory.yaml credentials replace-ca --finish")
+        operator.follow("-i frankfurt/inventory.yaml site rejoin")
+        operator.follow("-i frankfurt/inventory.yaml apply-all")
+        forwarded = operator.run(["-i", "first/inventory.yaml", "uri"])
+        assert query(forwarded, password, "select count(*) from orders") == 2
 
 
 def test_the_files_of_a_single_site_are_lost(bare, tmp_path):

@@ -59,3 +59,10 @@ def test_docker_gets_the_value_in_its_environment(context, tmp_path):
     assert "GITHUB_PAT" in spec.build_command()
     assert "ghp_" not in " ".join(spec.build_command()) + repr(spec.options)
     assert Redactor.from_context(context).mask(f"error: {TOKEN}") == "error: ***"
+
+
+def test_no_shipped_stage_declares_it(context):
+    builders = (images.patroni_image, images.keepalived_image, images.etcd_image, images.exporters_image)
+    for spec in (*(each(context) for each in builders), *images.proxy_images(context)):
+        last_stage = spec.files()["Dockerfile"].decode().rpartition("\nFROM ")[2]
+        assert "GITHUB_PAT" not in last_stage, spec.name
