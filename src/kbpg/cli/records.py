@@ -21,7 +21,7 @@ from kbpg.inventory.edit import FileChange, write_all_or_none
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.site_rules import differences_warning
-from kbpg.local import replace_file
+from kbpg.local import replace_file, sync_directory
 from kbpg.operations.recover.directory import NewFiles
 from kbpg.operations.recover.peer import reconstruct_peer
 from kbpg.records.applied import Revision
@@ -158,8 +158,10 @@ def pull_inventory(options: Options, number: int | None) -> None:
         _open_records(options, console, "inventory pull") as (session, records),
     ):
         revision, local = _find_revision(records, number), records.snapshot
-        differs = revision.settings != local.settings
+        differs = revision.settings != local.settings or local.is_reconstructed
         inventory, kept = session.context.declared, list[Path]()
+        restore_peer = partial(_restore_missing_peer, session, revision=revision, local=local)
+        peer = restore_peer(inventory)  # even if the edits in this file are to be kept
         if differs:
             changes = pulled_files(inventory, revision, local)
             console.stop_spinner()
@@ -173,7 +175,7 @@ def pull_inventory(options: Options, number: int | None) -> None:
             Line(f"{path} matches {_describe(revision)}"),
             *(Line(f"the previous file is {each}") for each in kept),
         ]
-        if peer := _restore_missing_peer(session, load(path), revision, local):
+        if peer := peer or restore_peer(load(path)):
             lines.append(Line(f"wrote the other site's inventory, {peer}"))
         inventory = load(path)
         sources = inventory.sources
@@ -200,6 +202,7 @@ def _replace_files(options: Options, changes: Sequence[FileChange]) -> list[Path
             try:
                 saved.parent.mkdir(mode=0o700, exist_ok=True)
                 replace_file(saved, each.before, mode=0o600)
+                sync_directory(saved.parent)
             except OSError as error:
                 raise KbpgError(f"{saved}: cannot be written: {error.strerror}") from error
             copies.append(saved)

@@ -153,6 +153,11 @@ class Records:
 
     def require_current_inventory(self) -> None:
         """`--yes` does not answer this question, because pipelines always pass it."""
+        if self.snapshot.is_reconstructed and self.record.revisions:
+            raise OutdatedFiles(
+                f"{self._inventory.path} was reconstructed from the other site, and may lack this site's settings",
+                hint=f"replace it with {self._command('inventory', 'pull', '--yes')}",
+            )
         if keys := self.snapshot.unresolved_keys:
             raise UsageError(
                 f"{self._inventory.path} has placeholders from the hosts' record: {', '.join(keys)}",

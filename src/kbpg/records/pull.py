@@ -17,26 +17,29 @@ from kbpg.records.snapshot import PERSONAL_KEYS, Snapshot
 
 def pulled_files(inventory: Inventory, revision: Revision, local: Snapshot) -> list[FileChange]:
     """Return the changes to the inventory and its shared file, which may be new. Raises `InventoryError`."""
-    # The two layouts keep the personal keys in different files
-    same_layout = (revision.shared_text is None) == (inventory.shared_path is None)
-
-    def change(file: Path, recorded: str) -> FileChange:
-        before = read_inventory_bytes(file) if file.exists() else b""
-        text = local.reveal_in(recorded)
-        if before:
-            own = decode_inventory(before)
-            text = _with_working_paths(text, own, file)
-            text = _with_personal_keys(text, own) if same_layout else text
-        return FileChange(file, before, text.encode())
-
-    changes = [change(inventory.path, revision.text)]
-    shared = _shared_file(inventory.path, changes[0].after.decode())
+    text = local.reveal_in(revision.text)
+    text = _with_working_paths(text, decode_inventory(inventory.sources.own), inventory.path)
+    shared, peers_shared = _shared_file(inventory.path, text), inventory.sites[-1].shared_path
+    if shared and peers_shared and not shared.exists():
+        shared = peers_shared
+        text = replace_scalars(text, {SHARED_KEY: os.path.relpath(shared, inventory.directory.resolve())})
+    if (shared is None) == (inventory.shared_path is None):  # otherwise these keys may move between the files
+        text = _with_personal_keys(text, decode_inventory(inventory.sources.own))
+    changes = [FileChange(inventory.path, inventory.sources.own, text.encode())]
     if shared and revision.shared_text is not None:
-        changes.append(change(shared, revision.shared_text))
+        changes.append(_pulled_shared_file(shared, local.reveal_in(revision.shared_text)))
     parse_site(
         changes[0].after, inventory.path, {Path(os.path.realpath(each.path)): each.after for each in changes}
     )
     return changes
+
+
+def _pulled_shared_file(file: Path, text: str) -> FileChange:
+    if not file.exists():
+        return FileChange(file, b"", text.encode())
+    before = read_inventory_bytes(file)
+    own = decode_inventory(before)
+    return FileChange(file, before, _with_personal_keys(_with_working_paths(text, own, file), own).encode())
 
 
 def pulled_peer_files(inventory: Inventory, peer: SiteFiles, local: Snapshot) -> dict[Path, str]:

@@ -19,6 +19,10 @@ REDACTED = "kbpg-redacted-"
 PERSONAL_KEYS = (("ssh", "user"), ("ssh", "key"), ("ssh", "known_hosts"), ("credentials",))
 """Keys that may differ between the members of a team."""
 PRESENT = "present"
+RECONSTRUCTED_HEADER = """\
+# Reconstructed from the other site's configuration: only the hosts and their ports are known, and the rest is a copy.
+# When these hosts are back, replace this file with kbpg inventory pull.
+"""
 
 Settings = Mapping[str, str]
 """Values by key, such as `db[db-1].address`."""
@@ -52,6 +56,10 @@ class Snapshot:
         return without_drill_commands(
             _PLACEHOLDER.sub(lambda found: self.hidden.get(found[0], found[0]), text)
         )
+
+    @property
+    def is_reconstructed(self) -> bool:
+        return self.text.startswith(RECONSTRUCTED_HEADER)
 
     @property
     def unresolved_keys(self) -> list[str]:

@@ -50,10 +50,8 @@ class Operator:
 
     def follow(self, command, codes=(0,)):
         assert f"kbpg {command}" in RUNBOOK
-        return self.run(
-            ["--yes", *shlex.split(command.replace("helsinki", "second").replace("frankfurt", "first"))],
-            codes,
-        )
+        words = shlex.split(command.replace("helsinki", "second").replace("frankfurt", "first"))
+        return self.run(["--yes", *words], codes)
 
     def recover(self, host):
         assert "kbpg recover root@ADDRESS" in RUNBOOK

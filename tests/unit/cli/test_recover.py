@@ -204,6 +204,21 @@ def test_the_recovered_files_describe_the_hosts_as_they_are(disaster, peer_is_re
     assert "warning" not in disaster.kbpg(f"{OWN} apply-all")
 
 
+def test_a_reconstructed_inventory_is_not_applied_to_its_own_site(disaster):
+    disaster.edit_revisions(lambda each: each | {"peer": None})
+    disaster.recover()
+    for name in ("a-db", "a-proxy"):
+        disaster.hosts[name] = FakeHost(name, answers=disaster.hosts["b-db"].answers)
+        disaster.hosts[name].directories[STATE] = FakeDirectory()
+    disaster.kbpg(f"-i {disaster.old}/a.d/inventory.yaml apply-all")
+    refusal = disaster.kbpg("-i peer/inventory.yaml apply-all", 1)
+    assert "was reconstructed" in refusal
+    disaster.kbpg(refusal.strip().rpartition("kbpg ")[2])
+    inventory = load("peer/inventory.yaml")
+    assert (inventory.site.name, inventory.pair_error) == ("a", None)
+    assert inventory.credentials_path.exists()
+
+
 def test_an_unknown_password_is_never_shown_changed_or_recorded(disaster):
     disaster.recover()
     unknown = context_of("b/inventory.yaml").credentials.app_password

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kbpg.credentials import storage
 from kbpg.errors import KbpgError, describe_os_error
-from kbpg.local import replace_file, sync_directory
+from kbpg.local import create_file, sync_directory
 from kbpg.secret import Secret
 
 
@@ -25,8 +25,8 @@ class NewFiles:
                 self._compare(path, path.read_bytes(), text)
                 return
             path.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(path, text.encode(), mode=0o644)
-            sync_directory(path.parent)
+            create_file(path, text.encode())
+            sync_directory(path.absolute().parent.parent)
         except OSError as error:
             raise KbpgError(f"{path}: cannot be written: {describe_os_error(error)}") from error
         self.written.append(path)

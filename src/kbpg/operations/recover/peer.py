@@ -22,12 +22,9 @@ from kbpg.inventory.document import DocumentError, parse_yaml
 from kbpg.inventory.model import Inventory
 from kbpg.operations.recover.host_files import HostFiles
 from kbpg.records.applied import SiteFiles
+from kbpg.records.snapshot import RECONSTRUCTED_HEADER
 from kbpg.services.layout import Layout
 
-HEADER = """\
-# Reconstructed from the other site's configuration: only the hosts and their ports are known, and the rest is a copy.
-# When these hosts are back, replace this file with kbpg inventory pull before you apply it.
-"""
 FALLBACK_NAME = "peer"
 _SERVER_LINE = re.compile(r"^\s+server '?([a-z0-9-]+)'? ([0-9.]+):", re.MULTILINE)
 
@@ -66,7 +63,7 @@ def reconstruct_peer(inventory: Inventory, own: SiteFiles, hosts: Mapping[str, R
         (settings.get("monitoring") or {}).pop(key, None)
     if settings.pop("external_etcd", None):
         settings.pop("consensus", None)
-    return SiteFiles(text=HEADER + yaml.safe_dump(settings, sort_keys=False))
+    return SiteFiles(text=RECONSTRUCTED_HEADER + yaml.safe_dump(settings, sort_keys=False))
 
 
 def _site_section(config: str) -> dict[str, Any] | None:
