@@ -525,7 +525,7 @@ def _prepare_standby(sites: AllSites, steps: Sequence[Step]) -> Applied | None:
         return None
     options, raising = standby.options, [standby_first.raise_limits_step(limits)] if limits else []
     if can_precede := standby_first.can_precede_source(standby.connection):
-        first = [step for step in steps if step.number <= standby_first.LAST_STEP_WITHOUT_SOURCE]
+        first = standby_first.steps_before_source(steps)
     elif limits:
         first, options = [steps[0]], replace(options, limit=standby_first.installed_hosts(standby.connection))
     else:

@@ -7,6 +7,8 @@ image first, and must admit the source's new hosts. Only roles and databases nee
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from kbpg.engine.context import Context
@@ -14,6 +16,7 @@ from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Site, Stage, Status, Step, on_each
 from kbpg.engine.run import Run
 from kbpg.records.applied import APPLIED_STATE
+from kbpg.resources.databases import PrimaryResource
 from kbpg.resources.patroni import (
     PARAMETER_PREFIX,
     DynamicConfig,
@@ -29,6 +32,21 @@ from kbpg.steps.settings import select_stages
 
 LAST_STEP_WITHOUT_SOURCE = 3
 """Later steps need the source's roles and databases."""
+
+
+def steps_before_source(steps: Sequence[Step]) -> list[Step]:
+    """Return the first steps, without the objects inside PostgreSQL, which a standby can only replay."""
+
+    def needs_source(stage: Stage) -> bool:
+        return not stage.requirement and any(
+            isinstance(each.resource, PrimaryResource) for each in stage.items
+        )
+
+    def own_stages(step: Step, context: Context) -> Sequence[Stage]:
+        return [stage for stage in step.stages(context) if not needs_source(stage)]
+
+    first = (step for step in steps if step.number <= LAST_STEP_WITHOUT_SOURCE)
+    return [replace(step, stages=partial(own_stages, step)) for step in first]
 
 
 def growing_limits(source: Site) -> dict[str, int]:

@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from kbpg.engine.model import Site
     from kbpg.health.diagnosis_hooks import DiagnosisHooks
     from kbpg.health.status_hooks import StatusHooks
+    from kbpg.operations.hooks import OperationHooks
     from kbpg.services.site_changes import SiteRole
     from kbpg.steps.hooks import InstallHooks
     from kbpg.workflow import OpeningSession
@@ -29,6 +30,11 @@ class Sites(Capability):
         from kbpg.sites.steps.hooks import INSTALL
 
         return INSTALL
+
+    def operations(self) -> OperationHooks:
+        from kbpg.sites.operations.hooks import HOOKS
+
+        return HOOKS
 
     def status(self) -> StatusHooks:
         from kbpg.sites.health.status import STATUS
