@@ -20,6 +20,7 @@ from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
 from kbpg.credentials import client_certificates
 from kbpg.credentials.client_certificates import ClientCertificate, ClientCertificates
+from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, NotConverged, UsageError, describe_os_error
 from kbpg.inventory.access_rules import certificate_roles, default_database
@@ -178,15 +179,17 @@ def revoke(
 
 @dataclass(frozen=True)
 class _Proxies:
-    """The reachable proxies of all sites. `sessions` are by the site's name."""
+    """The reachable proxies of all sites. `sessions` and `connections` are by the site's name."""
 
     sites: AllSites
     sessions: Mapping[str, Session]
+    connections: Mapping[str, Site]
+    """They keep the lists that `read_known` has read: one that could not be read is never replaced."""
 
     def read_known(self) -> ClientCertificates:
         known = ClientCertificates()
-        for session in self.sessions.values():
-            known |= read_known(site_for_session(session, self.sites.console))
+        for site in self.connections.values():
+            known |= read_known(site)
         return known
 
     def publish(
@@ -199,17 +202,10 @@ class _Proxies:
         )
         sites.record(change)
         for target in (each for each in sites.targets if each.name in self.sessions):
-            session = self.sessions[target.name]
             with sites.attempt(target):
-                publish(
-                    site_for_session(session, sites.console),
-                    known,
-                    done,
-                    disconnect=disconnect,
-                    remedy=remedy,
-                )
+                publish(self.connections[target.name], known, done, disconnect=disconnect, remedy=remedy)
                 if change.revokes_access:
-                    _require_no_unlisted_proxies(session, done)
+                    _require_no_unlisted_proxies(self.sessions[target.name], done)
         sites.conclude(change)
 
 
@@ -229,7 +225,8 @@ def _lock_proxies(sites: AllSites, doing: str) -> Iterator[_Proxies]:
                 opening = open_session_with_spinner(options, sites.console, doing, REPAIR)
                 sessions[target.name] = stack.enter_context(opening)
         sites.require_any()
-        yield _Proxies(sites, sessions)
+        connections = {name: site_for_session(each, sites.console) for name, each in sessions.items()}
+        yield _Proxies(sites, sessions, connections)
 
 
 def _require_no_unlisted_proxies(session: Session, done: str) -> None:

@@ -23,6 +23,7 @@ from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Stage, Step
 from kbpg.engine.options import Options
 from kbpg.errors import NotConverged, Unreachable
 from kbpg.hosts.controller import LocalHost
+from kbpg.hosts.host import Output
 from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
 from kbpg.operations import config, standby_first
@@ -213,11 +214,20 @@ def test_rotation_that_would_lock_the_standby_or_its_clients_out_is_refused(pair
 def revoke(pair, monkeypatch):
     certificate, _ = store.issue("service", datetime.now(UTC), timedelta(days=1))
     store.save(load(A).pki_path, store.ClientCertificates(frozenset({certificate})))
-    operations = "kbpg.operations.client_certificates"
-    monkeypatch.setattr(f"{operations}._load_lists", lambda site, _: pair.done.append(f"{site.place}: load"))
     monkeypatch.setattr(
-        f"{operations}._disconnect_clients", lambda site, _: pair.done.append(f"{site.place}: close")
+        "kbpg.services.pgbouncer.run_console_command",
+        lambda _, host, __: pair.done.append(f"{host.name}: load"),
     )
+    monkeypatch.setattr(
+        "kbpg.services.pgbouncer.run_show_command", lambda *_: [{"key": "client_tls_ca_file", "value": "set"}]
+    )
+    monkeypatch.setattr(
+        "kbpg.operations.client_certificates._disconnect_clients",
+        lambda site, _: pair.done.append(f"{site.place}: close"),
+    )
+    for host in pair.hosts.values():
+        with_docker(host, "/opt/keybuzz/pgbouncer/tls")
+        host.programs |= dict.fromkeys(("date", "docker"), lambda *_: Output(0, ""))
     return f"access revoke {certificate.id}"
 
 
