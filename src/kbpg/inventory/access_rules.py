@@ -223,6 +223,11 @@ def custom_records(inventory: Inventory) -> list[HbaRecord]:
     return found
 
 
+def has_group_lines(inventory: Inventory) -> bool:
+    """Return whether memberships decide who is admitted."""
+    return any(name.startswith("+") for record in custom_records(inventory) for name in record.roles)
+
+
 def direct_networks(inventory: Inventory) -> list[str]:
     """Return the networks of the clients that connect to the db hosts themselves."""
     custom = [each.network for each in custom_records(inventory) if each.method != REJECT]

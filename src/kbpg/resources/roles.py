@@ -445,6 +445,31 @@ class ManagedRole(PrimaryResource):
         )
 
 
+class RoleBeforeMemberships(PrimaryResource):
+    """The role exists, so that it can join its groups. It cannot log in unless it could before, and is to."""
+
+    def __init__(self, context: Context, role: OwnRole) -> None:
+        super().__init__(context)
+        self.id = f"role without login:{role.name}"
+        self._role, self._roles = role, RolesFact(self._login)
+        self.facts = (self._roles,)
+
+    def want(self, facts: Facts) -> Want:
+        return {} if self._role.login else {"login": False}
+
+    def have(self, facts: Facts) -> Want:
+        found = self.on_primary(facts, self._roles).get(self._role.name)
+        if found is None:
+            return ABSENT
+        return {} if self._role.login else {"login": bool(found["login"])}
+
+    def fix(self, site: Site, change: Change) -> None:
+        from psycopg.sql import SQL, Identifier
+
+        verb = SQL("CREATE" if change.have is ABSENT else "ALTER")
+        self.execute(site, SQL("{} ROLE {} NOLOGIN").format(verb, Identifier(self._role.name)))
+
+
 class NoMetricsRole(PrimaryResource):
     """Drops the monitoring role when monitoring is turned off. User-defined roles are never dropped."""
 

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State, on_each
+from kbpg.inventory.access_rules import has_group_lines
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.resources.databases import (
     VECTOR_DISTANCE_QUERY,
@@ -28,6 +29,7 @@ from kbpg.resources.roles import (
     NoMetricsRole,
     NoPasswordsInStatStatements,
     PasswordKnown,
+    RoleBeforeMemberships,
     SessionDefaults,
     role_settings,
 )
@@ -53,14 +55,20 @@ def role_password_requirements(context: Context) -> Iterator[Stage]:
 def role_stages(context: Context) -> Iterator[Stage]:
     own, application = context.inventory.roles, context.inventory.cluster.app_user
     others = [role for role in own if role.name != application]
-    if others:
-        yield Stage(ROLES, _place_on_cluster([ManagedRole(context, role) for role in others]))
+    roles = Stage(ROLES, _place_on_cluster([ManagedRole(context, role) for role in others]))
+    login_follows_groups = bool(others) and has_group_lines(context.inventory)
+    if login_follows_groups:
+        yield Stage("new roles", _place_on_cluster([RoleBeforeMemberships(context, role) for role in others]))
+    elif others:
+        yield roles
     if context.inventory.monitoring is None:
         yield Stage("remove unused roles", _place_on_cluster([NoMetricsRole(context)]))
     # Memberships granted manually to the application's role are kept, unless its entry has `member_of`
     members = [role for role in own if role.name != application or "member_of" in role.model_fields_set]
     if members:
         yield Stage("memberships", _place_on_cluster([Membership(context, role) for role in members]))
+    if login_follows_groups:
+        yield roles
     found = {name: role_settings(context, name) for name in (application, *(role.name for role in others))}
     limited = [
         SessionDefaults(context, "ROLE", name, settings) for name, settings in found.items() if settings

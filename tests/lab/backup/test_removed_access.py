@@ -50,14 +50,14 @@ def reject_a_role_that_has_a_server_connection(cluster):
     assert ports(cluster, "by_hand") == {6432}, "pg_hba.conf alone does not reach a pooled connection"
     cluster.apply()
     assert (ports(cluster, "by_hand"), ports(cluster, "bob")) == (set(), ALL_PORTS)
-    cluster.edit(roles=[role("bob", member_of=["staff"]), STAFF])
-    cluster.apply()
-    assert ports(cluster, "bob") == set()
+    cluster.edit(roles=[*(role(name, member_of=["staff"]) for name in ("bob", "eve")), STAFF])
+    assert cluster.json("apply-all")["admits"] == []
+    assert ports(cluster, "bob") == ports(cluster, "eve") == set()
 
     cluster.unset("access")
     print(cluster.kbpg("plan").output)
-    assert admitted_roles(cluster.json("plan", code=3)) == {"bob", "by_hand"}
-    assert "newly admitted: role bob, by_hand to any database from any network" in cluster.apply().err
+    assert admitted_roles(cluster.json("plan", code=3)) == {"bob", "by_hand", "eve"}
+    assert "newly admitted: role bob, by_hand, eve to any database from any network" in cluster.apply().err
     assert ports(cluster, "bob") == ALL_PORTS
 
 

@@ -19,7 +19,7 @@ def sites(tmp_path, monkeypatch):
     sites = TwoSites(tmp_path, monkeypatch)
     nodes = {id(each.site.context): each.node for each in (sites.first, sites.second)}
     for name in (
-        "_combine",
+        "combine_sites",
         "_require_ready",
         "checkpoint",
         "mark_slots_lost",

@@ -19,6 +19,7 @@ from kbpg.services.locked_roles import find_roles_with_rules, rule_file_facts, w
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
 from kbpg.steps.node import render_patroni_config
+from kbpg.steps.s05_pgvector import role_stages
 
 NETWORK, INSIDE, OUTSIDE = "198.51.100.0/24", "198.51.100.7", "203.0.113.7"
 NEAR = {"networks": [NETWORK]}
@@ -316,6 +317,16 @@ def test_replacing_a_rule_by_the_firewall_is_refused_only_with_limit():
     installed, desired = cluster({"access": NEAR}, prepare=OPEN), cluster({}, prepare=CLOSED)
     assert admitted(installed, desired)
     assert compared(installed, desired.limited_to([*DATABASES, PROXIES[0]])).change
+
+
+def test_a_new_role_joins_a_rejected_group_before_it_can_log_in():
+    desired = cluster({"member_of": ["staff"]}, roles=[STAFF], access=NO_STAFF)
+    order = [item.resource.id for stage in role_stages(desired) for item in stage.items]
+    assert [each for each in order if each.endswith(":ann")] == [
+        "role without login:ann",
+        "membership:ann",
+        "role:ann",
+    ]
 
 
 def test_server_connections_that_a_custom_line_rejects_are_found():

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import threading
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from kbpg.cdc.cluster.site_change import mark_slots_lost
 from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.combined_sites import combine_sites
 from kbpg.cluster.patroni_change import request_patroni_change, require_quorum
 from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import SERVERS, describe_missing_in_haproxy
 from kbpg.cluster.rewinds import await_rewinds
 from kbpg.cluster.switchover import await_first_promoted, checkpoint, resume_when_writable
-from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.phases import Begins, Phase
@@ -79,7 +79,7 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
 
 
 def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, done: SiteSwitchover) -> None:
-    both = _combine(old.site, new.site)
+    both = combine_sites(old.site, new.site)
     primary = _require_ready(old, new, both)
     epoch = next_epoch(old.read_state(), new.read_state())
     SiteSwitchoverPhase.ANNOUNCE.begin(both.say, old=old.name, new=new.name)
@@ -173,15 +173,3 @@ def _require_fast_link(old: SiteCluster, new: SiteCluster, primary: str) -> None
             "clients would wait too long, so nothing was changed; check the bandwidth between the sites",
         )
         raise
-
-
-def _combine(old: Site, new: Site) -> Site:
-    """Return the hosts of both sites as one cluster, to pause and resume all proxies together."""
-    first, second = old.context.inventory, new.context.inventory
-    inventory = first.model_copy(
-        update={"db": first.db + second.db, "proxies": first.proxies + second.proxies}
-    )
-    context = replace(old.context, inventory=inventory)
-    return make_cluster_site(
-        context, {**old.hosts, **new.hosts}, old.controller, lambda _, text: old.say(text)
-    )
