@@ -40,7 +40,7 @@ from kbpg.hosts.connect import connect_all, raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
-from kbpg.hosts.trust import CERTIFICATE, Trust
+from kbpg.hosts.trust import Trust
 from kbpg.inventory.load import load, read_inventory_bytes
 from kbpg.inventory.types import CLIENT
 from kbpg.local import YesNoPrompt, current_username
@@ -102,8 +102,9 @@ class SessionRequirements:
     the cluster on empty db hosts from existing data, whatever the other hosts have recorded.
 
     `secrets`: the only variables of the credentials file that it uses; the others may be missing or superseded. None
-    stands for all, and for the hosts' certificates. `configures`, with `lock`: it configures hosts from the
-    inventory. Otherwise an outdated inventory gets only a warning.
+    stands for all. `configures`, with `lock`: it configures hosts from the inventory and the
+    certificates. Otherwise an outdated inventory gets only a warning. `replaces_ca`: it brings hosts with
+    any certificates up to date, at a site in any role.
     """
 
     lock: bool = False
@@ -119,6 +120,13 @@ class SessionRequirements:
     unfinished_rotation: UnfinishedRotation = UnfinishedRotation.REFUSE
     secrets: frozenset[str] | None = None
     configures: bool = True
+    replaces_ca: bool = False
+
+    @property
+    def installs_certificates(self) -> bool:
+        """Whether the steps may install or compare the certificates that the session was opened with."""
+        may_install = self.lock and (self.configures or self.secrets is None)
+        return (self.renewing or may_install) and not self.replaces_ca
 
 
 READ_ALL_HOSTS = SessionRequirements()
@@ -251,7 +259,7 @@ def _uses_superseded_secret(
     opening: OpeningSession, needs: SessionRequirements, records: Records, known: FactStore
 ) -> bool:
     """A command that installs no certificate can work with an outdated CA as long as that verifies the nodes."""
-    from kbpg.services.installed_certificates import are_nodes_trusted, installed_tls_fact
+    from kbpg.services.installed_certificates import are_nodes_trusted, certificate_facts
 
     if needs.secrets is None:
         return True
@@ -261,8 +269,22 @@ def _uses_superseded_secret(
         return True
     if not superseded & {outdated.OWN_CA, outdated.USER_CA}:
         return False
-    gather(opening.hosts, known, {n: [installed_tls_fact(context, n, CERTIFICATE)] for n in context.db_names})
-    return not are_nodes_trusted(context, facts)
+    gather(opening.hosts, known, certificate_facts(context))
+    return needs.configures or not are_nodes_trusted(context, facts)
+
+
+def _check_ca_replacement(opening: OpeningSession, needs: SessionRequirements, known: FactStore) -> None:
+    """Refuse a change on hosts that have missed a replacement of the CA, or warn about them."""
+    from kbpg.services.installed_certificates import certificate_facts, missed_replacement_error
+
+    gather(opening.hosts, known, certificate_facts(opening.context))
+    error = missed_replacement_error(
+        opening.context, Facts(known, CONTROLLER), installs=needs.installs_certificates
+    )
+    if error and (needs.lock or needs.renewing):
+        raise error
+    if error:
+        opening.say("warning: " + "\n".join(error.lines()))
 
 
 def _warn_about_local_files(
@@ -539,8 +561,9 @@ def open_session(
         if needs.lenient:
             stack.callback(_warn_in_background(opening, read_records).join)
         records = _check_local_files(opening, doing, needs, read_records, known)
-        installs_certificates = needs.renewing or (needs.lock and needs.secrets is None)
-        if context.pki.unavailable and installs_certificates:
+        if context.pki.former_ca and not (needs.lenient or needs.replaces_ca or doing == "destroy"):
+            _check_ca_replacement(opening, needs, known)
+        if context.pki.unavailable and needs.installs_certificates:
             from kbpg.services.installed_certificates import with_certificates_from_hosts
 
             context = with_certificates_from_hosts(context, hosts, early=needs.renewing)
@@ -555,7 +578,9 @@ def open_session(
                 f"kbpg {doing} cannot run during a major version upgrade",
                 hint="end it with kbpg upgrade --finish or --undo",
             )
-        for capability in CAPABILITIES if needs.lock or doing == "validate" else ():
+        for capability in (
+            CAPABILITIES if (needs.lock or doing == "validate") and not needs.replaces_ca else ()
+        ):
             capability.before_command(replace(opening, context=context), doing)
         if needs.lock:
             finish_unfinished_work(replace(opening, context=context), left, interrupted)

@@ -168,8 +168,9 @@ def main() -> None:
     import node_clock
     import node_hooks
     import node_site_hooks
+    import node_tls
     from patroni.__main__ import main as run_patroni
-    from patroni.api import RestApiHandler, check_access
+    from patroni.api import RestApiHandler, RestApiServer, check_access
     from patroni.config import Config
     from patroni.ha import Ha
     from patroni.postgresql.rewind import Rewind
@@ -189,6 +190,7 @@ def main() -> None:
     node_hooks.extend_api(RestApiHandler, check_access)
     node_site_hooks.extend_ha(Ha)
     node_site_hooks.extend_api(RestApiHandler)
+    node_tls.extend_server(RestApiServer)
     run_patroni()
 
 

@@ -9,7 +9,8 @@ import ssl
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from node_staleness import replayable
@@ -23,6 +24,10 @@ CURRENT_FOR = 4.0
 
 def fetch_report(host: str, timeout: float, port: int, ca_file: str) -> Report:
     context = ssl.create_default_context(cafile=ca_file)
+    with suppress(
+        FileNotFoundError
+    ):  # it exists while the other site may have certificates from a replaced CA
+        context.load_verify_locations(Path(ca_file).with_name("former-ca.crt"))
     with closing(http.client.HTTPSConnection(host, port, timeout=timeout, context=context)) as connection:
         connection.request("GET", "/site")
         return dict(json.load(connection.getresponse()))

@@ -15,6 +15,7 @@ from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.cluster import consensus_members
+from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
@@ -92,7 +93,11 @@ def rebuild(
 # --- Implementation ---
 
 
-CHANGE_STORE = replace(REPAIR, during_upgrade=False)
+CHANGE_STORE = replace(
+    REPAIR,
+    during_upgrade=False,
+    secrets=SERVICE_SECRETS | {"POSTGRES_REPLICATION_PASS", "POSTGRES_REWIND_PASS"},
+)
 CONFIRMATION_WORD = "rebuild"
 """The word to type. A plain y is not enough, because PostgreSQL is stopped on all nodes."""
 

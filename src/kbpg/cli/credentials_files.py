@@ -1,4 +1,4 @@
-"""The `kbpg credentials` commands that change only local files: set, unset, encrypt, decrypt and members."""
+"""The `kbpg credentials` commands that change only local files, and the entry point of `replace-ca`."""
 
 from __future__ import annotations
 
@@ -33,10 +33,27 @@ _Variable = Annotated[str, typer.Argument(metavar="NAME", help="A variable, such
 AFTER_REMOVAL = (
     "revoke their SSH access to the hosts",
     "kbpg credentials rotate all",
-    "replace the CA and all keys: see docs/tls.md",
+    "kbpg credentials replace-ca",
     "replace any keys and tokens for backup storage, an external etcd and alert receivers",
     f"revoke their access to any backup repository: {BACKUP_KEY} cannot be rotated",
 )
+
+
+@app.command("replace-ca")
+def replace_ca(
+    ctx: typer.Context,
+    finish: Annotated[
+        bool, typer.Option("--finish", help="The clients have the new ca.crt: switch to the new CA.")
+    ] = False,
+) -> None:
+    """Replace a lost, leaked or expiring CA, at both sites, while the cluster keeps serving.
+
+    The first run adds a new CA to ca.crt, and every service trusts both. Give that file to the clients. --finish
+    then replaces all certificates and keys, and removes the old CA. If interrupted, run it again.
+    """
+    from kbpg.cli import replace_ca  # imports the steps
+
+    replace_ca.replace_ca(ctx.obj, finish=finish)
 
 
 # --- set and unset ---

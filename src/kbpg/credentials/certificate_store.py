@@ -10,6 +10,7 @@ import stat
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
+from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -31,6 +32,16 @@ RENEW_BEFORE = timedelta(days=455)
 WARN_BEFORE = timedelta(days=30)
 """`kbpg diagnose` warns about a certificate that expires sooner."""
 REPLACE_CA_COMMAND = "kbpg credentials replace-ca"
+NEW_CA_KEY_FILE, FORMER_CA_FILE = "ca.new.key", "ca.former.crt"
+"""They exist only while the CA is being replaced. No host name has a dot."""
+
+
+class CaStage(Enum):
+    """How far a replacement of the CA has got: see `ca_replacement.py`."""
+
+    TRUSTING = auto()
+    ISSUING = auto()
+    RETIRING = auto()
 
 
 @dataclass(frozen=True)
@@ -52,6 +63,7 @@ class Pki:
     supplies the certificates, or with `ca_key_lost`. `hosts` is keyed by host name; `client` is kbpg's client
     certificate. Those in `unavailable` are missing or unusable and cannot be issued: they are placeholders that
     no service accepts. `fresh` lists the files that were just generated and have not been saved yet.
+    During a `replacement`, `former_ca` has the CAs that no longer issue certificates.
 
     `exposed` has the mode of each key, or of their directory, that other users can access, if that was tolerated.
     `notes` are warnings about user-supplied certificates that the cluster's services accept but strict TLS clients
@@ -68,6 +80,8 @@ class Pki:
     ldap_ca: bytes = b""
     ca_key_lost: bool = False
     unavailable: frozenset[str] = frozenset()
+    replacement: CaStage | None = None
+    former_ca: bytes = b""
 
     @property
     def is_user_supplied(self) -> bool:
@@ -218,6 +232,16 @@ class StoredCertificates:
     def path(self, name: str) -> Path:
         return self.directory / name
 
+    @property
+    def replacement(self) -> CaStage | None:
+        """One whose new key is lost does not count: it must be started again."""
+        if NEW_CA_KEY_FILE in self.files:
+            return CaStage.TRUSTING
+        if not {FORMER_CA_FILE, key_file_name(CA), certificate_file_name(CA)} <= self.files.keys():
+            return None
+        trusted = _BLOCK.findall(self.files[certificate_file_name(CA)].reveal())
+        return CaStage.ISSUING if len(trusted) > 1 else CaStage.RETIRING
+
     def missing_or_outdated_files(self, pki: Pki) -> dict[str, str]:
         """Return the files of `pki` that need to be written, each as `missing` or `outdated`."""
         return {
@@ -342,6 +366,7 @@ def write(pki: Pki, stored: StoredCertificates) -> tuple[str, ...]:
         for name in sorted(names, key=_write_order):
             path, is_key = stored.path(name), name.endswith(".key")
             if is_key:
+                storage.locate(path).unlink(missing_ok=True)  # or it could be certified again
                 path.with_suffix(".crt").unlink(missing_ok=True)
             storage.write(path, contents[name].reveal().encode("ascii"), keys if is_key else ())
     return names

@@ -30,6 +30,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
 from kbpg.credentials import storage
 from kbpg.credentials.certificate_store import (
+    FORMER_CA_FILE,
     RENEW_BEFORE,
     REPLACE_CA_COMMAND,
     LeafCertificate,
@@ -355,8 +356,8 @@ def complete_pki(
     """Return a cluster's certificates: the stored ones that are still valid, byte for byte, and new ones.
 
     A certificate is issued if it is missing, has the wrong names, is from another CA, or has less than
-    `RENEW_BEFORE` left. It keeps its key, so that the two files on a host always match. The caller must write the
-    result.
+    `RENEW_BEFORE` left. It keeps its key, so that the two files on a host always match, unless it is from another CA:
+    that key may have leaked with the CA's. The caller must write the result.
 
     `renew`: reissue every leaf certificate, with a new key. `early=False`: ignore expiry dates, for commands that do
     not save what they issue and must not fail because time has passed. Raises CredentialsError listing every broken
@@ -379,7 +380,7 @@ def complete_pki(
         for name, (_, certificate) in found.items()
         if certificate is not None
         and not renew
-        and _meets_requirements(certificate, name, purposes[name], [authority.certificate])
+        and _meets_requirements(certificate, name, purposes[name], authority)
         and (not early or _is_valid_long_enough(certificate, authority, moment))
     }
     late = validity_period_error(authority.certificate, moment)
@@ -390,7 +391,9 @@ def complete_pki(
         return replace(_usable_leaves(work, purposes, good), ca_key=authority.key_pem)
     leaves = {}
     for name, purpose in purposes.items():
-        key = None if renew else found[name][0]
+        key, certificate = found[name]
+        if renew or (certificate and not is_issued_by(certificate, authority.certificate)):
+            key = None
         leaves[name] = (
             work.stored_leaf(name) if name in good else work.issue_leaf(name, key, purpose, authority)
         )
@@ -407,7 +410,9 @@ def _pki_without_ca_key(
         _, certificate = work.load_key_and_certificate(name)
         if certificate is None or (dates and validity_period_error(certificate, now)):
             continue
-        if _meets_requirements(certificate, name, purpose, trusted):
+        # The names of hosts that have been removed do no harm
+        is_complete = common_name(certificate) == name and not missing_alt_names(certificate, purpose.names)
+        if is_complete and any(is_issued_by(certificate, issuer) for issuer in trusted):
             good.add(name)
     if work.problems:
         raise CredentialsError("\n".join(work.problems), hint=_HINT)
@@ -426,7 +431,7 @@ def _usable_leaves(work: _PkiBuilder, names: Collection[str], good: Collection[s
 def lost_ca_key_error(directory: Path, action: str) -> CredentialsError:
     return CredentialsError(
         f"cannot {action}: {directory / key_file_name(CA)} is missing",
-        hint=f"restore it from a backup, or replace the CA with {REPLACE_CA_COMMAND}",
+        hint=f"restore it from a backup, or run {REPLACE_CA_COMMAND} with the hosts that were last applied",
     )
 
 
@@ -524,7 +529,7 @@ def _meets_requirements(
     certificate: x509.Certificate,
     name: str,
     purpose: CertificateRequirements,
-    issuers: list[x509.Certificate],
+    authority: _CertificateAuthority,
 ) -> bool:
     """Return whether a leaf certificate has the names, usages and issuer that a new one would have."""
     has = subject_alt_names(certificate)
@@ -532,7 +537,7 @@ def _meets_requirements(
         common_name(certificate) == name
         and frozenset(has.as_strings()) == frozenset(purpose.names.as_strings())
         and extended_key_usages(certificate) == frozenset(purpose.usages)
-        and any(is_issued_by(certificate, issuer) for issuer in issuers)
+        and is_issued_by(certificate, authority.certificate)
     )
 
 
@@ -907,6 +912,8 @@ def pki_for_inventory(
         stored = load(inventory.pki_path, lenient=lenient)
         stored = replace(stored, files={**stored.files, **from_hosts})
         pki = complete_pki(stored, names, inventory.cluster.name, now=now, renew=renew, early=early)
+        former = stored.files.get(FORMER_CA_FILE, Secret("")).reveal().encode()
+        pki = replace(pki, replacement=stored.replacement, former_ca=former)
     ldap = inventory.access.ldap
     return replace(pki, ldap_ca=_read_ldap_ca(inventory.resolve_path(ldap.ca_file))) if ldap else pki
 

@@ -19,6 +19,7 @@ from kbpg.errors import Exit, HostError
 from kbpg.health.batch import QUERY_TIMEOUT
 from kbpg.health.check import CONTAINER_FAULT, PRIMARY_BLOCKED, Check, Observation, observe_problems
 from kbpg.health.checks import (
+    ca,
     clients,
     containers,
     contents,
@@ -55,6 +56,7 @@ _STORE_CHECKS = [check for checks in _CHECKS_BY_STORE.values() for check in chec
 ALL_CHECKS: tuple[Check, ...] = (
     *hosts.HOST_CHECKS,
     *hosts.CERTIFICATE_CHECKS,
+    *ca.CA_CHECKS,
     *containers.UNFINISHED_CHECKS,
     *(check for hooks in _HOOKS for check in hooks.operation_checks),
     *etcd.MIGRATION_CHECKS,

@@ -12,7 +12,6 @@ import ssl
 import threading
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
@@ -134,7 +133,7 @@ class Trust:
     authority: Path | None = None
     db_names: tuple[str, ...] = ()
     _spoken: dict[tuple[str, int], bool] = field(default_factory=dict)
-    _clients: dict[bytes, ssl.SSLContext] = field(default_factory=dict, repr=False)
+    _contexts: dict[bytes, ssl.SSLContext] = field(default_factory=dict, repr=False)
     _loading: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
 
     @classmethod
@@ -166,15 +165,19 @@ class Trust:
     @property
     def ssl_context_with_client_cert(self) -> ssl.SSLContext:
         """Return a context that verifies Patroni's REST API and presents kbpg's certificate. Raises `OSError`."""
-        name = self.client_name
-        if name is None:
-            return self.ssl_context_without_client_cert
-        # Step 00 may replace an expired certificate after it was first used
-        certificate = (self.directory / certificate_file_name(name)).read_bytes()
+        return self._ssl_context(self.client_name)
+
+    def _ssl_context(self, client: str | None) -> ssl.SSLContext:
+        # The command may replace the certificate or the CA after they were first used
+        files = self.ca_file.read_bytes()
+        if client:
+            files += (self.directory / certificate_file_name(client)).read_bytes()
         with self._loading:  # all first requests start at once
-            if certificate not in self._clients:
-                self._clients[certificate] = self._load_client_ssl_context(name)
-        return self._clients[certificate]
+            if files not in self._contexts:
+                self._contexts[files] = (
+                    self._load_client_ssl_context(client) if client else self._new_verifying_ssl_context()
+                )
+        return self._contexts[files]
 
     def _load_client_ssl_context(self, name: str) -> ssl.SSLContext:
         from kbpg.credentials.certificates import (
@@ -186,10 +189,10 @@ class Trust:
         load_into_ssl_context(context, load_user_leaf(self.directory, name))
         return context
 
-    @cached_property
+    @property
     def ssl_context_without_client_cert(self) -> ssl.SSLContext:
         """Return a context without a client certificate: PgBouncer rejects one that it did not request."""
-        return self._new_verifying_ssl_context()
+        return self._ssl_context(None)
 
     def _new_verifying_ssl_context(self) -> ssl.SSLContext:
         """Return a context that verifies like PostgreSQL's and HAProxy's clients, on every Python version."""

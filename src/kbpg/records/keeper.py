@@ -265,6 +265,12 @@ class Records:
         self._set_secrets(context)
         self._save(everywhere=True)
 
+    def record_ca(self, context: Context) -> None:
+        """Record the trusted CAs as current, so that files with others are refused."""
+        values = outdated.secret_values(context, context.credentials)
+        self.record.set_secrets({outdated.OWN_CA: values[outdated.OWN_CA]}, str(self._origin))
+        self._save(everywhere=True)
+
     def copy_to(self, hosts: Mapping[str, Writer]) -> None:
         """A host that cannot store the record, such as one with a full disk, does not fail the command."""
         text = self.record.to_text()

@@ -72,7 +72,7 @@ def _has_another_ca(context: Context, facts: Facts) -> bool:
         context.inventory.user_certificates_path or "ca.key" in context.pki.fresh
     ):  # step 00 reports a lost key
         return False
-    installed, own = dict[str, str](), _subjects_by_key(context.pki.ca)
+    installed, own = dict[str, str](), _subjects_by_key(context.pki.ca + context.pki.former_ca)
     for name in context.db_names:
         if file := facts.get_or_none(installed_ca_fact(context), name):
             installed |= _subjects_by_key((file.text or "").encode())

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
+
+from cryptography import x509
 
 from kbpg.credentials.certificate_store import certificate_file_name, key_file_name
 from kbpg.credentials.certificates import (
@@ -14,13 +16,18 @@ from kbpg.credentials.certificates import (
     pki_for_inventory,
 )
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts
-from kbpg.errors import CredentialsError
+from kbpg.engine.facts import Facts, FactsByHost
+from kbpg.errors import CredentialsError, Refused
 from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
+from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
+from kbpg.local import format_kbpg_command
 from kbpg.secret import Secret
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
+from kbpg.services.state_file import StateFile
+
+CA_RELOAD_STATE = StateFile("ca-reload")
+"""Exists on any host that may have the files of a new CA without having loaded them."""
 
 
 def installed_tls_fact(context: Context, host: str, name: str) -> FileFact:
@@ -30,18 +37,73 @@ def installed_tls_fact(context: Context, host: str, name: str) -> FileFact:
     return FileFact(f"{directory}/{TLS_DIRECTORY}/{name}")
 
 
+def certificate_facts(context: Context) -> FactsByHost:
+    """Return the facts that the functions below need."""
+    return {
+        name: (
+            installed_tls_fact(context, name, CERTIFICATE),
+            installed_tls_fact(context, name, CA_FILE),
+            CA_RELOAD_STATE.fact(context),
+        )
+        for name in context.host_names
+    }
+
+
+def _parse(pem: bytes) -> list[x509.Certificate]:
+    try:
+        return parse_certificates(pem)
+    except UnusablePemError:
+        return []
+
+
+def _installed(context: Context, facts: Facts, host: str, name: str) -> list[x509.Certificate]:
+    file = facts.get_or_none(installed_tls_fact(context, host, name), host)
+    return _parse(((file and file.text) or "").encode())
+
+
+def _verifies(trusted: Sequence[x509.Certificate], chain: Sequence[x509.Certificate]) -> bool:
+    return any(is_issued_by(each, issuer) for each in chain for issuer in trusted)
+
+
+def host_certificates(context: Context, facts: Facts) -> dict[str, x509.Certificate]:
+    """Return the certificate of each host that has one."""
+    chains = {name: _installed(context, facts, name, CERTIFICATE) for name in context.host_names}
+    return {name: chain[0] for name, chain in chains.items() if chain}
+
+
 def are_nodes_trusted(context: Context, facts: Facts) -> bool:
     """Return whether the controller's CA verifies the certificate of any db host."""
-    trusted = parse_certificates(context.pki.ca)
-    for name in context.db_names:
-        file = facts.get_or_none(installed_tls_fact(context, name, CERTIFICATE), name)
-        try:
-            chain = parse_certificates(((file and file.text) or "").encode())
-        except UnusablePemError:
-            continue
-        if any(is_issued_by(each, issuer) for each in chain for issuer in trusted):
+    trusted = _parse(context.pki.ca)
+    return any(_verifies(trusted, _installed(context, facts, name, CERTIFICATE)) for name in context.db_names)
+
+
+def hosts_behind(context: Context, facts: Facts) -> list[str]:
+    """Return the hosts that have missed a stage of the CA's replacement, so that a rollout would cut them off."""
+    pki = context.pki
+
+    def is_behind(name: str, certificate: x509.Certificate) -> bool:
+        if facts.get_or_none(CA_RELOAD_STATE.fact(context), name):
             return True
-    return False
+        if not _verifies(_parse(pki.ca), [certificate]):
+            return True
+        trusted_there = _installed(context, facts, name, CA_FILE)
+        return name not in pki.unavailable and not _verifies(
+            trusted_there, _parse(pki.hosts[name].certificate)
+        )
+
+    certificates = host_certificates(context, facts) if pki.former_ca else {}
+    return [name for name, certificate in certificates.items() if is_behind(name, certificate)]
+
+
+def missed_replacement_error(context: Context, facts: Facts, *, installs: bool) -> Refused | None:
+    """Return why a command cannot work with these hosts. One that `installs` nothing needs only some of the nodes."""
+    hint = format_kbpg_command(context.inventory.path, "credentials", "replace-ca", "--finish")
+    behind = hosts_behind(context, facts)
+    if behind and (installs or not are_nodes_trusted(context, facts)):
+        return Refused(f"the replacement of the CA has not reached {', '.join(behind)}", hint=hint)
+    if installs and context.inventory.site and not host_certificates(context, facts):
+        return Refused("a site cannot be installed while the replacement of the CA is unfinished", hint=hint)
+    return None
 
 
 def with_certificates_from_hosts(context: Context, hosts: Mapping[str, Writer], *, early: bool) -> Context:

@@ -31,7 +31,7 @@ WATCHDOG = StartupScript(
     "patroni/watchdog.py", "8a361f56c06badd50ca3261d36d96105d403860f61141f9f8af10e3ca859acae"
 )
 """Starts Patroni, and kills a primary whose Patroni hangs: docs/adr/0016-watchdog.md."""
-GUARD = StartupScript("patroni/guard.py", "a82d8a2925804477810e64194216cc509171659371f580e9ca21bfa67a6864ac")
+GUARD = StartupScript("patroni/guard.py", "03415b54ffc5fd1c83c03de42634bd2e94883affbb9c674df53932c3483388e3")
 """Keeps outdated and removed nodes from becoming the primary: docs/adr/0034-first-primary.md."""
 MONITOR_MODULES = (
     StartupScript(
@@ -59,15 +59,19 @@ STEADY_CLOCK = StartupScript(
     "patroni/node_clock.py", "2ac71bdc806c0c46f9a5934e938ad5955873493ddb7856418c808a794d091fb8"
 )
 """Imported by `GUARD`, so that a step of the system clock causes no failover."""
+REST_TLS = StartupScript(
+    "patroni/node_tls.py", "08437830fd5d381310ccce7289bc369d4b035e22bbafaba42825e823e7ebdbb0"
+)
+"""Imported by `GUARD`, so that the REST API follows a replacement of the CA."""
 SITE_MODULES = (
-    StartupScript("patroni/node_peer.py", "7e4a0f4a7c9ab24a0791503049d977164327ad70cc4f21a42755d20d6a563407"),
+    StartupScript("patroni/node_peer.py", "28ab603c87b4f2bcf0f52558f4b40c591ab4a84abea46e90450afbba08c0ec00"),
     StartupScript("patroni/node_site.py", "a962c1e517f0a69b30d5a5441fe19b1dd33c99a86772e0ce343df882dd8eabb1"),
     StartupScript(
         "patroni/node_site_hooks.py", "87e2f17a19d8b2d5cd12af854fd99ee4366f4d029d6402282442911fe9bb7de9"
     ),
 )
 """Imported by `GUARD`, for a second site: docs/adr/0036-two-sites.md."""
-PATRONI_SCRIPTS = (HEALTH_CHECKS, STEADY_CLOCK, *MONITOR_MODULES, *SITE_MODULES, WATCHDOG, GUARD)
+PATRONI_SCRIPTS = (HEALTH_CHECKS, REST_TLS, STEADY_CLOCK, *MONITOR_MODULES, *SITE_MODULES, WATCHDOG, GUARD)
 """In the order of installation, in case the container restarts meanwhile."""
 REPLICA_GUARD = StartupScript(
     "patroni/replica_guard.py", "f5b2f813ffe0fc9d592c5ab387b237893faed50fa6a5d78ce54f514c8bf9664e"

@@ -86,6 +86,13 @@ def test_emergency_commands_get_their_session(member, damage):
     assert f"{PASSWORD}-a" in member.kbpg("uri --role kb_admin --show-password")
 
 
+def test_the_store_can_be_rebuilt_without_the_ca_key_and_the_application_password(member):
+    supersede(member, "b")
+    (member.pki / "ca.key").unlink()
+    member.stop_at_session()
+    assert OPENED in member.kbpg("consensus rebuild --yes", 1)
+
+
 def test_fencing_works_with_an_outdated_application_password(member, monkeypatch):
     supersede(member, "b")
     plan = type("Plan", (), {"primary": "db-1", "loss": None})

@@ -104,7 +104,7 @@ def test_a_certificate_from_another_ca_is_replaced(kept: Store, tmp_path: Path) 
     other.run()
     for name in ("px-1.crt", "px-1.key"):
         (kept.directory / name).write_bytes((other.directory / name).read_bytes())
-    assert kept.complete().fresh == {"px-1.crt"}
+    assert kept.complete().fresh == {"px-1.crt", "px-1.key"}
 
 
 @pytest.mark.parametrize(

@@ -1141,7 +1141,7 @@ def test_expiring_ca_is_reported_once_and_not_renewed() -> None:
     finding = only(scenario)
     path = scenario.context.inventory.pki_path / "ca.crt"
     assert finding.seen == f"the CA certificate {path} expires on 2026-06-11, in 10 days"
-    assert finding.remedy.startswith("set tls: off in the inventory, then kbpg apply-all; see docs/tls.md")
+    assert finding.remedy == "kbpg credentials replace-ca"
 
 
 def test_user_supplied_client_and_ca_certificates_must_be_replaced_by_the_user() -> None:
@@ -1150,7 +1150,7 @@ def test_user_supplied_client_and_ca_certificates_must_be_replaced_by_the_user()
     directory = scenario.context.inventory.user_certificates_path
     assert only(scenario).remedy == f"put a new kbpg.crt and its key into {directory}"
     authority_expires(scenario)
-    assert only(scenario).remedy.startswith("put the new CA's ca.crt and the certificates that it issued")
+    assert only(scenario).remedy.startswith("add the new CA to")
 
 
 def test_expiry_of_an_unused_user_ca_is_not_reported() -> None:
@@ -1535,6 +1535,8 @@ def test_every_finding_is_covered_by_a_test() -> None:
         *(
             check.id for check in (*etcd.CHECKS, *etcd.EXTERNAL_CHECKS, *etcd.MIGRATION_CHECKS)
         ),  # test_etcd_findings.py
+        "ca-key-missing",  # test_ca_findings.py
+        "ca-replacement-unfinished",
         "host-unreachable",
         "backup-none",
         "backup-first",

@@ -129,12 +129,9 @@ def _report_ca_expiry(snapshot: Snapshot, ends: datetime, now: datetime) -> Obse
     """Report the CA certificate. Clients must receive its replacement before it expires."""
     file, directory = certificate_file_name(CA), _certificate_directory(snapshot)
     if snapshot.inventory.user_certificates_path is not None:
-        remedy = (
-            f"put the new CA's {file} and the certificates that it issued into {directory}, then "
-            "{kbpg} apply-all, and distribute the new CA certificate to the clients"
-        )
+        remedy = f"add the new CA to {directory}/{file}, then {{kbpg}} apply-all; see docs/tls.md for the next steps"
     else:
-        remedy = "set tls: off in the inventory, then {kbpg} apply-all; see docs/tls.md for the next steps"
+        remedy = "{kbpg} credentials replace-ca"
     return Observation(
         CONTROLLER,
         f"the CA certificate {directory}/{file} {_describe_expiry(ends, now)}",

@@ -1,0 +1,179 @@
+"""The parts of a CA replacement that `apply-all`'s steps do not cover. See `cli/replace_ca.py` for their order."""
+
+from __future__ import annotations
+
+import http.client
+import ssl
+from collections.abc import Collection, Sequence
+from contextlib import closing
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+from kbpg.credentials import certificates
+from kbpg.credentials.ca_replacement import load_new_ca
+from kbpg.credentials.certificate_store import LeafCertificate
+from kbpg.engine.model import Placed, Site, Stage, Status
+from kbpg.engine.run import Run
+from kbpg.errors import HostError, NotConverged
+from kbpg.hosts import rest
+from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.inventory.types import CLIENT
+from kbpg.local import parallel_map
+from kbpg.services.consensus import consensus_store
+from kbpg.services.docker import signal_container_command
+from kbpg.services.files import FileFact
+from kbpg.services.installed_certificates import CA_RELOAD_STATE
+from kbpg.services.layout import HAPROXY, OWNER, PATRONI, PGBOUNCER, host_paths
+from kbpg.services.patroni import ConfigFact
+from kbpg.steps import PATRONI as PATRONI_STEP
+from kbpg.steps.node import HA_LOOP_MARGIN, IS_START_DELAYED, RELOAD_POSTGRESQL, CertificateFile
+from kbpg.steps.rotation import certificate_steps
+from kbpg.wait import Poll
+
+FORMER_CA, FORMER_CERTIFICATE = "former-ca.crt", "former.pem"
+"""Next to Patroni's certificate. templates/patroni/node_peer.py and node_tls.py use them only for the other site."""
+TRUST_TIMEOUT = 10.0
+RELOAD_TIMEOUT = 120.0
+"""Seconds for Patroni to load its certificate, which it does only once it has found its restarted store."""
+
+
+def _tls_path(site: Site, name: str) -> str:
+    return f"{host_paths(site.context).patroni_dir}/{TLS_DIRECTORY}/{name}"
+
+
+def require_new_ca_trusted(site: Site) -> None:
+    """Raise `HostError` unless each node's REST API accepts a client certificate from the new CA."""
+    inventory = site.context.inventory
+    if not site.context.tls.rest_api_uses_tls:
+        return
+    issuer, issuer_key = load_new_ca(inventory.pki_path)
+    key = certificates.new_key()
+    issued = certificates.issue_leaf_certificate(
+        key, CLIENT, certificates.CLIENT_ONLY, issuer, issuer_key, datetime.now(UTC), timedelta(days=1)
+    )
+    tls = ssl.create_default_context(cadata=site.context.pki.ca.decode())
+    certificates.load_into_ssl_context(
+        tls, LeafCertificate(certificates.certificate_pem(issued), certificates.key_pem(key))
+    )
+
+    def request(name: str) -> None:
+        host, port = site.hosts[name], inventory.ports.patroni
+        try:
+            with closing(rest.open_connection(host, host.address, port, rest.REQUEST_TIMEOUT, tls)) as link:
+                link.request("GET", "/liveness")
+                link.getresponse().read()
+        except (OSError, http.client.HTTPException) as error:
+            raise HostError(
+                name, f"Patroni does not accept the new CA: {error}", hint="kbpg diagnose"
+            ) from error
+
+    for name in site.context.db_names:
+        site.poll(TRUST_TIMEOUT, each=[name]).retry(partial(request, name), HostError)
+
+
+# --- Staying in contact with a site that is behind ---
+
+
+def keep_former_certificates(site: Site) -> None:
+    """Have the nodes go on presenting their present certificates to the other site."""
+    file = FileFact(_tls_path(site, FORMER_CERTIFICATE), secret=True)
+    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (file,)))
+    for name in site.context.db_names:
+        if not facts.get_or_none(file, name):  # one from an earlier replacement is what that site trusts
+            leaf = site.context.pki.hosts[name]
+            content = leaf.certificate + leaf.key.reveal().encode()
+            site.hosts[name].write(file.path, content, owner=OWNER, mode=0o600)
+
+
+def trust_former_ca_for_other_site(site: Site) -> None:
+    """That site may be lost at any point, and return with its old certificates."""
+    for name in site.context.db_names if site.context.inventory.site else ():
+        site.hosts[name].write(
+            _tls_path(site, FORMER_CA), site.context.pki.former_ca, owner=OWNER, mode=0o600
+        )
+
+
+def remove_former_file(site: Site, file: str) -> None:
+    for name in site.context.db_names:
+        site.hosts[name].run(["rm", "-f", _tls_path(site, file)])
+
+
+# --- Hosts that share no CA with the controller ---
+
+
+def install_at_once(site: Site, names: Collection[str]) -> None:
+    """Give these hosts the new files together, and have the db hosts load them. `finish_installation` must follow.
+
+    A rollout cannot do that: it needs a healthy cluster, whose hosts would reject each other meanwhile.
+    """
+    context = site.context
+    for name in names:
+        CA_RELOAD_STATE.write(context, site.hosts[name], "")
+    files = Stage("certificates", _existing_certificate_files(site, names))
+    report = Run(context, site.hosts, site.controller, watched=False).apply(
+        [replace(PATRONI_STEP, stages=lambda context: [files])]
+    )
+    if report.has_failures:
+        failed = report.outcomes_with_status(Status.FAILED)
+        raise NotConverged(
+            "could not install the new certificates",
+            detail=[f"{each.place}: {each.resource}: {each.error}" for each in failed],
+            hint="run the same command again",
+        )
+    nodes = [name for name in context.db_names if name in names]
+    # etcd reads its CA only at startup
+    parallel_map(partial(_restart_containers, site, consensus_store(context).own_containers), nodes)
+    parallel_map(partial(_reload_node, site), nodes)
+    for name in nodes:
+        _await_consensus_store(site, name)
+
+
+def finish_installation(site: Site, names: Collection[str], *, restart_proxies: bool) -> None:
+    """`restart_proxies` is for a site at which the steps, which would reload them, cannot run."""
+    for name in names:
+        if restart_proxies and site.context.inventory.is_proxy(name):
+            _restart_containers(site, (HAPROXY, PGBOUNCER), name)
+        CA_RELOAD_STATE.remove(site.context, site.hosts[name])
+
+
+def _existing_certificate_files(site: Site, names: Collection[str]) -> tuple[Placed, ...]:
+    """The inventory may have services that these hosts have not got yet."""
+    stages = [stage for step in certificate_steps(site.context) for stage in step.stages(site.context)]
+    items = [item for stage in stages for item in stage.items if item.place in names]
+    files = {
+        (item.place, item.resource.id): item for item in items if isinstance(item.resource, CertificateFile)
+    }
+    queries = {
+        name: [item.resource.facts[0] for item in files.values() if item.place == name] for name in names
+    }
+    facts = site.refresh_facts(queries)
+    return tuple(item for item in files.values() if facts.get_or_none(item.resource.facts[0], item.place))
+
+
+def _restart_containers(site: Site, containers: Sequence[str], name: str) -> None:
+    script = 'for each; do ! docker container inspect "$each" >/dev/null 2>&1 || docker restart "$each" || exit; done'
+    site.hosts[name].run(["sh", "-c", script, "sh", *containers], timeout=RELOAD_TIMEOUT)
+
+
+def _await_consensus_store(site: Site, name: str) -> None:
+    if not site.wait_for(ConfigFact(site.context.inventory.ports.patroni), name, RELOAD_TIMEOUT):
+        raise HostError(name, "Patroni has not found its consensus store again", hint="kbpg diagnose")
+
+
+def _reload_node(site: Site, name: str) -> None:
+    """Patroni ignores the certificate in a cycle in which it has loaded another change, so it is asked repeatedly."""
+    host, inventory = site.hosts[name], site.context.inventory
+    expected = "".join(site.context.pki.hosts[name].certificate.decode().split())
+
+    def presents_certificate() -> bool:
+        shown = rest.fetch_server_certificate(host, inventory.ports.patroni)
+        return shown is None or "".join(shown.split()) in expected
+
+    host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL], check=False)
+    for _ in Poll(RELOAD_TIMEOUT, 0):
+        if not host.run(IS_START_DELAYED, check=False).ok:
+            host.run(signal_container_command(PATRONI, "HUP"), check=False)
+        if Poll(inventory.timers.loop_wait + HA_LOOP_MARGIN, 0.2).until(presents_certificate, OSError):
+            return
+    raise HostError(name, "Patroni does not present its new certificate", hint=f"kbpg logs {name} patroni")
