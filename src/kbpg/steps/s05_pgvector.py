@@ -34,6 +34,7 @@ from kbpg.resources.roles import (
     role_settings,
 )
 from kbpg.services.node_roles import undelayed_names
+from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.hooks import install_hooks
 from kbpg.steps.s04_pgbouncer import userlist_stage
@@ -212,7 +213,7 @@ def pgvector_version_probe(context: Context, host: str) -> Probe:
 
 def vector_query_probe(context: Context, proxy: str) -> Probe:
     """Return the probe that the application can compute a vector distance through this proxy's PgBouncer."""
-    login = context.application_login(context.inventory.ports.pgbouncer)
+    login = pooled_login(context)
     fact = RowsFact(login, "vector", VECTOR_DISTANCE_QUERY, pooled=True, live=True)
 
     def read_state(facts: Facts) -> State:
