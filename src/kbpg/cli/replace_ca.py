@@ -39,8 +39,7 @@ COMMAND = ("credentials", "replace-ca")
 FINISH = (*COMMAND, "--finish")
 NEW_CA = SharedChange("the new CA", FINISH)
 NEEDS = replace(CHANGE_EVERY_NODE, replaces_ca=True)
-ROLE_TIMEOUT = 30.0
-"""Seconds for a node to report its site's role: Patroni closes its port to load a certificate."""
+ROLE_TIMEOUT = 60.0
 
 
 class ReplaceCaPhase(Phase):
@@ -98,7 +97,7 @@ class _LockedSite:
             console.log(output.format_failure_report(report))
             raise NotConverged("the replacement of the CA is unfinished", hint="run the same command again")
 
-    def catch_up(self, names: Sequence[str]) -> None:
+    def catch_up(self, names: Sequence[str], *, other_is_source: bool) -> None:
         context = self.site.context
         ReplaceCaPhase.CATCH_UP.begin(self.site.say, hosts=", ".join(names))
         certificate_store.write(context.pki, certificate_store.load(context.inventory.pki_path))
@@ -106,11 +105,17 @@ class _LockedSite:
         operation.trust_former_ca_for_other_site(self.site)
         operation.install_at_once(self.site, names)
         if context.inventory.site:
-            self.role = self.site.poll(ROLE_TIMEOUT).until(self._read_role)
+            self.role = self._await_role(other_is_source=other_is_source)
         operation.finish_installation(self.site, names, restart_proxies=self.role is SiteRole.FENCED)
 
-    def _read_role(self) -> SiteRole | None:
-        return next(filter(None, (each.site_role(self.site) for each in CAPABILITIES)), None)
+    def _await_role(self, *, other_is_source: bool) -> SiteRole:
+        """A former source that has just returned needs some seconds to fence itself."""
+        for _ in self.site.poll(ROLE_TIMEOUT):
+            role = next(filter(None, (each.site_role(self.site) for each in CAPABILITIES)), None)
+            if role and not (other_is_source and role is SiteRole.SOURCE):
+                return role
+        problem = "claims to be the source too" if role else "does not report its role"
+        raise NotConverged(f"site {self.target.name} {problem}", hint=self.target.command("diagnose"))
 
 
 @dataclass
@@ -253,7 +258,8 @@ class _Replacement:
         for each in self.locked:
             each.read_files()
             if names := each.hosts_behind():
-                each.catch_up(names)
+                roles = [other.role for other in self.locked if other is not each]
+                each.catch_up(names, other_is_source=SiteRole.SOURCE in roles)
         self._remove_from_hosts(operation.FORMER_CERTIFICATE)
         for each in sorted(self.rolling_sites(), key=lambda each: each.role is not SiteRole.SOURCE):
             each.read_files()

@@ -275,6 +275,19 @@ def test_it_resumes_from_every_failpoint(hosts, phase):
     hosts.assert_replaced(hosts.hosts)
 
 
+def test_a_returned_source_that_does_not_fence_itself_is_an_error(hosts, monkeypatch):
+    monkeypatch.setattr("kbpg.cli.replace_ca.ROLE_TIMEOUT", 0)
+    hosts.install("east", "west")
+    hosts.down = set(SITES["west"])
+    hosts.kbpg(START)
+    hosts.kbpg(FINISH, 1)
+    hosts.down, hosts.roles["west"] = set(), SiteRole.SOURCE
+    assert "site west claims to be the source too" in hosts.kbpg(FINISH, 1)
+    hosts.roles["west"] = SiteRole.FENCED
+    assert "site rejoin" in hosts.kbpg(FINISH)
+    hosts.assert_replaced(hosts.hosts)
+
+
 def test_a_second_replacement_keeps_the_first_ca_for_the_lost_site(hosts):
     hosts.install("east", "west")
     hosts.after_change, hosts.down = hosts.assert_sites_recognize_each_other, set(SITES["west"])
