@@ -27,14 +27,16 @@ def node_status(name, *, primary, running=True, paused=False):
 
 
 class Simulation:
-    """Five hosts. After everything that kbpg does, `advance` lets the services react and a client write."""
+    """Five hosts by default. After all that kbpg does, `advance` lets the services react and a client write."""
 
-    def __init__(self, monkeypatch):
-        self.monkeypatch, self.context = monkeypatch, context()
+    def __init__(self, monkeypatch, given=None):
+        self.monkeypatch, self.context = monkeypatch, given or context()
         self.paths, self.said = host_paths(self.context), []
         self.killed = self.clients_paused = False
         self._lock = threading.RLock()
-        self.hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
+        self.hosts = {
+            host.name: FakeHost(host.name) for site in self.context.inventory.sites for host in site.hosts
+        }
         for host in self.hosts.values():
             host.run(["mkdir", "-p", self.paths.state_dir, self.paths.patroni_dir, self.paths.haproxy_dir])
             for program in ("docker", "sh", "test", "ls"):

@@ -8,11 +8,12 @@ from functools import partial
 from types import SimpleNamespace
 
 from tests.fakes.simulation import OK, Simulation, node_status, resume_at_once
-from tests.fakes.small_cluster import DATABASES, PROXIES
+from tests.fakes.small_cluster import PROXIES
 
 from kbpg.migration.agent import MARKER
+from kbpg.migration.cli import sites
 from kbpg.migration.cli import upgrade as cli
-from kbpg.migration.operations import check, cutover, nodes, upgrade
+from kbpg.migration.operations import check, cutover, nodes, settings, upgrade
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import read_state_files, serving_context
 from kbpg.operations import patroni_pause
@@ -30,9 +31,9 @@ class UpgradeSimulation(Simulation):
     `lossy` allows the loss of commits, which only an undo that announces it may cause.
     """
 
-    def __init__(self, monkeypatch):
-        super().__init__(monkeypatch)
-        self.data, self.primaries = dict.fromkeys(DATABASES, 16), {16: "db-1"}
+    def __init__(self, monkeypatch, given=None):
+        super().__init__(monkeypatch, given)
+        self.data, self.primaries = dict.fromkeys(self.context.db_names, 16), {16: "db-1"}
         self.commits, self.acknowledged = {16: 0}, 0
         self.routes = dict.fromkeys(PROXIES, 16)
         self.fenced, self.subscribed, self.published, self.slots = set(), set(), set(), set()
@@ -56,7 +57,7 @@ class UpgradeSimulation(Simulation):
             "checkpoint",
             "wake_patroni_while_paused",
             resume_when_writable=resume_at_once,
-            require_writes_through_proxies=lambda site: self.assert_serves(major_of(site)),
+            require_writes_through_proxies=self.write_through_proxies,
         )
         self.simulate(
             nodes,
@@ -75,31 +76,46 @@ class UpgradeSimulation(Simulation):
             "_await_replay",
             "_replace_lost_slots",
             choose_first_host=lambda site, in_place: "db-1" if in_place else "db-3",
-            inventory_edit=lambda site, side: SimpleNamespace(
-                write=lambda: setattr(self, "inventory_version", side.major)
-            ),
             _create_slots=lambda sides, major: self.slots.add(major),
             _drop_slots=lambda site: self.slots.discard(major_of(site)),
         )
 
-    def open_site(self, options):
+        self.simulate(
+            settings,
+            inventory_edit=lambda context, side: SimpleNamespace(
+                write=lambda: setattr(self, "inventory_version", side.major)
+            ),
+        )
+
+    def open_site(self, options, make_site=None):
         """Do what every session that takes the lock does."""
-        opening = SimpleNamespace(make_site=self.site, say=self.said.append)
-        cutover.unfinished(self.context, options).finish(opening)
-        site = self.site()
-        site.context = serving_context(self.context, read_state_files(site))
+        site = (make_site or self.site)()
+        opening = SimpleNamespace(make_site=lambda: site, say=self.said.append)
+        cutover.unfinished(site.context, options).finish(opening)
+        site.context = serving_context(site.context, read_state_files(site))
         return site
 
     def upgrade(self, **flags):
-        self.run_command(cli, cli.app.registered_commands[0].callback, self.open_site, **flags)
+        self.run_command(sites, cli.app.registered_commands[0].callback, self.open_site, **flags)
 
-    def assert_serves(self, major):
-        assert set(self.routes.values()) == self.primaries.keys() - self.fenced == {major}
+    def write_through_proxies(self, site):
+        self.assert_serves(major_of(site), self.routes.keys() & site.hosts.keys())
+
+    def assert_serves(self, major, proxies=None):
+        assert (
+            {self.routes[name] for name in proxies or self.routes}
+            == self.primaries.keys() - self.fenced
+            == {major}
+        )
 
     def advance(self):
         self.primaries = {major: host for major, host in self.primaries.items() if self.data[host] == major}
         for host, major in self.data.items():
-            if major and not (major == 16 and self.paused):
+            if (
+                major
+                and not (major == 16 and self.paused)
+                and not self.context.inventory.is_replica_only(host)
+            ):
                 self.primaries.setdefault(major, host)
         writable = self.primaries.keys() - self.fenced
         assert len(writable) <= 1, "both clusters accept writes"

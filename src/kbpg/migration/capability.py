@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from kbpg.health.diagnosis_hooks import DiagnosisHooks
     from kbpg.health.status_hooks import StatusHooks
     from kbpg.steps.hooks import InstallHooks
-    from kbpg.workflow import Workflow
+    from kbpg.workflow import OpeningSession, Workflow
 
 
 class Migration(Capability):
@@ -59,6 +59,12 @@ class Migration(Capability):
         from kbpg.migration.workflow import WORKFLOWS
 
         return WORKFLOWS
+
+    def before_command(self, opening: OpeningSession, doing: str) -> None:
+        if opening.context.inventory.site and (opening.context.sibling or doing == "site switchover"):
+            from kbpg.migration.cli.restrictions import check_command
+
+            check_command(opening, doing)
 
     def serving_context(self, context: Context, facts: Facts) -> Context:
         from kbpg.migration.services.state import serving_context

@@ -1574,6 +1574,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "replica-timeline",  # in test_agreement.py
         "host-slow",  # in test_slow_hosts.py
         "replica-rejoining",  # in test_rejoin_findings.py
+        "upgrade-protection-missing",
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py
     }  # fmt: skip
     assert {check.id for check in diagnose.ALL_CHECKS} == tried | here | left

@@ -35,7 +35,7 @@ class Clusters(Progress):
 
 def settle(clusters, monkeypatch):
     monkeypatch.setattr(cutover, "await_primary", lambda site: "db")
-    monkeypatch.setattr(cutover, "route_to", lambda major, primary: setattr(clusters, "routed", major))
+    monkeypatch.setattr(cutover, "route_to", lambda sides, major, primary: setattr(clusters, "routed", major))
     cutover.settle(clusters)
 
 
@@ -71,6 +71,7 @@ def test_an_unresponsive_replica_does_not_keep_the_old_cluster_paused(monkeypatc
     sides, resumed = Mock(), []
     sides.serving.hosts = sides.serving.context.db_names = {name: Mock() for name in ("db-1", "db-2", "db-3")}
     sides.serving.wait_for, sides.state.lossy = wait_for, False
+    monkeypatch.setattr(cutover, "voter_names", lambda context: context.db_names)
     monkeypatch.setattr(cutover, "route_to", Mock())
     monkeypatch.setattr(cutover, "require_writes_through_proxies", Mock())
     monkeypatch.setattr(cutover.patroni_pause, "resume", resumed.append)
@@ -83,6 +84,7 @@ def undo_in_place(monkeypatch, positions, primary=None):
     sides, promoted = Mock(), []
     sides.state.lossy = True
     sides.serving.hosts = {name: Mock() for name in positions}
+    monkeypatch.setattr(cutover, "voter_names", lambda _: [name for name in positions if name != "reports"])
     sides.serving.context.db_names = tuple(positions)
     sides.serving.refresh_facts().get_or_none = lambda _, name: Mock(is_primary=name == primary)
     for name in ("route_to", "require_writes_through_proxies", "patroni_pause"):
@@ -100,7 +102,7 @@ def undo_in_place(monkeypatch, positions, primary=None):
 def test_an_undo_in_place_promotes_the_most_advanced_replica_unless_there_is_a_primary(
     primary, promoted, monkeypatch
 ):
-    positions = {"db-1": WalPosition(1, 100), "db-2": WalPosition(1, 200)}
+    positions = {"db-1": WalPosition(1, 100), "db-2": WalPosition(1, 200), "reports": WalPosition(1, 300)}
     assert undo_in_place(monkeypatch, positions, primary) == promoted
 
 

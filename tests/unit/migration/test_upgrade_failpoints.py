@@ -31,6 +31,10 @@ ENDS = [
     ([LIVE, FORCED_UNDO], f"ABANDON UNDO {CLONING} UNITE"),
     ([IN_PLACE, UNDO], f"ABANDON UNDO {CLONING} UNITE"),
 ]
+STANDBY_ENDS = [
+    ([LIVE, FINISH], "AWAIT_STANDBY EMPTY_STANDBY CLONE_STANDBY"),
+    ([LIVE, UNDO], "AWAIT_STANDBY"),
+]
 REPAIRS = [([LIVE, {"resync": True}], "STOP_FOLLOWING RESYNC VERIFY")]
 pytestmark = pytest.mark.usefixtures("clock")
 
@@ -63,7 +67,7 @@ def assert_united(cluster, major):
 
 @every_phase(UpgradePhase)
 def test_phase_has_a_scenario(phase):
-    assert any(phase.name in names.split() for _, names in STARTS + ENDS + REPAIRS)
+    assert any(phase.name in names.split() for _, names in STARTS + ENDS + STANDBY_ENDS + REPAIRS)
 
 
 @at_each_phase(STARTS)

@@ -2,17 +2,30 @@
 
 import json
 from dataclasses import asdict, replace
+from unittest.mock import Mock
 
 import pytest
 import yaml
-from tests.fakes.small_cluster import context
+from tests.fakes.small_cluster import context, knowing
 
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.errors import Refused
+from kbpg.hosts.host import Output
 from kbpg.migration.agent.obstacles import extension_versions
-from kbpg.migration.operations.check import base_image_for
+from kbpg.migration.health.status import STATUS
+from kbpg.migration.operations.check import minor_release_obstacles
 from kbpg.migration.operations.nodes import new_dynamic_config
-from kbpg.migration.services.state import RUNNING, Side, Upgrade, find_upgrade, serving_context, side_context
+from kbpg.migration.operations.settings import base_image_for
+from kbpg.migration.services.state import (
+    CUTTING_OVER,
+    RUNNING,
+    Side,
+    Upgrade,
+    find_upgrade,
+    open_version_fact,
+    serving_context,
+    side_context,
+)
 from kbpg.services.files import FileState
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.steps import s02_patroni, s03_haproxy, s04_pgbouncer
@@ -39,6 +52,28 @@ def resources(step, of):
 def test_the_newest_state_file_wins_over_that_of_a_host_that_was_down():
     stale = replace(STATE, serving=16, serial=6)
     assert find_upgrade(context(), facts_with({"db-1": stale, "db-2": STATE, "db-3": None})) == STATE
+
+
+@pytest.mark.parametrize(("open_version", "serving"), [([(18,)], 18), ([(16,)], 16), ([], 16), (None, 16)])
+def test_a_killed_cutover_is_seen_as_it_has_ended(open_version, serving):
+    """In place, the new cluster's host has the old version at first."""
+    killed = replace(STATE, serving=16, phase=CUTTING_OVER)
+    answers = {"db-2": {open_version_fact(context()).key: open_version}} if open_version is not None else {}
+    facts = facts_with({"db-1": killed}).merged_with(knowing(answers, "cluster"))
+    seen = serving_context(context(), facts)
+    assert seen.db_names == list(killed.side(serving).hosts)
+    assert f"{serving} serves clients" in STATUS.section(seen, facts).json["migration"]
+
+
+@pytest.mark.parametrize(
+    ("columns", "functions", "found"), [([(1,)], "0", 1), ([(1,)], "1", 0), ([], "0", 0)]
+)
+def test_an_image_that_would_reject_pg_attver_is_an_obstacle(columns, functions, found):
+    site, builder = Mock(), Mock()
+    site.refresh_facts().get.return_value = columns
+    builder.run.return_value = Output(0, f"{functions}\n")
+    obstacles = [*minor_release_obstacles(site, "db-1", builder, "image")]
+    assert [each.blocking and "pg_attver" in each.problem for each in obstacles] == [True] * found
 
 
 def test_without_a_state_file_the_context_is_unchanged():

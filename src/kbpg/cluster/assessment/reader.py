@@ -19,6 +19,7 @@ from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactTimeout, LoginRejected, NotKnown
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.inventory.load import UNKNOWN_SITE
 from kbpg.inventory.model import DbHost, Host
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
@@ -86,17 +87,30 @@ class StateReader:
             max_delay=inventory.haproxy.replica_max_delay,
             connections={name: each.connections for name, each in self._postgres.items()},
             direct=self._values(self._ask.direct, list(self._servers)),
-            without_reads=frozenset(host.name for host in inventory.db if not host.serves_reads),
+            without_reads=self._nodes_without_reads(),
             source_nodes=self._source_nodes(),
             lock_waiters=self._postgres[leader].lock_waiters if leader in self._postgres else 0,
         )
 
     # --- db hosts ---
 
+    def _nodes_without_reads(self) -> frozenset[str]:
+        """After an upgrade's cutover, that is all of a standby site."""
+        inventory = self._context.inventory
+        is_outdated = self._context.serving_major != inventory.versions.postgresql
+        return frozenset(host.name for host in inventory.db if is_outdated or not host.serves_reads)
+
     def _source_nodes(self) -> tuple[str, ...]:
-        peer = self._context.inventory.peer
-        standby = self._leader and self._nodes[self._leader].is_standby_leader
-        return tuple(host.name for host in peer.db) if peer and standby else ()
+        """Without the other site's inventory, only the proxies know them."""
+        inventory = self._context.inventory
+        if not (inventory.peer and self._leader and self._nodes[self._leader].is_standby_leader):
+            return ()
+        if not inventory.peer_is_missing:
+            return tuple(host.name for host in inventory.peer.db)
+        routes = {
+            each.name for servers in self._servers.values() for each in servers if each.proxy == "primary"
+        }
+        return tuple(sorted(routes - {host.name for host in inventory.db})) or (UNKNOWN_SITE,)
 
     def _primary_reported_by_others(self) -> str | None:
         """Return the primary as reported by others, if that node itself did not respond in time.

@@ -12,6 +12,8 @@ from contextlib import suppress
 
 UPGRADE, IMPORT = "kbpg_upgrade", "kbpg_import"
 """The name of the publications and subscriptions, and the prefix of their slots."""
+FENCED = "kbpg.fenced"
+"""A database setting that holds its connection limit and read-only default from before the fence."""
 MARKER = "kbpg-migration:"
 """Precedes each result that the agent prints."""
 PROGRESS = "kbpg-progress:"

@@ -10,11 +10,10 @@ from collections.abc import Sequence
 
 from psycopg.sql import SQL, Composable, Identifier
 
+from kbpg.migration.agent import FENCED
 from kbpg.migration.agent.catalog import list_databases
 from kbpg.migration.agent.server import APPLICATION, Server, Session
 
-FENCED = "kbpg.fenced"
-"""A database setting that holds its connection limit and read-only default from before the fence."""
 READ_ONLY = "default_transaction_read_only"
 REWIND_ROLE = "rewind_user"
 

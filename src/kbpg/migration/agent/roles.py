@@ -6,9 +6,9 @@ from typing import Any
 
 from psycopg.sql import SQL, Identifier
 
-from kbpg.migration.agent import UPGRADE
+from kbpg.migration.agent import FENCED, UPGRADE
 from kbpg.migration.agent.catalog import canonical
-from kbpg.migration.agent.fence import FENCED, READ_ONLY, REWIND_ROLE
+from kbpg.migration.agent.fence import READ_ONLY, REWIND_ROLE
 from kbpg.migration.agent.server import Server
 
 _FLAGS = ("superuser", "inherit", "createrole", "createdb", "login", "replication", "bypassrls")

@@ -9,32 +9,35 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 from kbpg.migration.agent.rules import Obstacle
 from kbpg.migration.cli.checksums import SkipChecksums, skipped_checksums_warning
-from kbpg.migration.cli.obstacles import report_check, require_no_obstacles
+from kbpg.migration.cli.obstacles import format_obstacles, report_check, require_no_obstacles
+from kbpg.migration.cli.sites import UpgradeSites, open_upgrade_sites
 from kbpg.migration.operations import check, cutover, nodes, upgrade
+from kbpg.migration.operations import standby as standby_site
 from kbpg.migration.operations.cutover import Waits
 from kbpg.migration.operations.sides import Sides
+from kbpg.migration.services.protection import current_gaps
 from kbpg.migration.services.state import (
-    FINISHING,
-    PREPARING,
+    CUTTING_OVER,
     RUNNING,
-    UNDOING,
     Upgrade,
-    find_upgrade,
-    read_state_files,
-    side_inventory,
+    united_context,
 )
 from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, READ_REACHABLE_HOSTS
+from kbpg.sites.operations.cluster import SiteCluster
 
 app = command_group()
 
 SEARCH_PATH_TRACKED_SINCE = 18
+REPLICAS_CLONED_AGAIN = (
+    "warning: replica-only hosts serve no reads until they are cloned again, and lose their delay"
+)
 
 
 @app.command("upgrade")
@@ -91,44 +94,34 @@ def upgrade_cluster(
         raise UsageError("--prepare and --in-place cannot be combined")
     options.forced_undo = force
     needs = READ_REACHABLE_HOSTS if check_only else CHANGE_WITH_CLIENT_PAUSE
-    with (
-        Console.from_options(options) as console,
-        open_session_with_spinner(options, console, "upgrade", needs) as session,
-    ):
-        site = site_for_session(session, console)
-        state = find_upgrade(site.context, read_state_files(site))
+    with Console.from_options(options) as console, open_upgrade_sites(options, console, needs) as sites:
         if to is None:
-            if state is None:
+            if sites.state is None:
                 raise Refused(
                     "no upgrade is in progress",
                     hint="kbpg apply-all completes one that was interrupted at its very end",
                 )
-            sides = Sides(site, state, skip_checksums=skip_checksums)
+            sides = _resume(sites, sites.state, skip_checksums=skip_checksums)
             if resync:
                 _resync(options, console, sides)
             else:
                 _end_upgrade(options, console, sides, finish=finish, force=force)
             return
-        _require_all_hosts(site)
+        _require_all_hosts(sites.site)
+        state = sites.state
         if check_only:
             if state:
                 raise Refused(
                     f"an upgrade to PostgreSQL {state.new.major} is in progress", hint="kbpg status"
                 )
-            obstacles = _find_obstacles(site, upgrade.plan_upgrade(site, to, in_place=in_place))[1]
+            obstacles = _find_obstacles(sites, _plan(sites, to, in_place=in_place))[1]
             raise typer.Exit(report_check(options, console, obstacles, f"the upgrade to PostgreSQL {to}"))
-        if state and state.phase in (PREPARING, UNDOING):
-            site.say("rolling back an interrupted upgrade first")
-            site, state = upgrade.undo(Sides(site, state))[0], None
+        if state and state.phase not in (RUNNING, CUTTING_OVER) and state.serving == state.old.major:
+            sites.site.say("rolling back an interrupted upgrade first")
+            united = upgrade.undo(_resume(sites, state, skip_checksums=skip_checksums))[0]
+            sites = replace(sites, site=united, state=None)
         _run_upgrade(
-            options,
-            console,
-            site,
-            state,
-            to,
-            in_place=in_place,
-            prepare=prepare,
-            skip_checksums=skip_checksums,
+            options, console, sites, to, in_place=in_place, prepare=prepare, skip_checksums=skip_checksums
         )
 
 
@@ -137,12 +130,33 @@ def _require_all_hosts(site: Site) -> None:
         raise Refused(f"cannot upgrade while {', '.join(missing)} is unreachable", hint="kbpg diagnose")
 
 
-def _find_obstacles(site: Site, state: Upgrade) -> tuple[str, list[Obstacle]]:
+def _require_standby(sites: UpgradeSites) -> None:
+    if sites.standby:
+        standby_site.require_roles(SiteCluster(sites.site), sites.standby)
+
+
+def _plan(sites: UpgradeSites, to: int, *, in_place: bool) -> Upgrade:
+    _require_standby(sites)
+    return upgrade.plan_upgrade(sites.site, sites.standby, to, in_place=in_place)
+
+
+def _resume(sites: UpgradeSites, state: Upgrade, *, skip_checksums: bool) -> Sides:
+    sides = Sides(sites.site, state, sites.standby, skip_checksums=skip_checksums)
+    standby_site.catch_up(sides)
+    return sides
+
+
+def _find_obstacles(sites: UpgradeSites, state: Upgrade) -> tuple[str, list[Obstacle]]:
     """Return the host that would be converted, which gets the new image, and the obstacles."""
+    site = sites.site
     first = upgrade.choose_first_host(site, in_place=state.in_place)
-    new = replace(site, context=replace(site.context, inventory=side_inventory(site.context, state.new)))
+    new = replace(site, context=united_context(site.context, state.new))
     nodes.install_image(new, [first])
-    return first, check.upgrade_obstacles(site, new, site.hosts[first], in_place=state.in_place)
+    return first, [
+        *(check.standby_obstacles(sites.standby.site) if sites.standby else ()),
+        *check.upgrade_obstacles(site, new, site.hosts[first], in_place=state.in_place),
+        *check.protection_notes(site.context.inventory, state),
+    ]
 
 
 def _single_copy_warning(major: int, host: str) -> Line:
@@ -153,7 +167,7 @@ def _single_copy_warning(major: int, host: str) -> Line:
     )
 
 
-def _announce(state: Upgrade, first: str) -> list[Line]:
+def _announce(inventory: Inventory, state: Upgrade, first: str) -> list[Line]:
     if state.in_place:
         how = (
             "clients wait while pg_upgrade runs, or get errors after pgbouncer.query_wait_timeout; --undo "
@@ -164,9 +178,9 @@ def _announce(state: Upgrade, first: str) -> list[Line]:
             "DDL is blocked until --finish or --undo; at the cutover, PgBouncer's clients wait and all "
             "others reconnect"
         )
-    if len(state.old.hosts) == 1:
-        return [Line(how), Line("with one db host, pg_upgrade copies all data meanwhile", Style.WARNING)]
-    alone = state.in_place or len(state.old.hosts) < 4
+    if not inventory.has_failover:
+        return [Line(how), Line("with one voter, pg_upgrade copies all data meanwhile", Style.WARNING)]
+    alone = state.in_place or len(inventory.voters) < 4
     return [
         Line(f"{first} becomes the primary of PostgreSQL {state.new.major}"),
         Line(how),
@@ -177,32 +191,34 @@ def _announce(state: Upgrade, first: str) -> list[Line]:
 def _run_upgrade(
     options: Options,
     console: Console,
-    site: Site,
-    state: Upgrade | None,
+    sites: UpgradeSites,
     to: int,
     *,
     in_place: bool,
     prepare: bool,
     skip_checksums: bool,
 ) -> None:
-    waits = Waits()
+    site, state, waits = sites.site, sites.state, Waits()
+    inventory = site.context.inventory
     if state is None:
-        state = upgrade.plan_upgrade(site, to, in_place=in_place)
-        first, obstacles = _find_obstacles(site, state)
+        state = _plan(sites, to, in_place=in_place)
+        first, obstacles = _find_obstacles(sites, state)
         require_no_obstacles(console, obstacles)
-        console.log(_announce(state, first))
+        console.log(_announce(inventory, state, first))
         require_confirmation(options, console, f"upgrade to PostgreSQL {to}?")
         console.show_spinner("upgrade")
-        sides = Sides(site, state, skip_checksums=skip_checksums)
+        sides = Sides(site, state, sites.standby, skip_checksums=skip_checksums)
         waits = upgrade.start(sides, first)
-    elif state.new.major != to or state.phase == FINISHING:
+    elif state.new.major != to or state.phase not in (RUNNING, CUTTING_OVER):
         raise Refused(
             f"an upgrade to PostgreSQL {state.new.major} is in progress",
             hint="end it with kbpg upgrade --finish or --undo",
         )
     else:
-        sides = Sides(site, state, skip_checksums=skip_checksums)
+        sides = _resume(sites, state, skip_checksums=skip_checksums)
         if state.serving != to and not prepare:
+            _require_standby(sites)
+            console.log(format_obstacles([*check.protection_notes(inventory, state)]))
             console.log([_single_copy_warning(to, state.new.hosts[0])] * (len(state.new.hosts) == 1))
             require_confirmation(options, console, f"cut over to PostgreSQL {to}?")
             console.show_spinner("upgrade")
@@ -221,6 +237,7 @@ def _run_upgrade(
         waits = cutover.cut_over(sides)
     site.say(f"PostgreSQL {to} serves clients")
     upgrade.complete_cutover(sides)
+    console.log([Line(f"warning: {gap}", Style.WARNING) for gap in current_gaps(inventory, sides.state)])
     rest = f"converts {', '.join(sides.state.old.hosts)}" if sides.state.old.hosts else "removes the old data"
     hint = f"kbpg upgrade --finish {rest}; --undo returns to PostgreSQL {state.old.major}"
     _report(options, console, sides.state, waits, f"PostgreSQL {to} serves clients", hint)
@@ -244,8 +261,9 @@ def _resync(options: Options, console: Console, sides: Sides) -> None:
 def _end_upgrade(options: Options, console: Console, sides: Sides, *, finish: bool, force: bool) -> None:
     state, hint, waits = sides.state, "", Waits()
     if finish:
+        where = f" at both sites, and clone site {sides.standby.cluster.name} again" if sides.standby else ""
         require_confirmation(
-            options, console, f"remove the data of PostgreSQL {state.old.major}? --undo needs it"
+            options, console, f"remove the data of PostgreSQL {state.old.major}{where}? --undo needs it"
         )
         console.show_spinner("upgrade --finish")
         upgrade.finish(sides)
@@ -253,8 +271,11 @@ def _end_upgrade(options: Options, console: Console, sides: Sides, *, finish: bo
         if state.old.major < SEARCH_PATH_TRACKED_SINCE <= state.new.major:
             hint += "; the next kbpg apply-all restarts PgBouncer, so that it tracks search_path"
     else:
-        if state.serving == state.new.major and len(state.old.hosts) == 1:
-            console.log([_single_copy_warning(state.old.major, state.old.hosts[0])])
+        voters = state.old.voters(sides.inventory)
+        if state.serving == state.new.major and len(voters) == 1:
+            console.log([_single_copy_warning(state.old.major, voters[0])])
+        if sides.inventory.db != sides.inventory.voters and state.serving == state.new.major:
+            console.log([Line(REPLICAS_CLONED_AGAIN, Style.WARNING)])
         lossy = force or (state.in_place and state.serving == state.new.major)
         loss = f" writes that only PostgreSQL {state.new.major} has are no longer served" if lossy else ""
         require_confirmation(options, console, f"return to PostgreSQL {state.old.major}?{loss}")

@@ -20,11 +20,21 @@ from kbpg.migration.services.progress import (
     restarting_workers_fact,
     upgrade_problem,
 )
-from kbpg.migration.services.state import CUTTING_OVER, FINISHING, RUNNING, find_import, find_upgrade
+from kbpg.migration.services.protection import current_gaps, describe_assumption
+from kbpg.migration.services.state import (
+    CUTTING_OVER,
+    RUNNING,
+    STANDBY,
+    Upgrade,
+    find_import,
+    find_upgrade,
+    observed_upgrade,
+    open_version_fact,
+)
 
 
 def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
-    state = find_upgrade(snapshot.context, snapshot.facts)
+    state = observed_upgrade(snapshot.context, snapshot.facts)
     if state is None:
         return
     slots = snapshot.on_primary(SlotsFact(snapshot.context.superuser_login()))
@@ -36,20 +46,27 @@ def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
             remedy="" if state.serving == state.new.major else f"{start} cuts over; --undo gives up",
         )
     else:
-        remedy = (
-            start
-            if state.phase == CUTTING_OVER
-            else f"{{kbpg}} upgrade {'--finish' if state.phase == FINISHING else '--undo'}"
-        )
         severity = Severity.CRITICAL if state.phase == CUTTING_OVER else Severity.WARNING
-        yield Observation(
-            CLUSTER, seen, remedy=f"unless kbpg upgrade is still running: {remedy}", severity=severity
-        )
+        remedy = f"unless kbpg upgrade is still running: {_resuming_command(state)}"
+        yield Observation(CLUSTER, seen, remedy=remedy, severity=severity)
+
+
+def _resuming_command(state: Upgrade) -> str:
+    option = f"--to {state.new.major}" if state.phase == CUTTING_OVER else state.ending_option
+    return f"{{kbpg}} upgrade {option}"
+
+
+def check_protection(snapshot: Snapshot) -> Iterable[Observation]:
+    state = observed_upgrade(snapshot.context, snapshot.facts)
+    if state and (gaps := current_gaps(snapshot.inventory, state)):
+        basis = f"the estimates hold {describe_assumption(state)}"
+        remedy = f"unless kbpg upgrade is still running: {_resuming_command(state)}"
+        yield Observation(CLUSTER, "; ".join(gaps), (basis,), remedy)
 
 
 def check_upgrade_replication(snapshot: Snapshot) -> Iterable[Observation]:
     state = find_upgrade(snapshot.context, snapshot.facts)
-    if state and state.phase == RUNNING and not state.in_place and snapshot.primary:
+    if state and state.phase == RUNNING and not state.in_place and state.role != STANDBY and snapshot.primary:
         other, login = state.other_side, snapshot.context.superuser_login()
         problem = upgrade_problem(state, snapshot.facts.get(SlotsFact(login), snapshot.primary))
         restarting = snapshot.on_primary(restarting_workers_fact(login))
@@ -99,6 +116,15 @@ MIGRATION_CHECKS = (
         explained_by=NO_SINGLE_PRIMARY,
     ),
     Check(
+        "upgrade-protection-missing",
+        "a replica-only host or the standby site does not have the new version yet",
+        Severity.WARNING,
+        "its copy is of the old version, so kbpg sends it no reads, and does not restore from it or promote it",
+        "{kbpg} upgrade --finish",
+        check_protection,
+        explained_by=(),
+    ),
+    Check(
         "import-in-progress",
         "an import is in progress",
         Severity.NOTICE,
@@ -112,9 +138,13 @@ MIGRATION_CHECKS = (
 
 def _facts(context: Context) -> FactsByHost:
     login = context.superuser_login()
-    return dict.fromkeys(
-        context.db_names, (SlotsFact(login), ImportProgressFact(login), restarting_workers_fact(login))
+    facts = (
+        SlotsFact(login),
+        ImportProgressFact(login),
+        restarting_workers_fact(login),
+        open_version_fact(context),
     )
+    return dict.fromkeys(context.db_names, facts)
 
 
 DIAGNOSIS = DiagnosisHooks(MIGRATION_CHECKS, _facts)

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from kbpg.cdc.services.slots import SlotsFact
+from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
+from kbpg.engine.model import CLUSTER
 from kbpg.health.status_hooks import StatusHooks, StatusSection
 from kbpg.migration.services.progress import ImportProgressFact, describe_import, describe_upgrade
-from kbpg.migration.services.state import find_import, find_upgrade
+from kbpg.migration.services.protection import current_gaps
+from kbpg.migration.services.state import find_import, find_upgrade, observed_upgrade, open_version_fact
 from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE
 
+PROTECTION_MISSING = ProblemKind(("upgrade-protection-missing",))
 
-def _state_files(context: Context) -> list[Fact[object]]:
-    return [UPGRADE_STATE.fact(context), IMPORT_STATE.fact(context)]
+
+def _state_facts(context: Context) -> list[Fact[object]]:
+    return [UPGRADE_STATE.fact(context), IMPORT_STATE.fact(context), open_version_fact(context)]
+
+
+def _problems(context: Context, facts: Facts) -> Iterable[Problem]:
+    for gap in current_gaps(context.inventory, observed_upgrade(context, facts)):
+        yield Problem(PROTECTION_MISSING, CLUSTER, gap)
 
 
 def _progress_facts(context: Context, facts: Facts) -> list[Fact[object]]:
@@ -22,7 +34,7 @@ def _progress_facts(context: Context, facts: Facts) -> list[Fact[object]]:
 
 
 def _section(context: Context, facts: Facts) -> StatusSection:
-    if upgrade := find_upgrade(context, facts):
+    if upgrade := observed_upgrade(context, facts):
         text = describe_upgrade(upgrade, facts.get_or_none(SlotsFact(context.superuser_login())))
     elif importing := find_import(context, facts):
         text = describe_import(importing, facts.get_or_none(ImportProgressFact(context.superuser_login())))
@@ -32,4 +44,4 @@ def _section(context: Context, facts: Facts) -> StatusSection:
     return StatusSection({"migration": text}, [(label, progress)])
 
 
-STATUS = StatusHooks(_state_files, _section, details=_progress_facts)
+STATUS = StatusHooks(_state_facts, _section, _problems, details=_progress_facts)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -14,19 +13,28 @@ from kbpg.engine.model import Site, Status
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
+from kbpg.inventory.model import Inventory
+from kbpg.local import format_kbpg_command
 from kbpg.migration.agent.rules import IN_PLACE, LIVE, Obstacle
 from kbpg.migration.services.agent import call_agent, local_server
-from kbpg.migration.services.state import find_import, read_state_files
+from kbpg.migration.services.protection import describe_assumption, describe_gaps
+from kbpg.migration.services.state import Upgrade, find_import, read_state_files
 from kbpg.resources.collations import require_same_collations
+from kbpg.resources.container import ONE_OFF_OPTIONS
 from kbpg.resources.extensions import list_extension_files, preloaded_libraries
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import ConfigFact
+from kbpg.services.sql_facts import RowsFact
 from kbpg.steps import ALL
 from kbpg.steps.images import patroni_image
 
 PROBE_TIMEOUT = 30.0
 CONVERSION_SPACE = 512 << 20
 """Bytes for the new catalogs and WAL, and a copy of the old programs."""
+_COLUMN_VERSIONS_QUERY = "select 1 from pg_catalog.pg_attribute where attoptions::text ~ 'pg_attver=' limit 1"
+_COUNT_COLUMN_VERSION_FUNCTIONS = (
+    'grep -c binary_upgrade_set_next_attribute_versions "$(pg_config --sharedir)/postgres.bki" || [ $? = 1 ]'
+)
 
 
 def parse_obstacles(found: Iterable[Mapping[str, Any]]) -> list[Obstacle]:
@@ -122,6 +130,34 @@ def _image_obstacles(site: Site, primary: str, image: str, files: Iterable[str])
         )
 
 
+def minor_release_obstacles(site: Site, primary: str, builder: Writer, image: str) -> Iterator[Obstacle]:
+    """Minor releases such as 17.12 give every column a `pg_attver`, which earlier ones such as 18.6 reject."""
+    fact = RowsFact(site.context.superuser_login(), "column versions", _COLUMN_VERSIONS_QUERY)
+    if not site.refresh_facts({primary: (fact,)}).get(fact, primary):
+        return
+    in_image = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS, image]
+    if builder.run([*in_image, "sh", "-c", _COUNT_COLUMN_VERSION_FUNCTIONS]).stdout.strip() == "0":
+        yield Obstacle(
+            "version",
+            "the new image's minor release is older than the running one, so pg_upgrade would fail on pg_attver",
+            "use a base image with a current minor release of the new version",
+        )
+
+
+def standby_obstacles(standby: Site) -> Iterator[Obstacle]:
+    if differing := _differences_from_inventory(standby):
+        problem = "the standby site is unhealthy or differs from its inventory"
+        command = format_kbpg_command(standby.context.inventory.path, "apply-all")
+        yield Obstacle("standby-drift", problem, f"run {command}", differing)
+
+
+def protection_notes(inventory: Inventory, state: Upgrade) -> Iterator[Obstacle]:
+    if gaps := describe_gaps(inventory, state):
+        problem = f"some protection is missing for a time; the estimates hold {describe_assumption(state)}"
+        fix = "cut over when you can do without it" + ", and run --finish soon" * bool(state.role)
+        yield Obstacle("protection-missing", problem, fix, gaps, blocking=False)
+
+
 def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool) -> list[Obstacle]:
     """Return the obstacles, the blocking ones first. `builder` has the image of `new`. Raises `KbpgError`."""
     inventory, primary = site.context.inventory, find_primary(site)
@@ -130,6 +166,7 @@ def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool)
     try:
         found = [
             *_cluster_obstacles(site, primary),
+            *minor_release_obstacles(site, primary, builder, image),
             *_image_obstacles(site.for_place(builder.name), primary, image, files),
         ]
     except NotKnown as error:
@@ -150,20 +187,7 @@ def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool)
         server=local_server(site.context),
         mode=IN_PLACE if in_place else LIVE,
         major=major,
-        hosts=len(inventory.db),
+        hosts=len(inventory.db) + bool(inventory.site),
         files=sorted(files),
     )
     return sorted([*found, *parse_obstacles(answer)], key=lambda each: not each.blocking)
-
-
-def base_image_for(current: str | None, old: int, new: int) -> str | None:
-    """Return `build.images.pgvector` for the new version. Raises `Refused` if its name does not show the version."""
-    if current is None:
-        return None
-    changed, count = re.subn(rf"(?<=pg){old}(?!\d)", str(new), current)
-    if not count or "@" in current:
-        raise Refused(
-            f"cannot derive the base image for PostgreSQL {new} from build.images.pgvector",
-            hint=f"use a name with pg{old} in it and without a digest, or remove the key",
-        )
-    return changed

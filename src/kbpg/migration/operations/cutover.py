@@ -11,7 +11,6 @@ from dataclasses import replace
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.switchover import (
-    ProxyWriteProbe,
     checkpoint,
     resume_when_writable,
     wake_patroni_while_paused,
@@ -19,25 +18,30 @@ from kbpg.cluster.switchover import (
 from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
-from kbpg.errors import HostError, KbpgError, NotConverged, Refused
-from kbpg.hosts.host import BackgroundProcess
-from kbpg.local import detached_script, load_host_script, parallel_map
+from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.migration.agent import MARKER
 from kbpg.migration.operations import nodes
+from kbpg.migration.operations.routes import (
+    WRITE_TIMEOUT,
+    armed_routes,
+    require_writes_through_proxies,
+    route_to,
+)
 from kbpg.migration.operations.sides import Sides, await_primary
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import (
     CUTTING_OVER,
     PREPARING,
+    STANDBY,
+    Upgrade,
     UpgradePhase,
     find_upgrade,
     read_state_files,
 )
 from kbpg.operations import patroni_pause
-from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE
 from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
-from kbpg.services.haproxy import ROUTING_MAP, routing_map_entry
-from kbpg.services.layout import HAPROXY, OWNER, PATRONI, host_paths
+from kbpg.services.layout import PATRONI
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import ConfigFact, NodeFact, member_name
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.workflow import OpeningSession, UnfinishedWork
@@ -45,80 +49,8 @@ from kbpg.workflow import OpeningSession, UnfinishedWork
 AGENT_TIMEOUT = 10.0
 """Seconds for the agent to end a cutover, which it gives up after `DRAIN_TIMEOUT`."""
 PREPARATION_TIMEOUT = 3600.0
-WRITE_TIMEOUT = 30.0
-_SWITCH_ROUTES = load_host_script("switch-routes.sh")
 Waits = dict[str, float]
 """How many seconds the clients of each proxy were paused."""
-
-
-# --- Routes ---
-
-
-def _route_commands(site: Site, primary: str) -> str:
-    """Return the commands that make HAProxy route to this site's cluster without waiting for health checks."""
-    context = site.context
-    others = [host.name for host in context.inventory.db if host.name not in context.db_names]
-    commands = [
-        f"set map /etc/haproxy/{ROUTING_MAP} {routing_map_entry(context.inventory.versions.postgresql)}"
-    ]
-    for server in (f"{backend}/{name}" for backend in ("primary", "replicas") for name in others):
-        commands += [f"set server {server} health down", f"shutdown sessions server {server}"]
-    return ";".join(commands + [f"set server primary/{primary} health up"] * bool(primary))
-
-
-def _map_arguments(context: Context) -> tuple[str, str]:
-    return f"{host_paths(context).haproxy_dir}/{ROUTING_MAP}", routing_map_entry(
-        context.inventory.versions.postgresql
-    )
-
-
-def route_to(site: Site, primary: str = "") -> None:
-    """Route every reachable proxy to this site's cluster. Raises `HostError` only if that works on none."""
-    path, entry = _map_arguments(site.context)
-    script = 'echo "$0" | socat -t 2 - /run/haproxy/admin.sock'
-
-    def route(name: str) -> HostError | None:
-        try:
-            site.hosts[name].write(path, f"{entry}\n".encode(), owner=OWNER, mode=HAPROXY_CONFIG_MODE)
-            site.hosts[name].run(
-                ["docker", "exec", HAPROXY, "sh", "-c", script, _route_commands(site, primary)]
-            )
-        except HostError as error:
-            site.say(f"{error.message}; once it is back, run kbpg step 03")
-            return error
-        return None
-
-    errors = parallel_map(route, [name for name in site.context.proxy_names if name in site.hosts])
-    if errors and all(errors):
-        raise next(filter(None, errors))
-
-
-@contextmanager
-def _armed_routes(site: Site, primary: str) -> Iterator[list[BackgroundProcess]]:
-    argv = detached_script(
-        _SWITCH_ROUTES, "kbpg-routes", *_map_arguments(site.context), _route_commands(site, primary)
-    )
-    with ExitStack() as stack:
-        armed = []
-        for name in site.context.proxy_names:
-            armed.append(
-                site.hosts[name].start_background(
-                    argv, shown="prepare the routes", marker="kbpg-routes:", timeout=10.0, guarded=True
-                )
-            )
-            stack.callback(armed[-1].release)
-        yield armed
-
-
-def require_writes_through_proxies(site: Site) -> None:
-    primary = await_primary(site)
-    probe = ProxyWriteProbe(site, primary, lambda name: None)
-    proxies = [name for name in site.context.proxy_names if name in site.hosts]
-    if failing := probe.wait_for_writes(proxies, time.monotonic() + WRITE_TIMEOUT):
-        detail = [f"{name}: {probe.describe_failure(name)}" for name in failing]
-        raise NotConverged(
-            "writes do not reach the cluster that serves clients", detail=detail, hint="kbpg diagnose"
-        )
 
 
 # --- Live cutover ---
@@ -135,12 +67,12 @@ def verify(sides: Sides) -> None:
 
 def cut_over(sides: Sides) -> Waits:
     """Make the other cluster the serving one, during one pause of PgBouncer. Raises `KbpgError`."""
-    source, target = sides.serving, sides.other
-    leaving, arriving = await_primary(source), await_primary(target)
+    source = sides.with_all_proxies(sides.state.serving)
+    leaving, arriving = await_primary(source), await_primary(sides.other)
     host, major = sides.hosts[leaving], sides.state.other_side.major
     arguments = json.dumps({"verified": sides.state.verified, **sides.link_arguments()})
     argv = [*agent.install_agent(host), "cut_over", arguments]
-    with _settled_afterwards(sides), _armed_routes(target, arriving) as routes, ExitStack() as stack:
+    with _settled_afterwards(sides), armed_routes(sides, major, arriving) as routes, ExitStack() as stack:
         worker = host.start_background(
             argv, shown="prepare the cutover", marker=MARKER, timeout=PREPARATION_TIMEOUT, guarded=True
         )
@@ -155,7 +87,7 @@ def cut_over(sides: Sides) -> Waits:
                 sides.begin(UpgradePhase.DRAIN)
                 agent.parse_result(host, worker.release(AGENT_TIMEOUT))
                 if not all("switched" in each.release() for each in routes):
-                    route_to(target, arriving)
+                    route_to(sides, major, arriving)
             except HostError:
                 with suppress(KbpgError):
                     settle(sides)  # while clients are still waiting
@@ -168,9 +100,9 @@ def cut_over(sides: Sides) -> Waits:
 
 
 @contextmanager
-def _settled_afterwards(sides: Sides) -> Iterator[None]:
+def _settled_afterwards(sides: Sides, state: Upgrade | None = None) -> Iterator[None]:
     """Record that a cutover begins. If the block fails, find out which cluster serves clients."""
-    sides.begin(UpgradePhase.CUT_OVER)
+    sides.begin(UpgradePhase.CUT_OVER, state)
     try:
         yield
     except KbpgError as error:
@@ -192,20 +124,20 @@ def upgrade_in_place(sides: Sides) -> Waits:
     primary = await_primary(old)
     config = ConfigFact(old.context.inventory.ports.patroni)
     settings = old.refresh_facts({primary: (config,)}).get(config, primary)
-    sides.record(sides.state.with_host(primary, major))
-    new, waits = sides.site(major), Waits()
-    with _settled_afterwards(sides):
+    proxies, waits = sides.with_all_proxies(sides.state.old.major), Waits()
+    with _settled_afterwards(sides, sides.state.with_host(primary, major)):
+        new = sides.site(major)
         convert = nodes.prepare_conversion(old, new, primary, settings, replica=False)
         patroni_pause.pause(old)
         checkpoint(old, primary)
-        with pause_clients(old, primary, f"upgrade to PostgreSQL {major}", PauseOptions()) as clients:
-            route_to(new)
+        with pause_clients(proxies, primary, f"upgrade to PostgreSQL {major}", PauseOptions()) as clients:
+            route_to(sides, major)
             sides.begin(UpgradePhase.CONVERT_PRIMARY)
             convert()
             sides.begin(UpgradePhase.START_PRIMARY, seconds=time.monotonic() - clients.since)
             ends = max(clients.since + pause_time_limit(old.context), time.monotonic() + WRITE_TIMEOUT)
             wake_patroni_while_paused(new, [primary], clients, ends, pause=0.1)
-            resume_when_writable(new, primary, clients, ends, waits)
+            resume_when_writable(sides.with_all_proxies(major), primary, clients, ends, waits)
     settle(sides)
     require_writes_through_proxies(sides.serving)
     return waits
@@ -224,7 +156,7 @@ def _settle_in_place(sides: Sides) -> None:
             with remove_container_keeping_log(new.for_place(name), PATRONI, 10):
                 pass  # the conversion was cut short before it replaced the container
         nodes.start_node(new, name)
-        route_to(new, name)
+        route_to(sides, state.new.major, name)
         node = NodeFact(new.context.inventory.ports.patroni)
         if (status := new.read(node, name)) and status.timeline > 1:
             sides.say("warning: the new primary started with recovery, which empties unlogged tables")
@@ -245,18 +177,19 @@ def resume_old_cluster(sides: Sides) -> None:
                 sides.say(f"warning: Patroni on {name} is not responding")
         except KbpgError as error:  # the other nodes must not stay paused because of this one
             sides.say(f"warning: {error.message}")
-    route_to(old)
+    route_to(sides, sides.state.serving)
     patroni_pause.resume(old)
-    if len(old.context.db_names) == 1 or sides.state.lossy:
+    if len(voter_names(old.context)) == 1 or sides.state.lossy:
         _promote_most_advanced(old)
     require_writes_through_proxies(old)
 
 
 def _promote_most_advanced(old: Site) -> None:
     """Patroni promotes no replica that is alone, or whose last leader responds as the new cluster's primary."""
-    names, node = old.context.db_names, NodeFact(old.context.inventory.ports.patroni)
+    names, node = voter_names(old.context), NodeFact(old.context.inventory.ports.patroni)
     is_alone = len(names) == 1
     positions = {} if is_alone and names[0] in old.hosts else read_wal_positions(old)
+    positions = {name: position for name, position in positions.items() if name in names}
     facts = old.refresh_facts(dict.fromkeys(names, (node,)))
     if any((status := facts.get_or_none(node, name)) and status.is_primary for name in names):
         return
@@ -308,7 +241,7 @@ def settle(sides: Sides) -> None:
             raise _unknown_outcome(", ".join(target.hosts), target.major)
         serving = target.major if opened else serving
         sides.call(serving, "open_cluster")
-    route_to(sides.site(serving), await_primary(sides.site(serving)))
+    route_to(sides, serving, await_primary(sides.site(serving)))
     sides.begin(UpgradePhase.SERVE, replace(sides.state, serving=serving))
 
 
@@ -316,9 +249,11 @@ def unfinished(context: Context, options: Options) -> UnfinishedWork:
     def settle_interrupted_cutover(opening: OpeningSession) -> None:
         site = opening.make_site()
         state = find_upgrade(context, read_state_files(site))
-        if state and state.phase == CUTTING_OVER and not options.forced_undo:
+        if state and state.role != STANDBY and state.phase == CUTTING_OVER and not options.forced_undo:
             sides = Sides(site, state)
             settle(sides)
             opening.say(f"resolved an interrupted cutover: PostgreSQL {sides.state.serving} serves clients")
+            if state.role:
+                opening.say("the standby site and its proxies learn of that from kbpg upgrade")
 
     return UnfinishedWork(finish=settle_interrupted_cutover)

@@ -57,7 +57,7 @@ if [ -e "$1.upgraded" ]; then [ -e "$1" ] || mv -T "$1.upgrading" "$1" || exit
   if [ -e "$1.upgraded/global/pg_control" ]; then mv -T "$1.upgraded" "$1.previous"; else rm -rf "$1.upgraded"; fi
 elif [ -e "$1/global/pg_control.old" ]; then mv "$1/global/pg_control.old" "$1/global/pg_control"; fi
 data=$1; shift
-rm -rf "$data.upgrading" "$@"
+rm -rf "$data.upgrading" "$@" && { [ ! -d "${data%/*}" ] || sync "${data%/*}"; }
 """
 
 
@@ -171,7 +171,8 @@ def end_conversion(site: Site, name: str) -> int:
     return int(fact.parse(host.read([fact])[fact.key]).version or 0)
 
 
-_PUT_BACK_PREVIOUS = '{ [ ! -e "$1" ] || mv -T "$1" "$2"; } && mv -T "$1.previous" "$1"'
+_PUT_BACK_PREVIOUS = '{ [ ! -e "$1" ] || mv -T "$1" "$2"; } && mv -T "$1.previous" "$1" && sync "${1%/*}"'
+_SET_ASIDE = '[ ! -e "$1" ] || { mv -T "$1" "$2" && sync "${1%/*}"; }'
 
 
 def return_to_previous_data(site: Site, name: str, stamp: str) -> None:
@@ -215,6 +216,8 @@ def allow_single_node(site: Site, name: str) -> None:
 def require_quorum_without(site: Site, name: str) -> None:
     """Raise `Refused` if stopping Patroni on this host would cost the quorum, and so stop the primary."""
     primary = await_primary(site)
+    if site.context.inventory.is_replica_only(name):
+        return
     for _ in site.poll(20.0):
         status = require_quorum(site).responding_members.get(primary)
         if status and status.keeps_quorum_without(member_addresses(site.context)[name]):
@@ -222,30 +225,35 @@ def require_quorum_without(site: Site, name: str) -> None:
     raise Refused(f"the quorum would be lost without {name}", hint="bring the other db hosts back first")
 
 
+def empty_host(site: Site, name: str, stamp: str, *, keep_data: bool = False) -> None:
+    """Stop the host's node, remove its data, and claim it for this cluster. Safe to repeat."""
+    host, paths = site.hosts[name], host_paths(site.context)
+    stop_backup_agent(host)
+    with remove_container_keeping_log(site.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
+        aside = f"{paths.pgdata}.{'undone' if keep_data else 'moved'}-{stamp}"
+        host.run(["sh", "-c", _SET_ASIDE, "set-aside", paths.pgdata, aside])
+        if keep_data:
+            site.say(f"{name}: its data is kept in {aside}")
+        # Data from before a restore, and the backup agent's state, belong to the version that is left
+        stale = 'rm -rf "$1".moved-* "$1".before-* "$1".replica-* "$2"/state/*.json'
+        host.run(
+            ["sh", "-c", stale, "remove", paths.pgdata, paths.backup_config_dir], timeout=REMOVAL_TIMEOUT
+        )
+    claim_host(site, name)
+
+
 def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -> None:
     """Replace the host's data with a clone of the cluster of this version. Safe to repeat. Raises `KbpgError`."""
     if name not in sides.hosts:
         raise HostError(name, "is unreachable", hint="bring it back, and run the same command again")
-    site, host = sides.site(major), sides.hosts[name]
+    site = sides.site(major)
     install_image(site, [name, *site.context.db_names])
     found = end_conversion(site, name)
     if found != major and (found or name not in site.context.db_names):
         await_primary(site)
         require_quorum_without(sides.serving, name)
         sides.begin(UpgradePhase.REMOVE_DATA, host=name, major=major)
-        paths = host_paths(site.context)
-        stop_backup_agent(host)
-        with remove_container_keeping_log(site.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
-            aside = f"{paths.pgdata}.{'undone' if keep_data else 'moved'}-{sides.state.stamp}"
-            host.run(["sh", "-c", '[ ! -e "$1" ] || mv -T "$1" "$2"', "set-aside", paths.pgdata, aside])
-            if keep_data:
-                sides.say(f"{name}: its data is kept in {aside}")
-            # Data from before a restore, and the backup agent's state, belong to the version that is left
-            stale = 'rm -rf "$1".moved-* "$1".before-* "$1".replica-* "$2"/state/*.json'
-            host.run(
-                ["sh", "-c", stale, "remove", paths.pgdata, paths.backup_config_dir], timeout=REMOVAL_TIMEOUT
-            )
-        claim_host(site, name)
+        empty_host(site, name, sides.state.stamp, keep_data=keep_data)
         sides.begin(UpgradePhase.CLONE)
     if name not in site.context.db_names:
         sides.record(sides.state.with_host(name, major))

@@ -9,15 +9,20 @@ from typing import Any
 
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.context import Context
+from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site, Stage, Status, Step
 from kbpg.engine.run import Run
-from kbpg.errors import NotConverged, Refused
+from kbpg.errors import KbpgError, NotConverged, Refused
+from kbpg.inventory.model import Inventory
+from kbpg.migration.operations.standby_state import Standby
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import (
+    CUTTING_OVER,
     RUNNING,
     MigrationProgress,
     Upgrade,
     side_context,
+    united_context,
 )
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.steps import ALL
@@ -56,14 +61,47 @@ def apply_stages(site: Site, number: int, titles: Collection[str] = (), hosts: S
 
 
 class Sides(MigrationProgress[Upgrade]):
-    """The two clusters of an upgrade, and the agent commands on their primaries."""
+    """The two clusters of an upgrade, and the agent commands on their primaries.
 
-    def __init__(self, site: Site, state: Upgrade, *, skip_checksums: bool = False) -> None:
+    Each recorded state is copied to the `standby` site, as far as that is reachable.
+    """
+
+    def __init__(
+        self, site: Site, state: Upgrade, standby: Standby | None = None, *, skip_checksums: bool = False
+    ) -> None:
         super().__init__(site, UPGRADE_STATE, state)
-        self.hosts, self.skip_checksums = site.hosts, skip_checksums
+        self.hosts, self.standby, self.skip_checksums = site.hosts, standby, skip_checksums
+
+    def _save_on_majority(self, state: Upgrade) -> Upgrade:
+        if self.standby and state.phase == CUTTING_OVER and state.serving == state.old.major:
+            self.standby.follow(state)  # it must refuse a promotion before the new version accepts a write
+        saved = super()._save_on_majority(state)
+        if self.standby:
+            with suppress(KbpgError):  # the command reports that at its end
+                self.standby.follow(saved)
+        return saved
 
     def site(self, major: int) -> Site:
         return replace(self._site, context=side_context(self._site.context, self.state, major))
+
+    def with_all_proxies(self, major: int) -> Site:
+        """Return the cluster of this version, with the standby site's proxies as well as its own."""
+        site = self.site(major)
+        if self.standby is None:
+            return site
+        inventory, theirs = site.context.inventory, self.standby.site
+        both = inventory.model_copy(update={"proxies": inventory.proxies + theirs.context.inventory.proxies})
+        context, hosts = replace(site.context, inventory=both), {**site.hosts, **theirs.hosts}
+        return make_cluster_site(context, hosts, site.controller, lambda _, text: site.say(text))
+
+    @property
+    def united(self) -> Site:
+        """All db hosts as nodes of the serving cluster."""
+        return replace(self._site, context=united_context(self._site.context, self.state.serving_side))
+
+    @property
+    def inventory(self) -> Inventory:
+        return self._site.context.inventory
 
     @property
     def serving(self) -> Site:
@@ -90,7 +128,7 @@ class Sides(MigrationProgress[Upgrade]):
         context = self.serving.context
         return {
             "source": agent.local_server(context),
-            "target": agent.remote_primary(context, self.state.other_side.hosts),
+            "target": agent.remote_primary(context, self.state.other_side.voters(self.inventory)),
             "databases": self.state.slots(self.state.serving),
         }
 
@@ -103,5 +141,5 @@ class Sides(MigrationProgress[Upgrade]):
     def subscribe(self, major: int, start: str = "") -> None:
         """Make the cluster of this version follow the other one, on the hosts that the other one has now."""
         source = self.state.new if major == self.state.old.major else self.state.old
-        conninfo = agent.remote_primary(self.site(major).context, source.hosts)
+        conninfo = agent.remote_primary(self.site(major).context, source.voters(self.inventory))
         self.call(major, "subscribe", source=conninfo, databases=self.state.slots(source.major), start=start)

@@ -14,63 +14,61 @@ from datetime import UTC, datetime
 from kbpg.backup.operations import backups
 from kbpg.cdc.cluster.slots import create_slot, drop_slot, read_slots, register_slot
 from kbpg.cdc.services.slots import NOT_CREATED_YET, PermanentSlot
+from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
+from kbpg.cluster.switchover import is_standby_leader
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused, UsageError
-from kbpg.inventory.edit import Edit, prepare_edit, set_string_value, set_value
 from kbpg.migration.agent import UPGRADE
-from kbpg.migration.operations import cutover, nodes
-from kbpg.migration.operations.check import base_image_for
+from kbpg.migration.operations import cutover, nodes, routes, settings
+from kbpg.migration.operations import standby as standby_site
 from kbpg.migration.operations.cutover import Waits
+from kbpg.migration.operations.settings import new_side, present_side
 from kbpg.migration.operations.sides import Sides, apply_stages, await_primary
+from kbpg.migration.operations.standby_state import Standby
 from kbpg.migration.services import agent
+from kbpg.migration.services.protection import replica_only_hosts
 from kbpg.migration.services.state import (
+    AWAITING_STANDBY,
     FINISHING,
     PREPARING,
+    SOURCE,
     UNDOING,
     Side,
     Upgrade,
     UpgradePhase,
-    side_inventory,
 )
 from kbpg.operations.consensus import store_operations
-from kbpg.services.node_roles import require_only_voters
+from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
 
 REPLAY_TIMEOUT = 600.0
 
 
-def plan_upgrade(site: Site, major: int, *, in_place: bool) -> Upgrade:
+def plan_upgrade(site: Site, standby: Standby | None, major: int, *, in_place: bool) -> Upgrade:
     """Return the first state of an upgrade to this version. Raises `UsageError`, `Refused`."""
-    inventory = site.context.inventory
-    current, image = inventory.versions.postgresql, inventory.build.images.pgvector
-    if major <= current:
-        raise UsageError(f"--to: expected a version after {current}, which the inventory has, got {major}")
-    require_only_voters(site.context, "upgrade a cluster")
-    if not in_place and not inventory.has_failover:
-        raise Refused("a live upgrade needs a replica, but there is only one db host", hint="add --in-place")
+    old = present_side(site.context)
+    if major <= old.major:
+        raise UsageError(f"--to: expected a version after {old.major}, which the inventory has, got {major}")
+    if not in_place and not site.context.inventory.has_failover:
+        raise Refused(
+            "a live upgrade needs a replica that can become the primary, but there is only one voter",
+            hint="add --in-place",
+        )
     stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"
-    old = Side(current, inventory.cluster.namespace, image, tuple(site.context.db_names))
-    new = Side(major, f"pg{major}-{stamp}", base_image_for(image, current, major), ())
+    new = new_side(old, major, stamp)
+    size = read_data_size(site, find_primary(site))
+    state = Upgrade(stamp, in_place, old, new, old.major, size=size, role=SOURCE if standby else None)
+    _require_valid_settings(site, new)
+    if standby:
+        _require_valid_settings(standby.site, standby.first_state(state).new)
+    return state
+
+
+def _require_valid_settings(site: Site, new: Side) -> None:
     store_operations(site).require_namespace_access(str(new.namespace))
-    inventory_edit(site, new)  # the inventory must be valid for the new version
-    return Upgrade(stamp, in_place, old, new, serving=current)
-
-
-def inventory_edit(site: Site, side: Side) -> Edit:
-    """Return the edit that makes the inventory describe this cluster. Raises `UsageError`."""
-
-    def change(text: str) -> str:
-        text = set_value(text, ("versions", "postgresql"), str(side.major))
-        for path, value in (
-            (("cluster", "namespace"), side.namespace),
-            (("build", "images", "pgvector"), side.base_image),
-        ):
-            text = set_string_value(text, path, value) if value else text
-        return text
-
-    return prepare_edit(site.context.inventory.path, change)
+    settings.inventory_edit(site.context, new)
 
 
 def choose_first_host(site: Site, *, in_place: bool) -> str:
@@ -139,20 +137,21 @@ def _build_follower(sides: Sides, first: str) -> None:
     sides.subscribe(old)
     sides.begin(UpgradePhase.ANALYZE, host=first)
     sides.call(new, "analyze")
-    _add_hosts_to_new_cluster(sides, leave=(len(site.context.inventory.db) + 1) // 2)
+    _add_hosts_to_new_cluster(sides, leave=(len(sides.inventory.voters) + 1) // 2)
 
 
 def _add_hosts_to_new_cluster(sides: Sides, *, leave: int) -> None:
-    """Move replicas of the old cluster until it has `leave` hosts."""
+    """Move replicas of the old cluster until it has `leave` voters."""
     state = sides.state
     for name in state.new.hosts[1:]:  # its clone may have been interrupted
         nodes.move_host(sides, name, state.new.major)
-    while len(sides.state.old.hosts) > leave:
+    while len(sides.state.old.voters(sides.inventory)) > leave:
         old = sides.site(state.old.major)
-        kept = old.context.db_names[-1] if state.in_place else await_primary(old)
-        if len(old.context.db_names) == 2:
+        voters = voter_names(old.context)
+        kept = voters[-1] if state.in_place else await_primary(old)
+        if len(voters) == 2:
             nodes.allow_single_node(old, kept)
-        nodes.move_host(sides, next(name for name in old.context.db_names if name != kept), state.new.major)
+        nodes.move_host(sides, next(name for name in voters if name != kept), state.new.major)
 
 
 @contextmanager
@@ -180,6 +179,8 @@ def start(sides: Sides, first: str) -> Waits:
         site = sides.serving
         sides.record(old_identifier=sides.call(sides.state.old.major, "system_identifier"))
         apply_stages(site, 3)
+        if sides.standby:
+            standby_site.prepare(sides, sides.standby)
         keepers = [host.name] if (host := site.context.inventory.repository_host) else []
         nodes.install_image(sides.other, list(dict.fromkeys([*site.context.db_names, *keepers])))
         if sides.state.in_place:
@@ -204,9 +205,14 @@ def complete_cutover(sides: Sides) -> None:
         sides.call(sides.state.new.major, "analyze")
     _update_monitoring(sides)
     _add_hosts_to_new_cluster(sides, leave=1)
+    for host in replica_only_hosts(sides.inventory):
+        if host.name in sides.state.old.hosts:
+            nodes.move_host(sides, host.name, sides.state.new.major)
     sides.begin(UpgradePhase.UPDATE_SERVICES)
     for step in (2, 3, 7, 8):
         apply_stages(sides.serving, step)
+    if sides.standby:
+        standby_site.confirm_cutover(sides, sides.standby)
 
 
 def _replace_lost_slots(sides: Sides) -> None:
@@ -248,11 +254,14 @@ def finish(sides: Sides) -> None:
             f"PostgreSQL {state.new.major} does not serve clients",
             hint=f"run kbpg upgrade --to {state.new.major} first, or --undo",
         )
+    if state.phase == AWAITING_STANDBY:
+        _update_services(sides)
+        return
     _require_backup(sides.serving)
     if state.phase != FINISHING and not state.in_place:
         with suppress(KbpgError):  # the new cluster has these commits too
             backups.check_wal_archiving(sides.other)
-    edit = inventory_edit(sides.serving, state.new)
+    edit = settings.inventory_edit(sides.serving.context, state.new)
     sides.begin(UpgradePhase.FINISH)
     edit.write()
     if state.old_identifier and sides.serving.context.inventory.backup:
@@ -260,7 +269,7 @@ def finish(sides: Sides) -> None:
             backups.record_predecessor(sides.serving, state.old_identifier)
         except HostError as error:
             sides.say(f"warning: the old version's backups will not expire: {error.message}")
-    if not state.old.hosts:
+    if not sides.inventory.has_failover:
         nodes.remove_previous_data(sides.serving, state.new.hosts[0])
     _unite(sides)
 
@@ -271,8 +280,10 @@ def undo(sides: Sides, *, force: bool = False) -> tuple[Site, Waits]:
     The result has the site of the whole cluster.
     """
     state, waits = sides.state, Waits()
-    if state.phase == FINISHING:
+    if state.phase == FINISHING or (state.phase == AWAITING_STANDBY and state.serving == state.new.major):
         raise Refused("the old cluster is being removed", hint="run kbpg upgrade --finish")
+    if state.phase == AWAITING_STANDBY:
+        return _update_services(sides), waits
     if state.phase not in (PREPARING, UNDOING) and (
         force or (state.in_place and state.serving == state.new.major)
     ):
@@ -301,19 +312,19 @@ def _abandon_new_cluster(sides: Sides) -> None:
     state = sides.state
     with suppress(Refused, HostError):  # no proxy will route to it when it comes back
         sides.call(state.new.major, "close_cluster")
-    if not state.old.hosts:
+    if not state.old.voters(sides.inventory):
         state = state.with_host(state.new.hosts[0], state.old.major)
     sides.begin(UpgradePhase.ABANDON, replace(state, serving=state.old.major, lossy=True, rows_compared=None))
 
 
 def _open_old_cluster(sides: Sides) -> None:
-    if not sides.serving.context.inventory.has_failover:
-        nodes.return_to_previous_data(sides.serving, sides.state.old.hosts[0], sides.state.stamp)
+    if not sides.inventory.has_failover:
+        nodes.return_to_previous_data(sides.serving, sides.inventory.first_db.name, sides.state.stamp)
     if sides.state.in_place:
         cutover.resume_old_cluster(sides)
     elif not sides.call(sides.state.serving, "is_open"):
         sides.call(sides.state.serving, "open_cluster", skip_sequence_values=True)
-    cutover.route_to(sides.serving, await_primary(sides.serving))
+    routes.route_to(sides, sides.state.serving, await_primary(sides.serving))
 
 
 def _drop_slots(site: Site) -> None:
@@ -327,12 +338,17 @@ def _unite(sides: Sides) -> Site:
     """Make every host a node of the serving cluster, and remove all traces of the upgrade."""
     state, site = sides.state, sides.serving
     if not state.in_place:
-        sides.call(state.serving, "clean_up")
+        if not is_standby_leader(site, await_primary(site)):  # the other site was promoted meanwhile
+            sides.call(state.serving, "clean_up")
         _drop_slots(site)
-    newest = state.other_side.hosts  # without a primary, any of them may have the latest data
+    # Without a primary, any of them may have the latest data. That of the only voter has been kept already
+    newest = state.other_side.hosts if sides.inventory.has_failover else ()
     with suppress(Refused):
         newest = (find_primary(sides.other),)
-    names = [*state.serving_side.hosts, *sorted(state.other_side.hosts, key=lambda each: each in newest)]
+    moved = sorted(
+        state.other_side.hosts, key=lambda each: (sides.inventory.is_replica_only(each), each in newest)
+    )
+    names = [*state.serving_side.hosts, *moved]
     with suppress(
         Refused
     ):  # a container from an earlier kbpg is replaced, which needs a replica to take over
@@ -345,10 +361,19 @@ def _unite(sides: Sides) -> Site:
         [site.hosts[host.name] for host in site.context.inventory.db],
         agent.UPGRADE_PASSWORD_FILE,
     )
-    inventory = side_inventory(site.context, state.serving_side)
-    united = replace(site, context=replace(site.context, inventory=inventory, sibling=None))
-    sides.remove_state()
+    if sides.standby:
+        sides.begin(UpgradePhase.AWAIT_STANDBY)
+    else:
+        sides.remove_state()
+    return _update_services(sides)
+
+
+def _update_services(sides: Sides) -> Site:
+    """Apply the steps to the whole cluster, and then let a standby site follow it."""
     sides.begin(UpgradePhase.UNITE)
     for step in (2, 3, 5, 7, 8):
-        apply_stages(united, step)
-    return united
+        apply_stages(sides.united, step)
+    if sides.standby:
+        standby_site.end(sides, sides.standby)
+        sides.remove_state()
+    return sides.united

@@ -10,7 +10,15 @@ from kbpg.cdc.services.slots import NodeSlots
 from kbpg.engine.facts import SqlFact
 from kbpg.hosts.sql import Login
 from kbpg.migration.agent import IMPORT, UPGRADE
-from kbpg.migration.services.state import COPYING, FOLLOWING, RUNNING, Import, Upgrade
+from kbpg.migration.services.state import (
+    AWAITING_STANDBY,
+    COPYING,
+    FOLLOWING,
+    RUNNING,
+    STANDBY,
+    Import,
+    Upgrade,
+)
 from kbpg.services.sql_facts import RowsFact
 
 
@@ -99,7 +107,11 @@ def upgrade_problem(state: Upgrade, found: NodeSlots) -> str:
 
 def describe_upgrade(state: Upgrade, found: NodeSlots | None) -> str:
     other = f"{state.other_side.major} on {', '.join(state.other_side.hosts) or 'no host'}"
-    if state.phase != RUNNING:
+    if state.role == STANDBY:
+        doing = f"{state.phase} at the other site; this one has {state.old.major}"
+    elif state.phase == AWAITING_STANDBY:
+        doing = state.phase
+    elif state.phase != RUNNING:
         doing = f"{state.phase}; {other}"
     elif state.in_place:
         doing = f"{other} is kept for --undo"

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.engine.context import Context, SiblingCluster
 from kbpg.errors import Refused
-from kbpg.migration.agent import UPGRADE
+from kbpg.migration.agent import FENCED, UPGRADE
 from kbpg.phases import Begins, Phase, Progress
+from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile
 
 if TYPE_CHECKING:
@@ -25,6 +26,10 @@ PREPARING, RUNNING, CUTTING_OVER, FINISHING, UNDOING = (
     "undoing",
 )
 """The phases of an upgrade. While it is `RUNNING`, either cluster may be the one that serves clients."""
+AWAITING_STANDBY = "waiting for the standby site"
+"""The last phase at the source, whose hosts are one cluster again."""
+SOURCE, STANDBY = "source", "standby"
+"""The roles that two sites had when the upgrade began."""
 COPYING, FOLLOWING, ABORTING = "copying", "following", "aborting"
 """The phases of an import, with `CUTTING_OVER` and `FINISHING`."""
 
@@ -54,7 +59,10 @@ class UpgradePhase(Phase):
     FINISH = Begins(recorded=FINISHING)
     ABANDON = Begins(recorded=UNDOING)
     UNDO = Begins(recorded=UNDOING)
+    AWAIT_STANDBY = Begins(recorded=AWAITING_STANDBY)  # only with a standby site, like the last two
     UNITE = Begins()
+    EMPTY_STANDBY = Begins("{host}: removing the data of PostgreSQL {major}")
+    CLONE_STANDBY = Begins("site {name}: cloning the PostgreSQL {major} cluster")
 
 
 class ImportPhase(Phase):
@@ -82,6 +90,9 @@ class Side:
     base_image: str | None
     hosts: tuple[str, ...]
 
+    def voters(self, inventory: Inventory) -> list[str]:
+        return [name for name in self.hosts if not inventory.is_replica_only(name)]
+
 
 @dataclass(frozen=True)
 class Upgrade:
@@ -89,7 +100,10 @@ class Upgrade:
 
     `verified` is the seal of the last verification, and `rows_compared` whether it included checksums. `lossy` is
     set once the other cluster may have commits that the serving one lacks. `old_identifier` is the old cluster's
-    system identifier. The file with the highest `serial` is the current one.
+    system identifier, and `size` its size in bytes. The file with the highest `serial` is the current one.
+
+    `role` is None without a second site. A `STANDBY` has a copy of the source's `serving` and `phase`, with its own
+    settings and no hosts in the sides: all of them keep the old version until the end.
     """
 
     stamp: str
@@ -104,6 +118,18 @@ class Upgrade:
     serial: int = 0
     rows_compared: bool | None = None
     old_identifier: str = ""
+    size: int = 0
+    role: str | None = None
+
+    @property
+    def may_have_cut_over(self) -> bool:
+        """Whether the new version may have accepted writes, so that a copy of the old one is outdated."""
+        return self.serving == self.new.major or self.phase == CUTTING_OVER
+
+    @property
+    def ending_option(self) -> str:
+        """The option that ends the upgrade on the version that serves clients."""
+        return "--finish" if self.serving == self.new.major else "--undo"
 
     @property
     def serving_side(self) -> Side:
@@ -176,6 +202,9 @@ def find_upgrade(context: Context, facts: Facts) -> Upgrade | None:
     found = _newest(UPGRADE_STATE, context, facts)
     if found is None:
         return None
+    concerns_only_the_other_site = found.get("role") == STANDBY or found["phase"] == AWAITING_STANDBY
+    if concerns_only_the_other_site and not context.inventory.site:
+        return None
     sides = {key: Side(**{**found[key], "hosts": tuple(found[key]["hosts"])}) for key in ("old", "new")}
     return Upgrade(**{**found, **sides, "databases": tuple(found["databases"])})
 
@@ -196,7 +225,7 @@ State = TypeVar("State", bound=Upgrade | Import)
 
 
 class MigrationProgress(Progress[State]):
-    """Recording raises `HostError` unless a majority of all db hosts has the new state."""
+    """Recording raises `HostError` unless a majority of the voters has the new state."""
 
     def __init__(self, site: Site, file: StateFile, state: State) -> None:
         super().__init__(state, self._save_on_majority, site.say)
@@ -206,8 +235,10 @@ class MigrationProgress(Progress[State]):
     def _save_on_majority(self, state: State) -> State:
         state = replace(state, serial=self.state.serial + 1)
         errors = self._file.save(self._site, self._names, asdict(state), optional=self._names)
-        if 2 * len(errors) >= len(self._names):
-            raise errors[0]
+        voters = [host.name for host in self._site.context.inventory.voters]
+        missed = [error for error in errors if error.host in voters]
+        if 2 * len(missed) >= len(voters):
+            raise missed[0]
         return state
 
     def remove_state(self) -> None:
@@ -238,14 +269,57 @@ def side_context(context: Context, upgrade: Upgrade, major: int) -> Context:
             hint=f"list {', '.join(sorted(begun))} again, until kbpg upgrade --finish or --undo",
         )
     inventory = side_inventory(context, side)
-    if len(side.hosts) == 1 and inventory.cluster.synchronous == "strict":  # it could never commit
+    is_alone = len(side.voters(inventory)) == 1
+    if is_alone and inventory.cluster.synchronous == "strict":  # it could never commit
         cluster = inventory.cluster.model_copy(update={"synchronous": "quorum"})
         inventory = inventory.model_copy(update={"cluster": cluster})
     sibling = SiblingCluster(frozenset(names - set(side.hosts)), other.major, upgrade.serving == other.major)
     return replace(context.with_effective_inventory(inventory), sibling=sibling)
 
 
+def standby_context(context: Context, upgrade: Upgrade) -> Context:
+    """Return the context of a standby site, whose proxies route to the version that serves clients at the source."""
+    sibling = SiblingCluster(frozenset(), upgrade.new.major, upgrade.serving == upgrade.new.major)
+    return replace(context.with_effective_inventory(side_inventory(context, upgrade.old)), sibling=sibling)
+
+
+def united_context(context: Context, side: Side) -> Context:
+    """Return the context in which all db hosts belong to this cluster."""
+    return replace(context, inventory=side_inventory(context, side), sibling=None)
+
+
+def open_version_fact(context: Context) -> RowsFact:
+    """Return the fact that has a row with the node's major version if it is a primary that admits clients."""
+    query = f"""
+select current_setting('server_version_num')::int / 10000 where not pg_is_in_recovery() and not exists (
+  select from pg_catalog.pg_db_role_setting, unnest(setconfig) entry where starts_with(entry, '{FENCED}='))
+"""  # noqa: S608 (a constant)
+    return RowsFact(context.superuser_login(), "open version", query, live=True)
+
+
+def _with_outcome_of_cutover(context: Context, upgrade: Upgrade, facts: Facts) -> Upgrade:
+    """A cutover completes without kbpg, and then nothing has recorded that."""
+    target, fact = upgrade.other_side, open_version_fact(context)
+    versions = [row[0] for name in target.hosts for row in facts.get_or_none(fact, name) or ()]
+    return replace(upgrade, serving=target.major) if target.major in versions else upgrade
+
+
 def serving_context(context: Context, facts: Facts) -> Context:
-    """Return the context of the cluster that serves clients, if the facts show an upgrade in progress."""
+    """Return the context of the cluster that serves clients, if the facts show an upgrade in progress.
+
+    During a cutover that is the one from before it, unless the facts include `open_version_fact`.
+    """
     upgrade = find_upgrade(context, facts)
-    return side_context(context, upgrade, upgrade.serving) if upgrade else context
+    if upgrade is None or upgrade.phase == AWAITING_STANDBY:
+        return context
+    if upgrade.role == STANDBY:
+        return standby_context(context, upgrade)
+    if upgrade.phase == CUTTING_OVER:
+        upgrade = _with_outcome_of_cutover(context, upgrade, facts)
+    return side_context(context, upgrade, upgrade.serving)
+
+
+def observed_upgrade(context: Context, facts: Facts) -> Upgrade | None:
+    """Return the upgrade in progress, with the version that `serving_context` has found to serve clients."""
+    upgrade = find_upgrade(context, facts)
+    return replace(upgrade, serving=context.serving_major) if upgrade and context.sibling else upgrade

@@ -5,15 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import CLUSTER, Placed, Stage
+from kbpg.engine.model import CLUSTER, Placed, Stage, on_each
 from kbpg.migration.resources.leftovers import NoUpgradeLeftovers
+from kbpg.resources.identity import RemovedFile
+from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.steps.hooks import InstallHooks
 
 
 def _leftover_stages(context: Context) -> Iterator[Stage]:
     """Yield the stage that opens data which was restored from the time of an upgrade, unless one is in progress."""
-    if not context.sibling:
-        yield Stage("upgrade leftovers", (Placed(CLUSTER, NoUpgradeLeftovers(context)),))
+    if context.sibling:
+        return
+    # A site that was separated from the other one during an upgrade still has that one's state
+    state = RemovedFile(UPGRADE_STATE.path(context))
+    states = () if context.inventory.site else on_each(context.db_names, state)
+    yield Stage("upgrade leftovers", (Placed(CLUSTER, NoUpgradeLeftovers(context)), *states))
 
 
 INSTALL = InstallHooks(cleanup_stages=_leftover_stages)

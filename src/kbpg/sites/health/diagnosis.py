@@ -8,7 +8,7 @@ from dataclasses import replace
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
 from kbpg.engine.model import CLUSTER
-from kbpg.health.check import Check, Observation, observe_problems
+from kbpg.health.check import HOST_FAULT, Check, Observation, observe_problems
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
@@ -105,6 +105,7 @@ REPLICATION_CHECKS = (
         "a promotion would lose recent commits; the source retains WAL only up to max_slot_wal_keep_size",
         "{kbpg} site rejoin",
         check_streaming,
+        explained_by=(*HOST_FAULT, "upgrade-protection-missing"),
     ),
     Check(
         "site-lag",

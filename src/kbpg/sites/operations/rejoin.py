@@ -22,7 +22,7 @@ from kbpg.sites.services.state import site_fact
 from kbpg.steps import PATRONI as PATRONI_STEP
 from kbpg.steps.settings import select_stages
 
-_MOVE = '[ ! -e "$0" ] || mv -T "$0" "$1"'
+_MOVE = '[ ! -e "$0" ] || { mv -T "$0" "$1" && sync "${1%/*}"; }'
 
 
 class SiteRejoinPhase(Phase):
@@ -76,7 +76,11 @@ def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
             _move_data_aside(site, name, stamp, tablespaces)
         SiteRejoinPhase.CLONE.begin(site.say, source=source.name)
         cleared = dict.fromkeys(("rejoining", "superseded_by", "releasing", "expects"))
-        own.patch(own.standby_patch(cloning=site.context.inventory.first_db.name, **cleared))
+        # During an upgrade, the first db host may belong to the other cluster
+        first = next(
+            host.name for host in site.context.inventory.voters if host.name in site.context.db_names
+        )
+        own.patch(own.standby_patch(cloning=first, **cleared))
     SiteRejoinPhase.CONFIRM.begin()
     leader, _ = own.await_leader("stream", lambda report: report.streaming, TIMEOUT + size / MIN_CLONE_RATE)
     own.record(cloning=None)
