@@ -52,7 +52,7 @@ versions:
   # Major version: 16, 17 or 18. After install, only kbpg upgrade changes it.
   #postgresql: 16
   # 3.3 (3.3.6 or newer) or 4.x.
-  #patroni: 4.1.5
+  #patroni: 4.1.6
   # The default is 0.8.1, in which vacuum can corrupt HNSW indexes, and for which kbpg keeps
   # max_parallel_maintenance_workers at 0 (CVE-2026-3172).
   pgvector: 0.8.7

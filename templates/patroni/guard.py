@@ -6,9 +6,8 @@
    elect a member whose log is outdated.
 3. A host that was removed while it was down does not join again.
 
-See docs/adr/0034-first-primary.md. It also adds stall detection (node_hooks.py), a second site (node_site_hooks.py),
-cheap health checks (node_checks.py) and a steady clock (node_clock.py). These scripts run in the Patroni container
-and cannot import kbpg.
+See docs/adr/0034-first-primary.md. `extend_patroni` adds the other modules of this directory. They run in the Patroni
+container and cannot import kbpg.
 """
 
 from __future__ import annotations
@@ -89,10 +88,33 @@ def may_take_lock(ha: Any, patroni_agrees: Callable[[], bool]) -> bool:
     return not any(each.in_recovery is False for each in ha.fetch_nodes_statuses(ha.cluster.members))
 
 
-def remove_used_files(ha: Any) -> None:
-    with suppress(OSError):
-        if not is_empty(ha.cluster) and is_chosen(ha):
+def is_deliberate_promotion(ha: Any) -> bool:
+    """kbpg has compared the nodes' WAL, or a running primary has handed its role over."""
+    failover = ha.cluster.failover
+    if failover and (failover.leader or failover.candidate == ha.state_handler.name):
+        return True
+    return is_empty(ha.cluster) and is_chosen(ha)
+
+
+def other_db_hosts(ha: Any) -> list[str]:
+    config = ha.patroni.config
+    listed = str(config.get("tags", {}).get(HOSTS_TAG, "")).split()
+    return [address for address in listed if address != own_address(config)]
+
+
+def remove_used_choice(ha: Any) -> None:
+    """`ha.cluster` is of no use here: while the store is unreachable, it keeps the keys of the former one."""
+    from node_raft_log import sync_path
+
+    current = ha.dcs.cluster
+    if current and not is_empty(current):
+        with suppress(OSError):
             (STATE / CHOSEN).unlink()
+            sync_path(STATE)
+
+
+def remove_startup_files() -> None:
+    with suppress(OSError):
         WAITING.unlink(missing_ok=True)
         (STATE / NEW_RAFT).unlink(missing_ok=True)
 
@@ -106,12 +128,16 @@ def extend_ha(cls: Any) -> None:
             return False
         return touch_member(ha)
 
-    def clean_up_and_run_cycle(ha: Any) -> Any:
-        remove_used_files(ha)
-        return run_cycle(ha)
+    def run_cycle_and_clean_up(ha: Any) -> Any:
+        remove_startup_files()
+        was_chosen = is_chosen(ha)
+        message = run_cycle(ha)
+        if was_chosen:
+            remove_used_choice(ha)
+        return message
 
     cls.is_healthiest_node = lambda ha: may_take_lock(ha, lambda: is_healthiest_node(ha))
-    cls.touch_member, cls.run_cycle = register_unless_removed, clean_up_and_run_cycle
+    cls.touch_member, cls.run_cycle = register_unless_removed, run_cycle_and_clean_up
 
 
 # --- Before Patroni starts its Raft member, which votes and adds itself to the cluster at once ---
@@ -158,22 +184,47 @@ def reason_to_wait(config: Any, previous: str) -> str:
     return "" if has_log or any(ask_partners(config, has_quorum)) else LOST_LOG
 
 
+def extend_patroni() -> None:
+    import node_checks
+    import node_clock
+    import node_hooks
+    import node_leases
+    import node_raft
+    import node_site_hooks
+    import node_strict
+    import node_timeline
+    import node_tls
+    from patroni.api import RestApiHandler, RestApiServer, check_access
+    from patroni.dcs.raft import KVStoreTTL
+    from patroni.ha import Ha
+    from patroni.postgresql import Postgresql
+    from patroni.postgresql.config import ConfigHandler
+    from patroni.postgresql.rewind import Rewind
+
+    node_clock.use_steady_clock()
+    node_raft.make_raft_durable()
+    node_leases.extend_raft_store(KVStoreTTL)
+    node_strict.extend_postgresql(Postgresql, ConfigHandler)
+    extend_ha(Ha)
+    node_timeline.extend_ha(Ha, other_db_hosts, is_deliberate_promotion)
+    node_checks.extend_api(RestApiHandler)
+    node_hooks.extend_ha(Ha)
+    node_hooks.extend_rewind(Rewind)
+    node_hooks.extend_api(RestApiHandler, check_access)
+    node_timeline.extend_api(RestApiHandler)
+    node_site_hooks.extend_ha(Ha)
+    node_site_hooks.extend_api(RestApiHandler)
+    node_tls.extend_server(RestApiServer)
+
+
 def main() -> None:
     """The arguments are Patroni's command line."""
     Path("/proc/self/comm").write_text("patroni")
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until Patroni handles it
     del sys.argv[0]
 
-    import node_checks
-    import node_clock
-    import node_hooks
-    import node_site_hooks
-    import node_tls
     from patroni.__main__ import main as run_patroni
-    from patroni.api import RestApiHandler, RestApiServer, check_access
     from patroni.config import Config
-    from patroni.ha import Ha
-    from patroni.postgresql.rewind import Rewind
 
     logged = ""
     while reason := reason_to_wait(Config(sys.argv[-1]), logged):
@@ -182,15 +233,7 @@ def main() -> None:
         logged = reason
         WAITING.touch()
         time.sleep(RETRY_INTERVAL)
-    node_clock.use_steady_clock()
-    extend_ha(Ha)
-    node_checks.extend_api(RestApiHandler)
-    node_hooks.extend_ha(Ha)
-    node_hooks.extend_rewind(Rewind)
-    node_hooks.extend_api(RestApiHandler, check_access)
-    node_site_hooks.extend_ha(Ha)
-    node_site_hooks.extend_api(RestApiHandler)
-    node_tls.extend_server(RestApiServer)
+    extend_patroni()
     run_patroni()
 
 

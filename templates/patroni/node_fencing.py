@@ -99,7 +99,8 @@ class Fence:
     def _begin(self, reason: str, automatic: bool) -> None:
         ha, node = self._ha, self._ha.state_handler
         logger.error("fencing this primary: %s", reason)
-        certain = ha._async_executor.schedule(ACTION) is None  # another action could start PostgreSQL again
+        # The result is the name of an action in progress, which could start PostgreSQL again
+        certain = not isinstance(ha._async_executor.schedule(ACTION), str)
         try:
             kill_postgres()
         except OSError:

@@ -24,9 +24,8 @@ CURRENT_FOR = 4.0
 
 def fetch_report(host: str, timeout: float, port: int, ca_file: str) -> Report:
     context = ssl.create_default_context(cafile=ca_file)
-    with suppress(
-        FileNotFoundError
-    ):  # it exists while the other site may have certificates from a replaced CA
+    # It exists while the other site may have certificates from a replaced CA
+    with suppress(FileNotFoundError):
         context.load_verify_locations(Path(ca_file).with_name("former-ca.crt"))
     with closing(http.client.HTTPSConnection(host, port, timeout=timeout, context=context)) as connection:
         connection.request("GET", "/site")

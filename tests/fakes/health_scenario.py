@@ -446,7 +446,7 @@ class Scenario:
             "running",
             role,
             1,
-            "4.1.5",
+            "4.1.6",
             SYSTEM_ID,
             False,
             False,

@@ -250,7 +250,7 @@ class Versions(Section):
     postgresql: int = Field(
         16, description="PostgreSQL major version: 16, 17 or 18; after install, only kbpg upgrade changes it"
     )
-    patroni: Release = Field("4.1.5", description="Patroni version, 3.3.6 or newer")
+    patroni: Release = Field("4.1.6", description="Patroni version, 3.3.6 or newer")
     pgvector: Release = Field(
         "0.8.1", description="pgvector version; the shipped inventory sets a newer one than this default"
     )

@@ -36,7 +36,7 @@ INDEX_PROBE_CACHE = "build.json"
 WHEELS = "wheels"
 PROBE_PACKAGE = "pysyncobj==0.3.17"
 PROBE_SECONDS = 60.0
-PATRONI_REQUIREMENTS = ("patroni==4.1.5", "patroni==3.3.11")
+PATRONI_REQUIREMENTS = ("patroni==4.1.6", "patroni==3.3.11")
 """Both versions that the lab's inventories use."""
 COLLECTED_WHEELS_FILE = "requirements.txt"
 """The file in the wheels directory that lists the collected packages."""

@@ -133,7 +133,8 @@ class Progress:
     """What a node's probes report (templates/patroni/node_monitor.py). `stall` is a key of `STALLS`, or "".
 
     `no_failover` is why a stalled primary does not fence itself, and `fenced` why it has. `delay` is the seconds by
-    which a replica's data is out of date, beyond its `apply_delay`.
+    which a replica's data is out of date, beyond its `apply_delay`. `later_timeline` is why it does not become the
+    primary (node_timeline.py).
 
     Only a `replica_only` node reports the rest (replica_guard.py). It is `isolated` while it cannot use the consensus
     store. A delayed one is `replaying` while it has WAL that it has not applied yet.
@@ -150,6 +151,7 @@ class Progress:
     isolated: bool = False
     apply_delay: int = 0
     replaying: bool = False
+    later_timeline: str | None = None
 
     @property
     def blocks_writes(self) -> bool:

@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 from tests.lab.every_node import writing_directly
-from tests.lab.faults import await_findings, await_log, primary_and_replicas
+from tests.lab.faults import await_findings, await_log, primary_and_replicas, role
 from tests.lab.harness import DB, PROXIES
 from tests.lab.layouts import raise_etcd_term
 
@@ -77,6 +77,20 @@ def test_a_primary_in_failsafe_mode_keeps_its_role_in_a_new_etcd(cluster):
         await_writes()
         follow_remedy(cluster)
     assert cluster.leader() == primary
+
+
+@pytest.mark.layout("etcd")
+@pytest.mark.keeps_cluster
+def test_one_run_recovers_an_emptied_etcd_without_a_primary(cluster):
+    """The nodes keep running, and remember the former etcd's keys. Failsafe mode needs the stopped replica."""
+    primary, behind, _ = primary_and_replicas(cluster)
+    with writing_directly(cluster) as await_writes:
+        cluster.sh(behind, "docker kill patroni")
+        await_writes()
+        cluster.everywhere(ERASE_ETCD, DB)
+        cluster.until(lambda: role(cluster, primary) == "replica", 60, "the primary has demoted itself")
+        print(cluster.apply(timeout=100).seconds)
+    assert cluster.leader() != behind
 
 
 @pytest.mark.layout("etcd")

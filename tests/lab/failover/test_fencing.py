@@ -85,6 +85,24 @@ def test_the_watchdog_kills_a_hung_patroni_although_its_rest_api_responds(cluste
 
 
 @pytest.mark.keeps_cluster
+def test_a_hung_patroni_that_is_told_to_stop_leaves_no_postgresql_running(cluster):
+    """Patroni's shutdown guard stops a replica cleanly. On the primary, the watchdog must still act in time."""
+    primary, replica, _ = primary_and_replicas(cluster)
+    with checking_for_two_primaries(cluster):
+        for host in (replica, primary):
+            cluster.sh(host, STOP_THE_LOOP)
+            cluster.sh(host, "docker kill --signal TERM patroni")
+            cluster.until(lambda: not cluster.sh(host, "pgrep -x postgres || true"), TTL + 5, "the stop")  # noqa: B023
+            print(host, cluster.sh(host, "docker logs --tail 12 patroni 2>&1"))
+            if host == replica:
+                assert "database system is shut down" in cluster.sh(
+                    host, "docker logs --tail 30 patroni 2>&1"
+                )
+            cluster.sh(host, "docker restart patroni")
+            cluster.await_streaming(90)
+
+
+@pytest.mark.keeps_cluster
 def test_idle_rest_connections_cause_no_failover(cluster):
     primary, started = cluster.leader(), cluster.started()
     with writing(cluster) as load, ExitStack() as stack:

@@ -1572,6 +1572,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "site-lag",  # in test_site_findings.py
         "replica-isolated",  # in test_replica_only.py
         "replica-timeline",  # in test_agreement.py
+        "patroni-outdated",  # in test_patroni_findings.py
         "host-slow",  # in test_slow_hosts.py
         "replica-rejoining",  # in test_rejoin_findings.py
         "upgrade-protection-missing",

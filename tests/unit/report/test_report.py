@@ -167,7 +167,7 @@ def test_junit_counts_and_names(broken: Document) -> None:
     failure = rest.find("failure")
     assert failure is not None
     assert failure.get("message") == "db-3: nothing answers there"
-    assert "db-1: Patroni 4.1.5" in str(failure.text)
+    assert "db-1: Patroni 4.1.6" in str(failure.text)
 
 
 # --- escaping and masking -------------------------------------------------------------------------------

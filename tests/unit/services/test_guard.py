@@ -5,16 +5,14 @@ from types import SimpleNamespace as Fake
 
 import pytest
 
-from kbpg.services.templates import templates_directory
-
 PREFIX, OWN, OTHER = "/service/kb/", "192.0.2.1", "192.0.2.12"
 REST = {"restapi": {"connect_address": f"{OWN}:8008"}}
 LISTED, UNLISTED = {"db_hosts": f"{OTHER} {OWN}"}, {"db_hosts": OTHER}
 
 
 @pytest.fixture
-def guard(tmp_path):
-    spec = importlib.util.spec_from_file_location("guard", templates_directory() / "patroni/guard.py")
+def guard(tmp_path, node_module):
+    spec = node_module("guard").__spec__
     module = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(module)
     module.STATE, module.WAITING = tmp_path, tmp_path / "waiting"
@@ -73,11 +71,26 @@ def test_who_may_take_the_leader_lock(guard, state, chosen, decision):
 
 
 @pytest.mark.parametrize(
-    ("empty", "chosen", "kept"), [(True, PREFIX, True), (False, PREFIX, False), (False, "/pg17/kb/", True)]
+    ("store", "chosen", "kept"),
+    [
+        ("empty", PREFIX, True),
+        ("unreachable", PREFIX, True),
+        ("keys", PREFIX, False),
+        ("keys", "/pg17/kb/", True),
+    ],
 )
-def test_the_choice_counts_until_its_store_has_keys(guard, empty, chosen, kept):
+def test_the_choice_counts_until_its_store_has_keys(guard, store, chosen, kept):
+    """The node still remembers the keys of the former store."""
+
+    class Ha(Fake):
+        is_healthiest_node = touch_member = None
+
+        def run_cycle(self):
+            self.dcs.cluster = None if store == "unreachable" else ha(empty=store == "empty").cluster
+
+    guard.extend_ha(Ha)
     (guard.STATE / guard.CHOSEN).write_text(chosen)
-    guard.remove_used_files(ha(empty=empty))
+    Ha(**vars(ha(empty=False))).run_cycle()
     assert (guard.STATE / guard.CHOSEN).exists() is kept
 
 

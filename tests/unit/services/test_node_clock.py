@@ -1,18 +1,18 @@
-"""Patroni's intervals and Raft's leases do not depend on the system clock (templates/patroni/node_clock.py)."""
+"""Patroni's intervals and Raft's leases do not depend on the system clock (node_clock.py, node_leases.py)."""
 
-import importlib
 import time
 
 import pytest
 
-from kbpg.services.templates import templates_directory
+
+@pytest.fixture
+def node_clock(node_module):
+    return node_module("node_clock")
 
 
 @pytest.fixture
-def node_clock(monkeypatch):
-    monkeypatch.syspath_prepend(templates_directory() / "patroni")
-    monkeypatch.setattr("sys.dont_write_bytecode", True)
-    return importlib.import_module("node_clock")
+def leases(node_module):
+    return node_module("node_leases").Leases()
 
 
 def lock(index, written_at, ttl=10):
@@ -33,24 +33,21 @@ def test_the_steady_clock_ignores_a_step(node_clock, monkeypatch, step):
 
 
 @pytest.mark.parametrize("writers_clock", [0, 100, 10**9])
-def test_a_lease_lasts_its_ttl_whatever_the_writers_clock_says(node_clock, writers_clock):
-    leases = node_clock.Leases()
+def test_a_lease_lasts_its_ttl_whatever_the_writers_clock_says(leases, writers_clock):
     for now in (100, 105, 109.9):
         leases.observe(lock(7, writers_clock), now)
         assert leases.take_expired(now, retry_after=1) == []
     assert leases.take_expired(110, retry_after=1) == ["leader"]
 
 
-def test_a_renewal_extends_the_lease(node_clock):
-    leases = node_clock.Leases()
+def test_a_renewal_extends_the_lease(leases):
     leases.observe(lock(7, 0), 100)
     leases.observe(lock(8, -50), 109)
     assert leases.take_expired(118.9, retry_after=1) == []
     assert leases.take_expired(119, retry_after=1) == ["leader"]
 
 
-def test_an_expiry_that_was_not_committed_is_repeated(node_clock):
-    leases = node_clock.Leases()
+def test_an_expiry_that_was_not_committed_is_repeated(leases):
     leases.observe(lock(7, 0), 100)
     assert [leases.take_expired(now, retry_after=1) for now in (110, 110.5, 111)] == [
         ["leader"],
@@ -59,3 +56,11 @@ def test_an_expiry_that_was_not_committed_is_repeated(node_clock):
     ]
     leases.observe({}, 111)
     assert leases.take_expired(200, retry_after=1) == []
+
+
+def test_a_lease_is_extended_only_until_its_removal_was_requested(leases):
+    leases.observe(lock(7, 0), 100)
+    assert leases.extend(("leader", 7), 118)
+    assert leases.take_expired(117, retry_after=1) == []
+    assert leases.take_expired(118, retry_after=1) == ["leader"]
+    assert not leases.extend(("leader", 7), 128)

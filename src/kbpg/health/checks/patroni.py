@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 
 from kbpg.cluster.assessment import rules
@@ -22,11 +23,14 @@ from kbpg.health.checks.startup import observe_start_failure
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.inventory.document import version_tuple
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.data_directory import DataFact
 from kbpg.services.divergence import BranchFact, describe_divergence, most_written
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.patroni import CLONING_STATE, UNCONFIRMED_PAUSE_KEY
+
+FIXED_PATRONI = "4.1.6"
 
 
 def check_patroni_responding(snapshot: Snapshot) -> Iterable[Observation]:
@@ -48,15 +52,23 @@ def check_no_primary(snapshot: Snapshot) -> Iterable[Observation]:
         return  # there is one, but kbpg cannot reach it
     shown = [f"{name}: {_describe_node(snapshot, name)}" for name in snapshot.context.db_names]
     everywhere = tuple(snapshot.context.db_names)
-    idle = paused_nodes(snapshot)
-    yield Observation(
-        CLUSTER,
-        "no node reports itself as the primary"
-        + ("; Patroni is in maintenance mode, so there is no automatic failover" if idle else ""),
-        tuple(shown),
-        "{kbpg} resume" if idle else "",
-        about=everywhere,
-    )
+    seen, remedy = "no node reports itself as the primary", ""
+    if paused_nodes(snapshot):
+        seen += "; Patroni is in maintenance mode, so there is no automatic failover"
+        remedy = "{kbpg} resume"
+    elif latest := _node_on_later_timeline(snapshot):
+        seen += f"; {latest} has a later timeline than another node, which is therefore not promoted"
+        remedy = f"{{kbpg}} failover --to {latest}"
+    yield Observation(CLUSTER, seen, tuple(shown), remedy, about=everywhere)
+
+
+def _node_on_later_timeline(snapshot: Snapshot) -> str | None:
+    """Return the most advanced node, if one is waiting because of its timeline."""
+    nodes = snapshot.on_nodes(snapshot.ask.node)
+    current = [name for name, node in nodes.items() if not node.progress.later_timeline]
+    if len(current) == len(nodes):
+        return None
+    return max(current, key=lambda name: (nodes[name].timeline, nodes[name].received_lsn), default=None)
 
 
 def paused_nodes(snapshot: Snapshot) -> list[str]:
@@ -66,7 +78,8 @@ def paused_nodes(snapshot: Snapshot) -> list[str]:
 def _describe_node(snapshot: Snapshot, host: str) -> str:
     node = snapshot.patroni_status(host)
     if node:
-        return f"{node.role}, {node.state}, timeline {node.timeline or 'unknown'}"
+        text = f"{node.role}, {node.state}, timeline {node.timeline or 'unknown'}"
+        return f"{text}; {reason}" if (reason := node.progress.later_timeline) else text
     return "unreachable" if host in snapshot.unreachable else snapshot.query_error(snapshot.ask.node, host)
 
 
@@ -172,6 +185,15 @@ def check_patroni_versions(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(CLUSTER, ", ".join(f"{host} {version}" for host, version in found.items()))
 
 
+def check_patroni_release(snapshot: Snapshot) -> Iterable[Observation]:
+    if snapshot.context.inventory.cluster.synchronous == "off" or not snapshot.context.inventory.has_failover:
+        return
+    running = {node.version for node in snapshot.on_nodes(snapshot.ask.node).values()}
+    known = [version for version in running if re.fullmatch(r"\d+(\.\d+)+", version)]
+    if older := sorted(each for each in known if version_tuple(each) < version_tuple(FIXED_PATRONI)):
+        yield Observation(CLUSTER, f"Patroni {', '.join(older)} is running")
+
+
 PATRONI_CHECKS = (
     Check(
         "patroni-silent",
@@ -256,6 +278,16 @@ PATRONI_CHECKS = (
         "an upgrade was not completed; the nodes may not understand each other's settings",
         "{kbpg} step 02",
         check_patroni_versions,
+        explained_by=("container-old", "container-unmanaged"),
+    ),
+    Check(
+        "patroni-outdated",
+        "this Patroni release has known faults in synchronous replication",
+        Severity.NOTICE,
+        f"before {FIXED_PATRONI}, a node that is promoted for the second time can count a replica as synchronous "
+        "before it has caught up; a failover at that time can lose commits",
+        f"set versions.patroni to {FIXED_PATRONI} or newer, then: {{kbpg}} apply-all",
+        check_patroni_release,
         explained_by=("container-old", "container-unmanaged"),
     ),
 )

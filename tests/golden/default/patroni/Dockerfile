@@ -11,7 +11,7 @@ RUN apt-get update \
 # Versions are pinned, so that builds are repeatable.
 RUN PIP_CERT=/etc/ssl/certs/ca-certificates.crt PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore \
     pip install --no-compile \
-      patroni==4.1.5 \
+      patroni==4.1.6 \
       pysyncobj==0.3.17 \
       cryptography==50.0.2 cffi==2.1.1 pycparser==3.12 \
       psycopg==3.3.9 psycopg-binary==3.3.9 typing_extensions==4.16.0 \
