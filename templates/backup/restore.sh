@@ -1,6 +1,7 @@
 #!/bin/sh
 # Written by kbpg. restore_command of a standby site that cannot stream: restore.sh NAME PATH CLUSTER
 # A repository that fails is skipped for a minute, so that it delays neither streaming nor a promotion for long.
+# kbpg site promote compares the result with the end of the archive.
 set -u
 config=$(dirname "$0")
 # shellcheck source=/dev/null

@@ -57,6 +57,26 @@ def lose_the_source(source, standby):
     return before
 
 
+def promote_with_commits_only_in_the_archive(source, standby, repository=REPOSITORY_HOST):
+    """The standby's last attempts to read the repository have failed."""
+    execute(source, "create table archived (n int)")
+    until(lambda: standby.query("select to_regclass('archived')::text", 5433), 30, "the table on the standby")
+    block = f"iptables -{{}} OUTPUT -d {source.addresses[repository]} -p tcp --dport 22 -j REJECT"
+    standby.everywhere(block.format("I"), standby.db)
+    with cut_off(standby, source.db):
+        execute(source, "insert into archived values (1), (2), (3)")
+        source.json("backup", "check")
+        for host in source.db:
+            power("kill", host)
+    failed = "docker exec patroni sh -c 'ls /tmp/restore-failed.* || true'"
+    until(lambda: standby.sh(standby.leader(), failed), 90, "a failed attempt to read the archive")
+    print(refusal := standby.fails("site", "promote", "--force"))
+    assert "cannot tell whether the archive has commits" in refusal
+    standby.everywhere(block.format("D"), standby.db)
+    standby.json("site", "promote", "--force")
+    assert standby.one(standby.leader(), 5432, "select count(*) from archived") == 3
+
+
 def return_and_rejoin(old, new, failpoints=SiteRejoinPhase):
     with writing_directly(new, old.db + new.db, synchronous=False):
         for host in old.hosts:

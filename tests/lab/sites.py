@@ -61,7 +61,7 @@ def source_and_standby(sites):
     return sorted(sites, key=lambda site: "primary" not in site.roles().values())
 
 
-def install_first_site(first, db=DB, proxy=PROXY):
+def describe_first_site(first, db, proxy):
     first.sh(REPOSITORY_HOST, "mkdir /srv/repository")
     fingerprint = first.sh(REPOSITORY_HOST, "ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub").split()[1]
     repository = {"type": "sftp", "address": first.addresses[REPOSITORY_HOST], "path": "/srv/repository"}
@@ -76,6 +76,10 @@ def install_first_site(first, db=DB, proxy=PROXY):
         "max_slot_wal_keep_size": "160MB",
     }
     first.set("postgresql", parameters=sizes)
+
+
+def install_first_site(first, db=DB, proxy=PROXY):
+    describe_first_site(first, db, proxy)
     first.apply(timeout=900)
     until(lambda: first.json("backup", "list")["backups"], 120, "the first backup")
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kbpg.backup.agent import AgentError, backups, cluster, datadirs, host, promotion, restoring, uploader
+from kbpg.backup.agent.archive_end import compare_with_archive
 from kbpg.backup.agent.jobs import DONE, Job, describe_error
 from kbpg.backup.agent.repository import Repo, for_each_repo
 from kbpg.backup.agent.restore_test import run_test
@@ -99,6 +100,7 @@ COMMANDS: dict[str, Callable[..., object]] = {
     ),
     "repair": uploader.repair_conflicts,
     "flush": uploader.flush,
+    "compare-with-archive": compare_with_archive,
     "prove": _run_restore_test_now,
     # Copies
     "clusters": restoring.clusters_with_backups,

@@ -21,7 +21,7 @@ from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.cluster.assessment.state import format_bytes
 from kbpg.engine.options import Options
 from kbpg.errors import Exit
-from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
+from kbpg.session import OPERATE_NODES, READ_REACHABLE_HOSTS
 
 app = command_group("Take, list, check and expire backups.", no_args_is_help=False)
 
@@ -49,7 +49,7 @@ def check(ctx: typer.Context) -> None:
     """Verify that a WAL segment reaches every repository."""
     options: Options = ctx.obj
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "backup check", CHANGE_REACHABLE_HOSTS) as session:
+        with open_session_with_spinner(options, console, "backup check", OPERATE_NODES) as session:
             backups.check_wal_archiving(site_for_session(session, console))
         if options.json:
             console.print_json({"archived": True})
@@ -77,7 +77,7 @@ def expire(
             require_confirmation(
                 options, console, f"delete all but the newest {format_count(keep_full, 'full backup')}?"
             )
-        with open_session_with_spinner(options, console, "backup expire", CHANGE_REACHABLE_HOSTS) as session:
+        with open_session_with_spinner(options, console, "backup expire", OPERATE_NODES) as session:
             expired = backups.expire(site_for_session(session, console), keep_full or 0)
         if options.json:
             console.print_json({"expired": expired})
@@ -99,7 +99,7 @@ def repair(ctx: typer.Context) -> None:
         require_confirmation(
             options, console, "replace conflicting WAL segments in the archive with the primary's?"
         )
-        with open_session_with_spinner(options, console, "backup repair", CHANGE_REACHABLE_HOSTS) as session:
+        with open_session_with_spinner(options, console, "backup repair", OPERATE_NODES) as session:
             replaced = backups.repair_wal_archive(site_for_session(session, console))
         if options.json:
             console.print_json({"replaced": replaced})
@@ -114,7 +114,7 @@ def take_backup(options: Options, *, full: bool) -> int:
     """Take a backup, print its size and return the exit code."""
     with Console.from_options(options) as console:
         began = time.monotonic()
-        with open_session_with_spinner(options, console, "backup", CHANGE_REACHABLE_HOSTS) as session:
+        with open_session_with_spinner(options, console, "backup", OPERATE_NODES) as session:
             site = site_for_session(session, console)
             made, corrupt = backups.back_up(site, progress_callback(console, "backup"), full=full)
         seconds = time.monotonic() - began

@@ -6,15 +6,16 @@ from typing import Annotated
 
 import typer
 
+from kbpg.cdc.cluster.site_change import describe_slot_loss, describe_slot_resets, mark_slots_lost
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.session import (
     READ_FOR_DIAGNOSIS,
-    REPAIR,
+    REPAIR_NODES,
 )
 from kbpg.sites.cli.sessions import open_sites
-from kbpg.sites.operations import promotion
+from kbpg.sites.operations import promotion, replay
 from kbpg.sites.operations.cluster import SiteCluster
 from kbpg.wal import format_lsn
 
@@ -24,24 +25,30 @@ def promote(
     force: Annotated[
         bool, typer.Option("--force", help="You have made sure that the other site does not accept writes.")
     ] = False,
+    accept_loss: Annotated[
+        bool, typer.Option("--accept-loss", help="Promote although the WAL archive may have later commits.")
+    ] = False,
 ) -> None:
     """Make this site the source, because the other is lost. Shows first which commits may be lost."""
     options: Options = ctx.obj
-    with open_sites(options, "site promote", REPAIR, READ_FOR_DIAGNOSIS) as (console, own, other):
+    with open_sites(options, "site promote", REPAIR_NODES, READ_FOR_DIAGNOSIS) as (console, own, other):
         promotion.require_no_writes(other, own)
         if own.read_state().role == "source":
             leader = own.await_writable()
         else:
-            _confirm_promotion(options, console, own, other, force=force)
+            _confirm_promotion(options, console, own, other, force=force, accept_loss=accept_loss)
             console.show_spinner("promoting")
+            mark_slots_lost(own.site, own.read()[0])
             leader = promotion.promote(own, other)
-        replayed = promotion.read_replayed(own, leader)
+        inventory = own.site.context.inventory
+        replayed = replay.read_replayed(own, leader)
         last_commit = replayed.last_commit.isoformat() if replayed.last_commit else None
         lines = [
             Line(f"site {own.name} is the source, and {leader} accepts writes", Style.GOOD),
             Line(replayed.describe()),
             Line(f"point the applications at this site: {own.command('uri')}", Style.HINT),
             Line(f"when site {other.name} returns: {other.command('site', 'rejoin')}", Style.HINT),
+            *(Line(text, Style.HINT) for text in describe_slot_resets(inventory, inventory.slot_names)),
         ]
         console.report(
             {
@@ -55,7 +62,13 @@ def promote(
 
 
 def _confirm_promotion(
-    options: Options, console: Console, own: SiteCluster, other: SiteCluster, *, force: bool
+    options: Options,
+    console: Console,
+    own: SiteCluster,
+    other: SiteCluster,
+    *,
+    force: bool,
+    accept_loss: bool,
 ) -> None:
     state = own.read_state()
     if state.rejoining:
@@ -69,9 +82,21 @@ def _confirm_promotion(
             hint=own.command("site", "switchover", "--to", own.name),
         )
     own.require_not_paused()
-    replayed = promotion.Replayed() if state.fenced else promotion.await_end_of_replay(own)
+    replayed = replay.Replayed() if state.fenced else replay.await_end_of_replay(own)
     state = own.read_state()
-    console.log([Line(text, Style.WARNING) for text in promotion.describe_loss(other.name, state, replayed)])
+    losses = promotion.describe_loss(other.name, state, replayed)
+    losses += describe_slot_loss(own.site.context.inventory.slot_names)
+    console.log([Line(text, Style.WARNING) for text in losses])
+    if replayed.archive_problem and not accept_loss:
+        raise Refused(
+            f"{replayed.archive_problem}; nothing was changed",
+            detail=replayed.archive_errors,
+            hint="repair the access to the repositories and try again, or give up those commits with --accept-loss",
+        )
+    if replayed.archive_problem:
+        console.log(
+            [Line(text, Style.WARNING) for text in (replayed.archive_problem, *replayed.archive_errors)]
+        )
     if not (force or promotion.will_fence_itself(other, state)):
         raise Refused(
             f"cannot tell whether site {other.name} still accepts writes; nothing was changed",

@@ -2,41 +2,13 @@
 
 from __future__ import annotations
 
-import time
-from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from kbpg.cluster.replicas import recovery_state_fact
 from kbpg.errors import Refused
-from kbpg.services.sql_facts import RowsFact
 from kbpg.sites.operations.cluster import SiteCluster, next_epoch
+from kbpg.sites.operations.replay import Replayed
 from kbpg.sites.services.state import SiteReport
-from kbpg.wal import format_lsn
-
-QUIET_SECONDS, REPLAY_TIMEOUT = 3.0, 3600.0
-"""Replay has ended once its position stands still for this long."""
-FALLBACK_TIMEOUT = 30.0
-"""Seconds for the standby to give up its stream and turn to the archive."""
-_REPLAY_QUERY = """
-select (pg_last_wal_replay_lsn() - '0/0')::bigint, pg_last_xact_replay_timestamp(),
-       current_setting('restore_command') <> ''
-       and not exists (select from pg_stat_wal_receiver where status = 'streaming')
-"""
-
-
-@dataclass(frozen=True)
-class Replayed:
-    """`last_commit` is unknown if PostgreSQL has replayed none since it started."""
-
-    lsn: int = 0
-    last_commit: datetime | None = None
-    reads_archive: bool = False
-
-    def describe(self) -> str:
-        when = (
-            f"{self.last_commit.astimezone(UTC):%Y-%m-%d %H:%M:%S.%f} UTC" if self.last_commit else "unknown"
-        )
-        return f"last replayed commit: {when}; WAL up to {format_lsn(self.lsn)}"
 
 
 def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
@@ -55,30 +27,8 @@ def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
 
 def will_fence_itself(other: SiteCluster, state: SiteReport) -> bool:
     """Return whether all its nodes are in contact with this site, which then waits for them to stop."""
-    return state.peer_responding == len(other.site.context.db_names)
-
-
-def read_replayed(own: SiteCluster, host: str) -> Replayed:
-    fact = RowsFact(own.site.context.superuser_login(), "last replayed commit", _REPLAY_QUERY, live=True)
-    rows = own.site.read(fact, host)
-    return Replayed(*rows[0]) if rows and rows[0][0] else Replayed()
-
-
-def await_end_of_replay(own: SiteCluster) -> Replayed:
-    """Wait until the standby leader has replayed what it has received, and what the archive has."""
-    leader, _ = own.await_leader("have a standby leader", lambda report: report.lsn)
-    if own.site.context.inventory.backup:
-        own.site.say("reading the remaining WAL from the archive")
-        own.site.poll(FALLBACK_TIMEOUT, each=[leader]).until(lambda: read_replayed(own, leader).reads_archive)
-    last, changed = Replayed(), time.monotonic()
-    for _ in own.site.poll(REPLAY_TIMEOUT, each=[leader]):
-        if (found := read_replayed(own, leader)).lsn != last.lsn:
-            last, changed = found, time.monotonic()
-        elif time.monotonic() - changed > QUIET_SECONDS:
-            break
-    if not last.lsn:
-        raise Refused(f"could not read the replay position of {leader}", hint=own.command("diagnose"))
-    return last
+    names = other.site.context.db_names
+    return bool(names) and state.peer_responding == len(names)
 
 
 def describe_loss(other: str, state: SiteReport, replayed: Replayed) -> list[str]:

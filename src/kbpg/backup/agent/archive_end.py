@@ -1,0 +1,62 @@
+"""Compare a standby site's WAL with the end of the archive, before it is promoted."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import TypedDict
+
+from kbpg.backup.agent import AgentError, host
+from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
+from kbpg.wal import is_segment, segment_number, timeline_of
+
+
+class Comparison(TypedDict):
+    """`missing` is the last archived segment, if it was not replayed. `errors` are those of the repositories."""
+
+    missing: str | None
+    errors: list[str]
+
+
+def compare_with_archive(replayed_lsn: str) -> Comparison:
+    with ThreadPoolExecutor() as pool:
+        results = {repo: pool.submit(_last_segment, repo) for repo in repos()}
+    missing, errors = [], []
+    for repo, result in results.items():
+        try:
+            last = result.result()
+        except AgentError as error:
+            errors.append(f"repository {repo.number}: {error}")
+            continue
+        if last and not _has_replayed(last, int(replayed_lsn)):
+            missing.append(_segment_of(last))
+    return {"missing": max(missing, default=None), "errors": errors}
+
+
+def _segment_of(file: ArchivedFile) -> str:
+    return file.path.rpartition("/")[2][:24]
+
+
+def _last_segment(repo: Repo) -> ArchivedFile | None:
+    archives = [each for stanza in repo.info() for each in stanza.get("archive") or ()]
+    name = max((each["max"] for each in archives if each.get("max")), default=None)
+    if name is None:
+        return None
+    if file := repo.find_archived_files([name]).get(name):
+        return file
+    raise AgentError(f"could not find its last segment, {name}")
+
+
+def _has_replayed(file: ArchivedFile, replayed_lsn: int) -> bool:
+    """Replay stops within a segment whose last record continues in the next. Only the checksum tells then."""
+    name = _segment_of(file)
+    local = [each for each in host.DATA.glob("pg_wal/[0-9A-F]*") if is_segment(each.name)]
+    if not local or timeline_of(max(local).name) < timeline_of(name):
+        return False
+    size = min(local).stat().st_size
+    start = segment_number(name, size) * size
+    if replayed_lsn >= start + size:
+        return True
+    with suppress(FileNotFoundError):
+        return replayed_lsn >= start and checksum_of(host.DATA / "pg_wal" / name) == file.checksum
+    return False

@@ -1,0 +1,37 @@
+"""Whether a standby has replayed everything that the archive has."""
+
+import pytest
+from tests.fakes.agent_host import SIZE, data, segment, write_wal
+
+from kbpg.backup.agent import AgentError, host
+from kbpg.backup.agent.archive_end import compare_with_archive
+from kbpg.backup.agent.repository import Repo
+
+
+@pytest.mark.parametrize(
+    ("archived", "local", "replayed", "missing"),
+    [
+        (segment(5), {segment(6): b""}, 6 * SIZE, False),
+        (segment(5), {segment(5): b"whole"}, 6 * SIZE - 40, False),
+        (segment(5), {segment(5): b"who"}, 6 * SIZE - 40, True),
+        (segment(5), {segment(5): b"whole"}, 5 * SIZE - 1, True),
+        (segment(5), {segment(4): b""}, 5 * SIZE, True),
+        (segment(5, 2), {segment(9): b""}, 9 * SIZE, True),
+    ],
+    ids=["beyond it", "its last whole record", "streamed in part", "fetched only", "before it", "diverged"],
+)
+def test_the_last_segment(archive, monkeypatch, archived, local, replayed, missing):
+    data(host.DATA)
+    write_wal(archive / archived, b"whole")
+    for name, records in local.items():
+        write_wal(host.DATA / "pg_wal" / name, records)
+    monkeypatch.setattr(Repo, "info", lambda repo: [{"archive": [{"max": archived}]}])
+    assert compare_with_archive(str(replayed)) == {"missing": archived if missing else None, "errors": []}
+
+
+def test_an_unreadable_repository_is_not_an_empty_one(archive, monkeypatch):
+    def fail(repo):
+        raise AgentError("no route")
+
+    monkeypatch.setattr(Repo, "info", fail)
+    assert compare_with_archive("1") == {"missing": None, "errors": ["repository 1: no route"]}

@@ -1,0 +1,47 @@
+"""`site promote` waits for the archived WAL, and reports what it could not get."""
+
+from unittest.mock import MagicMock
+
+import pytest
+
+from kbpg.errors import HostError
+from kbpg.sites.operations import replay
+
+SEGMENT = "000000010000000000000007"
+
+
+@pytest.fixture
+def standby(monkeypatch):
+    """Each poll takes a second. It can fetch the last segment once the repository is tried again."""
+    own = MagicMock(now=0, lsn=100, can_fetch=True)
+
+    def poll(*_, **__):
+        for own.now in range(1000):
+            yield
+
+    def retry_repositories(*_, **__):
+        own.lsn = 200 if own.can_fetch else own.lsn
+
+    own.await_leader.return_value = "db-1", None
+    own.site.poll = poll
+    own.site.read = lambda *_: [(own.lsn, None)]
+    own.site.hosts["db-1"].run = retry_repositories
+    own.agent = lambda lsn: {"missing": SEGMENT if int(lsn) < 200 else None, "errors": []}
+    monkeypatch.setattr(replay, "time", MagicMock(monotonic=lambda: own.now))
+    monkeypatch.setattr(replay, "call_agent", lambda host, command, lsn: own.agent(lsn))
+    return own
+
+
+def test_it_waits_until_the_last_segment_is_replayed(standby):
+    assert replay.await_end_of_replay(standby) == replay.Replayed(200)
+
+
+def test_a_segment_that_cannot_be_fetched_is_named(standby):
+    standby.can_fetch = False
+    assert SEGMENT in replay.await_end_of_replay(standby).archive_problem
+    assert standby.now > replay.FETCH_TIMEOUT
+
+
+def test_without_the_agent_the_end_of_the_archive_is_unknown(standby):
+    standby.agent = MagicMock(side_effect=HostError("db-1", "the backup agent was killed"))
+    assert "cannot tell" in replay.await_end_of_replay(standby).archive_problem
