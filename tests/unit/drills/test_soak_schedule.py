@@ -62,4 +62,12 @@ def test_unavailable_events_are_left_out(seed, kind):
 def test_a_round_with_two_sites_switches_them_and_restores_nothing(tmp_path):
     skipped = skipped_events(load(write_inventories(tmp_path)[0]), lab=True)
     order = names(rounds(1, [event for event in EVENTS if event.name not in skipped])[0])
-    assert set(order) == {"site-switchover", "wal-switch", "failover", "crash", "switchover", "backup"}
+    assert set(order) == {
+        "site-switchover",
+        "site-promotion",
+        "wal-switch",
+        "failover",
+        "crash",
+        "switchover",
+        "backup",
+    }

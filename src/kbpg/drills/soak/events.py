@@ -7,6 +7,7 @@ from random import Random
 
 from psycopg.sql import SQL
 
+from kbpg.credentials import storage
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.hooks import drill_hooks, with_additions
 from kbpg.drills.soak import cluster, inventory_changes, outdated_files, store_loss, workloads
@@ -105,6 +106,15 @@ def _rotate_certificates(soak: Soak, random: Random) -> str:
     return ""
 
 
+def _replace_ca(soak: Soak, random: Random) -> str:
+    if key_lost := random.random() < 0.5:
+        storage.locate(soak.ground.context.inventory.pki_path / "ca.key").unlink()
+    soak.kbpg("credentials", "replace-ca")
+    soak.kbpg("credentials", "replace-ca", "--finish")
+    soak.reload_credentials()
+    return "without the old key" if key_lost else ""
+
+
 def _skip_reason_without_power_control(inventory: Inventory, lab: bool) -> str:
     configured = lab or (inventory.drills.power_off and inventory.drills.power_on)
     return "" if configured else "the inventory does not set drills.power_off and drills.power_on"
@@ -116,6 +126,12 @@ def _skip_reason_outside_a_lab(inventory: Inventory, lab: bool) -> str:
 
 def _skip_reason_with_external_certificates(inventory: Inventory, lab: bool) -> str:
     return "kbpg does not issue this cluster's certificates" if inventory.user_certificates_path else ""
+
+
+def _skip_reason_for_ca_replacement(inventory: Inventory, lab: bool) -> str:
+    if not lab:
+        return "clients would need a new ca.crt"
+    return _skip_reason_with_external_certificates(inventory, lab)
 
 
 CORE_EVENTS = (
@@ -155,6 +171,7 @@ CORE_EVENTS = (
     ),
     Event.without_faults("store-loss", store_loss.lose_store, store_loss.skip_reason),
     Event.without_faults("workloads", workloads.run_one_round, workloads.skip_reason),
+    Event.without_faults("ca-replacement", _replace_ca, _skip_reason_for_ca_replacement),
 )
 EVENTS = with_additions(CORE_EVENTS, lambda hooks: hooks.soak_events)
 
