@@ -9,7 +9,7 @@ from kbpg.backup.steps import wal_stream
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Stage, Step
 from kbpg.resources.databases import PrimaryResource
-from kbpg.steps import s04_pgbouncer, s05_pgvector
+from kbpg.steps import access, s04_pgbouncer, s05_pgvector
 from kbpg.steps.hooks import install_hooks
 
 
@@ -18,7 +18,7 @@ def _sql_stages(context: Context, copy_host: str) -> Iterator[Stage]:
     usual = (
         stage for module in (s04_pgbouncer, wal_stream, s05_pgvector) for stage in module.stages(context)
     )
-    for stage in (*cleanup, *usual):
+    for stage in (*cleanup, *usual, access.locked_roles_stage(context)):
         resources = [item.resource for item in stage.items if isinstance(item.resource, PrimaryResource)]
         if len(resources) == len(stage.items):
             yield replace(
