@@ -59,13 +59,13 @@ must_discard() {
 
 discard() {
     echo "WARNING: the disk is almost full: discarding WAL segment $name, which may not be archived" >&2
-    mkdir -p "$root/discarded" && touch "$root/discarded/$name"
+    mkdir -p "$root/discarded" && touch "$root/discarded/$name" && sync "$root/discarded" "$root" "${root%/*}"
     exit 0
 }
 
 spool() {
     ! must_discard || discard
-    mkdir -p "$root/spool" "$root/set-aside" || exit 1
+    mkdir -p "$root/spool" "$root/set-aside" && sync "$root" "${root%/*}" || exit 1
     target=$root/spool/$name
     [ ! -e "$target" ] || cmp -s "$file" "$target" || target=$root/set-aside/$name.$(date +%s%N)
     new=$root/spool/new-$$

@@ -9,6 +9,7 @@ if pg_ctl --pgdata . status; then
 fi
 while [ $# -gt 0 ]; do
   [ -e "pg_wal/$1" ] || printf %s "$2" >"pg_wal/$1"
+  sync "pg_wal/$1" pg_wal
   shift 2
 done
 trap 'rm -f recovery.signal' EXIT

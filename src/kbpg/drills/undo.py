@@ -27,7 +27,7 @@ from kbpg.hosts import sql
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.local import replace_file
+from kbpg.local import replace_file, sync_directory
 from kbpg.operations.patroni_pause import CONTINUE
 from kbpg.phases import Begins, Phase
 from kbpg.services.docker import main_containers
@@ -207,6 +207,7 @@ def write_state_file(state: Path, note: UndoPlan) -> None:
     """Write the state file in the directory `state`; call it before injecting a fault. Raises `OSError`."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     replace_file(state / DRILL_STATE_FILE, (json.dumps(asdict(note), indent=2) + "\n").encode(), mode=0o600)
+    sync_directory(state)
 
 
 def delete_state_file(state: Path) -> None:

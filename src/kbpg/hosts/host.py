@@ -249,6 +249,7 @@ class Writer(Reader, Protocol):
     ) -> Output:
         """Run one command as root, for at most `timeout` seconds. `stdin` is never written to the journal.
 
+        The effect of `rm`, `mv` and `ln` is durable. A script must sync the directories that it changes.
         Raises `CommandFailed` on a non-zero exit status if `check` is set, `CommandTimeout` and `ConnectionLost`.
         """
 

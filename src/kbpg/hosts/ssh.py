@@ -24,6 +24,7 @@ from kbpg.hosts.command import (
     wrap_with_timeout,
 )
 from kbpg.hosts.connection import close_all, open_connection
+from kbpg.hosts.durability import with_directory_sync
 from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, ShellQuery, Writer
 from kbpg.hosts.settings import HeldLock, NullRecorder, Recorder, resolve_ssh_target
 from kbpg.hosts.sudo import detect_sudo_method
@@ -185,7 +186,7 @@ class SshHost(Writer):
         looks like EOF, so it must check for truncated input itself. A command killed by signal n has status 128 + n.
         Raises `CommandFailed` if `check` is set, `CommandTimeout` and `ConnectionLost`.
         """
-        return self._run(argv, argv, stdin=stdin, timeout=timeout, check=check)
+        return self._run(with_directory_sync(argv), argv, stdin=stdin, timeout=timeout, check=check)
 
     def _run(
         self,

@@ -30,7 +30,7 @@ TIMEOUT = 60.0
 """Seconds for Patroni to start or, in addition to `ttl`, to take the leader lock."""
 _STOP_AND_RENAME = (
     f'trap "" HUP PIPE; docker stop --time {PATRONI_STOP_TIMEOUT} {PATRONI} >/dev/null'
-    ' && mkdir -p "$0" && mv -T "$0" "$1"'
+    ' && mkdir -p "$0" && mv -T "$0" "$1" && sync "${1%/*}"'
 )
 
 

@@ -82,8 +82,7 @@ def add_history_files(copy: Path, more: Iterable[History] = ()) -> None:
     texts |= {file.name: file.read_bytes() for file in host.DATA.glob("pg_wal/*.history")}
     for name, text in texts.items():
         if not (file := copy / "pg_wal" / name).exists():
-            file.write_bytes(text)
-            host.fsync(file)
+            host.write_durably(file, text)
 
 
 # --- Cutover ---
@@ -93,7 +92,7 @@ def swap_copy_into_pgdata(name: str, stamp: str) -> None:
     """Make a copy this host's data directory, and keep the one it replaces."""
     copy, replica = copy_path(name), _replaced_replica_data_path(stamp)
     if copy.exists():
-        (copy / host.ARCHIVE_HOLD_FILE).touch()
+        host.write_durably(copy / host.ARCHIVE_HOLD_FILE)
         if not replica.exists():
             add_history_files(copy)
             host.DATA.mkdir(exist_ok=True)  # it is missing if the data was lost
@@ -147,7 +146,9 @@ def discard_set_aside_data(prefix: str) -> list[str]:
         Instance(each).stop()
         Instance(each).log.unlink(missing_ok=True)
         # Renamed first, so that an undo never finds a half-deleted directory
-        force_delete_copy(each.rename(each.with_name(f"{PREFIX}{each.name}")))
+        renamed = each.rename(each.with_name(f"{PREFIX}{each.name}"))
+        host.fsync(renamed.parent)
+        force_delete_copy(renamed)
     return [each.name for each in found]
 
 
@@ -174,10 +175,12 @@ def add_placeholder(*, vacate: bool) -> None:
     shutil.rmtree(new, ignore_errors=True)
     for directory in (new, new / "global"):
         directory.mkdir(mode=0o700)
-    (new / "global" / "pg_control").write_bytes(struct.pack("=Q", identifier))
+    host.write_durably(new / "global" / "pg_control", struct.pack("=Q", identifier))
+    host.fsync(new)
     if host.DATA.exists():
         _move_data_directory(host.DATA, copy_path(VACATED))
     new.rename(host.DATA)
+    host.fsync(host.DATA.parent)
 
 
 def remove_placeholder() -> None:

@@ -7,6 +7,7 @@ import os
 import shutil
 import struct
 import sys
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from datetime import UTC, datetime
 from pathlib import Path
@@ -75,12 +76,16 @@ def read_state(name: str) -> dict[str, Any]:
         return {}
 
 
-def write_state(name: str, content: dict[str, Any]) -> None:
-    """Replace a state file atomically."""
+def write_state(name: str, content: dict[str, Any], *, durable: bool = False) -> None:
+    """Replace a state file atomically. Most are only reports, which are written again after a restart."""
     new = STATE / f"{name}.{os.getpid()}.new"
     try:
         new.write_text(json.dumps({**content, "at": timestamp()}), encoding="utf-8")
+        if durable:
+            fsync(new)
         new.replace(STATE / f"{name}.json")
+        if durable:
+            fsync(STATE)
     finally:
         new.unlink(missing_ok=True)
 
@@ -91,6 +96,18 @@ def fsync(path: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def write_durably(path: Path, content: bytes = b"") -> None:
+    path.write_bytes(content)
+    fsync(path)
+    fsync(path.parent)
+
+
+def remove_durably(path: Path) -> None:
+    with suppress(FileNotFoundError):
+        path.unlink()
+        fsync(path.parent)
 
 
 @dataclass(frozen=True)

@@ -183,4 +183,4 @@ class Instance:
             )
             file.write_bytes(b"".join(line for line in lines if not line.startswith(prefixes)))
             host.fsync(file)
-        (self.path / "standby.signal").unlink(missing_ok=True)
+        host.remove_durably(self.path / "standby.signal")

@@ -43,7 +43,8 @@ class Job:
         return state
 
     def update(self, **values: Any) -> None:
-        host.write_state(self._state, host.read_state(self._state) | values)
+        """A status must survive a power loss: it says whether a restored copy may be used."""
+        host.write_state(self._state, host.read_state(self._state) | values, durable="status" in values)
 
     def report(self, phase: str, percent: float) -> None:
         """Record progress, at most once a second."""
@@ -86,7 +87,7 @@ class Job:
             with suppress(ValueError, ProcessLookupError):
                 os.killpg(int(self._lock.read_text()), signal.SIGKILL)
         self.wait(60)
-        (host.STATE / f"{self._state}.json").unlink(missing_ok=True)
+        host.remove_durably(host.STATE / f"{self._state}.json")
 
 
 def describe_error(error: Exception) -> str:

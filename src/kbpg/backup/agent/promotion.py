@@ -61,20 +61,19 @@ def suspend_subscriptions_and_cron(copy: Instance) -> None:
                 suspend.append((database, f"update cron.job set active = false where jobid = {job:d}"))  # noqa: S608
                 resume.append((database, f"update cron.job set active = true where jobid = {job:d}"))  # noqa: S608
     if resume:
-        file.write_text(json.dumps(resume), encoding="utf-8")
-        host.fsync(file)
+        host.write_durably(file, json.dumps(resume).encode())
     for database, statement in suspend:
         copy.execute(statement, database)
 
 
 def resume_archiving_and_jobs() -> None:
     """After the cutover: start archiving, subscriptions and scheduled jobs."""
-    (host.DATA / host.ARCHIVE_HOLD_FILE).unlink(missing_ok=True)
+    host.remove_durably(host.DATA / host.ARCHIVE_HOLD_FILE)
     with suppress(FileNotFoundError):
         for database, statement in json.loads((host.DATA / SUSPENDED_JOBS_FILE).read_text(encoding="utf-8")):
             with cluster.connect(database=database) as connection:
                 connection.execute(statement)
-        (host.DATA / SUSPENDED_JOBS_FILE).unlink()
+        host.remove_durably(host.DATA / SUSPENDED_JOBS_FILE)
 
 
 def remove_inherited_markers() -> None:
@@ -90,7 +89,7 @@ def remove_inherited_markers() -> None:
     status = cluster.local_status()  # queried now: the directory may just have been swapped
     if status and not status.primary and status.timeline:
         for file in markers:
-            file.unlink(missing_ok=True)
+            host.remove_durably(file)
             host.log(f"removed {file.name}, which this replica copied from the primary")
 
 
@@ -131,7 +130,7 @@ def describe_cutover_without_primary(before: Path, timeline: int) -> Cutover:
 def detach_from_source(copy: Instance, roles: Mapping[str, object]) -> None:
     """Turn a copy into a clone: nothing in it opens, feeds from or archives into the cluster it came from."""
     suspend_subscriptions_and_cron(copy)
-    (copy.path / SUSPENDED_JOBS_FILE).unlink(missing_ok=True)
+    host.remove_durably(copy.path / SUSPENDED_JOBS_FILE)
     # Dropping a subscription would otherwise drop the source's slot on the publisher
     copy.execute("update pg_subscription set subslotname = null")
     others = set(copy.query_column("select rolname from pg_authid where rolpassword is not null")) - set(

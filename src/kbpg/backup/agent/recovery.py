@@ -108,7 +108,7 @@ def _restore_files(copy: Instance, repo: Repo, backup: SeenBackup, progress: Pro
     argv = repo.argv("restore", *options, level="detail")
     run_with_progress(argv, lambda percent: progress("restoring files", percent))
     copy.clear_recovery_settings()
-    (copy.path / host.ARCHIVE_HOLD_FILE).unlink(missing_ok=True)
+    host.remove_durably(copy.path / host.ARCHIVE_HOLD_FILE)
 
 
 def _replay_wal(
@@ -239,5 +239,5 @@ def start_new_timeline(copy: Instance) -> None:
                 histories |= History.parse(timeline_of(name), text).with_ancestors()
     datadirs.add_history_files(copy.path, histories.values())
     copy.clear_recovery_settings()
-    (copy.path / "recovery.signal").touch()
+    host.write_durably(copy.path / "recovery.signal")
     copy.start({"restore_command": "false", "recovery_target_timeline": "current"})

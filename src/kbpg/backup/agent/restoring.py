@@ -233,7 +233,7 @@ def prepare_bootstrap(request: dict[str, Any]) -> None:
         copy.stop()
         timeline, lost = host.control_data(copy.path).timeline, Position(restored["timeline"], 0, EPOCH)
         Spool(restored["stanza"]).add_marker(Cutover(timeline, datetime.now(UTC), lost).file_name)
-    (copy.path / "patroni.dynamic.json").unlink(missing_ok=True)
+    host.remove_durably(copy.path / "patroni.dynamic.json")
     copy.log.unlink()
     tablespaces.move(copy.path, host.DATA)
     tablespaces.remove(copy.path)

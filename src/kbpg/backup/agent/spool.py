@@ -74,13 +74,13 @@ class Spool:
             host.fsync(new)
             source.stat()  # raises if PostgreSQL recycled it during the copy
             new.replace(new.with_name(source.name))
+            host.fsync(new.parent)
         finally:
             new.unlink(missing_ok=True)
 
     def add_marker(self, name: str) -> None:
         """Queue an empty file for upload."""
-        (path := self.path("spool", name)).touch()
-        host.fsync(path.parent)
+        host.write_durably(self.path("spool", name))
 
     def set_aside(self, path: Path, reason: str) -> None:
         """Take a file off the queue without deleting it."""

@@ -169,8 +169,7 @@ def repair_conflicts() -> dict[str, list[str]]:
             ):
                 continue
             kept = spool.path("set-aside", f"{Path(theirs.path).name}.repository-{repo.number}")
-            kept.write_bytes(repo.read(theirs))
-            host.fsync(kept)
+            host.write_durably(kept, repo.read(theirs))
             if repo.number == host.settings().streamed:
                 on_server.append(theirs.path)
             else:
@@ -201,5 +200,5 @@ def clean_spool() -> None:
         if not settings.disk_reserve or host.free_bytes_above_reserve(spool.root, settings.disk_reserve) >= 0:
             break
         path.unlink(missing_ok=True)
-        spool.path("discarded", path.name).touch()
+        host.write_durably(spool.path("discarded", path.name))
         host.log(f"the disk is almost full: discarded {path.name}, which is not in every repository")
