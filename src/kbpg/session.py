@@ -123,6 +123,10 @@ class SessionRequirements:
     replaces_ca: bool = False
 
     @property
+    def applies_inventory(self) -> bool:
+        return self.lock and self.configures
+
+    @property
     def installs_certificates(self) -> bool:
         """Whether the steps may install or compare the certificates that the session was opened with."""
         may_install = self.lock and (self.configures or self.secrets is None)
@@ -209,23 +213,14 @@ def with_unfinished_rotation(context: Context, found: ParsedCredentialsFile | No
 # --- Outdated files ---
 
 
-COMMANDS_THAT_APPLY_NOTHING = frozenset({"backup", "site promote", "site switchover"})
-"""They take the lock, but do not configure the hosts from the inventory, so an outdated one gets only a warning."""
 COMMANDS_THAT_EDIT_INVENTORY = frozenset({"config set", "upgrade"})
 """They edit the file and apply that edit within one session."""
 BACKGROUND_READ_TIMEOUT = 2.0
 """Seconds; no longer than `kbpg status` waits for its own queries."""
 
 
-def _applies_inventory(doing: str, needs: SessionRequirements) -> bool:
-    return (
-        needs.lock and needs.configures and not {doing, doing.partition(" ")[0]} & COMMANDS_THAT_APPLY_NOTHING
-    )
-
-
 def _check_local_files(
     opening: OpeningSession,
-    doing: str,
     needs: SessionRequirements,
     read_records: Callable[[Facts], Records],
     known: FactStore,
@@ -248,7 +243,7 @@ def _check_local_files(
         records.require_current_secrets()
     else:
         records.warn(records.superseded)
-    if _applies_inventory(doing, needs):
+    if needs.applies_inventory:
         records.require_current_inventory()
     else:
         records.warn(records.stale)
@@ -502,7 +497,7 @@ def open_session(
         options, early=needs.renewing, lenient=needs.lenient, salvaging=needs.salvaging, secrets=needs.secrets
     )
     source = read_inventory_bytes(options.inventory_path)
-    check_pair(context.inventory, doing, talk.tell, applies=needs == PLAN or _applies_inventory(doing, needs))
+    check_pair(context.inventory, doing, talk.tell, applies=needs == PLAN or needs.applies_inventory)
     for note in context.pki.notes:
         talk.tell(note)
     left = find_unfinished_on_controller(context, options)
@@ -560,7 +555,7 @@ def open_session(
         )
         if needs.lenient:
             stack.callback(_warn_in_background(opening, read_records).join)
-        records = _check_local_files(opening, doing, needs, read_records, known)
+        records = _check_local_files(opening, needs, read_records, known)
         if context.pki.former_ca and not (needs.lenient or needs.replaces_ca or doing == "destroy"):
             _check_ca_replacement(opening, needs, known)
         if context.pki.unavailable and needs.installs_certificates:
@@ -570,7 +565,7 @@ def open_session(
             redactor.add(context.pki.private_keys())
         context = with_locked_roles(context, Facts(known, CONTROLLER))
         context = _with_installed_store(context, Facts(known, CONTROLLER), needs)
-        if records and _applies_inventory(doing, needs) and doing != "destroy" and not needs.rebuilds:
+        if records and needs.applies_inventory and doing != "destroy" and not needs.rebuilds:
             records.confirm_guarded(records.guarded_changes(context))
         whole, context = context, serving_context(context, Facts(known, CONTROLLER))
         if context.sibling and not needs.during_upgrade:

@@ -38,6 +38,7 @@ COMMANDS = (
     "psql",
     "logs db-1 patroni",
     "backup list",
+    "backup",
     "consensus status",
 )
 
@@ -91,6 +92,18 @@ def test_the_store_can_be_rebuilt_without_the_ca_key_and_the_application_passwor
     (member.pki / "ca.key").unlink()
     member.stop_at_session()
     assert OPENED in member.kbpg("consensus rebuild --yes", 1)
+
+
+def test_a_site_can_be_promoted_without_the_ca_key(member):
+    peer = member.clone("peer")
+    peer.edit(
+        db=[{"name": "far", "address": "192.0.2.21"}], proxies=[{"name": "near", "address": "192.0.2.22"}]
+    )
+    peer.edit(site={"name": "b", "peer": str(member.inventory)}, credentials=str(member.credentials))
+    member.edit(site={"name": "a", "peer": str(peer.inventory)})
+    (member.pki / "ca.key").unlink()
+    member.stop_at_session()
+    assert OPENED in member.kbpg("site promote", 1)
 
 
 def test_fencing_works_with_an_outdated_application_password(member, monkeypatch):
