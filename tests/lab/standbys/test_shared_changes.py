@@ -44,14 +44,14 @@ def raise_a_limit_and_add_a_role(sites):
     source, standby = sites
     for site in sites:
         site.edit(roles=[*site.settings["roles"], {"name": "reporting"}])
-    source.set("postgresql", max_connections=500)
+    source.set("postgresql", max_connections=700)
     assert set(standby.json("plan", "--all-sites", code=3)["sites"]) == {source.name, standby.name}
     with writing(source, PROXIES):
         run(source, "apply-all", "--all-sites", "--yes")
-    changes.assert_setting(sites, "max_connections", "500")
+    changes.assert_setting(sites, "max_connections", "700")
     for host in standby.db:
         assert "insufficient parameter" not in standby.sh(host, "docker logs patroni 2>&1")
-    standby.set("postgresql", max_connections=500)
+    standby.set("postgresql", max_connections=700)
 
 
 def interrupt_a_rotation(sites):
