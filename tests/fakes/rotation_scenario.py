@@ -88,6 +88,7 @@ class Scenario:
     hosts: dict[str, FakeHost] = field(default_factory=dict)
     kill: tuple[int, str] | None = None
     counting: bool = False
+    is_standby: bool = False
     lock: threading.Lock = field(default_factory=threading.Lock)
 
     @property
@@ -260,7 +261,7 @@ def _programs(host: Host) -> None:
 
     def over(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
         """Emulates the script that restarts the primary, with or without pausing PgBouncer clients."""
-        assert scenario.paused == set(PROXIES)
+        assert scenario.paused == (set() if scenario.is_standby else set(PROXIES))
         with scenario.act(f"{host.name}: restart as leader"):
             scenario.restarted(host.name)
         return Output(0, "")
@@ -349,7 +350,11 @@ def _rest(scenario: Scenario) -> Any:
         if method == "GET":
             leads = name == scenario.leader
             replicas = [
-                {"application_name": n, "state": "streaming", "sync_state": "quorum"}
+                {
+                    "application_name": n,
+                    "state": "streaming",
+                    "sync_state": "async" if scenario.is_standby else "quorum",
+                }
                 for n in DATABASES
                 if n != scenario.leader
             ]

@@ -4,11 +4,12 @@ import shlex
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from itertools import product
 
 import psycopg
 import pytest
 from tests.lab.commands import passwords, run
-from tests.lab.faults import psql
+from tests.lab.faults import pooler, psql
 
 CERTIFICATE_ROLE = {"name": "service", "access": "cert", "grants": [{"on": "keybuzz", "access": "connect"}]}
 """Both inventories need this role for `issue_certificate`."""
@@ -64,11 +65,20 @@ def set_parameter(given, sites, name, value):
 
 @contextmanager
 def growing_pools(lab, proxies, sessions=8):
-    """The moment that kb_app's password changes, its open sessions need more server connections. None may fail."""
+    """The moment that kb_app's password changes, its open sessions need more server connections. None may fail.
+
+    Half of them use the read pool, which is emptied: PgBouncer disconnects the waiting clients of an empty pool when
+    its login fails, and lets those of others wait.
+    """
     query, finished = "select rolpassword from pg_authid where rolname = 'kb_app'", threading.Event()
     with ExitStack() as stack, ThreadPoolExecutor(1 + sessions * len(proxies)) as threads:
         admin = stack.enter_context(lab.connect(proxies[0], 5432, admin=True))
-        clients = [stack.enter_context(lab.connect(proxy, 6432)) for proxy in (*proxies,) * sessions]
+        clients = [
+            stack.enter_context(lab.connect(proxy, 6432, dbname=database))
+            for proxy, database in product(proxies, ("keybuzz", "keybuzz_ro") * (sessions // 2))
+        ]
+        for proxy in proxies:
+            pooler(lab, proxy, "RECONNECT keybuzz_ro")
         before = admin.execute(query).fetchone()
 
         def grow():

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import http.client
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -57,10 +58,11 @@ class LoginInconclusive(Exception):
 
 @dataclass(frozen=True)
 class LoginEndpoint:
-    """A place to log in: the credentials file key of its password, a description, and how to test it."""
+    """A place to log in: the credentials file key of its password, the host and service, and how to test it."""
 
     name: str
-    where: str
+    host: str
+    service: str
     accepts: PasswordTest
 
 
@@ -80,7 +82,11 @@ def verify_passwords(sites: Sequence[Site], names: Collection[str]) -> list[str]
             lambda endpoint: _check_endpoint(endpoint, new[endpoint.name], old[endpoint.name], deadline),
             endpoints,
         )
-        wrong = [f"{endpoint.where}: {why}" for endpoint, why in zip(endpoints, tried, strict=True) if why]
+        wrong = [
+            f"{endpoint.host}: {endpoint.service}: {why}"
+            for endpoint, why in zip(endpoints, tried, strict=True)
+            if why
+        ]
     if wrong:
         raise NotConverged("could not verify the new passwords", detail=wrong)
     counts = {name: sum(endpoint.name == name for endpoint in endpoints) for name in names}
@@ -141,14 +147,18 @@ def pools_in_use(site: Site, names: Collection[str]) -> list[LoginEndpoint]:
 
 
 def log_in_to_pools(site: Site, names: Collection[str]) -> None:
-    """Give each PgBouncer the keys of the new passwords. A failure is left for the verification to report."""
+    """Give each PgBouncer the keys of the new passwords. A failure is left for the verification to report.
+
+    A role's pools share its keys, so the first login that finishes is enough.
+    """
     pools, passwords = pools_in_use(site, names), site.context.credentials.values()
     ends = time.monotonic() + POOL_LOGIN_TIMEOUT
-    logins = [
-        run_in_background(partial(_await_login_result, pool, passwords[pool.name], ends, wanted=True))
-        for pool in pools
-    ]
-    wait(logins, POOL_LOGIN_TIMEOUT)
+    logins = defaultdict(list)
+    for pool in pools:
+        log_in = partial(_await_login_result, pool, passwords[pool.name], ends, wanted=True)
+        logins[pool.host, pool.name].append(run_in_background(log_in))
+    for alternatives in logins.values():
+        wait(alternatives, max(0.0, ends - time.monotonic()), FIRST_COMPLETED)
 
 
 def _pools_fact(context: Context) -> RowsFact:
@@ -175,14 +185,16 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
         for host in context.db_names:
             yield LoginEndpoint(
                 name,
-                f"{host}: Patroni's REST API",
+                host,
+                "Patroni's REST API",
                 partial(_rest_api_accepts_password, context, site.hosts[host]),
             )
     elif name == "RAFT_PASS":
         for host in consensus_store(context).member_hosts:
             yield LoginEndpoint(
                 name,
-                f"{host}: {consensus_store(context).title}",
+                host,
+                consensus_store(context).title,
                 partial(_store_accepts_password, context, site.hosts[host]),
             )
     elif name == "PGBOUNCER_AUTH_PASS":
@@ -248,7 +260,7 @@ def _sql_endpoint(
         except (OSError, psycopg.Error) as error:
             raise LoginInconclusive(sql.short_error_message(error)) from error
 
-    return LoginEndpoint(name, f"{host}: {user} in {database}, port {port}", accepts_password)
+    return LoginEndpoint(name, host, f"{user} in {database}, port {port}", accepts_password)
 
 
 def _store_accepts_password(context: Context, host: Reader, password: Secret) -> bool:

@@ -284,3 +284,12 @@ def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Site, scen
         "db-2: Raft: could not test the new password: the SSH connection was lost",
         "db-3: Raft: the new password is rejected",
     )
+
+
+def test_a_standby_site_has_no_synchronous_replica_to_wait_for_and_no_clients_to_pause(scenario, monkeypatch):
+    scenario.is_standby, before = True, scenario.path.read_text()
+    monkeypatch.setattr(raft_password, "is_standby_leader", lambda site, host: host == scenario.leader)
+    assert rotate(scenario, "raft") == 0
+    assert_in_force(scenario, before, "raft")
+    assert [name for name, _ in scenario.restarts] == ["db-2", "db-1", "db-3"]
+    assert all(len(majority) >= 2 for _, majority in scenario.restarts)
