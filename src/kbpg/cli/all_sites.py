@@ -91,10 +91,11 @@ class AllSites:
 
     def require_source(self) -> None:
         self.require(self.source)
+        hint = self.own.command("diagnose")
         if self.source.role is SiteRole.STANDBY:
-            raise Refused(
-                "nothing was changed: neither site is the source", hint=self.own.command("diagnose")
-            )
+            raise Refused("nothing was changed: neither site is the source", hint=hint)
+        if self.standby and self.standby.role is SiteRole.SOURCE:
+            raise Refused("nothing was changed: both sites report that they are the source", hint=hint)
 
     def require_standby_for(self, limits: Collection[str]) -> None:
         """Refuse to raise these limits at the source if a standby that may be replaying cannot have them first."""

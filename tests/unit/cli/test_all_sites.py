@@ -8,6 +8,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import yaml
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.two_sites import write_inventories
@@ -162,6 +163,28 @@ def test_nothing_is_edited_without_the_source(pair, capsys):
     assert kbpg(B, "app shop") == 1
     assert "nothing was changed: site a is not available" in capsys.readouterr().err
     assert (Path(B).read_text(), pair.done) == (before, [])
+
+
+@pytest.mark.parametrize("role", [SiteRole.SOURCE, SiteRole.STANDBY])
+def test_nothing_is_changed_while_both_sites_have_the_same_role(pair, role):
+    pair.roles = {"a": role, "b": role}
+    assert kbpg(A, "app shop") == kbpg(A, "apply-all --all-sites") == 1
+    assert pair.done == []
+
+
+def test_a_shared_file_is_the_only_one_that_is_edited(pair):
+    Path("shared.yaml").write_text("postgresql: {parameters: {work_mem: 4MB}}\n")
+    for name, peer in ("ab", "ba"):
+        path = Path(name, "inventory.yaml")
+        settings = yaml.safe_load(path.read_text())
+        del settings["roles"]
+        settings["site"] = {"name": name, "peer": f"../{peer}/inventory.yaml", "shared": "../shared.yaml"}
+        path.write_text(yaml.safe_dump(settings))
+    before = [Path(path).read_text() for path in (A, B)]
+    assert kbpg(B, "app shop") == kbpg(B, "config set work_mem=8MB") == 0
+    assert pair.done == ["a: roles", "b: roles", "b: nodes", "a: nodes"]
+    assert all("8MB" in pair.state.states[CLUSTER, f"{name}: nodes"]["inventory"] for name in "ab")
+    assert [Path(path).read_text() for path in (A, B)] == before
 
 
 def test_apply_gives_the_standby_its_nodes_and_limits_first_and_its_roles_last(pair):
