@@ -535,6 +535,7 @@ class Scenario:
             "pg_hba.conf rules": (("host", ["replication"], ["replicator"], "all", None, "scram-sha-256"),),
             "recorded passwords": (),
             "roles with an access rule": (),
+            "role attributes": (),
             "data directory": (("/var/lib/postgresql/data/pgdata",),),
         }
         return known.get(fact.key, by_name.get(fact.name))

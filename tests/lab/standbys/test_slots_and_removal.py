@@ -60,24 +60,26 @@ def assert_lost_until_reset(source):
 
 
 def replace_a_role_one_site_at_a_time(source, standby):
-    """The standby's PgBouncer does not know the rule of the new role until its own apply-all."""
+    """The standby gets the new role by replication, and its rule only from its own apply-all."""
     edit_both((source, standby), roles=[NEAR | {"name": "added"}])
+    assert f"site {standby.name} would admit added" in source.fails("apply-all")
+    source.json("step", "00")
+    standby.json("step", "02")
     for applied in (source, standby):
         applied.apply()
         for site in (source, standby):
             assert [admitting_ports(site, site.proxy, name) for name in ("near", "added")] == [set(), set()]
     source.sql("alter role near login")
     assert admitting_ports(standby, standby.proxy, "near") == set()
-    source.apply()
 
 
 def test_access_slots_and_destroy(sites):
     first, second = sites
     replace_a_role_one_site_at_a_time(first, second)
 
-    edit_both(sites, databases=SLOTS)
-    for site in sites:
-        print(site.apply().output)
+    edit_both(sites, databases=SLOTS, roles=[NEAR | {"name": "third"}])
+    first.json("apply-all", "--all-sites")
+    assert admitting_ports(second, second.proxy, "third") == set()
     assert logical_slots(first) == ["orders"]
     assert_standby_has_no_slot(second)
 

@@ -9,6 +9,7 @@ from tests.fakes.small_cluster import DATABASES, PROXIES, context, knowing, step
 from kbpg.cli.output import format_plan, plan_to_json
 from kbpg.engine.compare import Report, ResourceOutcome, compare
 from kbpg.engine.model import CLUSTER, Placed
+from kbpg.inventory.hba import read_records
 from kbpg.operations.access import explain
 from kbpg.resources import firewall
 from kbpg.resources.admissions import NoAccidentalAdmission
@@ -18,6 +19,7 @@ from kbpg.services.files import FileState
 from kbpg.services.locked_roles import find_roles_with_rules, rule_file_facts, with_locked_roles
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
+from kbpg.sites.cli.new_roles import roles_without_rules
 from kbpg.steps.node import render_patroni_config
 from kbpg.steps.s05_pgvector import role_stages
 
@@ -327,6 +329,21 @@ def test_a_new_role_joins_a_rejected_group_before_it_can_log_in():
         "membership:ann",
         "role:ann",
     ]
+
+
+@pytest.mark.parametrize(
+    "desired",
+    [
+        cluster({"access": NEAR}),
+        cluster({"access": {"databases": ["shop"]}}),
+        cluster({"member_of": ["staff"]}, roles=[STAFF], access=NO_STAFF),
+    ],
+)
+def test_a_standby_needs_the_lines_of_a_new_role_before_the_role(desired):
+    def exposed(installed):
+        return roles_without_rules(desired.inventory, ["ann", "free"], read_records(pg_hba(installed)))
+
+    assert (exposed(cluster()), exposed(desired)) == (["ann"], [])
 
 
 def test_server_connections_that_a_custom_line_rejects_are_found():
