@@ -1,0 +1,25 @@
+"""Major upgrades with a standby site and a replica-only host, while clients write through both sites."""
+
+import pytest
+from tests.lab import site_upgrade as steps
+
+pytestmark = pytest.mark.timeout(1500)
+
+
+def test_a_live_upgrade_and_its_undo_lose_no_row(bare):
+    """The replica-only host is a read replica in the upgrade that is undone, and delayed in the second."""
+    source, standby = sites = steps.install_for_live_upgrade(bare, replica_only=True)
+    with steps.writing_at_both(sites) as clients:
+        steps.kill_the_cutover(source, standby, clients)
+        steps.cut_over(source, standby, clients)
+        steps.assert_replica_serves_reads(source, 18)
+        steps.undo(source, standby, clients)
+        steps.assert_replica_serves_reads(source, 16)
+
+        steps.delay_the_replica(source)
+        steps.check_announces_the_gaps(source, steps.REPLICA, "site second")
+        steps.cut_over(source, standby, clients)
+        steps.finish_without_the_standby(source, standby, clients)
+        steps.finish(source, standby, clients)
+        steps.assert_delayed_replica_is_behind(source)
+        steps.switch_sites_and_back_up(source, standby, clients)
