@@ -95,6 +95,7 @@ def test_both_sites_report_what_is_missing_from_the_cutover_on(sites):
     with sites.killed_at(UpgradePhase.CLONE):
         sites.upgrade(**LIVE)
     assert missing() == [["reports", "late", "far"], ["far"]]
+    assert sites.findings(sites.site())["upgrade-protection-missing"].remedy.endswith("--to 17")
     sites.upgrade(**LIVE)
     assert missing() == [["far"], ["far"]]
     sites.upgrade(**FINISH)

@@ -267,7 +267,8 @@ def _end_upgrade(options: Options, console: Console, sides: Sides, *, finish: bo
         )
         console.show_spinner("upgrade --finish")
         upgrade.finish(sides)
-        hint = "versions.postgresql and cluster.namespace in the inventory were updated: keep these changes"
+        files = "both inventories" if sides.standby else "the inventory"
+        hint = f"versions.postgresql and cluster.namespace in {files} were updated: keep these changes"
         if state.old.major < SEARCH_PATH_TRACKED_SINCE <= state.new.major:
             hint += "; the next kbpg apply-all restarts PgBouncer, so that it tracks search_path"
     else:

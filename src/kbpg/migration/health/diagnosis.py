@@ -12,6 +12,7 @@ from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
+from kbpg.inventory.model import Inventory
 from kbpg.migration.services.progress import (
     ImportProgressFact,
     describe_import,
@@ -47,21 +48,23 @@ def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
         )
     else:
         severity = Severity.CRITICAL if state.phase == CUTTING_OVER else Severity.WARNING
-        remedy = f"unless kbpg upgrade is still running: {_resuming_command(state)}"
-        yield Observation(CLUSTER, seen, remedy=remedy, severity=severity)
+        yield Observation(
+            CLUSTER, seen, remedy=_resuming_remedy(snapshot.inventory, state), severity=severity
+        )
 
 
-def _resuming_command(state: Upgrade) -> str:
-    option = f"--to {state.new.major}" if state.phase == CUTTING_OVER else state.ending_option
-    return f"{{kbpg}} upgrade {option}"
+def _resuming_remedy(inventory: Inventory, state: Upgrade) -> str:
+    has_replicas_to_clone = state.phase == RUNNING and any(map(inventory.is_replica_only, state.old.hosts))
+    is_cutover_incomplete = state.phase == CUTTING_OVER or has_replicas_to_clone
+    option = f"--to {state.new.major}" if is_cutover_incomplete else state.ending_option
+    return f"unless kbpg upgrade is still running: {{kbpg}} upgrade {option}"
 
 
 def check_protection(snapshot: Snapshot) -> Iterable[Observation]:
     state = observed_upgrade(snapshot.context, snapshot.facts)
     if state and (gaps := current_gaps(snapshot.inventory, state)):
         basis = f"the estimates hold {describe_assumption(state)}"
-        remedy = f"unless kbpg upgrade is still running: {_resuming_command(state)}"
-        yield Observation(CLUSTER, "; ".join(gaps), (basis,), remedy)
+        yield Observation(CLUSTER, "; ".join(gaps), (basis,), _resuming_remedy(snapshot.inventory, state))
 
 
 def check_upgrade_replication(snapshot: Snapshot) -> Iterable[Observation]:
