@@ -151,6 +151,7 @@ def assert_standby_is_known_to_be_outdated(source, standby):
 def kill_the_cutover(source, standby, clients):
     """It completes at both sites without kbpg."""
     source.interrupt("upgrade.drain", *UPGRADE)
+    clients.reset()  # without kbpg, PgBouncer may resume before the new version is open
     assert_serves((source, standby), clients, 18)
     findings = source.findings()
     print({name: each["seen"] for name, each in findings.items()})
