@@ -29,6 +29,7 @@ def _modified(name: str) -> int | None:
 def _load_context(certificate: str, key: str, *cache_key: object) -> ssl.SSLContext:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=str(DIRECTORY / CA_FILE))
     context.load_cert_chain(DIRECTORY / certificate, DIRECTORY / key)
+    context.verify_mode = ssl.CERT_OPTIONAL  # as in patroni.yml; otherwise getpeercert() returns nothing
     return context
 
 

@@ -60,7 +60,7 @@ STEADY_CLOCK = StartupScript(
 )
 """Imported by `GUARD`, so that a step of the system clock causes no failover."""
 REST_TLS = StartupScript(
-    "patroni/node_tls.py", "08437830fd5d381310ccce7289bc369d4b035e22bbafaba42825e823e7ebdbb0"
+    "patroni/node_tls.py", "b9ff773d2d898b3a42e34f31619f036a3082757394fe43364b4e3ab7c1fea14c"
 )
 """Imported by `GUARD`, so that the REST API follows a replacement of the CA."""
 SITE_MODULES = (

@@ -37,7 +37,7 @@ class Authority:
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
-        self.send_response(200)
+        self.send_response(200 if self.connection.getpeercert() else 403)
         self.send_header("Content-Length", "12")
         self.end_headers()
         self.wfile.write(b'{"epoch": 7}')
