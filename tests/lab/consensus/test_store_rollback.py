@@ -14,6 +14,13 @@ from tests.lab.load import writing
 from tests.lab.stalls import processes, slow_fsync
 
 pytestmark = pytest.mark.keeps_cluster
+TRACE_SYNCS = (
+    "-qfy",
+    "-tttT",
+    "-s9999999",
+    "-etrace=write,fsync,fdatasync",
+    "-einject=fsync,fdatasync:delay_enter=300ms",
+)
 
 
 @dataclass(frozen=True)
@@ -66,20 +73,12 @@ def test_the_old_primary_does_not_win(cluster, store, last):
 
 def test_a_majority_has_synced_a_write_before_raft_confirms_it(cluster, tmp_path):
     """Each sync is delayed, so that one that Raft did not wait for would end after the response."""
-    options = [
-        "-qfy",
-        "-ttt",
-        "-T",
-        "-s9999",
-        "-etrace=write,fdatasync",
-        "-einject=fdatasync:delay_enter=300ms",
-    ]
     primary = cluster.leader()
     with ExitStack() as stack:
         for host in cluster.db:
             targets = [f"-p{pid}" for pid in processes(cluster, host, ["patroni"])]
             tracer = stack.enter_context(
-                subprocess.Popen(["strace", *options, f"-ffo{tmp_path / host}", *targets])
+                subprocess.Popen(["strace", *TRACE_SYNCS, f"-ffo{tmp_path / host}", *targets])
             )
             stack.callback(tracer.terminate)
         cluster.until(lambda: all(any(tmp_path.glob(f"{host}.*")) for host in cluster.db), 10, "the traces")
@@ -89,10 +88,11 @@ def test_a_majority_has_synced_a_write_before_raft_confirms_it(cluster, tmp_path
     ask(cluster, primary, "PATCH", "/config", {"marker": None})
 
     def synced_at(host):
-        trace = "".join(each.read_text() for each in tmp_path.glob(f"{host}.*"))
-        calls = [line for line in trace.splitlines() if ".journal>" in line]
+        """An append syncs the records and then the header; a compaction the file and then its directory."""
+        threads = [each.read_text() for each in tmp_path.glob(f"{host}.*")]
+        calls = next(each for each in threads if re.search(r"\.journal.*traced-write", each)).splitlines()
         first = next(number for number, line in enumerate(calls) if "traced-write" in line)
-        records, header = [line for line in calls[first:] if "fdatasync" in line][:2]
+        records, header = [line for line in calls[first:] if "sync(" in line[:40]][:2]
         print(host, calls[first][:110], records, header, sep="\n  ")
         return float(header.split()[0]) + float(re.search(r"<([\d.]+)>$", header)[1])
 

@@ -1,5 +1,7 @@
 """With `synchronous: strict`, only a node that can be promoted confirms a commit."""
 
+from contextlib import closing
+
 import pytest
 from tests.lab.faults import primary_and_replicas, psql, undone
 
@@ -27,7 +29,7 @@ def test_a_wal_receiver_does_not_confirm_a_commit(cluster):
     primary, *replicas = primary_and_replicas(cluster)
     sources = ",".join(cluster.addresses[host] for host in replicas)
     rule = f"INPUT -s {sources} -p tcp --dport 5432 -j REJECT --reject-with tcp-reset"
-    with cluster.connect(primary, 5432) as connection:
+    with closing(cluster.connect(primary, 5432)) as connection:
         with undone(cluster, primary, f"iptables -I {rule}", f"iptables -D {rule}"):
             psql(cluster, primary, "select pg_terminate_backend(pid) from pg_stat_replication")
             cluster.until(

@@ -30,8 +30,8 @@ def sites(bare):
 
 def test_switchovers_lose_nothing_and_a_promotion_only_what_it_announces(sites):
     first, second = sites
-    result = first.json(*soak_command(first, {"site-switchover"}))
-    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok", "ok"]
+    result = first.json(*soak_command(first, {"site-switchover", "site-promotion"}, 2))
+    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok"] * 3
 
     with second.powered_off(DB[2]), no_client_errors(first, first.proxies + second.proxies, 2):
         assert first.json("site", "switchover", "--to", "second")["leader"] == DB[1]
@@ -42,3 +42,4 @@ def test_switchovers_lose_nothing_and_a_promotion_only_what_it_announces(sites):
     site_loss.lose_the_source(second, first)
     site_loss.return_and_rejoin(second, first, [SiteRejoinPhase.MOVE_DATA])
     site_loss.read_and_discard_the_kept_data(second)
+    site_loss.promote_with_commits_only_in_the_archive(first, second)
