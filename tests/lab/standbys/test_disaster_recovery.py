@@ -135,15 +135,6 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
     operator.follow("-i helsinki/inventory.yaml plan")
     second.everywhere(f"mv {RECORD}.new {RECORD}", second.hosts)
 
-    before = set(second.findings())
-    first.inventory.rename(hidden := first.inventory.with_suffix(".hidden"))
-    try:
-        assert second.status()["status"] == "healthy"
-        assert set(second.findings()) - before == {"site-inventories-differ"}
-        assert "accepts writes" in second.fails("site", "promote", "--force")
-    finally:
-        hidden.rename(first.inventory)
-
     for host in first.hosts:
         power("kill", host)
     with files_lost(first, "shared.yaml", second.inventory.parent.name):
@@ -181,6 +172,19 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
         operator.follow("-i frankfurt/inventory.yaml apply-all")
         forwarded = operator.run(["-i", "first/inventory.yaml", "uri"])
         assert query(forwarded, password, "select count(*) from orders") == 2
+        assert_standby_works_without_the_source_inventory(operator)
+
+
+def assert_standby_works_without_the_source_inventory(operator):
+    def report(command):
+        return json.loads(operator.run(["-i", "first/inventory.yaml", "--json", command], (0, 3)))
+
+    until(lambda: report("status")["status"] == "healthy", 60, "a healthy standby")
+    before = {each["id"] for each in report("diagnose")["findings"]}
+    shutil.rmtree(operator.directory / "second")
+    assert report("status")["status"] == "healthy"
+    assert {each["id"] for each in report("diagnose")["findings"]} - before == {"site-inventories-differ"}
+    operator.run(["-i", "first/inventory.yaml", "--yes", "site", "promote", "--force"], (1,))
 
 
 def test_the_files_of_a_single_site_are_lost(bare, tmp_path):

@@ -6,7 +6,12 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kbpg.credentials.certificate_store import certificate_file_name, key_file_name, normalize_pem
+from kbpg.credentials.certificate_store import (
+    FORMER_CA_FILE,
+    certificate_file_name,
+    key_file_name,
+    normalize_pem,
+)
 from kbpg.credentials.client_certificates import ClientCertificates, parse_bundle
 from kbpg.hosts.host import Reader
 from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
@@ -20,7 +25,7 @@ from kbpg.services import external_etcd
 from kbpg.services.layout import ALERTMANAGER, Layout
 from kbpg.steps.node import LDAP_CA
 
-FORMER_CA_ON_HOST, FORMER_CA = "former-ca.crt", "ca.former.crt"
+FORMER_CA_ON_HOST = "former-ca.crt"
 
 
 @dataclass
@@ -83,7 +88,7 @@ def recover_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> d
     files = HostFiles(hosts, [f"{place}/{name}" for place in (on_db, on_proxy) for name in names])
     found = {
         CA_FILE: files.most_common(f"{on_db}/{CA_FILE}"),
-        FORMER_CA: files.most_common(f"{on_db}/{FORMER_CA_ON_HOST}"),
+        FORMER_CA_FILE: files.most_common(f"{on_db}/{FORMER_CA_ON_HOST}"),
     }
     for host in hosts:
         place = on_db if inventory.is_db(host) else on_proxy
