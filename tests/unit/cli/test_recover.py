@@ -74,7 +74,7 @@ def configuration(context):
             "haproxy/haproxy.cfg.j2", inventory=inventory, host=proxy, tls=context.tls
         ),
         "pgbouncer/userlist.txt": f'"pgbouncer_auth" "{secrets.pgbouncer_password.reveal()}"\n',
-        "monitoring/alertmanager/alertmanager.yml": render_alertmanager_config(context),
+        "monitoring/alertmanager/etc/alertmanager.yml": render_alertmanager_config(context),
     }
     for files, host, service in ((on_db, db, "patroni"), (on_proxy, proxy, "pgbouncer")):
         leaf = context.pki.hosts[host.name]

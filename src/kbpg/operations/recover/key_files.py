@@ -69,7 +69,7 @@ def _named_files(inventory: Inventory) -> Iterator[_Copy]:
     if ldap := inventory.access.ldap:
         yield _Copy(resolve(ldap.ca_file), f"{paths.patroni_dir}/{LDAP_CA}")
     if inventory.monitoring and inventory.monitoring.receivers:
-        config = f"{paths.monitoring_service_dir(ALERTMANAGER)}/alertmanager.yml"
+        config = f"{paths.monitoring_service_dir(ALERTMANAGER)}/etc/alertmanager.yml"
         yield _Copy(resolve(inventory.monitoring.receivers), config)
     etcd = inventory.external_etcd
     if etcd and etcd.ca:
