@@ -205,9 +205,11 @@ class _Recovery:
         if peer is None:
             return
         self._arrange(peer)
-        path = next(each for each in self._files.texts if each != self._files.own)
+        path = _shown(self._inventory.sites[-1].path)
         why = "these hosts did not record it, so only its hosts and ports were reconstructed"
-        remedy = f"before you apply it to that site, run {format_kbpg_command(path, 'inventory', 'pull')}"
+        remedy = (
+            f"when that site is back, run {format_kbpg_command(Path(path), 'inventory', 'pull', '--yes')}"
+        )
         self._gaps.append(_Gap("the other site's inventory", why, remedy, expected=True))
 
     def _inventory_gaps(self) -> Iterator[_Gap]:

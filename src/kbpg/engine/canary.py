@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
+from kbpg.credentials.scram import is_verifier
 from kbpg.engine.compare import Comparison
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
@@ -223,6 +224,7 @@ class WriteCanary:
             for port, pooled in ((ports.pgbouncer, True), (ports.primary, False)):
                 superuser = context.make_login(user, "superuser_password", "postgres", port)
                 rejected = not pooled and application_needs_pooler(context.inventory)  # perhaps by this run
+                rejected = rejected or is_verifier(context.credentials.app_password)
                 logins = [superuser] if rejected else [context.application_login(port), superuser]
                 found.append([Route(proxy, each, pooled) for each in logins])
         return found

@@ -46,7 +46,7 @@ class Operator:
         )
         print(f"$ kbpg {shlex.join(words)} ({time.monotonic() - started:.1f} s)\n{ran.stdout}{ran.stderr}")
         assert ran.returncode in codes
-        return ran.stdout
+        return ran
 
     def follow(self, command, codes=(0,)):
         assert f"kbpg {command}" in RUNBOOK
@@ -131,7 +131,7 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
 
     forget_the_peer(second)
     operator = Operator(second, tmp_path / "from-an-older-record")
-    assert "only its hosts and ports were reconstructed" in operator.recover(DB[1])
+    assert "only its hosts and ports were reconstructed" in operator.recover(DB[1]).stdout
     operator.follow("-i helsinki/inventory.yaml plan")
     second.everywhere(f"mv {RECORD}.new {RECORD}", second.hosts)
 
@@ -141,21 +141,22 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
         operator = Operator(second, tmp_path / "empty")
         operator.recover(PROXY)
         operator.follow("-i helsinki/inventory.yaml site promote --force")
-        uri = operator.follow("-i helsinki/inventory.yaml uri")
+        uri = operator.follow("-i helsinki/inventory.yaml uri").stdout
         assert query(uri, password, "insert into orders values (2) returning 2") == 2
-        operator.follow("-i helsinki/inventory.yaml backup now")
+        operator.follow("-i helsinki/inventory.yaml backup")
         operator.follow("-i helsinki/inventory.yaml apply-all")
 
         operator.follow("-i helsinki/inventory.yaml credentials replace-ca")
         assert query(uri, password, "select count(*) from orders") == 2
-        operator.follow("-i helsinki/inventory.yaml credentials replace-ca --finish", (1,))
+        finished = operator.follow("-i helsinki/inventory.yaml credentials replace-ca --finish", (1,))
+        assert "pending" in finished.stdout + finished.stderr
         assert old_ca not in (operator.directory / "credentials/pki/ca.crt").read_bytes()
         assert query(uri, password, "select count(*) from orders") == 2
         assert query(uri, secrets["POSTGRES_ROLE_SHOP_PASS"], "select current_user", user="shop") == "shop"
         operator.follow("-i helsinki/inventory.yaml plan")
 
         shutil.rmtree(operator.directory / "first")
-        assert "is the source" in operator.follow("-i helsinki/inventory.yaml status")
+        assert "is the source" in operator.follow("-i helsinki/inventory.yaml status").stdout
         operator.follow("-i helsinki/inventory.yaml plan", (2,))
         operator.follow("-i helsinki/inventory.yaml inventory pull")
         operator.follow("-i helsinki/inventory.yaml plan")
@@ -170,14 +171,14 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
         operator.follow("-i helsinki/inventory.yaml credentials replace-ca --finish")
         operator.follow("-i frankfurt/inventory.yaml site rejoin")
         operator.follow("-i frankfurt/inventory.yaml apply-all")
-        forwarded = operator.run(["-i", "first/inventory.yaml", "uri"])
+        forwarded = operator.run(["-i", "first/inventory.yaml", "uri"]).stdout
         assert query(forwarded, password, "select count(*) from orders") == 2
         assert_standby_works_without_the_source_inventory(operator)
 
 
 def assert_standby_works_without_the_source_inventory(operator):
     def report(command):
-        return json.loads(operator.run(["-i", "first/inventory.yaml", "--json", command], (0, 3)))
+        return json.loads(operator.run(["-i", "first/inventory.yaml", "--json", command], (0, 3)).stdout)
 
     until(lambda: report("status")["status"] == "healthy", 60, "a healthy standby")
     before = {each["id"] for each in report("diagnose")["findings"]}
@@ -203,11 +204,11 @@ def test_the_files_of_a_single_site_are_lost(bare, tmp_path):
         assert recovered == {
             n: each for n, each in certificates.items() if n not in ("ca.key", "kbpg.crt", "kbpg.key")
         }
-        for command in ("status", "plan", "apply-all", "backup now"):
+        for command in ("status", "plan", "apply-all", "backup"):
             operator.follow(command)
         assert bare.started() == started
         operator.follow("switchover")
-        uri = operator.follow("uri")
+        uri = operator.follow("uri").stdout
         assert query(uri, secrets["POSTGRES_APP_PASS"], "select 1") == 1
         assert query(uri, secrets["POSTGRES_ROLE_SHOP_PASS"], "select current_user", user="shop") == "shop"
         operator.follow("diagnose", (0, 3))

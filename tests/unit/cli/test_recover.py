@@ -189,7 +189,7 @@ def test_the_recovered_files_describe_the_hosts_as_they_are(disaster, peer_is_re
         disaster.edit_revisions(lambda each: {key: value for key, value in each.items() if key != "peer"})
     shutil.rmtree(disaster.old)
     output = disaster.recover()
-    assert ("were reconstructed" in output) != peer_is_recorded
+    assert ("run kbpg -i peer/inventory.yaml inventory pull" in output) != peer_is_recorded
     assert "not recovered: the passwords of kb_app, shop" in output
     assert "not recovered: the CA's key" in output
     context = context_of("b/inventory.yaml")
