@@ -19,6 +19,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, NotKnown
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader, Writer, journaled_change
+from kbpg.inventory.types import CLIENT
 from kbpg.secret import Secret
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.layout import host_paths
@@ -152,6 +153,9 @@ def reaches_peer(host: Reader, timeout: float, peer: str) -> bool:
     address, _, port = peer.rpartition(":")
     try:
         with closing(rest.open_tls_connection(host, int(port), timeout, address)) as connection:
+            if host.trust and host.trust.client_name != CLIENT:
+                connection.connect()  # after the handshake, this port rejects a certificate for another address
+                return True
             connection.request("GET", "/raft/probing")
             return connection.getresponse().status == http.client.OK
     except (OSError, http.client.HTTPException):
