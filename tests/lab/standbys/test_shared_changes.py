@@ -40,10 +40,12 @@ def change_under_load(sites, directory):
 
 
 def raise_a_limit_and_add_a_role(sites):
-    """The first needs the standby first, the second the source."""
+    """The limit and the role's rule need the standby first, the role itself the source."""
     source, standby = sites
     for site in sites:
-        site.edit(roles=[*site.settings["roles"], {"name": "reporting"}])
+        site.edit(
+            roles=[*site.settings["roles"], {"name": "reporting", "access": {"databases": ["keybuzz"]}}]
+        )
     source.set("postgresql", max_connections=700)
     assert set(standby.json("plan", "--all-sites", code=3)["sites"]) == {source.name, standby.name}
     with writing(source, PROXIES):

@@ -9,6 +9,7 @@ from kbpg.local import format_kbpg_command
 from kbpg.resources.identity import initialization_facts, is_cluster_initialized
 from kbpg.services.patroni import NodeFact
 from kbpg.session import READ_FOR_DIAGNOSIS, open_session
+from kbpg.sites.cli.new_roles import COMMANDS_THAT_CREATE_ROLES, require_rules_at_standby
 from kbpg.sites.services.state import SiteReport, peer_of, site_fact, site_name, site_report
 from kbpg.workflow import OpeningSession
 
@@ -43,6 +44,8 @@ def check_command(opening: OpeningSession, doing: str) -> None:
         raise Refused(
             f"site {name} is the standby", hint=f"run kbpg {doing} on the source, with -i {peer.path}"
         )
+    elif not state.standby and doing.startswith(COMMANDS_THAT_CREATE_ROLES):
+        require_rules_at_standby(opening)
     elif doing == "restore":
         command = format_kbpg_command(peer.path, "site", "rejoin")
         opening.say(f"notice: after a restore of the whole cluster or its undo, the standby needs {command}")
