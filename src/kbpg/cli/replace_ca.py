@@ -148,7 +148,7 @@ class _Replacement:
     def run(self, *, finish: bool) -> bool:
         """Return whether the new CA is in use; otherwise it is only trusted."""
         if self.pki.replacement in (None, CaStage.TRUSTING):
-            if self._has_expired():
+            if self._has_expired(finish=finish):
                 self._skip_to_new_ca()
             else:
                 self._trust_both(finish=finish)
@@ -161,20 +161,30 @@ class _Replacement:
         self._retire()
         return True
 
-    def _has_expired(self) -> bool:
-        """Return whether the hosts' certificates have expired. Raises `Refused` if the old CA can renew them."""
+    def _has_expired(self, *, finish: bool) -> bool:
+        """Return whether certificates have expired, which rules out a rollout.
+
+        Raises `Refused` if the old CA can renew them, or if clients may still depend on others.
+        """
         now = datetime.now(UTC)
-        expired = [
+        certificates = [
             certificate
             for each in self.locked
             for certificate in installed.host_certificates(each.site.context, each.read_installed()).values()
-            if certificate.not_valid_after_utc <= now
         ]
+        expired = [each for each in certificates if each.not_valid_after_utc <= now]
         valid = [ca for ca in parse_certificates(self.pki.ca) if ca.not_valid_after_utc > now]
         if self.pki.ca_key and any(is_issued_by(each, ca) for each in expired for ca in valid):
             raise Refused(
                 "certificates have expired, but their CA has not",
                 hint=f"run {self.sites.own.command('credentials', 'renew-tls')} first",
+            )
+        if 0 < len(expired) < len(certificates) and not (finish and self.pki.replacement):
+            self._add_new_ca()
+            raise Refused(
+                "some certificates have expired, so all must be replaced at once; no host was changed",
+                hint=f"give {self.directory / files.CA_FILE}, which now has the new CA too, to the clients, "
+                f"then run {self.sites.own.command(*FINISH)}",
             )
         return bool(expired)
 
@@ -183,7 +193,7 @@ class _Replacement:
             files.add_new_ca(self.directory, self.pki, self.sites.own.inventory.cluster.name)
 
     def _skip_to_new_ca(self) -> None:
-        self._warn("the certificates have expired, so all are replaced at once; clients need the new ca.crt")
+        self._warn("certificates have expired, so all are replaced at once; clients need the new ca.crt")
         if self.down:
             self._warn(
                 f"site {self.down.name} is down, and cannot verify this site: it will not fence itself"

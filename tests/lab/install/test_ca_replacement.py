@@ -3,6 +3,7 @@
 import shutil
 from datetime import UTC, datetime, timedelta
 
+import psycopg
 import pytest
 from tests.lab.ca_replacement import (
     FINISH,
@@ -49,7 +50,7 @@ def test_a_lost_ca_is_replaced_under_load_with_etcd_and_backups(bare, tmp_path):
         assert not accepts_client(bare, host, port, old), (host, port)
     login = f"host={bare.addresses[PROXIES[0]]} port=6432 dbname=keybuzz user=service sslmode=verify-full"
     login += f" sslrootcert={bare.ca} sslcert={client['sslcert']} sslkey={client['sslkey']}"
-    assert bare.psql(login, "select 1").returncode == 0
+    psycopg.connect(login).close()
     run(bare, "backup", "check")
     run(bare, "plan")
     assert_no_secrets(bare, {"output": output})

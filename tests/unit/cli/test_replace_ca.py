@@ -357,6 +357,25 @@ def test_an_expired_ca_is_replaced_at_once(hosts, monkeypatch, key_lost):
     hosts.assert_replaced(SITES["east"])
 
 
+def test_one_expired_certificate_does_not_surprise_the_clients(hosts):
+    hosts.install("east")
+    issuer, issuer_key = ca_replacement.load_new_ca(PKI, "ca.key")
+    issued = datetime.now(UTC) - certificates.LEAF_LIFETIME
+    expired = certificates.issue_leaf_certificate(
+        certificates.new_key(), "proxy-1", certificates.CLIENT_ONLY, issuer, issuer_key, issued
+    )
+    file = hosts.hosts["proxy-1"].files["/opt/keybuzz/pgbouncer/tls/server.crt"]
+    file.content = certificates.certificate_pem(expired)
+    assert "renew-tls" in hosts.kbpg(START, 1)
+    lose("ca.key")
+    assert "no host was changed" in hosts.kbpg(START, 1)
+    assert hosts.file("db-1", "server.crt") == hosts.old["credentials/pki/db-1.crt"]
+    bundle = (PKI / "ca.crt").read_bytes()
+    hosts.kbpg(FINISH)
+    assert verifies(bundle, hosts.file("db-1", "server.crt"))
+    hosts.assert_replaced(SITES["east"])
+
+
 @pytest.mark.skipif(not shutil.which("ssh-keygen"), reason="needs ssh-keygen")
 def test_encrypted_credentials_never_have_a_plain_key(hosts, monkeypatch):
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "id"], check=True)
