@@ -56,19 +56,19 @@ def check_no_primary(snapshot: Snapshot) -> Iterable[Observation]:
     if paused_nodes(snapshot):
         seen += "; Patroni is in maintenance mode, so there is no automatic failover"
         remedy = "{kbpg} resume"
-    elif latest := _node_on_later_timeline(snapshot):
-        seen += f"; {latest} has a later timeline than another node, which is therefore not promoted"
-        remedy = f"{{kbpg}} failover --to {latest}"
+    elif candidate := _candidate_despite_timelines(snapshot):
+        seen += "; a node is not promoted while another has a later timeline"
+        remedy = f"{{kbpg}} failover --to {candidate}"
     yield Observation(CLUSTER, seen, tuple(shown), remedy, about=everywhere)
 
 
-def _node_on_later_timeline(snapshot: Snapshot) -> str | None:
-    """Return the most advanced node, if one is waiting because of its timeline."""
+def _candidate_despite_timelines(snapshot: Snapshot) -> str | None:
+    """Return the most advanced node that can be promoted, if one is waiting because of its timeline."""
     nodes = snapshot.on_nodes(snapshot.ask.node)
-    current = [name for name, node in nodes.items() if not node.progress.later_timeline]
-    if len(current) == len(nodes):
+    voters = {name: node for name, node in nodes.items() if not node.progress.replica_only}
+    if not any(node.progress.later_timeline for node in voters.values()):
         return None
-    return max(current, key=lambda name: (nodes[name].timeline, nodes[name].received_lsn), default=None)
+    return max(voters, key=lambda name: (voters[name].timeline, voters[name].received_lsn))
 
 
 def paused_nodes(snapshot: Snapshot) -> list[str]:
