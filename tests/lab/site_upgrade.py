@@ -1,10 +1,10 @@
 """The steps of a major upgrade with a standby site and replica-only hosts, from PostgreSQL 16 to 18."""
 
+import shlex
 from contextlib import contextmanager
 
 import psycopg
 from tests.lab.backups import DATA, PROXY, REPOSITORY_HOST, until
-from tests.lab.faults import psql
 from tests.lab.harness import DB
 from tests.lab.migration import SCHEMA, TRACES, Writers
 from tests.lab.sites import describe_first_site, describe_second_site, open_sites
@@ -14,6 +14,8 @@ from kbpg.lab.images import ensure_base_images
 UPGRADE = ("upgrade", "--to", "18")
 REPLICA = PROXY
 """The replica-only host."""
+PORT = 5434
+"""PostgreSQL's, because HAProxy is on a db host."""
 DELAY = "10min"
 GAP = "upgrade-protection-missing"
 VERSION = "select current_setting('server_version_num')::int / 10000"
@@ -30,7 +32,7 @@ def _install(bare, voters, replica, standby):
     ensure_base_images(print, 18)
     describe_first_site(bare, voters, voters[0])
     bare.edit(db=[*bare.settings["db"], {"name": PROXY, "address": bare.addresses[PROXY], **replica}])
-    bare.set("ports", postgresql=5434)
+    bare.set("ports", postgresql=PORT)
     bare.set("haproxy", balance="roundrobin")
     replication = {"wal_level": "logical", "max_wal_senders": 20, "max_replication_slots": 20}
     bare.set(
@@ -93,6 +95,17 @@ def unreachable_by_kbpg(site):
     return site.fault(f"iptables -I {rule}", f"iptables -D {rule}", *dict.fromkeys(site.hosts))
 
 
+def query_node(site, host, query):
+    """Return "" if it fails."""
+    psql = f"docker exec -u 999 patroni psql -XAt -p {PORT} -U kb_admin -d keybuzz -c {shlex.quote(query)}"
+    return site.sh(host, psql, check=False).strip()
+
+
+def await_rows(standby, table, expected):
+    query = f"select json_agg(n order by n) from {table}"  # noqa: S608
+    until(lambda: query_node(standby, standby.leader(), query) == str(expected), 90, f"the rows {expected}")
+
+
 def data_versions(site):
     return {int(text) for text in site.everywhere(f"cat {DATA}/pgdata/PG_VERSION", site.db).values()}
 
@@ -107,7 +120,7 @@ def assert_serves(sites, clients, major):
 def assert_standby_follows(source, standby):
     """Its own nodes serve its reads again, with a row that is written now."""
     table = source.create_table(1)
-    standby.await_rows_on(standby.leader(), table, [1])
+    await_rows(standby, table, [1])
     own = {standby.addresses[host] for host in standby.db}
 
     def reads_locally():
@@ -142,7 +155,12 @@ def assert_standby_is_known_to_be_outdated(source, standby):
         findings = site.findings()
         print({name: each["seen"] for name, each in findings.items()})
         assert f"site {standby.name} cannot be promoted" in findings[GAP]["seen"]
-        assert not findings.keys() & {"site-source-lost", "haproxy-route-wrong", "haproxy-replica-down"}
+        assert not findings.keys() & {
+            "port-taken",
+            "site-source-lost",
+            "haproxy-route-wrong",
+            "haproxy-replica-down",
+        }
         assert not site.status()["site"]["streaming"]
     assert "may lack the commits of 18" in standby.fails("site", "promote", "--force")
     assert "during a major version upgrade" in source.fails("site", "switchover", "--to", standby.name)
@@ -160,8 +178,8 @@ def kill_the_cutover(source, standby, clients):
     assert "may lack the commits of 18" in standby.fails("site", "promote", "--force")
 
 
-def cut_over(source, standby, clients, *options):
-    print(source.json(*UPGRADE, *options))
+def cut_over(source, standby, clients):
+    print(source.json(*UPGRADE))
     assert_serves((source, standby), clients, 18)
     assert data_versions(standby) == {16}
     assert_standby_is_known_to_be_outdated(source, standby)
@@ -176,6 +194,13 @@ def undo(source, standby, clients):
     assert source.sql(TRACES) == 0
     assert_standby_follows(source, standby)
     assert started.items() <= standby.started().items()
+
+
+def upgrade_in_place(source, standby, clients):
+    """pg_upgrade may take longer than PgBouncer can be paused, so clients may get errors."""
+    print(source.json(*UPGRADE, "--in-place"), clients.errors)
+    clients.reset()
+    assert_serves((source, standby), clients, 18)
 
 
 def upgrade_in_place_and_undo(source, standby, clients):
@@ -221,15 +246,15 @@ def assert_replica_serves_reads(source, major):
                 source.addresses[REPLICA],
             )
 
-    assert psql(source, REPLICA, VERSION) == str(major)
+    assert query_node(source, REPLICA, VERSION) == str(major)
     until(reaches_it, 60, "reads on the read replica")
 
 
 def assert_delayed_replica_is_behind(source):
     table = source.create_table(1)
-    assert psql(source, REPLICA, VERSION) == "18"
-    assert psql(source, REPLICA, "select count(*) > 0 from orders", "keybuzz") == "t"
-    assert psql(source, REPLICA, f"select to_regclass('{table}') is null", "keybuzz") == "t"
+    assert query_node(source, REPLICA, VERSION) == "18"
+    assert query_node(source, REPLICA, "select count(*) > 0 from orders") == "t"
+    assert query_node(source, REPLICA, f"select to_regclass('{table}') is null") == "t"
 
 
 def switch_sites_and_back_up(source, standby, clients):
@@ -245,7 +270,7 @@ def promote_before_the_cutover(source, standby):
     table = source.create_table(1)
     source.json(*UPGRADE, "--prepare")
     source.insert(table, 2)
-    standby.await_rows_on(standby.leader(), table, [1, 2])
+    await_rows(standby, table, [1, 2])
     with source.fault("docker kill patroni", "docker start patroni", *source.db):
         standby.json("site", "promote", "--force")
         standby.insert(table, 3)

@@ -492,7 +492,8 @@ def check_port_conflicts(snapshot: Snapshot) -> Iterable[Observation]:
         need = host_requirements(snapshot.context, host)
         listeners = snapshot.facts.get_or_none(preflight.ports_fact(need), host.name)
         containers = snapshot.containers(host.name)
-        for part in need.containers.names if listeners and containers is not None else ():
+        parts = snapshot.containers_fact(host.name).names
+        for part in parts if listeners and containers is not None else ():
             mine = [each for each in need.ports if each.container == part]
             taken = find_port_conflicts(mine, listeners or PortsInUse(), containers or {})
             if taken:
