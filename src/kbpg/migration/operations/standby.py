@@ -10,11 +10,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
+from kbpg.cluster.combined_sites import await_replay
 from kbpg.cluster.replicas import MIN_CLONE_RATE
+from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.migration.operations import nodes, routes, settings
 from kbpg.migration.operations.sides import Sides, apply_stages
 from kbpg.migration.operations.standby_state import Standby
+from kbpg.migration.services import agent
 from kbpg.migration.services.state import (
     AWAITING_STANDBY,
     CUTTING_OVER,
@@ -89,6 +92,13 @@ def confirm_cutover(sides: Sides, standby: Standby) -> None:
         routes.require_writes_through_proxies(sides.with_all_proxies(sides.state.serving))
 
 
+def clean_up_after_promotion(former_source: Site, promoted: Standby) -> None:
+    """Remove the upgrade from the catalogs, at the site that was promoted before the cutover."""
+    host = promoted.site.hosts[promoted.cluster.await_writable()]
+    agent.call_agent(host, "clean_up", server=agent.local_server(promoted.site.context))
+    await_replay(promoted.site, [former_source])
+
+
 def end(sides: Sides, standby: Standby) -> None:
     """Once the source is one cluster again, let the standby stream from it. Safe to repeat. Raises `NotConverged`."""
     state = sides.state
@@ -132,5 +142,3 @@ def _remove_traces(standby: Standby) -> None:
         site = replace(site, context=united_context(site.context, standby.state.old))
         standby.remove_state()
     apply_stages(site, 3)
-    if standby.cluster.read_state().role == "source":  # it was promoted with the upgrade's catalog entries
-        apply_stages(site, 2)

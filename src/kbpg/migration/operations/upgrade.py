@@ -338,7 +338,9 @@ def _unite(sides: Sides) -> Site:
     """Make every host a node of the serving cluster, and remove all traces of the upgrade."""
     state, site = sides.state, sides.serving
     if not state.in_place:
-        if not is_standby_leader(site, await_primary(site)):  # the other site was promoted meanwhile
+        if sides.standby and is_standby_leader(site, await_primary(site)):
+            standby_site.clean_up_after_promotion(site, sides.standby)
+        else:
             sides.call(state.serving, "clean_up")
         _drop_slots(site)
     # Without a primary, any of them may have the latest data. That of the only voter has been kept already
