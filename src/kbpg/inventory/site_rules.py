@@ -14,10 +14,6 @@ from kbpg.inventory.types import METRICS_ROLE
 from kbpg.secret import MASK, should_mask_setting_value
 
 Violations = Iterator[tuple[Loc, str]]
-REMOVE_STANDBY = (
-    "run kbpg destroy --with-data on the standby, remove `site:` from the source's inventory and run kbpg apply-all; "
-    "add the standby again afterwards (docs/sites.md)"
-)
 
 
 def find_unsupported_settings(inventory: Inventory) -> Violations:
