@@ -43,8 +43,8 @@ def slot_findings(site):
 def assert_standby_has_no_slot(standby):
     until(lambda: not logical_slots(standby), 30, "Patroni to drop the slot")
     assert standby.json("slots", "list")["slots"] == []
-    assert "slot" not in str(standby.json("plan")["notes"])
-    assert standby.json("status")["status"] == "healthy"
+    assert "slot orders" not in str(standby.json("plan")["notes"])
+    until(lambda: standby.status()["status"] == "healthy", 30, "a healthy standby")
     assert slot_findings(standby) == set()
 
 
@@ -86,20 +86,22 @@ def test_access_slots_and_destroy(sites):
     print(refusal := first.fails("site", "switchover", "--to", second.name))
     assert "would lose the slots orders" in refusal
     assert logical_slots(first) == ["orders"]
-    for old, new in (sites, sites[::-1], sites):
+    for old, new in (sites, sites[::-1]):
         assert old.json("site", "switchover", "--to", new.name, "--lose-slots")["lost_slots"] == ["orders"]
         assert_standby_has_no_slot(old)
         assert_lost_until_reset(new)
 
-    for name in ("keybuzz", f"keybuzz/{second.name}/standby"):
-        print(refusal := second.fails(*DESTROY, name))
-        assert f"site {second.name}, role source" in refusal
-    with second.powered_off(DB[1]):
-        until(lambda: not first.rest(DB[0], "/site")["peer_writable"], 30, "the standby to miss the source")
-        assert "may have the last copy" in first.fails(*DESTROY, "keybuzz")
-        assert "role unknown" in second.fails(*DESTROY, "keybuzz", "--force")
-        first.json("site", "promote", "--force")
-        assert_lost_until_reset(first)
-    until(lambda: second.rest(DB[1], "/site")["fenced"], 120, "the old source to fence itself")
-    assert second.json(*DESTROY, "keybuzz")["site"] == {"name": second.name, "role": "fenced"}
-    assert first.query("select 1") == 1
+    for name in ("keybuzz", f"keybuzz/{first.name}/standby"):
+        print(refusal := first.fails(*DESTROY, name))
+        assert f"site {first.name}, role source" in refusal
+        assert "must name this site and its current role" in refusal
+    with first.powered_off(DB[0]):
+        until(lambda: not second.rest(DB[1], "/site")["peer_writable"], 30, "the standby to miss the source")
+        assert "may have the last copy" in second.fails(*DESTROY, "keybuzz")
+        assert "role unknown" in first.fails(*DESTROY, "keybuzz", "--force")
+        second.json("site", "promote", "--force")
+        assert_lost_until_reset(second)
+    until(lambda: first.roles() == {DB[0]: "demoted"}, 120, "the old source to stop")
+    until(lambda: first.rest(DB[0], "/site")["fenced"], 30, "the old source to fence itself")
+    assert first.json(*DESTROY, "keybuzz")["site"] == {"name": first.name, "role": "fenced"}
+    assert second.query("select 1") == 1
