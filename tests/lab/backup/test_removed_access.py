@@ -32,7 +32,7 @@ def remove_a_role_with_its_rule(cluster):
     assert ports(cluster, "near") == set()
     cluster.edit(roles=[role("bob"), STAFF])
     assert cluster.json("plan", code=3)["admits"] == []
-    print(cluster.apply().output)
+    cluster.apply()
     assert_only_the_removed_role_is_rejected(cluster)
 
 
@@ -55,7 +55,6 @@ def reject_a_role_that_has_a_server_connection(cluster):
     assert ports(cluster, "bob") == ports(cluster, "eve") == set()
 
     cluster.unset("access")
-    print(cluster.kbpg("plan").output)
     assert admitted_roles(cluster.json("plan", code=3)) == {"bob", "by_hand", "eve"}
     assert "newly admitted: role bob, by_hand, eve to any database from any network" in cluster.apply().err
     assert ports(cluster, "bob") == ALL_PORTS
