@@ -53,11 +53,6 @@ def install_for_live_upgrade(bare, **replica):
     return _install(bare, DB, replica, (REPOSITORY_HOST,))
 
 
-def install_with_one_voter(bare):
-    """Return a source with one voter and `REPLICA` as a read replica, and a standby of three hosts."""
-    return _install(bare, DB[:1], {"replica_only": True}, (*DB[1:], REPOSITORY_HOST))
-
-
 def delay_the_replica(source):
     *voters, replica = source.settings["db"]
     source.edit(db=[*voters, replica | {"delay": DELAY}])
@@ -196,28 +191,6 @@ def undo(source, standby, clients):
     assert started.items() <= standby.started().items()
 
 
-def upgrade_in_place(source, standby, clients):
-    """pg_upgrade may take longer than PgBouncer can be paused, so clients may get errors."""
-    print(source.json(*UPGRADE, "--in-place"), clients.errors)
-    clients.reset()
-    assert_serves((source, standby), clients, 18)
-
-
-def upgrade_in_place_and_undo(source, standby, clients):
-    """The clients wait meanwhile, because this undo loses later writes."""
-    table = source.create_table(1)
-    with clients.between_commits():
-        source.json(*UPGRADE, "--in-place")
-        standby.insert(table, 2)
-        assert [site.query(VERSION, 6432) for site in (source, standby)] == [18, 18]
-        assert_standby_is_known_to_be_outdated(source, standby)
-        source.json("upgrade", "--undo")
-    clients.reset()
-    assert standby.rows(table) == [1]
-    assert_serves((source, standby), clients, 16)
-    assert_standby_follows(source, standby)
-
-
 def finish_without_the_standby(source, standby, clients):
     with unreachable_by_kbpg(standby):
         assert f"pending at site {standby.name}" in source.fails("upgrade", "--finish")
@@ -263,22 +236,3 @@ def switch_sites_and_back_up(source, standby, clients):
     assert_serves((source, standby), clients, 18)
     assert standby.rest(standby.leader())["role"] == "primary"
     assert standby.back_up() in standby.backups()
-
-
-def promote_before_the_cutover(source, standby):
-    """The promoted site has the old version, and the former source gives the upgrade up after it has rejoined."""
-    table = source.create_table(1)
-    source.json(*UPGRADE, "--prepare")
-    source.insert(table, 2)
-    await_rows(standby, table, [1, 2])
-    with source.fault("docker kill patroni", "docker start patroni", *source.db):
-        standby.json("site", "promote", "--force")
-        standby.insert(table, 3)
-    until(lambda: "site-fenced" in source.findings(), 120, "the former source to fence itself")
-    assert "is not the source" in source.fails(*UPGRADE)
-    source.json("site", "rejoin")
-    source.json("upgrade", "--undo")
-    assert source.rows(table) == [1, 2, 3]
-    assert data_versions(source) == {16}
-    assert standby.sql(TRACES) == 0
-    assert_standby_follows(standby, source)

@@ -25,6 +25,7 @@ from tests.unit.migration.test_upgrade_failpoints import (
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.inventory.load import load
 from kbpg.migration.operations.settings import inventory_edit
+from kbpg.migration.operations.upgrade import plan_upgrade
 from kbpg.migration.services.state import Side, UpgradePhase, find_upgrade, read_state_files
 
 pytestmark = pytest.mark.usefixtures("clock")
@@ -36,13 +37,17 @@ def sites(monkeypatch, tmp_path):
     return SiteUpgradeSimulation(monkeypatch, tmp_path)
 
 
+def live_only(scenarios):
+    return [(commands, phases) for commands, phases in scenarios if IN_PLACE not in commands]
+
+
 def assert_both_run(sites, major):
     assert_united(sites, major)
     assert set(sites.standby_data.values()) == {major}
     assert sites.refusal("site promote") is sites.refusal("site switchover") is None
 
 
-@at_each_phase(STARTS)
+@at_each_phase(live_only(STARTS))
 def test_killed_upgrade_is_completed_with_the_other_inventory(sites, commands, phase):
     with sites.killed_at(phase):
         sites.upgrade(**commands[0])
@@ -53,11 +58,11 @@ def test_killed_upgrade_is_completed_with_the_other_inventory(sites, commands, p
     assert_both_run(sites, 17)
 
 
-@at_each_phase(ENDS + STANDBY_ENDS)
+@at_each_phase(live_only(ENDS + STANDBY_ENDS))
 def test_killed_finish_or_undo_is_completed_by_the_same_command(sites, commands, phase):
     start, end = commands
     sites.upgrade(**start)
-    sites.lossy = commands in ([LIVE, FORCED_UNDO], [IN_PLACE, UNDO])
+    sites.lossy = end == FORCED_UNDO
     with sites.killed_at(phase):
         sites.upgrade(**end)
     sites.upgrade(**end)
@@ -100,6 +105,14 @@ def test_both_sites_report_what_is_missing_from_the_cutover_on(sites):
     assert missing() == [["far"], ["far"]]
     sites.upgrade(**FINISH)
     assert missing() == [None, None]
+
+
+def test_an_upgrade_in_place_is_refused(sites):
+    with pytest.raises(Refused, match="in place with a second site"):
+        sites.upgrade(**IN_PLACE)
+    alone = sites.context.inventory.model_copy(update={"site": None})
+    with pytest.raises(Refused, match="in place with replica-only hosts"):
+        plan_upgrade(sites.site(sites.context.with_effective_inventory(alone)), None, 17, in_place=True)
 
 
 def test_no_cutover_begins_while_a_host_of_the_standby_is_down(sites):

@@ -39,7 +39,7 @@ from kbpg.migration.services.state import (
     UpgradePhase,
 )
 from kbpg.operations.consensus import store_operations
-from kbpg.services.node_roles import voter_names
+from kbpg.services.node_roles import require_only_voters, voter_names
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
 
@@ -51,6 +51,8 @@ def plan_upgrade(site: Site, standby: Standby | None, major: int, *, in_place: b
     old = present_side(site.context)
     if major <= old.major:
         raise UsageError(f"--to: expected a version after {old.major}, which the inventory has, got {major}")
+    if in_place or not site.context.inventory.has_failover:
+        _require_one_site_of_voters(site)
     if not in_place and not site.context.inventory.has_failover:
         raise Refused(
             "a live upgrade needs a replica that can become the primary, but there is only one voter",
@@ -64,6 +66,15 @@ def plan_upgrade(site: Site, standby: Standby | None, major: int, *, in_place: b
     if standby:
         _require_valid_settings(standby.site, standby.first_state(state).new)
     return state
+
+
+def _require_one_site_of_voters(site: Site) -> None:
+    if site.context.inventory.site:
+        raise Refused(
+            "cannot upgrade in place with a second site, and a live upgrade needs three voters at the source",
+            hint="remove the standby (docs/sites.md#remove-the-standby), and add it again afterwards",
+        )
+    require_only_voters(site.context, "upgrade in place")
 
 
 def _require_valid_settings(site: Site, new: Side) -> None:
