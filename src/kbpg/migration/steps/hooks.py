@@ -16,10 +16,10 @@ def _leftover_stages(context: Context) -> Iterator[Stage]:
     """Yield the stage that opens data which was restored from the time of an upgrade, unless one is in progress."""
     if context.sibling:
         return
-    # A site that was separated from the other one during an upgrade still has that one's state
-    state = RemovedFile(UPGRADE_STATE.path(context))
-    states = () if context.inventory.site else on_each(context.db_names, state)
-    yield Stage("upgrade leftovers", (Placed(CLUSTER, NoUpgradeLeftovers(context)), *states))
+    yield Stage("upgrade leftovers", (Placed(CLUSTER, NoUpgradeLeftovers(context)),))
+    if not context.inventory.site:
+        # A site that was separated from the other one during an upgrade still has that one's state
+        yield Stage("upgrade state", on_each(context.db_names, RemovedFile(UPGRADE_STATE.path(context))))
 
 
 INSTALL = InstallHooks(cleanup_stages=_leftover_stages)
