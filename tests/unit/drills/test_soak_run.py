@@ -84,7 +84,8 @@ class Cluster:
                     raise Refused("exited with code 1", detail=["error: not now"])
         return {"leader": "db-1", "backup": "label", "schema": "restored"}
 
-    def prove(self, site, names):
+    def prove(self, sites, names):
+        (site,) = sites
         assert site.context.credentials == self.context.credentials
         assert site.context.credentials.previous.app_password != self.context.credentials.app_password
         if self.defect == "password":

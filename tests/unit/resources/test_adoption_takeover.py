@@ -124,7 +124,7 @@ def test_stage_order_is_roles_then_records_then_nodes() -> None:
     assert [type(resource).__name__ for resource in mine] == [
         "SavedOriginalConfiguration",
         *["CertificateFile"] * 3,
-        *["File"] * 14,
+        *["File"] * 20,
         "NodeContainer",
         "MemoryLimit",
         "LoadedConfiguration",

@@ -32,8 +32,8 @@ def test_a_missing_base_image_is_looked_up(check):
 
 
 def test_packages_are_fetched_in_a_container_with_the_builds_options(check):
-    settings = "build: {network: host, args: {http_proxy: 'a b'}}\n"
-    assert check("*--network?host?--env=http_proxy=a?b*", settings) == [
+    settings = "build: {network: host, args: {no_proxy: 'a, b'}}\n"
+    assert check("*--network?host?--env=no_proxy=a,?b*", settings) == [
         "Debian packages: no route",
         "Python packages: no route",
     ]

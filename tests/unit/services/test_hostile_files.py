@@ -229,7 +229,10 @@ def read_dockerfiles(inventory: Inventory, found: dict[str, str]) -> None:
         assert [rest for word, rest in lines if word == "FROM"] == bases.get(name, [images.debian])
         # Once more in the stage that installs the inventory's packages
         stages = 2 if name == "patroni" and inventory.build.packages else 1
-        assert [rest for word, rest in lines if word == "ARG"] == sorted(inventory.build.args) * stages
+        declared = [*sorted(inventory.build.args), *(inventory.build.public_args if stages == 2 else ())]
+        assert [rest for word, rest in lines if word == "ARG"] == (
+            declared if name == "patroni" else inventory.build.public_args
+        )
         if stages == 2:
             commands = [shlex.split(rest) for word, rest in lines if word == "RUN"]
             (install,) = (words for words in commands if inventory.build.packages[0] in words)

@@ -108,7 +108,7 @@ def _rotate_certificates(soak: Soak, random: Random) -> str:
 
 def _replace_ca(soak: Soak, random: Random) -> str:
     if key_lost := random.random() < 0.5:
-        storage.locate(soak.ground.context.inventory.pki_path / "ca.key").unlink()
+        storage.locate(soak.ground.context.inventory.pki_path / "ca.key").unlink(missing_ok=True)
     soak.kbpg("credentials", "replace-ca")
     soak.kbpg("credentials", "replace-ca", "--finish")
     soak.reload_credentials()
