@@ -22,6 +22,7 @@ pytestmark = pytest.mark.timeout(900)
 
 RUNBOOK = (Path(__file__).parents[3] / "docs/disaster-recovery.md").read_text()
 RECORD = "/opt/keybuzz/kbpg/applied.json"
+SOURCE_HOSTS = (DB[0], DB[2])
 SHOP = {"name": "shop", "grants": [{"on": "keybuzz", "access": "connect"}]}
 
 
@@ -116,7 +117,7 @@ def sites(bare):
     for site in (first, second):
         site.apply()
     yield first, second
-    for host in (DB[0], DB[2]):
+    for host in SOURCE_HOSTS:
         power("start", host)
     shutil.rmtree(second.inventory.parent, ignore_errors=True)
 
@@ -135,7 +136,7 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
     operator.follow("-i helsinki/inventory.yaml plan")
     second.everywhere(f"mv {RECORD}.new {RECORD}", second.hosts)
 
-    for host in first.hosts:
+    for host in SOURCE_HOSTS:
         power("kill", host)
     with files_lost(first, "shared.yaml", second.inventory.parent.name):
         operator = Operator(second, tmp_path / "empty")
@@ -161,10 +162,10 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
         operator.follow("-i helsinki/inventory.yaml inventory pull")
         operator.follow("-i helsinki/inventory.yaml plan")
 
-        for host in first.hosts:
+        for host in SOURCE_HOSTS:
             power("start", host)
         until(
-            lambda: all(first.sh(host, "docker ps -q", check=False) for host in first.hosts),
+            lambda: all(first.sh(host, "docker ps -q", check=False) for host in SOURCE_HOSTS),
             60,
             "the old site",
         )
