@@ -164,7 +164,7 @@ def soak(*words):
 
 
 def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
-    assert soak("--seed", "7", "--events", "60", "--restores", "30", "--json") == 0
+    assert soak("--seed", "8", "--events", "60", "--restores", "30", "--json") == 0
     result = json.loads(capsys.readouterr().out)
     assert [set(result), set(result["events"][0])] == tables("kbpg drill soak --json")
     assert (len(result["events"]), len(result["restores"])) == (60, 30)
