@@ -368,7 +368,7 @@ def test_passwords_are_only_in_secret_files(tls: TlsState) -> None:
 @given(hostile.anything)
 def test_a_name_in_sql_is_read_back_without_prior_validation(name: str) -> None:
     cluster, pooler = SimpleNamespace(superuser=name), SimpleNamespace(superuser_access=True)
-    inventory = SimpleNamespace(cluster=cluster, pgbouncer=pooler)
+    inventory = SimpleNamespace(cluster=cluster, pgbouncer=pooler, roles=())
     text = render("sql/pgbouncer_auth.sql.j2", inventory=inventory)
     if "$kbpg$" in name:
         # The only sequence that would end the body; no identifier has it, and PostgreSQL would reject the rest
