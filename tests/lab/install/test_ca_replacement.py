@@ -45,7 +45,7 @@ def test_a_lost_ca_is_replaced_under_load_with_etcd_and_backups(bare, tmp_path):
     assert_verifies(bare, bundle)
     assert_does_not_verify(bare, old / "ca.crt")
     assert_only_new_files(bare, old)
-    for host, port in [*((name, port) for name in DB for port in (8008, 2379)), (PROXIES[0], 8432)]:
+    for host, port in [*((name, port) for name in DB for port in (8008, 2379)), (PROXIES[-1], 8432)]:
         assert accepts_client(bare, host, port, bare.ca.parent), (host, port)
         assert not accepts_client(bare, host, port, old), (host, port)
     login = f"host={bare.addresses[PROXIES[0]]} port=6432 dbname=keybuzz user=service sslmode=verify-full"

@@ -4,7 +4,7 @@ import json
 
 import psycopg
 import pytest
-from tests.lab.backups import PROXY, REPOSITORY_HOST, until
+from tests.lab.backups import PROXY, until
 from tests.lab.ca_replacement import FINISH, REPLACE, assert_only_new_files, assert_verifies, copy_pki
 from tests.lab.commands import run
 from tests.lab.harness import DB
@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.layout("etcd"), pytest.mark.timeout(900)]
 
 @pytest.fixture
 def sites(bare):
-    install_first_site(bare, DB[:1], REPOSITORY_HOST)
+    """The backup repository belongs to neither site."""
+    install_first_site(bare, DB[:1], DB[2])
     describe_second_site(bare, DB[1:2], PROXY)
     found = open_sites(bare.directory)
     for site in found:
