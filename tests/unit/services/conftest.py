@@ -1,8 +1,13 @@
 import importlib
+import os
 
 import pytest
 
 from kbpg.services.templates import templates_directory
+
+_umask = os.umask(0o022)
+importlib.import_module("patroni.file_perm")  # its first import would leave all tests with another umask
+os.umask(_umask)
 
 
 @pytest.fixture

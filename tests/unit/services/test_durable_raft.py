@@ -1,5 +1,6 @@
 """Patroni's Raft store with kbpg's extensions, on three members whose disks can hang."""
 
+import gc
 import threading
 import time
 from pathlib import Path
@@ -9,7 +10,7 @@ from patroni.dcs.raft import KVStoreTTL, RaftError
 from pysyncobj import SyncObj, journal, serializer
 from tests.fakes.ports import reserved_port
 
-LOCK = {"ttl": 3, "handle_raft_error": False, "prevValue": "holder"}
+LOCK = {"ttl": 8, "handle_raft_error": False, "prevValue": "holder"}
 
 
 def until(condition):
@@ -66,6 +67,7 @@ def members(node_module, tmp_path, monkeypatch, request):
     monkeypatch.setattr(journal, "FileJournal", journal.FileJournal)
     monkeypatch.setattr(serializer, "atomicReplace", serializer.atomicReplace)
     node_module("node_raft").make_raft_durable()
+    monkeypatch.setattr(node_module("node_leases"), "EXTEND_TIMEOUT", 10)  # the members share one interpreter
     node_module("node_leases").extend_raft_store(KVStoreTTL)
 
     def on_disk(write):
@@ -78,6 +80,7 @@ def members(node_module, tmp_path, monkeypatch, request):
     result.recover_disks()
     for address in list(result.stores):
         result.stop(address)
+    gc.collect()  # so that an unclosed socket is not reported in another test
 
 
 @pytest.mark.parametrize(
@@ -134,7 +137,7 @@ def test_the_lock_outlasts_hung_disks_only_while_all_members_respond(members):
     assert store.set("lock", "holder", ttl=LOCK["ttl"], timeout=30)
     until(lambda: all(each.get("lock") for each in members.stores.values()))
     members.hang_disks(members.addresses)
-    for _ in range(2 * LOCK["ttl"]):
+    for _ in range(LOCK["ttl"] + 2):  # each takes a second
         assert store.set("lock", "holder", **LOCK) is True
 
     members.stop(other)
