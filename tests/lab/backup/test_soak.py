@@ -34,3 +34,8 @@ def test_no_commit_is_lost_in_a_short_soak(cluster):
     assert result["acknowledged"] > 0
     assert cluster.sql("select count(*) from pg_database where datname = 'kbpg_drill'") == 0
     assert not (cluster.directory / ".kbpg" / "drill.json").exists()
+
+
+def test_the_soak_continues_with_a_new_ca(cluster):
+    result = cluster.json(*soak_command(cluster, {"ca-replacement"}))
+    assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok", "ok"]
