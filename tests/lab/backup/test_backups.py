@@ -48,6 +48,18 @@ def test_damaged_backups_are_not_restored_and_expire(cluster):
     assert json.loads(cluster.sh(cluster.replicas()[0], RESTORE_TEST, timeout=180))["backup"] == newest
 
 
+@pytest.mark.keeps_cluster
+def test_a_backup_waits_for_the_locks_of_the_repository_server(cluster):
+    """Any node's upload takes one of them, and the result of a restore test the other."""
+    stanza = cluster.sh(REPOSITORY_HOST, f"ls {REPOSITORY}/backup").strip()
+    hold = "".join(f"flock /tmp/pgbackrest/{stanza}-{kind}-1.lock " for kind in ("archive", "backup"))
+    script = f"mkdir -p /tmp/pgbackrest && {hold} sleep 8 && touch /tmp/released"
+    cluster.sh(REPOSITORY_HOST, f"docker exec -d pgbackrest sh -c '{script}'")
+    label = cluster.json("backup")["backup"]
+    cluster.sh(REPOSITORY_HOST, "docker exec pgbackrest rm /tmp/released")
+    assert label in cluster.backups()
+
+
 def backup_key(path):
     (line,) = [line for line in path.read_text().splitlines() if line.startswith("BACKUP_KEY=")]
     return line

@@ -29,12 +29,8 @@ def compare_with_archive(replayed_lsn: str) -> Comparison:
             errors.append(f"repository {repo.number}: {error}")
             continue
         if last and not _has_replayed(last, int(replayed_lsn)):
-            missing.append(_segment_of(last))
+            missing.append(last.segment)
     return {"missing": max(missing, default=None), "errors": errors}
-
-
-def _segment_of(file: ArchivedFile) -> str:
-    return file.path.rpartition("/")[2][:24]
 
 
 def _last_segment(repo: Repo) -> ArchivedFile | None:
@@ -49,7 +45,7 @@ def _last_segment(repo: Repo) -> ArchivedFile | None:
 
 def _has_replayed(file: ArchivedFile, replayed_lsn: int) -> bool:
     """Replay stops within a segment whose last record continues in the next. Only the checksum tells then."""
-    name = _segment_of(file)
+    name = file.segment
     local = [each for each in host.DATA.glob("pg_wal/[0-9A-F]*") if is_segment(each.name)]
     if not local or timeline_of(max(local).name) < timeline_of(name):
         return False

@@ -30,10 +30,17 @@ def _hold_backup_lock() -> Iterator[None]:
         yield
 
 
+def _ensure_stanza(repo: Repo) -> None:
+    """Creating a stanza blocks WAL archiving, so one that has backups is left alone."""
+    if not repo.backups():
+        with _hold_backup_lock():
+            repo.create_stanza()
+
+
 def take_backup(repo: Repo, kind: str, report: Callable[[float], None] = lambda percent: None) -> SeenBackup:
     """Take a `full` or `incr` backup, apply the retention policy, and return the backup."""
+    _ensure_stanza(repo)
     with _hold_backup_lock():
-        repo.create_stanza()
         argv = repo.argv("backup", f"--type={kind}", "--no-expire-auto", level="detail")
         run_with_progress(argv, report, cluster.libpq_environment())
         backup = repo.backups()[-1]
@@ -43,9 +50,7 @@ def take_backup(repo: Repo, kind: str, report: Callable[[float], None] = lambda 
 
 def check_archiving(repo: Repo) -> None:
     """Verify that a WAL segment reaches the repository."""
-    if not repo.backups():
-        with _hold_backup_lock():
-            repo.create_stanza()
+    _ensure_stanza(repo)
     run_pgbackrest(repo.argv("check"), env=cluster.libpq_environment())
 
 

@@ -22,12 +22,20 @@ from typing import Any
 
 from kbpg.backup.agent import AgentError, cluster, host
 from kbpg.backup.agent.catalog import OTHER_KEY, SeenBackup
+from kbpg.wait import Poll
 from kbpg.wal import is_segment
 
 QUICK, TRANSFER = "--io-timeout=2", "--io-timeout=15"
 """How long pgBackRest retries a connection, for queries and for WAL."""
 INFO_TIMEOUT, TRANSFER_TIMEOUT, LISTING_TIMEOUT = 30.0, 300.0, 3600.0
 """Seconds until pgBackRest is killed: io-timeout does not end its wait for a frozen repository server."""
+LOCK_TIMEOUT = 15.0
+"""Seconds to wait for one of pgBackRest's locks: enough for an upload or an annotation to finish."""
+BACKUP_LOCK_TIMEOUT = 86400.0
+"""Seconds to wait for a running backup."""
+LOCK_INTERVAL = 0.5
+LOCK_BUSY = 50
+"""pgBackRest's exit code if another process holds a lock that it needs."""
 OK, NO_STANZA, NO_BACKUP, UNREADABLE = 0, 1, 2, 99
 """A stanza's status codes in `pgbackrest info`."""
 PROGRESS = re.compile(r"\((?:[^()]*, )?[0-9.]+[KMGT]?i?B, ([0-9.]+)%\)")
@@ -40,6 +48,14 @@ class PgBackRestError(AgentError):
     def __init__(self, code: int, output: str) -> None:
         super().__init__(parse_first_error(output) or f"pgBackRest exited with code {code}")
         self.code = code
+
+
+class LockBusy(PgBackRestError):
+    """pgBackRest does not wait for its locks. On a repository server, any node may be holding them."""
+
+
+def _error_for(code: int, output: str) -> PgBackRestError:
+    return LockBusy(code, output) if code == LOCK_BUSY else PgBackRestError(code, output)
 
 
 def parse_first_error(output: str) -> str:
@@ -64,14 +80,18 @@ def _openssh_fingerprints(text: str) -> str:
 def run_pgbackrest(
     argv: Sequence[str], timeout: float = TRANSFER_TIMEOUT, env: Mapping[str, str] | None = None
 ) -> bytes:
-    """Run pgBackRest and return its output."""
+    """Run pgBackRest once its locks are free, and return its output."""
+    return Poll(LOCK_TIMEOUT, LOCK_INTERVAL).retry(lambda: _run_once(argv, timeout, env), LockBusy)
+
+
+def _run_once(argv: Sequence[str], timeout: float, env: Mapping[str, str] | None) -> bytes:
     try:
         done = subprocess.run(argv, env=env, input=b"", capture_output=True, check=False, timeout=timeout)
     except subprocess.TimeoutExpired:
         raise AgentError(f"no response within {timeout:.0f} s") from None
     if done.returncode:
         # With a wrong key, error messages quote binary data
-        raise PgBackRestError(done.returncode, (done.stdout + done.stderr).decode(errors="replace"))
+        raise _error_for(done.returncode, (done.stdout + done.stderr).decode(errors="replace"))
     return done.stdout
 
 
@@ -79,6 +99,12 @@ def run_with_progress(
     argv: Sequence[str], report: Callable[[float], None], env: Mapping[str, str] | None = None
 ) -> None:
     """Run a backup or restore and `report` its percentage ten times a second. If that raises, it is stopped."""
+    Poll(LOCK_TIMEOUT, LOCK_INTERVAL).retry(lambda: _run_once_with_progress(argv, report, env), LockBusy)
+
+
+def _run_once_with_progress(
+    argv: Sequence[str], report: Callable[[float], None], env: Mapping[str, str] | None
+) -> None:
     last, percent = collections.deque[str](maxlen=50), 0.0
 
     def read(lines: Iterable[str]) -> None:
@@ -102,7 +128,7 @@ def run_with_progress(
             reader.join()
             raise
     if process.returncode:
-        raise PgBackRestError(process.returncode, "".join(last))
+        raise _error_for(process.returncode, "".join(last))
 
 
 def _kill_with_workers(pid: int) -> None:
@@ -128,6 +154,11 @@ class ArchivedFile:
     time: int
     checksum: str
     size: int = 0
+
+    @property
+    def segment(self) -> str:
+        """Return the name of the WAL segment that this file holds."""
+        return self.path.rpartition("/")[2][:24]
 
 
 @dataclass(frozen=True)
@@ -199,10 +230,9 @@ class Repo:
         run_pgbackrest(self.argv("stanza-delete", "--force"), 86400)
 
     def annotate(self, label: str, values: Mapping[str, str]) -> None:
-        """Set annotations of a backup; an empty value removes one."""
-        run_pgbackrest(
-            self.argv("annotate", f"--set={label}", *(f"--annotation={k}={v}" for k, v in values.items()))
-        )
+        """Set annotations of a backup; an empty value removes one. This waits for a running backup."""
+        argv = self.argv("annotate", f"--set={label}", *(f"--annotation={k}={v}" for k, v in values.items()))
+        Poll(BACKUP_LOCK_TIMEOUT, LOCK_TIMEOUT).retry(lambda: run_pgbackrest(argv), LockBusy)
 
     def list_files(self, directory: str, *, recurse: bool = False) -> dict[str, ArchivedFile]:
         """List a directory, by the names that the files had in pg_wal."""

@@ -38,7 +38,7 @@ _RECORD = re.compile(
 
 def conflict_marker(file: ArchivedFile) -> str:
     """Return the name of the marker which says that this file differs from the primary's, and counts as missing."""
-    return f"conflict.{file.path.rpartition('/')[2][:24]}.{file.checksum}"
+    return f"conflict.{file.segment}.{file.checksum}"
 
 
 def parse_waldump(output: str) -> list[WalRecord]:
