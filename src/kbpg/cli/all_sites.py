@@ -234,11 +234,15 @@ def connect_site(target: Target, console: Console, stack: ExitStack) -> Target:
     session = stack.enter_context(open_session(options, "site roles", READ_FOR_DIAGNOSIS, talk))
     target.options.mask = options.mask
     site = site_for_session(session, console)
-    role = next(filter(None, (each.site_role(site) for each in CAPABILITIES)), None)
+    role = read_site_role(site)
     obstacles = [error.message for error in session.unreachable.values()]
     if role is SiteRole.FENCED:
         obstacles.append(f"site {target.name} is fenced: run {target.command('site', 'rejoin')}")
     return replace(target, role=role, obstacle="\n".join(obstacles) or None, connection=site)
+
+
+def read_site_role(site: Site) -> SiteRole | None:
+    return next(filter(None, (each.site_role(site) for each in CAPABILITIES)), None)
 
 
 def whole_system_command(inventory: Inventory, command: str) -> str:

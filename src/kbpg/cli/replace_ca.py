@@ -13,9 +13,8 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import output
-from kbpg.cli.all_sites import AllSites, Target, open_all_sites
+from kbpg.cli.all_sites import AllSites, Target, open_all_sites, read_site_role
 from kbpg.cli.console import Line, Style, require_confirmation
 from kbpg.cli.install import apply_with_tls_transition
 from kbpg.cli.records import run_and_record
@@ -111,7 +110,7 @@ class _LockedSite:
     def _await_role(self, *, other_is_source: bool) -> SiteRole:
         """A former source that has just returned needs some seconds to fence itself."""
         for _ in self.site.poll(ROLE_TIMEOUT):
-            role = next(filter(None, (each.site_role(self.site) for each in CAPABILITIES)), None)
+            role = read_site_role(self.site)
             if role and not (other_is_source and role is SiteRole.SOURCE):
                 return role
         problem = "claims to be the source too" if role else "does not report its role"
