@@ -57,8 +57,9 @@ def lose_the_source(source, standby):
     return before
 
 
-def promote_with_commits_only_in_the_archive(source, standby, repository=REPOSITORY_HOST):
-    """The standby's last attempts to read the repository have failed."""
+@contextmanager
+def commits_only_in_the_archive(source, standby, repository=REPOSITORY_HOST):
+    """Lose the source after three rows. Within the block, the standby fails to read the repository."""
     execute(source, "create table archived (n int)")
     until(lambda: standby.query("select to_regclass('archived')::text", 5433), 30, "the table on the standby")
     block = f"iptables -{{}} OUTPUT -d {source.addresses[repository]} -p tcp --dport 22 -j REJECT"
@@ -70,9 +71,13 @@ def promote_with_commits_only_in_the_archive(source, standby, repository=REPOSIT
             power("kill", host)
     failed = "docker exec patroni sh -c 'ls /tmp/restore-failed.* || true'"
     until(lambda: standby.sh(standby.leader(), failed), 90, "a failed attempt to read the archive")
-    print(refusal := standby.fails("site", "promote", "--force"))
-    assert "cannot tell whether the archive has commits" in refusal
+    yield
     standby.everywhere(block.format("D"), standby.db)
+
+
+def promote_with_commits_only_in_the_archive(source, standby):
+    with commits_only_in_the_archive(source, standby):
+        assert "cannot tell whether the archive has commits" in standby.fails("site", "promote", "--force")
     standby.json("site", "promote", "--force")
     assert standby.one(standby.leader(), 5432, "select count(*) from archived") == 3
 

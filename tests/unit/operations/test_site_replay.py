@@ -45,3 +45,17 @@ def test_a_segment_that_cannot_be_fetched_is_named(standby):
 def test_without_the_agent_the_end_of_the_archive_is_unknown(standby):
     standby.agent = MagicMock(side_effect=HostError("db-1", "the backup agent was killed"))
     assert "cannot tell" in replay.await_end_of_replay(standby).archive_problem
+
+
+def test_without_the_agent_the_archive_is_replayed_all_the_same(standby):
+    standby.agent = MagicMock(
+        side_effect=HostError("db-1", "the backup agent is from another version of kbpg")
+    )
+    assert replay.await_end_of_replay(standby).lsn == 200
+    assert standby.now > replay.FETCH_TIMEOUT
+
+
+def test_an_unreachable_repository_is_not_waited_for(standby):
+    standby.agent = lambda lsn: {"missing": None, "errors": ["repository 1: no route"]}
+    assert replay.await_end_of_replay(standby).archive_errors == ("repository 1: no route",)
+    assert standby.now < replay.FETCH_TIMEOUT

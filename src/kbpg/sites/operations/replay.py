@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from kbpg.backup.services.agent import call_agent
@@ -28,19 +28,25 @@ class Replayed:
     """`last_commit` is unknown if PostgreSQL has replayed none since it started.
 
     `missing_segment` is the last one of the archive, if it was not replayed. `archive_errors` are the reasons why
-    the end of the archive is unknown.
+    the end of the archive is unknown. `agent_failed` means that the backup agent is stopped or outdated, so that
+    nothing is known about the repositories.
     """
 
     lsn: int = 0
     last_commit: datetime | None = None
     missing_segment: str | None = None
     archive_errors: tuple[str, ...] = ()
+    agent_failed: bool = False
 
     def describe(self) -> str:
         when = (
             f"{self.last_commit.astimezone(UTC):%Y-%m-%d %H:%M:%S.%f} UTC" if self.last_commit else "unknown"
         )
         return f"last replayed commit: {when}; WAL up to {format_lsn(self.lsn)}"
+
+    @property
+    def may_fetch_more(self) -> bool:
+        return self.missing_segment is not None or self.agent_failed
 
     @property
     def archive_problem(self) -> str | None:
@@ -71,7 +77,7 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
         elif time.monotonic() - changed > QUIET_SECONDS:
             if has_archive and last.lsn:
                 last = _compare_with_archive(own, leader, last)
-            if not last.missing_segment or time.monotonic() - changed > FETCH_TIMEOUT:
+            if not last.may_fetch_more or time.monotonic() - changed > FETCH_TIMEOUT:
                 break
             own.site.hosts[leader].run(RETRY_REPOSITORIES, check=False)
     if not last.lsn:
@@ -83,5 +89,7 @@ def _compare_with_archive(own: SiteCluster, leader: str, replayed: Replayed) -> 
     try:
         found = call_agent(own.site.hosts[leader], "compare-with-archive", str(replayed.lsn))
     except HostError as error:
-        return replace(replayed, missing_segment=None, archive_errors=(error.message,))
-    return replace(replayed, missing_segment=found["missing"], archive_errors=tuple(found["errors"]))
+        return Replayed(
+            replayed.lsn, replayed.last_commit, archive_errors=(error.message,), agent_failed=True
+        )
+    return Replayed(replayed.lsn, replayed.last_commit, found["missing"], tuple(found["errors"]))
