@@ -346,6 +346,7 @@ def apply_with_tls_transition(
     `part` names a partial run, such as "--limit", in the errors for changes that need a full run; "" is a full run.
     """
     from kbpg.resources import certificate_names
+    from kbpg.steps.partial_run import access_check_steps
 
     create_run = partial(ahead.create_run, before_switchover=before_switchover, adopting=adopting)
     run = create_run(session, progress)
@@ -366,7 +367,7 @@ def apply_with_tls_transition(
         if first.has_failures:
             return first
         run.report.outcomes.extend(first.outcomes)
-    return run.apply(steps, after)
+    return run.apply(steps, [*after, *access_check_steps(steps)])
 
 
 @dataclass(frozen=True)

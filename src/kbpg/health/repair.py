@@ -35,6 +35,7 @@ from kbpg.services.patroni import NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.raft import require_no_unfinished_rebuild
 from kbpg.services.templates import sql_identifier
+from kbpg.steps.partial_run import access_check_steps
 from kbpg.wait import Poll
 
 # --- Starting Docker ---
@@ -104,7 +105,7 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
         require_saved_to_disk(site.context.pki, site.context.inventory.pki_path)
     context = site.context.limited_to(_hosts_for_step(site, repair.host))
     run = Run(context, site.hosts, site.controller, bench.listener)
-    report = run.apply((step,), after)
+    report = run.apply((step,), [*after, *access_check_steps([step])])
     failed = report.outcomes_with_status(Status.FAILED)
     if failed:
         error = failed[0].error

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network, ip_network
+from itertools import combinations
+from typing import Literal
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
@@ -39,6 +41,8 @@ from kbpg.services.templates import sql_literal
 DB_HOSTS, PROXIES = "db hosts", "proxies"
 Networks = tuple[IPv4Network, ...] | None
 Roles = Mapping[str, LoginRole]
+RulePart = Literal["firewall", "server", "pooler", "roles"]
+"""The fields of `Rules` that the steps change separately."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,12 @@ class Transition:
             for server in (old.server, new.server):
                 for pooler in (old.pooler, new.pooler):
                     yield replace(old, firewall=networks, server=server, pooler=pooler)
+
+    def partly_applied_rules(self, parts: Collection[RulePart]) -> Iterator[Rules]:
+        """Yield the rules that may hold during and after a run that changes only these parts, in any order."""
+        for count in range(1, len(parts) + 1):
+            for applied in combinations(parts, count):
+                yield replace(self.old, **{part: getattr(self.new, part) for part in applied})
 
 
 class NoAccidentalAdmission(Requirement):
@@ -104,11 +114,16 @@ class NoAccidentalAdmission(Requirement):
         cases = [
             Case(between, (each.old, each.new))
             for each in self._transitions(facts)
-            for between in each.intermediate_rules(in_order=not self._context.scope.is_limited)
+            for between in self._rules_meanwhile(each)
         ]
         own = {LOOPBACK, *(host.address for site in self._context.inventory.sites for host in site.hosts)}
-        if not (found := find_admissions(cases, ignored_addresses=own, tls_only=True)):
-            return []
+        found = find_admissions(cases, ignored_addresses=own, tls_only=True)
+        return self._describe_problem(found) if found else []
+
+    def _rules_meanwhile(self, transition: Transition) -> Iterator[Rules]:
+        return transition.intermediate_rules(in_order=not self._context.scope.is_limited)
+
+    def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
         return [
             "the firewall, PostgreSQL, PgBouncer and the roles change one after the other, and would meanwhile admit",
             *(f"  {each}" for each in found),
@@ -191,6 +206,26 @@ class NoAccidentalAdmission(Requirement):
                 pooled = serves_superuser if name == superuser else not privileged
                 present[name] = LoginRole(access_rules.all_groups(groups, name), pooled, privileged)
         return present, _desired_roles(inventory, present, groups)
+
+
+class NoAdmissionByPartialRun(NoAccidentalAdmission):
+    """The same for a run of only some steps, such as one that would create a role without its rule."""
+
+    id = "logins admitted by a partial run"
+
+    def __init__(self, context: Context, parts: Collection[RulePart]) -> None:
+        super().__init__(context, adopting=False)
+        self._parts = parts
+
+    def _rules_meanwhile(self, transition: Transition) -> Iterator[Rules]:
+        return transition.partly_applied_rules(self._parts)
+
+    def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
+        return [
+            "this command would apply only some of the inventory's access changes, and so admit",
+            *(f"  {each}" for each in found),
+            "hint: run kbpg apply-all first",
+        ]
 
 
 def _desired_roles(inventory: Inventory, present: Roles, groups: Mapping[str, Sequence[str]]) -> Roles:

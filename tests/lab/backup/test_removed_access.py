@@ -77,6 +77,15 @@ def open_the_firewall_only_after_the_rule(cluster):
     assert {"bob", "near"} - set(opened["except_roles"]) == {"near"}, "near cannot log in at all"
 
 
+def create_a_role_only_with_its_rule(cluster):
+    cluster.edit(roles=[*cluster.settings["roles"], role("far", access=ELSEWHERE)])
+    assert "and so admit role far" in cluster.fails("app", "shop")
+    assert cluster.sql("select count(*) from pg_roles where rolname = 'far'") == 0
+    cluster.apply()
+    cluster.json("app", "shop")
+    assert ports(cluster, "far") == set()
+
+
 def test_nobody_is_admitted_by_accident(bare):
     cluster = SiteLab(bare)
     cluster.edit(roles=[role("near", access=ELSEWHERE), role("bob"), STAFF])
@@ -109,4 +118,5 @@ def test_nobody_is_admitted_by_accident(bare):
     cluster.edit(roles=[role("near"), role("bob", access=ELSEWHERE), STAFF])
     assert "near" in admitted_roles(cluster.json("apply-all"))
     assert ports(cluster, "near") == ALL_PORTS
+    create_a_role_only_with_its_rule(cluster)
     cluster.assert_healthy()

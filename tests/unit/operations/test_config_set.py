@@ -380,6 +380,7 @@ def test_settings_apply_a_subset_of_stages_and_presets_also_the_proxy_steps() ->
     assert first.requirement
     assert [(each.place, each.resource.id) for each in first.items] == [(n, "patroni:ttl") for n in DATABASES]
     assert [each.number for each in config.steps_for_settings(parse_assignments(["failover=fast"]))] == [
+        1,
         2,
         3,
         4,

@@ -20,7 +20,9 @@ from kbpg.services.locked_roles import find_roles_with_rules, rule_file_facts, w
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
 from kbpg.sites.cli.new_roles import roles_without_rules
+from kbpg.steps import ALL
 from kbpg.steps.node import render_patroni_config
+from kbpg.steps.partial_run import access_check_steps
 from kbpg.steps.s05_pgvector import role_stages
 
 NETWORK, INSIDE, OUTSIDE = "198.51.100.0/24", "198.51.100.7", "203.0.113.7"
@@ -319,6 +321,42 @@ def test_replacing_a_rule_by_the_firewall_is_refused_only_with_limit():
     installed, desired = cluster({"access": NEAR}, prepare=OPEN), cluster({}, prepare=CLOSED)
     assert admitted(installed, desired)
     assert compared(installed, desired.limited_to([*DATABASES, PROXIES[0]])).change
+
+
+def compared_for_steps(numbers, installed, desired):
+    (check,) = access_check_steps([ALL[number] for number in numbers])
+    (stage,) = check.stages(after(installed, desired))
+    (item,) = stage.items
+    return compare(item, facts_of(installed, item.resource))
+
+
+@pytest.mark.parametrize(
+    ("numbers", "installed", "desired"),
+    [
+        ([5], cluster(), cluster({"access": NEAR})),
+        ([0, 5, 3, 4], cluster(), cluster({"access": "cert"})),
+        ([0, 2, 3, 4], cluster({"access": NEAR}, prepare=OPEN), cluster({}, prepare=CLOSED)),
+        ([4], cluster({"access": NEAR}, prepare=OPEN), cluster({}, prepare=CLOSED)),
+    ],
+    ids=["step 05", "app", "renew-tls", "config set"],
+)
+def test_a_partial_run_is_refused_if_it_skips_a_restriction(numbers, installed, desired):
+    assert compared(installed, desired).change is None
+    refused = compared_for_steps(numbers, installed, desired)
+    assert any(line.startswith("  role ann to any database from any network") for line in refused.lines)
+    assert refused.lines[-1] == "hint: run kbpg apply-all first"
+    assert compared_for_steps(numbers, desired, desired).change is None
+
+
+@pytest.mark.parametrize("number", [1, 2, 4])
+def test_the_steps_before_a_limited_role_is_created_run_alone(number):
+    assert compared_for_steps([number], cluster(), cluster({"access": NEAR})).change is None
+
+
+def test_a_partial_run_lists_whom_it_admits():
+    found = compared_for_steps([0, 2, 3, 4], cluster({"access": NEAR}), cluster({}))
+    assert found.change is None
+    assert any("role ann" in str(each) for each in found.admissions)
 
 
 def test_a_new_role_joins_a_rejected_group_before_it_can_log_in():
