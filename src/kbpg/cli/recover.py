@@ -5,9 +5,9 @@ from __future__ import annotations
 import getpass
 import os
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -17,31 +17,28 @@ from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE
-from kbpg.credentials import client_certificates, scram, storage
-from kbpg.credentials.certificate_store import key_file_name
+from kbpg.credentials import scram
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, KbpgError, Refused, UsageError
 from kbpg.hosts import ssh
 from kbpg.hosts.connect import connect_all
 from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import CA_FILE, certificate_directory
 from kbpg.inventory.document import escape_unprintable, split_jump_host, validate_base_dir, validate_jump_host
-from kbpg.inventory.load import format_key_path, load, parse_site, read_inventory_bytes
+from kbpg.inventory.load import load, parse_site, read_inventory_bytes
 from kbpg.inventory.model import Inventory, Ssh, SshSettings
 from kbpg.inventory.services import Cluster
-from kbpg.inventory.types import CA
 from kbpg.local import format_kbpg_command
 from kbpg.operations.credential_recovery import APP_PASSWORD
-from kbpg.operations.recover import key_files
+from kbpg.operations.recover.credentials import CredentialsWriter
 from kbpg.operations.recover.directory import NewFiles
+from kbpg.operations.recover.gaps import Gap, inventory_gaps, shown_path
 from kbpg.operations.recover.host_files import HostFiles
 from kbpg.operations.recover.inventories import RecoveredInventories, arrange_files
 from kbpg.operations.recover.passwords import RecoveredPasswords, recover_passwords
 from kbpg.operations.recover.peer import reconstruct_peer
 from kbpg.records.applied import APPLIED_STATE, AppliedRecord, SiteFiles, parse_record
 from kbpg.records.checkout import Checkout
-from kbpg.records.snapshot import snapshot_of_contents
 from kbpg.secret import Secret
 from kbpg.services.layout import Layout
 
@@ -113,16 +110,6 @@ def recover(
         raise typer.Exit(recovery.report())
 
 
-@dataclass(frozen=True)
-class _Gap:
-    """Something that was not recovered. It is `expected` if no host ever has it."""
-
-    what: str
-    why: str
-    remedy: str
-    expected: bool = False
-
-
 class _Recovery:
     _record: AppliedRecord
     _files: RecoveredInventories
@@ -136,10 +123,7 @@ class _Recovery:
         self._options, self._console, self._journal, self._stack = options, console, journal, stack
         self._settings = settings
         self._new = NewFiles()
-        self._gaps: list[_Gap] = []
-
-    def _command(self, *words: str) -> str:
-        return format_kbpg_command(self._files.own, *words)
+        self._gaps: list[Gap] = []
 
     # --- Inventories ---
 
@@ -198,45 +182,19 @@ class _Recovery:
         self._inventory = inventory = load(self._files.own)
         if self._files.own in self._new.written:
             Checkout(inventory.path, inventory.cluster.name).mark_seen(revision.id)
-        self._gaps += self._inventory_gaps()
+        self._gaps += inventory_gaps(inventory, self._record, self._files)
 
     def _reconstruct_peer(self) -> None:
         peer = reconstruct_peer(self._inventory, self._record.revisions[-1].files, self._hosts)
         if peer is None:
             return
         self._arrange(peer)
-        path = _shown(self._inventory.sites[-1].path)
+        path = shown_path(self._inventory.sites[-1].path)
         why = "these hosts did not record it, so only its hosts and ports were reconstructed"
         remedy = (
             f"when that site is back, run {format_kbpg_command(Path(path), 'inventory', 'pull', '--yes')}"
         )
-        self._gaps.append(_Gap("the other site's inventory", why, remedy, expected=True))
-
-    def _inventory_gaps(self) -> Iterator[_Gap]:
-        inventory, revision = self._inventory, self._record.revisions[-1]
-        if error := inventory.pair_error:
-            yield _Gap(
-                "a matching pair of inventories", "; ".join(error.problems), "correct the files by hand"
-            )
-        if revision.result in ("failed", "unfinished"):
-            why = f"the last run, {revision.origin}, is recorded as {revision.result}"
-            yield _Gap(
-                "an inventory that is known to work",
-                why,
-                self._command("inventory", "history"),
-                expected=True,
-            )
-        for site in inventory.sites:
-            if site.sources.own:
-                snapshot = snapshot_of_contents(
-                    site.sources.own, site.sources.shared, self._record.fingerprint
-                )
-                for key in snapshot.unresolved_keys:
-                    remedy = "replace the placeholder, or remove the key, before a command that applies the inventory"
-                    yield _Gap(f"{key} in {_shown(site.path)}", "it may be a secret", remedy, expected=True)
-        for loc in sorted(loc for loc in self._files.dropped if loc[0] == "build"):
-            remedy = "it is null now; set it again before images are built"
-            yield _Gap(format_key_path(loc), "no host has this file", remedy, expected=True)
+        self._gaps.append(Gap("the other site's inventory", why, remedy, expected=True))
 
     # --- Credentials ---
 
@@ -252,68 +210,13 @@ class _Recovery:
         if ask_app_password:
             self._console.stop_spinner()
             _add_app_password(passwords, inventory.cluster.app_user)
-        self._add_secrets({inventory.credentials_path: passwords.render()})
-        if os.path.realpath(inventory.credentials_path) not in map(str, self._new.kept):
-            self._gaps += self._password_gaps(passwords)
-        named = key_files.recover_named_files(inventory, hosts)
-        self._add_secrets(named.contents)
-        for path in (each for each in named.missing if not each.exists()):
-            remedy = "copy it there, or run this command again when more hosts are up"
-            self._gaps.append(_Gap(_shown(path), "no reachable host has it", remedy))
-        self._write_certificates()
-
-    def _add_secrets(self, contents: Mapping[Path, Secret]) -> None:
-        for path, content in contents.items():
-            self._new.add_secret(path, content, self._inventory.credentials_path.parent)
-
-    def _password_gaps(self, passwords: RecoveredPasswords) -> Iterator[_Gap]:
-        shown = _shown(self._inventory.credentials_path)
-        for name, why in passwords.problems.items():
-            yield _Gap(name, why, f"set it in {shown}, or remove that file and run this command again later")
-        if passwords.unknown:
-            yield _Gap(
-                f"the passwords of {', '.join(passwords.unknown)}",
-                f"the hosts have only their verifiers, which are now in {shown}",
-                "applications keep working, and kbpg leaves these passwords unchanged. For commands that log in as "
-                "these roles, such as validate, replace the verifiers with the passwords",
-                expected=True,
-            )
-
-    def _write_certificates(self) -> None:
-        """Certificates from another CA than the directory's would be unusable there."""
-        inventory = self._inventory
-        found = key_files.recover_certificates(inventory, self._hosts)
-        ca = certificate_directory(inventory) / CA_FILE
-        if ca in found:
-            self._add_secrets({ca: found.pop(ca)})
-        if os.path.realpath(ca) not in map(str, self._new.kept):
-            self._add_secrets(found)
-        clients = key_files.recover_client_certificates(inventory, self._hosts)
-        if clients.issued or clients.revoked:
-            client_certificates.save(
-                inventory.pki_path, clients | client_certificates.load(inventory.pki_path)
-            )
-        if not any(map(inventory.is_proxy, self._hosts)):
-            remedy = "run this command again when one is up"
-            self._gaps.append(
-                _Gap("the trusted and the revoked client certificates", "no proxy is reachable", remedy)
-            )
-        if inventory.tls.certificates:
-            remedy = (
-                f"a db host's stands in for it; put a new one, and any missing host's, in {_shown(ca.parent)}"
-            )
-            self._gaps.append(_Gap("kbpg's client certificate", "no host has it", remedy, expected=True))
-        elif not storage.locate(inventory.pki_path / key_file_name(CA)).exists():
-            remedy = (
-                f"to issue and renew certificates again, run {self._command('credentials', 'replace-ca')}"
-            )
-            self._gaps.append(_Gap("the CA's key", "no host has it", remedy, expected=True))
+        self._gaps += CredentialsWriter(inventory, hosts, self._new).write(passwords)
 
     # --- The result ---
 
     def report(self) -> int:
         revision = self._record.revisions[-1]
-        written, kept = list(map(_shown, self._new.written)), list(map(_shown, self._new.kept))
+        written, kept = list(map(shown_path, self._new.written)), list(map(shown_path, self._new.kept))
         title = (
             f"recovered cluster {self._record.cluster} from revision {revision.number} ({revision.origin})"
         )
@@ -332,7 +235,9 @@ class _Recovery:
             "kept": kept,
             "not_recovered": list(map(asdict, self._gaps)),
         }
-        self._console.report(document, [*lines, Line(f"next: {self._command('status')}", Style.HINT)])
+        self._console.report(
+            document, [*lines, Line(f"next: {format_kbpg_command(self._files.own, 'status')}", Style.HINT)]
+        )
         return int(Exit.OK if all(gap.expected for gap in self._gaps) else Exit.DIFFERS)
 
 
@@ -364,7 +269,3 @@ def _add_app_password(passwords: RecoveredPasswords, user: str) -> None:
         raise Refused(f"wrong password for {user}; no credentials were written", hint=_OPTIONAL_HINT)
     passwords.values[APP_PASSWORD] = given
     passwords.unknown.remove(user)
-
-
-def _shown(path: Path) -> str:
-    return os.path.relpath(os.path.realpath(path))
