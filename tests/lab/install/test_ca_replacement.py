@@ -18,6 +18,7 @@ from tests.lab.commands import assert_no_secrets, assert_row_on, run, write_row
 from tests.lab.harness import DB, HOSTS, PROXIES
 from tests.lab.install.test_certificates import expire
 from tests.lab.load import no_client_errors
+from tests.lab.shared_changes import CERTIFICATE_ROLE
 from tests.lab.snapshots import BACKUP
 
 from kbpg.credentials import certificates
@@ -29,7 +30,7 @@ pytestmark = pytest.mark.timeout(900)
 @pytest.mark.layout("etcd")
 def test_a_lost_ca_is_replaced_under_load_with_etcd_and_backups(bare, tmp_path):
     bare.edit(failover="fast", backup=BACKUP | {"stream_wal": True}, monitoring={"server": PROXIES[0]})
-    bare.edit(roles=[*bare.settings["roles"], {"name": "service", "access": {"method": "cert"}}])
+    bare.edit(roles=[*bare.settings["roles"], CERTIFICATE_ROLE])
     run(bare, "apply-all")
     client = bare.json("access", "issue", "service", str(tmp_path / "service"))
     old = copy_pki(bare, tmp_path / "old")
