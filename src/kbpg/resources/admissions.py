@@ -41,8 +41,8 @@ from kbpg.services.templates import sql_literal
 DB_HOSTS, PROXIES = "db hosts", "proxies"
 Networks = tuple[IPv4Network, ...] | None
 Roles = Mapping[str, LoginRole]
-RulePart = Literal["firewall", "server", "pooler", "roles"]
-"""The fields of `Rules` that the steps change separately."""
+RulePart = Literal["server", "pooler", "roles"]
+"""The fields of `Rules` that the steps after 01 change."""
 
 
 @dataclass(frozen=True)

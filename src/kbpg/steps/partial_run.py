@@ -10,13 +10,13 @@ from kbpg.engine.model import CLUSTER, Placed, Stage, Step
 from kbpg.resources.admissions import NoAdmissionByPartialRun, RulePart
 from kbpg.steps import PREPARE
 
-PART_BY_STEP: Mapping[int, RulePart] = {1: "firewall", 2: "server", 4: "pooler", 5: "roles"}
+PART_BY_STEP: Mapping[str, RulePart] = {"patroni": "server", "pgbouncer": "pooler", "pgvector": "roles"}
 
 
 def access_check_steps(steps: Sequence[Step]) -> list[Step]:
-    """Return a step with that requirement; none if `steps` change all parts of the access rules, or no part."""
-    parts = [PART_BY_STEP[step.number] for step in steps if step.number in PART_BY_STEP]
-    if len(parts) in (0, len(PART_BY_STEP)):
+    """Return a step with that requirement, if one is needed. A run from step 01 on is checked by that step."""
+    parts = [PART_BY_STEP[step.name] for step in steps if step.name in PART_BY_STEP]
+    if not parts or any(step.name == PREPARE.name for step in steps):
         return []
 
     def stages(context: Context) -> Sequence[Stage]:

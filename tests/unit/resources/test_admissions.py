@@ -11,6 +11,7 @@ from kbpg.engine.compare import Report, ResourceOutcome, compare
 from kbpg.engine.model import CLUSTER, Placed
 from kbpg.inventory.hba import read_records
 from kbpg.operations.access import explain
+from kbpg.operations.standby_first import raise_limits_step, steps_before_source
 from kbpg.resources import firewall
 from kbpg.resources.admissions import NoAccidentalAdmission
 from kbpg.resources.locked_roles import LockedRoles, RuleMarkers
@@ -348,9 +349,14 @@ def test_a_partial_run_is_refused_if_it_skips_a_restriction(numbers, installed, 
     assert compared_for_steps(numbers, desired, desired).change is None
 
 
-@pytest.mark.parametrize("number", [1, 2, 4])
+@pytest.mark.parametrize("number", [2, 4])
 def test_the_steps_before_a_limited_role_is_created_run_alone(number):
     assert compared_for_steps([number], cluster(), cluster({"access": NEAR})).change is None
+
+
+@pytest.mark.parametrize("steps", [ALL, steps_before_source(ALL), [ALL[0], raise_limits_step({})]])
+def test_no_run_of_apply_all_counts_as_partial(steps):
+    assert access_check_steps(steps) == []
 
 
 def test_a_partial_run_lists_whom_it_admits():
