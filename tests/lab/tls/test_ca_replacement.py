@@ -16,10 +16,10 @@ from tests.lab.ca_replacement import (
 )
 from tests.lab.commands import assert_no_secrets, assert_row_on, run, write_row
 from tests.lab.harness import DB, HOSTS, PROXIES
-from tests.lab.install.test_certificates import expire
 from tests.lab.load import no_client_errors
 from tests.lab.shared_changes import CERTIFICATE_ROLE
 from tests.lab.snapshots import BACKUP
+from tests.lab.tls.test_certificates import expire
 
 from kbpg.credentials import certificates
 from kbpg.secret import Secret
