@@ -118,6 +118,8 @@ def test_failsafe_mode_keeps_the_primary_only_while_it_reaches_all_nodes(cluster
     started = cluster.started()
     with checking_for_two_primaries(cluster) as load:
         cluster.everywhere(NO_QUORUM, DB)
+        # Patroni reports the mode only after a whole cycle has failed, and the current one may have renewed the lock
+        cluster.until(lambda: cluster.rest(primary).get("failsafe_mode_is_active"), 3 * TTL, "failsafe mode")
         load.keep_writing_for(TTL)
         assert cluster.rest(primary)["failsafe_mode_is_active"]
         assert (load.seen().errors, cluster.started()) == ((), started)
