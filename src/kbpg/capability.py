@@ -13,8 +13,8 @@ if TYPE_CHECKING:
     from kbpg.engine.model import Site
     from kbpg.health.diagnosis_hooks import DiagnosisHooks
     from kbpg.health.status_hooks import StatusHooks
+    from kbpg.inventory.topology import SiteRole
     from kbpg.operations.hooks import OperationHooks
-    from kbpg.services.site_changes import SiteRole
     from kbpg.steps.hooks import InstallHooks
     from kbpg.workflow import OpeningSession, Workflow
 

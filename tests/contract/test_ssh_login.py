@@ -23,7 +23,7 @@ from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.errors import AccessDenied, HostKeyError, Unreachable
 from kbpg.hosts.ssh import SshHost, connect
-from kbpg.inventory.model import Ssh
+from kbpg.inventory.hosts import Ssh
 
 
 def reach(settings: Ssh, **options: object) -> SshHost:

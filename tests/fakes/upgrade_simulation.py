@@ -114,7 +114,7 @@ class UpgradeSimulation(Simulation):
             if (
                 major
                 and not (major == 16 and self.paused)
-                and not self.context.inventory.is_replica_only(host)
+                and not self.context.inventory.topology.is_replica_only(host)
             ):
                 self.primaries.setdefault(major, host)
         writable = self.primaries.keys() - self.fenced

@@ -9,8 +9,9 @@ from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
 from kbpg.hosts.trust import TLS_DIRECTORY, TlsState
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.load import load
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.model import Inventory
 from kbpg.resources import firewall
 from kbpg.secret import Secret
 from kbpg.services import patroni, postgres

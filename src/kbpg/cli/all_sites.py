@@ -20,8 +20,9 @@ from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.topology import SiteRole
 from kbpg.local import format_kbpg_command
-from kbpg.services.site_changes import SharedChange, SiteRole, clear_pending, record_pending
+from kbpg.services.site_changes import SharedChange, clear_pending, record_pending
 from kbpg.session import READ_FOR_DIAGNOSIS, UserInteraction, open_session
 
 

@@ -24,7 +24,6 @@ from kbpg.services.consensus_record import (
     find_record,
     with_store,
 )
-from kbpg.services.node_roles import require_only_voters
 from kbpg.session import Session
 
 
@@ -33,7 +32,7 @@ def session_record(session: Session) -> ConsensusRecord:
 
 
 def migration_outcome(session: Session, record: ConsensusRecord, status: Status) -> ResourceOutcome:
-    require_only_voters(session.context, "migrate the consensus store")
+    session.context.topology.require_only_voters("migrate the consensus store")
     new = record.leaving or session.context.declared.consensus
     members = consensus_store(with_store(session.context, record.store)).member_hosts
     lines = (
@@ -52,7 +51,7 @@ def apply_with_migration(
 
     An interrupted migration is finished first, even if the inventory names the old store again.
     """
-    require_only_voters(session.context, "migrate the consensus store")
+    session.context.topology.require_only_voters("migrate the consensus store")
     context, outcomes = session.context, list[ResourceOutcome]()
     wanted, record = context.declared.consensus, session_record(session)
     while True:

@@ -40,12 +40,13 @@ from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError, Exit, KbpgError, NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
+from kbpg.inventory.topology import SiteRole
 from kbpg.operations import credential_recovery, password_rotation
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
 from kbpg.operations.password_rotation import PasswordRotationPhase, RotatingSite
 from kbpg.operations.raft_password import raft_rotation_blockers
 from kbpg.secret import MASK, Secret
-from kbpg.services.site_changes import SharedChange, SiteRole
+from kbpg.services.site_changes import SharedChange
 from kbpg.session import (
     RECOVER_CREDENTIALS,
     ROTATE_PASSWORDS,

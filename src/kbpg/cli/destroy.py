@@ -15,6 +15,7 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.topology import SiteRole
 from kbpg.local import format_kbpg_command
 from kbpg.operations import uninstall
 from kbpg.operations.hooks import SiteIdentity, operation_hooks
@@ -96,7 +97,7 @@ class Target:
         if self.site is None:
             return []
         lines = [f"site {self.site.name}, role {self.site.role}: {self.site.remark}"]
-        if self.site.role == "source" and self.inventory.peer:
+        if self.site.role == SiteRole.SOURCE and self.inventory.peer:
             command = format_kbpg_command(self.inventory.peer.path, "destroy", "--with-data")
             lines.append(f"to remove the standby instead, run {command}")
         return lines

@@ -15,7 +15,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.hosts.address_book import read_address_book
 from kbpg.hosts.connect import connect_all
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.operations.host_removal import HostToRemove, Removal, with_hosts_to_remove
 from kbpg.records.applied import APPLIED_STATE, read_copies
 from kbpg.services.haproxy import ConfiguredServersFact

@@ -22,7 +22,7 @@ from kbpg.cli.session_setup import (
 )
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PauseOptions
-from kbpg.cluster.replicas import find_primary, list_switchover_candidates, require_voter
+from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.engine.model import Site
@@ -168,7 +168,7 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
     """Show what would be lost, promote `to` if the user agreed, and return the exit code."""
     inventory = load(options.inventory_path)
     inventory.require_db_host(inventory.host(to).name)
-    require_voter(inventory, to)
+    inventory.topology.require_promotable(to)
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(options, console, "failover") as site:
             seen = read_failover_state(site, to)

@@ -25,8 +25,9 @@ from kbpg.hosts import ssh
 from kbpg.hosts.connect import connect_all
 from kbpg.hosts.host import Writer
 from kbpg.inventory.document import escape_unprintable, split_jump_host, validate_base_dir, validate_jump_host
+from kbpg.inventory.hosts import Ssh, SshSettings
 from kbpg.inventory.load import load, parse_site, read_inventory_bytes
-from kbpg.inventory.model import Inventory, Ssh, SshSettings
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import Cluster
 from kbpg.local import format_kbpg_command
 from kbpg.operations.credential_recovery import APP_PASSWORD

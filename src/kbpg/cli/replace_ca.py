@@ -27,10 +27,11 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.options import Options
 from kbpg.errors import NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
+from kbpg.inventory.topology import SiteRole
 from kbpg.operations import ca_replacement as operation
 from kbpg.phases import Begins, Phase
 from kbpg.services import installed_certificates as installed
-from kbpg.services.site_changes import SharedChange, SiteRole
+from kbpg.services.site_changes import SharedChange
 from kbpg.session import CHANGE_EVERY_NODE, Session
 from kbpg.steps.rotation import certificate_steps
 

@@ -50,7 +50,7 @@ def _position_fact(site: Site) -> RowsFact:
 
 def _await_position(site: Site, position: int, seconds: float) -> None:
     fact = _position_fact(site)
-    behind = [host.name for host in site.context.db_hosts if host.is_voter or host.serves_reads]
+    behind = site.context.topology.serving_clients
     for _ in site.poll(seconds):
         facts = site.refresh_facts(dict.fromkeys(behind, (fact,)))
         behind = [name for name in behind if (facts.get_or_none(fact, name) or [[0]])[0][0] < position]

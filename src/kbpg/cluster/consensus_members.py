@@ -8,7 +8,6 @@ from kbpg.errors import NotConverged, Refused
 from kbpg.local import load_host_script
 from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
 from kbpg.services.layout import PATRONI
-from kbpg.services.node_roles import voter_names
 from kbpg.services.quorum import Consensus
 from kbpg.wait import Poll
 
@@ -27,7 +26,7 @@ def read_consensus(site: Site) -> Consensus:
     """Query the member on every connected db host."""
     context = site.context
     return consensus_state(
-        site.refresh_facts(dict.fromkeys(voter_names(context), (member_status_fact(context),))), context
+        site.refresh_facts(dict.fromkeys(context.topology.voters, (member_status_fact(context),))), context
     )
 
 

@@ -13,13 +13,11 @@ from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact, merge_facts
 from kbpg.engine.model import Site
 from kbpg.errors import Refused, UsageError
 from kbpg.hosts.host import Output
-from kbpg.inventory.model import Inventory
 from kbpg.services.consensus import member_status_fact
 from kbpg.services.data_directory import DataFact, Ownership, check_data_ownership, ownership_record_path
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import SHOW_SERVERS_STATE, parse_server_state_column
 from kbpg.services.layout import host_paths
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import (
     NodeFact,
     hosts_by_member,
@@ -147,7 +145,7 @@ def list_switchover_candidates(site: Site, leaving: str) -> list[Candidate]:
     wanted: dict[str, Sequence[Fact[object]]] = {
         name: (node, fact if name == leaving else replay)
         for name in _connected_db_hosts(site)
-        if name in (leaving, *voter_names(site.context))
+        if name in (leaving, *site.context.topology.promotable)
     }
     routes = {name: (SERVERS,) for name in site.context.proxy_names if name in site.hosts}
     facts = site.refresh_facts(merge_facts(wanted, routes))
@@ -172,7 +170,7 @@ def _candidates_from_facts(site: Site, facts: Facts, leaving: str) -> list[Candi
     rows = {hosts.get(str(row[0]), str(row[0])): row for row in facts.get_or_none(fact, leaving) or ()}
     return [
         _evaluate_candidate(context, facts, node, name, rows)
-        for name in voter_names(context)
+        for name in context.topology.promotable
         if name != leaving
     ]
 
@@ -256,15 +254,6 @@ def candidate_timeout(context: Context) -> float:
     return REJOIN_SECONDS + CYCLES_UNTIL_SYNCHRONOUS * context.inventory.timers.loop_wait
 
 
-def require_voter(inventory: Inventory, name: str) -> None:
-    """Raise `Refused` if this host must not be promoted."""
-    if inventory.is_replica_only(name):
-        raise Refused(
-            f"{name} is replica-only, and never becomes the primary",
-            hint="see docs/replicas.md#change-a-hosts-role",
-        )
-
-
 def choose_switchover_candidate(site: Site, leaving: str, to: str = "") -> Candidate:
     """Return the replica to promote: `to`, or the best one. Waits up to `candidate_timeout` for transient problems.
 
@@ -273,7 +262,7 @@ def choose_switchover_candidate(site: Site, leaving: str, to: str = "") -> Candi
     """
     if to and to not in site.context.db_names:
         raise UsageError(f"{to} is not a db host", hint=f"db hosts: {', '.join(site.context.db_names)}")
-    require_voter(site.context.inventory, to)
+    site.context.inventory.topology.require_promotable(to)
     if to == leaving:
         raise UsageError(f"{to} is already the primary")
     found, told = list[Candidate](), False

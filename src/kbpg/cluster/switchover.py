@@ -32,7 +32,6 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.local import run_in_background
 from kbpg.phases import Begins, Phase
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import NodeFact, member_name
 from kbpg.wait import Poll
 
@@ -316,7 +315,7 @@ def _switch_over_while_paused(
     asked = time.monotonic() - clients.since
     _start_thread(_request_switchover, site, leaving, candidate, refusals, silences, stop)
     ends = clients.since + pause_time_limit(site.context)
-    others = [name for name in voter_names(site.context) if name != leaving and name in site.hosts]
+    others = [name for name in site.context.topology.promotable if name != leaving and name in site.hosts]
     # The sooner a replica follows the new primary, the sooner it confirms the first commit
     wake_patroni_while_paused(site, others, clients, ends, after=MIN_SHUTDOWN_SECONDS)
     leader = await_first_promoted(site, others, ends, stop)

@@ -18,7 +18,6 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import Fault
 from kbpg.operations.restart import restart_nodes
 from kbpg.services.layout import PATRONI, PGBOUNCER, host_paths
-from kbpg.services.node_roles import voter_names
 from kbpg.wait import Poll
 
 # --- Faults ---
@@ -82,7 +81,7 @@ def undo_steps_for_power_cut(context: Context, target: str) -> tuple[UndoStep, .
 
 def undo_steps_for_bulk_load_power_cut(context: Context, target: str) -> tuple[UndoStep, ...]:
     """Power on the target, and resume the other nodes' WAL receivers in case the drill was killed before it did."""
-    others = [name for name in voter_names(context) if name != target]
+    others = [name for name in context.topology.voters if name != target]
     return (
         *undo_steps_for_power_cut(context, target),
         *(UndoStep(UndoKind.RECEIVE, name) for name in others),

@@ -14,7 +14,6 @@ from kbpg.lab.docker import PREFIX
 from kbpg.local import load_host_script, parallel_map
 from kbpg.operations.patroni_pause import CRASH, FREEZE
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import ClusterFact
 from kbpg.wait import Poll
 
@@ -115,7 +114,7 @@ def resume_replica_wal_receivers(ground: DrillCluster, target: str) -> None:
 
 
 def _voters_except_target(ground: DrillCluster, target: str) -> list[str]:
-    return [name for name in voter_names(ground.context) if name != target]
+    return [name for name in ground.context.topology.voters if name != target]
 
 
 def _start_bulk_load(ground: DrillCluster, host: Writer) -> None:

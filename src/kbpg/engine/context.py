@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING
 
 from kbpg.hosts.sql import Login
 from kbpg.hosts.trust import TlsState
+from kbpg.inventory.topology import Topology
 
 if TYPE_CHECKING:
     from kbpg.credentials.certificate_store import Pki
     from kbpg.credentials.external_etcd import EtcdCertificates
     from kbpg.credentials.model import Credentials
-    from kbpg.inventory.model import DbHost, Host, Inventory
+    from kbpg.inventory.hosts import DbHost, Host
+    from kbpg.inventory.model import Inventory
 
 
 @dataclass(frozen=True)
@@ -115,6 +117,11 @@ class Context:
     def db_hosts(self) -> list[DbHost]:
         """Return the nodes of this cluster. Those of a sibling are still in its consensus store."""
         return [host for host in self.inventory.db if not (self.sibling and host.name in self.sibling.hosts)]
+
+    @property
+    def topology(self) -> Topology:
+        """Return the roles of this cluster's nodes."""
+        return Topology(tuple(self.db_hosts))
 
     @property
     def db_names(self) -> list[str]:

@@ -30,7 +30,7 @@ from kbpg.health.queries import (
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, find_slow_hosts
 from kbpg.health.status_hooks import with_capability_problems
 from kbpg.hosts.host import Reader, format_ssh_command
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.local import DEFAULT_INVENTORY
 from kbpg.services.docker import ContainersFact
 from kbpg.services.haproxy import Server
@@ -96,7 +96,7 @@ class Snapshot:
 
     @property
     def connected_voters(self) -> list[str]:
-        return [name for name in self.connected_db_hosts if not self.inventory.is_replica_only(name)]
+        return [name for name in self.connected_db_hosts if not self.inventory.topology.is_replica_only(name)]
 
     @property
     def connected_proxies(self) -> list[str]:

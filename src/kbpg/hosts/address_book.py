@@ -6,7 +6,8 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.local import replace_file
 
 FILE_NAME = "hosts.json"

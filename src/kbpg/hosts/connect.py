@@ -13,7 +13,8 @@ from kbpg.errors import CommandTimeout, HostError, KbpgError, LoginTimeout
 from kbpg.hosts.options import ConnectOptions
 from kbpg.hosts.settings import Recorder
 from kbpg.hosts.trust import Trust
-from kbpg.inventory.model import Inventory, Ssh
+from kbpg.inventory.hosts import Ssh
+from kbpg.inventory.model import Inventory
 from kbpg.local import YesNoPrompt, run_parallel_jobs
 
 if TYPE_CHECKING:

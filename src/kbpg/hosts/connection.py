@@ -19,7 +19,7 @@ from kbpg.errors import ConnectionLost, HostError, LoginTimeout, Unreachable
 from kbpg.hosts.known_hosts import HostKey, known_keys, known_keys_without_port, verify_host_key
 from kbpg.hosts.login import log_in
 from kbpg.hosts.settings import Target, resolve_jump_hosts
-from kbpg.inventory.model import Ssh
+from kbpg.inventory.hosts import Ssh
 from kbpg.local import YesNoPrompt
 
 # paramiko's log repeats, with tracebacks, what kbpg reports in one line

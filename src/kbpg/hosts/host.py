@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Protocol, cast
 
 from kbpg.errors import HostError, KbpgError, LockLost
 from kbpg.hosts.settings import DEFAULT_KEYS, Target, resolve_jump_host, resolve_ssh_target
-from kbpg.inventory.model import Ssh
+from kbpg.inventory.hosts import Ssh
 from kbpg.local import current_username, home_directory, load_host_script
 
 if TYPE_CHECKING:

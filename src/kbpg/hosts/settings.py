@@ -14,7 +14,7 @@ from typing import Protocol
 from kbpg.errors import Unreachable
 from kbpg.hosts import ssh_config
 from kbpg.hosts.ssh_config import ConfigError, ConfigFiles, SshOptions, expand_path
-from kbpg.inventory.model import Ssh
+from kbpg.inventory.hosts import Ssh
 from kbpg.local import current_username, home_directory
 
 

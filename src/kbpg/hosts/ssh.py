@@ -29,7 +29,7 @@ from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, ShellQuery, Writer
 from kbpg.hosts.settings import HeldLock, NullRecorder, Recorder, resolve_ssh_target
 from kbpg.hosts.sudo import detect_sudo_method
 from kbpg.hosts.tunnel import PortForward
-from kbpg.inventory.model import Ssh
+from kbpg.inventory.hosts import Ssh
 from kbpg.local import YesNoPrompt
 from kbpg.prompts import Prompter, SudoPasswords
 

@@ -44,7 +44,11 @@ def check_replica_settings(inventory: Inventory) -> Iterator[tuple[Loc, str]]:
 
 
 def check_read_port_has_a_replica(inventory: Inventory) -> Iterator[tuple[Loc, str]]:
-    if inventory.haproxy.read_fallback == "none" and len(inventory.db) > 1 and not inventory.has_read_replica:
+    if (
+        inventory.haproxy.read_fallback == "none"
+        and len(inventory.db) > 1
+        and not inventory.topology.has_read_replica
+    ):
         yield (
             ("haproxy", "read_fallback"),
             "none needs a replica that serves reads, whichever host is the primary",

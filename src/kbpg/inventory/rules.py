@@ -26,7 +26,8 @@ from kbpg.inventory.document import (
 )
 from kbpg.inventory.extensions import extension_catalog
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
-from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Host, Inventory, Setting
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory, Setting
 from kbpg.inventory.services import MANAGED_PARAMETERS, UNPATCHED_MIN_TTL
 from kbpg.inventory.types import (
     READ_SUFFIX,
@@ -71,7 +72,7 @@ SSH_PORT = 22
 
 @rule("db")
 def check_db_count(inventory: Inventory) -> Iterator[Violation]:
-    count = len(inventory.voters)
+    count = len(inventory.topology.voters)
     if count < len(inventory.db) and count % 2 == 0:
         yield ("db",), f"expected an odd number of hosts without replica_only or delay, got {count}"
     elif not count:
@@ -98,7 +99,7 @@ rule("db", "proxies")(replica_rules.check_zones)
 @rule("db", "cluster.synchronous", "haproxy.read_fallback")
 def check_single_db_host(inventory: Inventory) -> Iterator[Violation]:
     """Refuse the settings that would wait for a replica forever."""
-    if len(inventory.voters) == 1 < len(inventory.db) and inventory.cluster.synchronous == "strict":
+    if len(inventory.topology.voters) == 1 < len(inventory.db) and inventory.cluster.synchronous == "strict":
         yield ("cluster", "synchronous"), "strict needs a replica without replica_only or delay"
     if len(inventory.db) != 1:
         return

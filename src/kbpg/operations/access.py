@@ -8,7 +8,8 @@ from ipaddress import ip_address
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory import access_rules
 from kbpg.inventory.hba import REJECT, SCRAM, Connection, HbaRecord, first_match
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.resources.firewall import port_rules
 
 

@@ -46,7 +46,7 @@ def _components(context: Context) -> Iterator[Component]:
     db, proxies = [host.name for host in context.inventory.db], context.proxy_names
     yield from (Component(PATRONI, db), Component(HAPROXY, proxies), Component(PGBOUNCER, proxies))
     for key, store in STORES.items():
-        hosts = [host.name for host in context.inventory.voters] if key == context.inventory.consensus else []
+        hosts = context.inventory.topology.voters if key == context.inventory.consensus else []
         for name in store.own_containers:
             yield Component(name, hosts, f"the inventory has no `consensus: {key}`")
     holders = proxies if context.inventory.cluster.virtual_ip else []

@@ -34,7 +34,7 @@ from kbpg.resources.patroni import UNMANAGED_KEYS, desired_configuration, flatte
 from kbpg.services.files import content_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI
 from kbpg.services.machine import HardwareFact, minimum_hardware
-from kbpg.services.node_roles import node_parameters, sizing_names
+from kbpg.services.node_roles import node_parameters
 from kbpg.services.patroni import HOT_STANDBY_LIMITS, ConfigFact, NodeFact, primary_from_facts
 from kbpg.services.postgres import BLOCK_SIZE, KB, MB, MIN_WAL_KEEP_SIZE, PRELOAD_SETTING
 from kbpg.steps import ALL, settings
@@ -236,7 +236,7 @@ def validate_settings(site: Site, assignments: Sequence[SettingChange]) -> dict[
             )
         )
         raise_if_problems(
-            _check_memory_settings(found, minimum_hardware(facts, sizing_names(context)).memory)
+            _check_memory_settings(found, minimum_hardware(facts, context.topology.with_shared_sizing).memory)
         )
         raise_if_problems(_check_wal_keep_size(found))
     except NotKnown as silence:
@@ -380,12 +380,12 @@ def verify_effective_settings(site: Site, trials: Mapping[str, ValueValidation])
         try:
             found = facts.get(server, name)
         except NotKnown as error:
-            if context.inventory.delay_of(name) and isinstance(error, LoginRejected):
+            if context.inventory.topology.delay_of(name) and isinstance(error, LoginRejected):
                 continue  # it gets kbpg's password late
             found = {}
             problems.append(f"{name}: {error.reason}")
         own = {*node_parameters(context.inventory, name)}
-        own.update(HOT_STANDBY_LIMITS if context.inventory.delay_of(name) else ())
+        own.update(HOT_STANDBY_LIMITS if context.inventory.topology.delay_of(name) else ())
         in_force[name] = {key: s.shown for key in trials if (s := found.get(key))}
         pending[name] = [s.name for s in found.values() if s.pending_restart and s.name not in own]
         problems += [f"{name}: {key} is pending a restart" for key in pending[name]]

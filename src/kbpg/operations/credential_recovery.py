@@ -97,7 +97,7 @@ def read_password_verifiers(
     """
     port = str(inventory.ports.postgresql)
     psql = ["psql", "-XAtq", "-U", superuser, "-p", port, "-d", "postgres", "-c", _VERIFIERS]
-    names = sorted((host.name for host in inventory.db), key=inventory.delay_of)
+    names = sorted((host.name for host in inventory.db), key=inventory.topology.delay_of)
     for host in (hosts[name] for name in names if name in hosts):
         try:
             output = host.run(["docker", "exec", "--user", OWNER, PATRONI, *psql], check=False)

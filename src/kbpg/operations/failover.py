@@ -20,7 +20,6 @@ from kbpg.resources.wal_position import (
     read_wal_positions,
 )
 from kbpg.services.layout import PATRONI
-from kbpg.services.node_roles import replica_only_names
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.quorum import Consensus
 
@@ -206,7 +205,7 @@ def _read_node_roles(site: Site, host: str) -> FailoverState:
     nodes = {name: _node_status_or_error(facts, node, name) for name in names}
     rows = {name: facts.get_or_none(self_, name) for name in names}
     writable = tuple(name for name, found in rows.items() if found and found[0][0] is False)
-    return FailoverState(host, consensus, nodes, writable, {}, tuple(replica_only_names(context)))
+    return FailoverState(host, consensus, nodes, writable, {}, tuple(context.topology.replica_only))
 
 
 def _node_status_or_error(facts: Facts, node: NodeFact, name: str) -> NodeStatus | str:

@@ -17,7 +17,6 @@ from kbpg.local import load_host_script
 from kbpg.operations.failover import PROMOTION_TIMEOUT, fail_over, read_failover_state
 from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
 from kbpg.services.layout import PATRONI
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import (
     LEADER_ROLES,
     ClusterFact,
@@ -47,7 +46,7 @@ def _read_nodes(site: Site) -> tuple[dict[str, NodeStatus], dict[str, dict[str, 
     """Return each responding node's status, and its view of the members. All are keyed by inventory name."""
     port, names = (
         site.context.inventory.ports.patroni,
-        {h.address: h.name for h in site.context.db_hosts if h.is_voter},
+        {h.address: h.name for h in site.context.topology.voter_hosts},
     )
     node, cluster = NodeFact(port), ClusterFact(port)
     facts = site.refresh_facts({name: (node, cluster) for name in names.values() if name in site.hosts})
@@ -63,7 +62,7 @@ def _lock_holders(views: Mapping[str, Mapping[str, Member]]) -> set[str]:
 
 def plan_fencing(site: Site) -> FencePlan:
     """Changes nothing. Raises `Refused`."""
-    (nodes, views), names = _read_nodes(site), voter_names(site.context)
+    (nodes, views), names = _read_nodes(site), site.context.topology.voters
     paused, holders = any(node.paused for node in nodes.values()), _lock_holders(views)
     if not holders and paused and any(node.receiving for node in nodes.values()):
         holders = (

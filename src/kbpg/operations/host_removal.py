@@ -20,7 +20,8 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.cdc import member_slot_name
-from kbpg.inventory.model import DbHost, Host, Inventory, ProxyHost
+from kbpg.inventory.hosts import DbHost, Host, ProxyHost
+from kbpg.inventory.model import Inventory
 from kbpg.operations import uninstall
 from kbpg.operations.consensus import store_operations
 from kbpg.resources.etcd import discard_member
@@ -28,7 +29,6 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, PGBACKREST_SERVER, host_paths
 from kbpg.services.membership import UnlistedHost, is_listening
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
 from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside
@@ -139,7 +139,7 @@ class Removal:
     @property
     def must_wait(self) -> bool:
         """Whether the steps have to start the cluster first, because not all of its nodes are running."""
-        running = all(map(self._is_running, self._target.inventory.voters))
+        running = all(map(self._is_running, self._target.inventory.topology.voter_hosts))
         return (
             not running
             and not (self.primary and self._consensus.hosts_with_quorum_and_leader)
@@ -169,7 +169,7 @@ class Removal:
             )
         if not self.primary:
             raise Refused(f"cannot remove {names}: there is no primary", hint="kbpg diagnose")
-        current, wanted = self._nodes_with_data(), voter_names(self._target)
+        current, wanted = self._nodes_with_data(), self._target.topology.voters
         voting = [name for name in current if not self._runs_without_vote(name)]
         if self._alive and 2 * len(voting) <= len(wanted) < 2 * len(current):
             raise Refused(
@@ -190,7 +190,7 @@ class Removal:
     def _nodes_with_data(self) -> list[str]:
         node, names = NodeFact(self._target.inventory.ports.patroni), self._site.context.db_names
         streaming = streaming_replicas(self._site.facts, node, self.primary, names)
-        return [name for name in voter_names(self._target) if name == self.primary or name in streaming]
+        return [name for name in self._target.topology.voters if name == self.primary or name in streaming]
 
     def impact(self, host: HostToRemove) -> Impact:
         if host.name == self.primary and host.was_db:
@@ -252,9 +252,9 @@ class Removal:
 
     def _hand_over(self) -> None:
         candidates = list_switchover_candidates(self._site, self.primary)
-        best = next(each for each in candidates if each.name in voter_names(self._target))
+        best = next(each for each in candidates if each.name in self._target.topology.voters)
         self.primary = switchover(self._site, leaving=self.primary, to=best.name).leader
-        if self.primary not in voter_names(self._target):
+        if self.primary not in self._target.topology.voters:
             raise NotConverged(
                 f"{self.primary} became the primary instead", hint="run the same command again"
             )

@@ -34,7 +34,6 @@ from kbpg.secret import Secret
 from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
-from kbpg.services.node_roles import undelayed_names
 from kbpg.services.patroni import (
     REST_USER,
 )
@@ -179,7 +178,7 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
     }
     if name in on_servers:
         user, query = on_servers[name]
-        for host in undelayed_names(context):
+        for host in context.topology.current:
             yield _sql_endpoint(site, name, host, user, "postgres", ports.postgresql, query)
     elif name == "PATRONI_REST_PASS":
         for host in context.db_names:
@@ -223,7 +222,7 @@ def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[Lo
     facts = site.refresh_facts(
         merge_facts(dict.fromkeys(context.proxy_names, (pools,)), dict.fromkeys(context.db_names, (there,)))
     )
-    existing = {row[0] for host in undelayed_names(context) for row in facts.get_or_none(there, host) or ()}
+    existing = {row[0] for host in context.topology.current for row in facts.get_or_none(there, host) or ()}
     for proxy in context.proxy_names:
         rows = facts.get_or_none(pools, proxy) or ()
         used = [row[0] for row in rows if row[1] == user and row[0].removesuffix(READ_SUFFIX) in existing]

@@ -46,7 +46,6 @@ from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
-from kbpg.services.node_roles import replica_only_names, voter_names
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
 from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time
@@ -321,7 +320,7 @@ class Rebuild:
 
     def __init__(self, site: Site, without: tuple[str, ...] = ()) -> None:
         self.site, self._context, self._without = site, site.context, without
-        self.names = [name for name in voter_names(site.context) if name in site.hosts]
+        self.names = [name for name in site.context.topology.voters if name in site.hosts]
         paths = host_paths(site.context)
         self._raft, self._config = paths.raft_dir, f"{paths.patroni_dir}/patroni.yml"
         self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
@@ -350,7 +349,7 @@ class Rebuild:
                 parse_json_object(record.text if record else None).get("system_identifier") or ""
             )
             started = started or rebuild_start_time(left)
-        lost = tuple(name for name in voter_names(self._context) if name not in self.names)
+        lost = tuple(name for name in self._context.topology.voters if name not in self.names)
         lost += self._former_voters()
         nodes = self._read_node_statuses()
         leaders = tuple(name for name, node in nodes.items() if node.is_primary)
@@ -378,7 +377,7 @@ class Rebuild:
             (site.facts.get_or_none(DB_CONTAINERS, name) or {}).get(PATRONI, {}) for name in self.names
         )
         gets_vote = any(REPLICA_GUARD.name in str(each.get("Config", {}).get("Cmd")) for each in containers)
-        if not gets_vote and not replica_only_names(context):
+        if not gets_vote and not context.topology.replica_only:
             return ()
         unlisted = find_unlisted_hosts(context, site.refresh_facts(membership_facts(context)))
         former = {
@@ -463,7 +462,7 @@ class Rebuild:
     def _restart_replica_only_nodes(self) -> None:
         """They have the old log in memory. The cluster does not need them, so a failure is only reported."""
         restart = ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-        for name in replica_only_names(self._context):
+        for name in self._context.topology.replica_only:
             if name in self.site.hosts and name not in self._without:
                 self.site.say(f"{name}: restarting Patroni")
                 try:

@@ -52,7 +52,6 @@ from kbpg.phases import Begins, Phase
 from kbpg.resources.container import read_log_tail
 from kbpg.services.consensus import member_addresses
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
-from kbpg.services.node_roles import replica_only_names, voter_names
 from kbpg.services.patroni import (
     NodeFact,
     StreamingReplica,
@@ -112,7 +111,7 @@ def read_raft_password_state(site: Site) -> RaftPasswordState:
         except (NotKnown, HostError) as silence:
             silent[name] = silence.reason
 
-    names = voter_names(context)
+    names = context.topology.voters
     parallel_map(query_or_record_error, names)
     return RaftPasswordState(
         {name: new[name] for name in names if name in new},
@@ -215,7 +214,9 @@ def _describe_non_streaming_replicas(site: Site) -> list[str]:
         leader, streaming = _read_primary_and_replicas(site)
     except NotKnown as reason:
         return [reason.reason]
-    return [f"{n} is not streaming" for n in voter_names(site.context) if n != leader and n not in streaming]
+    return [
+        f"{n} is not streaming" for n in site.context.topology.voters if n != leader and n not in streaming
+    ]
 
 
 def rotate_raft_password(
@@ -256,7 +257,7 @@ def rotate_raft_password(
     )
     if lines:
         lines.append(f"automatic failover was off for {time.monotonic() - began:.0f} s")
-    for name in replica_only_names(site.context):  # a client cannot be asked which password it has
+    for name in site.context.topology.replica_only:  # a client cannot be asked which password it has
         await_rewind(site, name)
         _restart_with_new_password(site, name, write)
         await_streaming(site, name, seconds=REJOIN_TIMEOUT)
@@ -348,7 +349,7 @@ def _await_safe_to_restart(site: Site, seen: RaftPasswordState, host: str) -> No
     A replica on the old side follows the primary that it last knew, which may have been demoted.
     """
     crossed = len(seen.new) >= seen.quorum_size
-    needed = set(seen.new if crossed else voter_names(site.context)) - {host}
+    needed = set(seen.new if crossed else site.context.topology.voters) - {host}
 
     def is_safe_to_restart() -> bool:
         leader, streaming = _read_primary_and_replicas(site)
@@ -436,7 +437,7 @@ def _await_condition(site: Site, what: str, seconds: float, check: Callable[[], 
 
     The rotation needs every member, so a lost connection to any of them raises `HostError`.
     """
-    if found := site.poll(seconds, each=voter_names(site.context)).until(check, NotKnown, HostError):
+    if found := site.poll(seconds, each=site.context.topology.voters).until(check, NotKnown, HostError):
         return found
     detail = read_log_tail(site, PATRONI, host) if host else ()
     raise NotConverged(

@@ -12,7 +12,6 @@ from kbpg.engine.model import Impact, Site, StartFailed
 from kbpg.errors import Refused
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import RestartOrder
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import NodeFact
 
 
@@ -42,7 +41,7 @@ def restart_nodes(
     If there will be a switchover, `before_switchover` is called before the first restart, and may raise to cancel.
     """
     primary = find_primary(site)
-    needed = list(dict.fromkeys([*voter_names(site.context), *hosts]))
+    needed = list(dict.fromkeys([*site.context.topology.voters, *hosts]))
     missing = [name for name in needed if name not in site.hosts]
     if missing:
         raise Refused(

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
-from kbpg.cluster.replicas import ReplicaInspector, require_voter
+from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.local import load_host_script
@@ -53,7 +53,7 @@ def read_branches(site: Site) -> dict[str, Branch]:
 
 def plan_resolution(site: Site, primary: str) -> Resolution:
     """Changes nothing. Raises `Refused`."""
-    require_voter(site.context.inventory, primary)
+    site.context.inventory.topology.require_promotable(primary)
     context, branches = site.context, read_branches(site)
     if primary not in branches or len(branches) < 2:
         raise Refused(

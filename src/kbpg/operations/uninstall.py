@@ -22,7 +22,7 @@ from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader, Writer
 from kbpg.hosts.sql import Login
-from kbpg.inventory.model import Role
+from kbpg.inventory.hosts import Role
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
 from kbpg.local import load_host_script, parallel_map

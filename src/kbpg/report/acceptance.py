@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from kbpg.engine.facts import Fact
     from kbpg.health.acceptance.run import ValidationResult
     from kbpg.health.acceptance.subject import AcceptanceSubject
-    from kbpg.inventory.model import Host
+    from kbpg.inventory.hosts import Host
     from kbpg.inventory.prediction import RecoveryPrediction
 
 

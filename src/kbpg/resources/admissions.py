@@ -26,7 +26,8 @@ from kbpg.inventory.admissions import (
     find_admissions,
 )
 from kbpg.inventory.hba import ALL, EVERYWHERE, SCRAM, HbaRecord, read_records
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources import firewall
 from kbpg.resources.access import PgHbaFact

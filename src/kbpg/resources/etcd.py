@@ -17,7 +17,6 @@ from kbpg.services.consensus import NEW_CLUSTER_FLAG, Etcd, member_addresses, me
 from kbpg.services.docker import ETCD_CONTAINER
 from kbpg.services.files import FileFact
 from kbpg.services.layout import ETCD, OWNER, host_paths
-from kbpg.services.node_roles import voter_names
 from kbpg.services.quorum import ConsensusMember
 
 DEADLINE = 30.0
@@ -210,7 +209,7 @@ class EtcdUser(Resource):
     waits = True
 
     def __init__(self, context: Context) -> None:
-        self._password, self._names = context.credentials.raft_password, voter_names(context)
+        self._password, self._names = context.credentials.raft_password, context.topology.voters
         self._login = etcd.PatroniLoginFact(context.inventory.ports.etcd, self._password)
         self.facts = (self._login,)
 
@@ -260,7 +259,7 @@ class NoFormerEtcdUsers(Resource):
 
     def have(self, facts: Facts) -> Want:
         """With `--limit` they stay, because the other hosts may still log in as one."""
-        files = (facts.get_or_none(self._file, name) for name in voter_names(self._context))
+        files = (facts.get_or_none(self._file, name) for name in self._context.topology.voters)
         done = self._context.scope.is_limited or any(file and file.text == self._user for file in files)
         return ABSENT if done else {"users": "not checked"}
 
@@ -270,5 +269,5 @@ class NoFormerEtcdUsers(Resource):
             for user in client.query("auth/user/list")["users"]:
                 if user.startswith(f"{etcd.PATRONI_ROLE}-") and user != self._user:
                     client.change("auth/user/delete", {"name": user})
-        for name in (each for each in voter_names(self._context) if each in site.hosts):
+        for name in (each for each in self._context.topology.voters if each in site.hosts):
             site.hosts[name].write(self._file.path, self._user.encode(), owner=OWNER, mode=0o600)

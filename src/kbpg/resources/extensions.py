@@ -67,7 +67,7 @@ def _require_libraries_on_every_node(site: Site, libraries: Collection[str]) -> 
     fact = RowsFact(site.context.superuser_login(), "libraries", _LIBRARIES_QUERY, live=True)
     facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (fact,)))
     for host in site.context.db_names:
-        if site.context.inventory.delay_of(host) and facts.get_or_none(fact, host) is None:
+        if site.context.inventory.topology.delay_of(host) and facts.get_or_none(fact, host) is None:
             continue  # it gets kbpg's password late
         if missing := [name for name in libraries if (f"{name}.so",) not in facts.get(fact, host)]:
             raise Refused(

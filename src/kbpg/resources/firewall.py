@@ -24,7 +24,8 @@ from kbpg.engine.model import ABSENT, Absent, Change, Resource, Site, Undo, Want
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.access_rules import direct_networks
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.local import load_host_script
 from kbpg.services.files import content_digest
 from kbpg.services.layout import Layout

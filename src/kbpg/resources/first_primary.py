@@ -24,7 +24,6 @@ from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact
 from kbpg.services.scripts import GUARD
 
@@ -64,14 +63,16 @@ class StoreInspector:
         self._data, self._record = DataFact(paths.data_mount), FileFact(ownership_record_path(paths.base))
         self._chosen, self._member_data = FileFact(paths.first_primary_file), self._store.data_fact()
         facts = (self._config, self._status, self._data, self._record, self._chosen, self._member_data)
-        self.facts: FactsByHost = {host.name: tuple(filter(None, facts)) for host in context.inventory.voters}
+        self.facts: FactsByHost = {
+            host.name: tuple(filter(None, facts)) for host in context.inventory.topology.voter_hosts
+        }
 
     def read_loss(self, site: Site) -> StoreLoss | None:
         return self.find_loss(site.refresh_facts(self.facts))
 
     def find_loss(self, facts: Facts) -> StoreLoss | None:
         nodes = [name for name in self.facts if self._has_node(facts, name)]
-        members, names = consensus_state(facts, self._context), voter_names(self._context)
+        members, names = consensus_state(facts, self._context), self._context.topology.voters
         prefix = key_prefix(self._context.inventory)
         chosen = next(
             (n for n in names if (f := facts.get_or_none(self._chosen, n)) and f.text == prefix), ""
@@ -115,7 +116,7 @@ def choose_first_primary(site: Site, without: Collection[str] = ()) -> str:
         raise Refused(f"{' and '.join(primaries)} are both running as the primary", hint="kbpg diagnose")
     if primaries:
         return primaries[0]
-    voters = voter_names(context)
+    voters = context.topology.voters
     positions = {
         n: found for n, found in read_wal_positions(site).items() if n in voters and found != NO_DATA
     }
@@ -178,7 +179,7 @@ def prepare_empty_store(site: Site, chosen: str, *, reset: bool) -> None:
         site.hosts[name].run(["rm", "-f", host_paths(context).first_primary_file])
         if (
             reset
-            and not context.inventory.is_replica_only(name)
+            and not context.inventory.topology.is_replica_only(name)
             and (aside := store.reset_member(site.hosts[name], when))
         ):
             site.say(f"{name}: the old {store.title} data is kept in {aside}")
@@ -235,7 +236,7 @@ class FirstPrimary(Resource):
         if loss.lost and (down := [name for name in self._inspector.facts if name not in site.hosts]):
             raise _may_be_ahead(down, [str(loss), f"{', '.join(down)}: host is unreachable"])
         chosen = choose_first_primary(site)
-        excluded = [name for name in voter_names(context) if name not in context.scope]
+        excluded = [name for name in context.topology.voters if name not in context.scope]
         if chosen in excluded or (loss.lost and excluded):
             raise Refused(
                 f"{loss}, and {chosen} must be the primary", hint="run kbpg apply-all without --limit"

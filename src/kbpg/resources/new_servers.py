@@ -7,7 +7,8 @@ import re
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import Change, Want
 from kbpg.hosts.trust import OLD_SUFFIX
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources.certificate_names import HaproxyServerNames
 from kbpg.services.haproxy import SERVER_LINE

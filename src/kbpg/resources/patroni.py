@@ -23,7 +23,6 @@ from kbpg.services import patroni, postgres
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware, smallest_disk_size
-from kbpg.services.node_roles import sizing_names, voter_names
 from kbpg.services.patroni import (
     HOT_STANDBY_LIMITS,
     UNCONFIRMED_PAUSE_KEY,
@@ -150,7 +149,7 @@ class SameRaftPassword(Requirement):
             each.raft_password for each in (context.credentials, context.credentials.previous) if each
         ]
         self._written = WrittenSecretsFact(f"{host_paths(context).patroni_dir}/secrets.yml")
-        self._members = voter_names(context)
+        self._members = context.topology.voters
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
         return [
@@ -197,7 +196,9 @@ def desired_configuration(
     host that `--limit` excludes is unreachable, the smallest host is unknown, so settings derived from it are kept.
     """
     inventory, away = context.inventory, _unreachable_excluded_hosts(context, facts) if present else []
-    hardware = minimum_hardware(facts, [name for name in sizing_names(context) if name not in away])
+    hardware = minimum_hardware(
+        facts, [name for name in context.topology.with_shared_sizing if name not in away]
+    )
     memory = _memory_for_postgresql(context, hardware)
     disk = smallest_disk_size(facts, context.db_names, inventory.cluster.base_dir)
     found = ((present or {}).get("postgresql") or {}).get("parameters") or {}
@@ -236,7 +237,11 @@ def _memory_for_postgresql(context: Context, hardware: Hardware) -> int:
 
 def describe_adjusted_parameters(context: Context, facts: Facts) -> list[str]:
     """Return which of the inventory's parameters get a different value, and why. Raises `NotKnown`."""
-    asked = [name for name in sizing_names(context) if facts.get_or_none(HardwareFact(), name) is not None]
+    asked = [
+        name
+        for name in context.topology.with_shared_sizing
+        if facts.get_or_none(HardwareFact(), name) is not None
+    ]
     if not asked:
         return []
     found = postgres.adjusted_parameters(

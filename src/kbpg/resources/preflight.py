@@ -16,7 +16,8 @@ from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import PreflightFailed
 from kbpg.hosts.host import Output
 from kbpg.inventory.document import format_exact_size
-from kbpg.inventory.model import Host, Inventory, Role
+from kbpg.inventory.hosts import Host, Role
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import ALL_INTERFACES
 from kbpg.resources.adoption import AdoptionCheck, directory_contains, mount_sources
 from kbpg.resources.files import DirectoryFact
@@ -424,10 +425,10 @@ def check_majority_has_data(subject: PreflightSubject) -> PreflightProblem | Non
     if not recorded or any(node.is_primary and node.system_identifier in recorded for node in nodes):
         return None
     states = subject.get_fact_by_host(data_directory_fact(inventory), db=True)
-    states = {name: state for name, state in states.items() if not inventory.is_replica_only(name)}
+    states = {name: state for name, state in states.items() if not inventory.topology.is_replica_only(name)}
     without = [name for name, state in states.items() if state.system_identifier not in recorded]
     holding = [name for name in states if name not in without]
-    if 2 * len(without) < len(inventory.voters):
+    if 2 * len(without) < len(inventory.topology.voters):
         return None
     options = " ".join(f"--without {name}" for name in without)
     path = ownership_record_path(inventory.cluster.base_dir)

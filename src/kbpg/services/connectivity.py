@@ -8,7 +8,8 @@ from typing import Literal
 
 from kbpg.engine.facts import CallFact, Facts, ShellFact
 from kbpg.hosts.host import Output, Reader
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.local import parallel_map
 
 CONNECT_TIMEOUT = 2.0
@@ -26,7 +27,7 @@ def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[in
         *([ports.postgresql, ports.patroni] if to_db else []),
         *(
             inventory.consensus_ports
-            if from_db and to_db and not inventory.is_replica_only(target.name)
+            if from_db and to_db and not inventory.topology.is_replica_only(target.name)
             else []
         ),
         *([ports.primary, ports.replicas, ports.pgbouncer] if from_proxy and to_proxy else []),

@@ -21,7 +21,6 @@ from kbpg.services import etcd, external_etcd, raft
 from kbpg.services.external_etcd import NOT_MANAGED, ExternalConsensus, ExternalEtcdFact, key_prefix
 from kbpg.services.files import AnyEntryFact
 from kbpg.services.layout import ETCD, OWNER, PATRONI, host_paths
-from kbpg.services.node_roles import voter_names
 from kbpg.services.quorum import Consensus, ConsensusMember, ConsensusSummary, MemberFact
 
 NEW_CLUSTER_FLAG = "new-cluster"
@@ -50,7 +49,7 @@ class ConsensusStore(ABC):
     @property
     def member_hosts(self) -> list[str]:
         """The nodes that have a member on their host."""
-        return voter_names(self.context)
+        return self.context.topology.voters
 
     @property
     def nodes_to_stop_for_reset(self) -> list[str]:
@@ -70,7 +69,7 @@ class ConsensusStore(ABC):
     @property
     def partner_count(self) -> int:
         """The number of partners that each db host should report."""
-        return len(self.context.inventory.voters) - 1
+        return len(self.context.inventory.topology.voters) - 1
 
     @abstractmethod
     def status_fact(self) -> MemberFact: ...
@@ -211,7 +210,7 @@ class Etcd(ConsensusStore):
 
     def bridge_settings(self, host: str) -> dict[str, object]:
         inventory, password = self.context.inventory, self.passwords[0]
-        nearest_first = sorted(inventory.voters, key=lambda each: each.name != host)
+        nearest_first = sorted(inventory.topology.voter_hosts, key=lambda each: each.name != host)
         files = {"ca_certs": CA_FILE, "cert_file": CERTIFICATE, "key_file": KEY}
         return {
             "urls": [f"https://{each.address}:{inventory.ports.etcd}" for each in nearest_first],
@@ -293,14 +292,14 @@ def member_status_fact(context: Context) -> MemberFact:
 def member_addresses(context: Context) -> dict[str, str]:
     """Return the "address:port" of the inventory's members by host name."""
     port = consensus_store(context).member_port
-    return {host.name: f"{host.address}:{port}" for host in context.inventory.voters}
+    return {host.name: f"{host.address}:{port}" for host in context.inventory.topology.voter_hosts}
 
 
 def consensus_state(facts: Facts, context: Context) -> Consensus:
     """Return the views of all members, from facts that were already gathered."""
     store, fact = consensus_store(context), member_status_fact(context)
     seen: dict[str, ConsensusMember | str] = {}
-    for name in voter_names(context):
+    for name in context.topology.voters:
         try:
             seen[name] = facts.get(fact, name)
         except NotKnown as reason:

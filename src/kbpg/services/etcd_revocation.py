@@ -20,7 +20,6 @@ from kbpg.services.consensus import consensus_state, member_status_fact
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
-from kbpg.services.node_roles import voter_names
 
 CRL_FILE = "rejected.crl"
 REJECTED = ""
@@ -36,14 +35,14 @@ class Revocations:
         self.record = FileFact(f"{host_paths(context).etcd_data_dir}/certificates.json")
         self.sources: list[tuple[str, Fact[object]]] = [
             (name, fact)
-            for name in voter_names(context)
+            for name in context.topology.voters
             for fact in (self.record, member_status_fact(context))
         ]
 
     def _holders(self, facts: Facts) -> dict[str, str]:
         """Return the db host's address, or `REJECTED`, by serial number. A host counts until etcd has removed it."""
         context, found = self._context, dict[str, str]()
-        for file in (facts.get_or_none(self.record, name) for name in voter_names(context)):
+        for file in (facts.get_or_none(self.record, name) for name in context.topology.voters):
             for serial, address in parse_json_object(file.text if file else None).items():
                 if serial.isdecimal() and found.get(serial) != REJECTED:
                     found[serial] = str(address)

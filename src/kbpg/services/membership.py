@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, merge_facts
 from kbpg.hosts.host import Reader
-from kbpg.inventory.model import Role
+from kbpg.inventory.hosts import Role
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.node_roles import is_configured_as_voter, patroni_config_fact
 from kbpg.services.quorum import MemberFact
@@ -71,7 +71,7 @@ def find_unlisted_hosts(context: Context, facts: Facts) -> list[UnlistedHost]:
             voting.update(
                 host.address for host in inventory.db if f"{host.address}:{port}" in status.partners
             )
-    demoted = voting & {host.address for host in inventory.db if not host.is_voter}
+    demoted = voting & {host.address for host in inventory.topology.replica_only_hosts}
     left: dict[Role, set[str]] = {
         "db": demoted | db - {host.address for host in inventory.db},
         "proxy": proxies - {host.address for host in inventory.proxies},

@@ -52,7 +52,7 @@ def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Paramete
         "failsafe_mode": inventory.cluster.failsafe_mode,
         "synchronous_mode": synchronous_mode(inventory),
         "synchronous_mode_strict": inventory.cluster.synchronous == "strict",
-        "synchronous_node_count": synchronous_node_count(len(inventory.voters)),
+        "synchronous_node_count": synchronous_node_count(len(inventory.topology.voters)),
         **(
             {"member_slots_ttl": timers.member_slots_ttl}
             if is_patroni_4_or_newer(inventory.versions.patroni)

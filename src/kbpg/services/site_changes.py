@@ -5,24 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
-from enum import StrEnum
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import Site
 from kbpg.errors import HostError
+from kbpg.inventory.topology import SiteRole as SiteRole
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.state_file import StateFile
 
 PENDING_STATE = StateFile("pending.json")
 """JSON: `changes` lists what this site has, and the other may lack."""
 APPLY_TO_ALL_SITES = ("apply-all", "--all-sites")
-
-
-class SiteRole(StrEnum):
-    SOURCE = "source"
-    STANDBY = "standby"
-    FENCED = "fenced"
 
 
 @dataclass(frozen=True)

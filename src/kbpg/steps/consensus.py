@@ -11,7 +11,7 @@ from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
 from kbpg.errors import UsageError
 from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.resources.container import (
     ContainerConfiguration,
     ContainerSpec,
@@ -31,7 +31,6 @@ from kbpg.services.etcd import ROOT_PASSWORD_FILE
 from kbpg.services.etcd_revocation import CRL_FILE, Revocations
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import BRIDGE, ETCD, OWNER, RAFT_VOTER, host_paths
-from kbpg.services.node_roles import replica_only_names, require_only_voters, voter_names
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps.images import etcd_image
@@ -81,11 +80,13 @@ class EtcdStages(StoreStages):
         return paths.etcd_dir, paths.etcd_data_dir
 
     def members(self) -> Sequence[Stage]:
-        context, hosts = self.context, [host for host in self.context.db_hosts if host.is_voter]
+        context = self.context
+        hosts = context.topology.voter_hosts
         containers = tuple(Placed(h.name, _container(context, h)) for h in hosts)
         return (
             Stage(
-                "etcd image", (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], voter_names(context))),)
+                "etcd image",
+                (Placed(CONTROLLER, Images(ETCD, [etcd_image(context)], context.topology.voters)),),
             ),
             Stage("etcd files", tuple(Placed(h.name, each) for h in hosts for each in _files(context, h))),
             Stage(MEMBERS, containers, OneMemberAtATime(context)),
@@ -122,7 +123,7 @@ def _store(context: Context) -> StoreStages:
 
 def stages_before_nodes(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     if adopting:
-        require_only_voters(context, "adopt a cluster")
+        context.topology.require_only_voters("adopt a cluster")
         return _store(context).for_adoption()
     return (
         *_role_stages(context),
@@ -138,7 +139,7 @@ def _role_stages(context: Context) -> Iterator[Stage]:
     """Neither is marked as a requirement, which would have to be met before a vote can be taken away."""
     if context.inventory.first_db.zone:
         yield Stage("zones", (Placed(CLUSTER, ZoneWarnings(context)),))
-    if names := replica_only_names(context):
+    if names := context.topology.replica_only:
         yield Stage("replica-only hosts", tuple(Placed(name, NoVote(context)) for name in names))
 
 

@@ -9,7 +9,8 @@ from typing import Any
 from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.context import Context
 from kbpg.engine.model import Stage
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.resources.preflight import RequiredPort
 
 Stages = Callable[[Context], Iterable[Stage]]

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Site, Stage, State, on_each
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.resources.container import (
     Container,
     ContainerConfiguration,

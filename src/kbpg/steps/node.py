@@ -23,7 +23,7 @@ from kbpg.errors import CredentialsError, HostError
 from kbpg.hosts import rest
 from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.inventory.access_rules import admitted_proxies, roles_mapped_to_pooler
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.resources.container import (
     Container,
     ContainerConfiguration,
@@ -160,7 +160,7 @@ def cluster_healthy_probe(context: Context) -> Probe:
     def is_following(facts: Facts, name: str, leader: str) -> bool:
         """A replica that still streams an earlier timeline is about to stop for the switch."""
         status = facts.get_or_none(node, name)
-        if status and context.inventory.delay_of(name):
+        if status and context.inventory.topology.delay_of(name):
             return status.receiving or status.is_replaying_backlog
         return bool(status and status.receiving and status.timeline >= facts.get(node, leader).timeline)
 

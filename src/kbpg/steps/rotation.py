@@ -126,7 +126,7 @@ def _verifier_replicated_probe(context: Context) -> Probe:
     PgBouncer looks up the passwords of read-only clients on replicas, and one that lags would reject its login.
     """
     fact = RolesFact(context.superuser_login())
-    names = [host.name for host in context.db_hosts if host.is_voter or host.serves_reads]
+    names = context.topology.serving_clients
 
     def read_state(facts: Facts) -> State:
         verifiers = {(facts.get(fact, name).get(POOLER_USER) or {}).get("verifier") for name in names}

@@ -19,7 +19,7 @@ from kbpg.credentials.model import NO_EXTRA_SECRETS, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, LocalFact
 from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Requirement, Resource, Site, Stage, Want
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA
 from kbpg.resources.files import DirectoryFact
 from kbpg.services.data_directory import ownership_record_path

@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage
 from kbpg.hosts.trust import TLS_DIRECTORY
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources import firewall, system
 from kbpg.resources.admissions import NoAccidentalAdmission

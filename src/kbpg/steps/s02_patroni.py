@@ -8,7 +8,7 @@ from functools import partial
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Rollout, Stage, on_each
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.resources.adoption import (
     AdoptedClusterRecord,
     AdoptionDone,

@@ -14,7 +14,7 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Site, Stage, StartFailed, State
 from kbpg.errors import HostError, LockLost
 from kbpg.hosts.trust import OLD_SUFFIX
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.rules import haproxy_memory_limit
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources.certificate_names import HAPROXY_CONFIG_MODE

@@ -13,7 +13,8 @@ from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, 
 from kbpg.errors import HostError
 from kbpg.hosts.trust import BUNDLE
 from kbpg.inventory import access_rules
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.hosts import Host
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
 from kbpg.resources.client_certificates import REVOKED_FILE, TRUSTED_FILE, ClientCertificateList
 from kbpg.resources.container import (

@@ -33,7 +33,6 @@ from kbpg.resources.roles import (
     SessionDefaults,
     role_settings,
 )
-from kbpg.services.node_roles import undelayed_names
 from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RowsFact
 from kbpg.steps.hooks import install_hooks
@@ -179,10 +178,10 @@ def stages(context: Context) -> Sequence[Stage]:
         *_server_connection_stages(context),
         *database_stages(context),
         *(stage for hooks in install_hooks() for stage in hooks.database_stages(context)),
-        Stage("recorded passwords", on_each(undelayed_names(context), NoPasswordsInStatStatements(context))),
+        Stage("recorded passwords", on_each(context.topology.current, NoPasswordsInStatStatements(context))),
         Stage(
             "every node",
-            tuple(Placed(name, pgvector_version_probe(context, name)) for name in undelayed_names(context)),
+            tuple(Placed(name, pgvector_version_probe(context, name)) for name in context.topology.current),
         ),
         Stage(
             "vector query",

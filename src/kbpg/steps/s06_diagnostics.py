@@ -19,7 +19,6 @@ from kbpg.resources.probe import Probe
 from kbpg.services import patroni
 from kbpg.services.consensus import consensus_store, member_status_fact
 from kbpg.services.layout import POOLER_USER, REPLICATION_USER, REWIND_USER
-from kbpg.services.node_roles import undelayed_names, voter_names
 from kbpg.services.patroni import ClusterFact, NodeFact
 from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RolesFact, RowsFact
@@ -42,8 +41,8 @@ def stages(context: Context) -> Sequence[Stage]:
         Placed(name, check(context, name))
         for name in context.db_names
         for check, names in (
-            (_quorum_probe, voter_names(context)),
-            (pgvector_version_probe, undelayed_names(context)),
+            (_quorum_probe, context.topology.voters),
+            (pgvector_version_probe, context.topology.current),
         )
         if name in names
     ]

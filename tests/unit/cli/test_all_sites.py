@@ -27,8 +27,9 @@ from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
 from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
+from kbpg.inventory.topology import SiteRole
 from kbpg.operations import config, standby_first
-from kbpg.services.site_changes import SiteRole, read_pending_changes
+from kbpg.services.site_changes import read_pending_changes
 from kbpg.session import Session, read_context
 from kbpg.sites.capability import Sites
 from kbpg.steps.s00_credentials import CredentialsFile

@@ -11,7 +11,7 @@ from kbpg.cli import host_removal as command
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.haproxy import ConfiguredServersFact
 from kbpg.services.membership import UnlistedHost

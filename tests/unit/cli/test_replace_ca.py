@@ -24,8 +24,8 @@ from kbpg.credentials import ca_replacement, certificates, storage
 from kbpg.engine.model import Placed, Stage, Step
 from kbpg.errors import Unreachable
 from kbpg.hosts.host import Output
+from kbpg.inventory.topology import SiteRole
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact, content_digest
-from kbpg.services.site_changes import SiteRole
 from kbpg.steps import s00_credentials
 from kbpg.steps.node import tls_file_resources
 

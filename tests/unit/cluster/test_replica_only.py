@@ -8,7 +8,6 @@ from tests.unit.inventory.test_node_roles import DELAYED, REPLICA, THREE, VOTER,
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresStatus, ReplicationConnection
 from kbpg.cluster.assessment.verdict import assess
-from kbpg.cluster.replicas import require_voter
 from kbpg.engine.facts import Facts, FactStore, LoginRejected
 from kbpg.errors import Refused
 from kbpg.operations.failover import FailoverState
@@ -103,4 +102,4 @@ def test_a_failover_reports_its_wal_as_lost_but_never_suggests_it():
     seen = FailoverState("h2", None, dict.fromkeys(positions, NODE), (), positions, ("h4",))
     assert (list(seen.nodes_ahead_of_candidate), seen.best_candidate) == (["h3", "h4"], "h3")
     with pytest.raises(Refused, match="never becomes the primary"):
-        require_voter(inventory(*THREE, REPLICA), "h4")
+        inventory(*THREE, REPLICA).topology.require_promotable("h4")

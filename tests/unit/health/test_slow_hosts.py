@@ -24,7 +24,7 @@ from kbpg.health.status import build_status, status_queries
 from kbpg.hosts.connect import _log_in_or_retry
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import is_timeout
-from kbpg.inventory.model import Ssh
+from kbpg.inventory.hosts import Ssh
 from kbpg.services.connectivity import ConnectivityFact
 from kbpg.services.patroni import NodeFact
 

@@ -8,13 +8,14 @@ from tests.fakes.small_cluster import context
 from tests.unit.inventory.test_layouts import hosts
 from tests.unit.services.test_membership import unlisted_hosts
 
+from kbpg.engine.context import SiblingCluster
 from kbpg.errors import InventoryError, Refused
 from kbpg.inventory.load import parse
 from kbpg.inventory.zones import zone_risks
 from kbpg.monitoring.services.alerts import DELAYED_REPLICA_EXCEPTIONS, alert_rules
 from kbpg.operations.host_removal import HostToRemove, with_hosts_to_remove
 from kbpg.services.consensus import member_addresses
-from kbpg.services.node_roles import node_startup_settings, require_only_voters, sizing_names
+from kbpg.services.node_roles import node_startup_settings
 from kbpg.services.patroni import build_dynamic_config
 from kbpg.steps.node import render_patroni_config
 
@@ -70,7 +71,7 @@ def test_only_voters_are_counted():
     assert config(found, "h2")["raft"]["partner_addrs"] == ["192.0.2.3:7000", "192.0.2.4:7000"]
     assert len(config(inventory(*THREE, REPLICA, consensus="etcd"), "h4")["etcd3"]["hosts"]) == 3
     with pytest.raises(Refused, match="cannot upgrade with replica-only hosts: h1, h5"):
-        require_only_voters(context_of(found), "upgrade")
+        context_of(found).topology.require_only_voters("upgrade")
 
 
 def test_a_delayed_replica_is_a_client_of_a_single_voter():
@@ -89,7 +90,7 @@ def test_own_settings_override_those_of_the_cluster():
     found = inventory(VOTER, own, postgresql={"parameters": {"shared_buffers": "16GB"}})
     parameters = config(found, "h2")["postgresql"]["parameters"]
     assert [parameters[name] for name in ("shared_buffers", "work_mem", "app.note")] == ["512MB", "9MB", text]
-    assert sizing_names(context_of(found)) == ["h1"]
+    assert context_of(found).topology.with_shared_sizing == ["h1"]
     assert node_startup_settings(found, "h2") != node_startup_settings(inventory(VOTER, REPLICA), "h2")
 
 
@@ -100,7 +101,7 @@ def test_a_host_that_loses_its_vote_is_removed_as_a_voter():
     assert (found.address, found.loses_vote) == ("192.0.2.1", True)
     assert unlisted_hosts(after, after, ["192.0.2.1:7000"]) == [found]
     both = with_hosts_to_remove(after, [HostToRemove(after.db[0], found)])
-    assert len(both.db) == len(both.voters) == 4
+    assert len(both.db) == len(both.topology.voters) == 4
 
 
 def test_alerts_make_exceptions_only_with_a_delayed_replica():
@@ -137,3 +138,19 @@ def test_the_vote_of_a_host_that_cannot_be_read_is_known_from_the_others(store):
     assert [(each.address, each.loses_vote) for each in unlisted_hosts(before, after)] == [
         ("192.0.2.1", True)
     ]
+
+
+def test_the_topology_follows_from_the_roles():
+    topology = inventory(*THREE, REPLICA, REPLICA | {"reads": False}, DELAYED).topology
+    assert topology.voters == topology.promotable == ["h1", "h2", "h3"]
+    assert topology.replica_only == ["h4", "h5", "h6"]
+    assert topology.current == ["h1", "h2", "h3", "h4", "h5"]
+    assert topology.delayed == ["h6"]
+    assert topology.serving_clients == ["h1", "h2", "h3", "h4"]
+
+
+def test_during_an_upgrade_all_hosts_vote_but_only_the_own_cluster_has_candidates():
+    sibling = SiblingCluster(frozenset({"h3"}), major=17, serves_clients=False)
+    upgrading = replace(context_of(inventory(*THREE)), sibling=sibling)
+    assert upgrading.inventory.topology.voters == ["h1", "h2", "h3"]
+    assert upgrading.topology.promotable == ["h1", "h2"]

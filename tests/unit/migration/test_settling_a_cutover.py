@@ -71,7 +71,7 @@ def test_an_unresponsive_replica_does_not_keep_the_old_cluster_paused(monkeypatc
     sides, resumed = Mock(), []
     sides.serving.hosts = sides.serving.context.db_names = {name: Mock() for name in ("db-1", "db-2", "db-3")}
     sides.serving.wait_for, sides.state.lossy = wait_for, False
-    monkeypatch.setattr(cutover, "voter_names", lambda context: context.db_names)
+    sides.serving.context.topology.promotable = list(sides.serving.hosts)
     monkeypatch.setattr(cutover, "route_to", Mock())
     monkeypatch.setattr(cutover, "require_writes_through_proxies", Mock())
     monkeypatch.setattr(cutover.patroni_pause, "resume", resumed.append)
@@ -84,7 +84,7 @@ def undo_in_place(monkeypatch, positions, primary=None):
     sides, promoted = Mock(), []
     sides.state.lossy = True
     sides.serving.hosts = {name: Mock() for name in positions}
-    monkeypatch.setattr(cutover, "voter_names", lambda _: [name for name in positions if name != "reports"])
+    sides.serving.context.topology.promotable = [name for name in positions if name != "reports"]
     sides.serving.context.db_names = tuple(positions)
     sides.serving.refresh_facts().get_or_none = lambda _, name: Mock(is_primary=name == primary)
     for name in ("route_to", "require_writes_through_proxies", "patroni_pause"):

@@ -13,8 +13,8 @@ from kbpg.engine.compare import compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Placed, Status
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.load import parse
-from kbpg.inventory.model import Host
 from kbpg.resources.preflight import (
     ListeningSocket,
     PortsInUse,

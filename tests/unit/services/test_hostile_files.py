@@ -39,8 +39,9 @@ from tests.fakes.hostile_scenario import (
 from kbpg.credentials.model import PASSWORDS, Credentials
 from kbpg.errors import InventoryError
 from kbpg.hosts.trust import TlsState
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.load import parse
-from kbpg.inventory.model import Host, Inventory
+from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.lab.docker import LabHost
 from kbpg.lab.images import BuildSettings

@@ -9,7 +9,7 @@ from tests.unit.inventory.test_layouts import inventory
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.hosts.address_book import FILE_NAME, read_address_book, update_address_book
 from kbpg.hosts.trust import TlsState
-from kbpg.inventory.model import HostSsh
+from kbpg.inventory.hosts import HostSsh
 from kbpg.resources.new_servers import add_new_hosts, find_new_hosts
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts

@@ -34,7 +34,6 @@ from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import repository_path
-from kbpg.services.node_roles import delayed_names
 from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, read_context
 
 app = command_group()
@@ -282,7 +281,7 @@ def _restore_to_target(
         if request.database:
             _load_partial_restore(options, console, site, copy, request)
             return
-        for name in delayed_names(site.context):
+        for name in site.context.topology.delayed:
             console.log([Line(f"the delayed replica {name} will be cloned again", Style.WARNING)])
         require_confirmation(
             options, console, "cut over to this copy? later writes are kept for --undo, but not served"

@@ -13,7 +13,6 @@ from kbpg.errors import HostError, Refused, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.operations.attach import superuser_psql_command
 from kbpg.services.layout import PATRONI
-from kbpg.services.node_roles import delayed_names
 from kbpg.services.patroni import NodeFact
 
 MARKER = "/run/postgresql/paused-for-restore"
@@ -26,8 +25,8 @@ _END_OWN_PAUSE = f"{RESUME} where pg_read_file('{MARKER}', true) = pg_last_wal_r
 
 def require_delayed(inventory: Inventory, name: str) -> None:
     """Raises `UsageError`."""
-    if not inventory.delay_of(name):
-        names = ", ".join(host.name for host in inventory.db if host.delay)
+    if not inventory.topology.delay_of(name):
+        names = ", ".join(inventory.topology.delayed)
         raise UsageError(
             f"--from-replica: {name} is not a delayed replica",
             hint=f"delayed replicas: {names}" if names else "omit the option to restore from a backup",
@@ -61,7 +60,7 @@ def resume_replay(site: Site) -> None:
         status = site.read(NodeFact(site.context.inventory.ports.patroni), name)
         return bool(status and status.replay_paused)
 
-    for name in filter(is_paused, delayed_names(site.context)):
+    for name in filter(is_paused, site.context.topology.delayed):
         try:
             _execute(site, name, _END_OWN_PAUSE)
             site.hosts[name].run(["docker", "exec", PATRONI, "rm", "-f", MARKER])

@@ -42,7 +42,6 @@ from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.operations.reinit import start_container
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.wal import parse_lsn, timeline_of
@@ -91,7 +90,7 @@ def restore_or_reuse_copy(
     )
     # After a failover the copy and the new primary may have the same timeline number
     valid = change and (request.database or (change.leaving, change.timeline) == (primary, timeline))
-    valid = valid and change and (request.database or change.to in voter_names(site.context))
+    valid = valid and change and (request.database or change.to in site.context.topology.promotable)
     if change and valid and is_reusable(earlier, request):
         site.say(f"{change.to}: reusing the copy of the restore that began at {change.stamp}")
         target, job = Target(**earlier["request"]["target"]), None
@@ -136,7 +135,7 @@ def current_primary(site: Site) -> tuple[str, int]:
 
 def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
     """Return the primary and its timeline once a failover in progress has finished; ("", 0) if there is none."""
-    names, node = voter_names(site.context), NodeFact(site.context.inventory.ports.patroni)
+    names, node = site.context.topology.promotable, NodeFact(site.context.inventory.ports.patroni)
     found = current_primary(site)
     for name in (
         each for each in names if not found[0] and not required and not site.facts.get_or_none(node, each)
@@ -234,7 +233,7 @@ def _plan_recovery(site: Site, host: str, job: Mapping[str, Any], *, flushed: bo
 
 def _most_advanced_host(site: Site) -> str:
     """Return the db host whose own WAL extends the archive furthest."""
-    names = voter_names(site.context)
+    names = site.context.topology.promotable
     ends = {
         name: agent.call_agent(site.hosts[name], "end-of-wal", timeout=agent.LONG_COMMAND_TIMEOUT)
         for name in names

@@ -15,7 +15,6 @@ from kbpg.operations.reinit import CLONE_BASE_TIMEOUT, await_streaming, reinitia
 from kbpg.operations.restart import restart_nodes
 from kbpg.resources.patroni import PrimarySettings, compare_standby_limits
 from kbpg.services.layout import PATRONI
-from kbpg.services.node_roles import delayed_names, undelayed_names
 from kbpg.services.patroni import NodeFact
 
 REWIND_TIMEOUT = 60.0
@@ -27,7 +26,7 @@ def await_replicas(site: Site) -> None:
     leading = find_primary(site)
     size, idle = read_data_size(site, leading), hosts_with_placeholder(site)
     since = time.monotonic()
-    for name in (name for name in undelayed_names(site.context) if name != leading and name in site.hosts):
+    for name in (name for name in site.context.topology.current if name != leading and name in site.hosts):
         if name in idle:
             continue
         if _replica_needs_new_clone(site, name, since):
@@ -40,7 +39,7 @@ def await_replicas(site: Site) -> None:
 def clone_delayed_replicas(site: Site) -> None:
     """Patroni would let them replay the abandoned WAL before it rewinds them. Raises `KbpgError`."""
     node = NodeFact(site.context.inventory.ports.patroni)
-    for name in (each for each in delayed_names(site.context) if each in site.hosts):
+    for name in (each for each in site.context.topology.delayed if each in site.hosts):
         leading, own = find_primary(site), site.facts.get_or_none(node, name)
         if not (own and own.is_running and own.timeline == site.facts.get(node, leading).timeline):
             site.say(f"{name}: replacing its delayed data, which belongs to the abandoned timeline")

@@ -20,7 +20,7 @@ from kbpg.backup.services.restore_state import (
     Cutover,
     connected_db_hosts,
 )
-from kbpg.cluster.replicas import find_primary, require_voter
+from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Site
 from kbpg.errors import Refused
 from kbpg.services.files import directory_timestamp
@@ -71,7 +71,7 @@ def prepare_undo(site: Site) -> Cutover:
             hint="kbpg restore --to recovers to any point in time",
         )
     host = max(found, key=lambda name: found[name][-1])
-    require_voter(site.context.inventory, host)
+    site.context.inventory.topology.require_promotable(host)
     leading, timeline = current_primary(site)
     if leading == host and site.context.inventory.has_failover:
         raise Refused(

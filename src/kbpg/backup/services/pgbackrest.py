@@ -28,7 +28,7 @@ from kbpg.services.templates import render, templates_directory
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
-    from kbpg.inventory.model import Host
+    from kbpg.inventory.hosts import Host
 
 
 # --- Files on the hosts ---

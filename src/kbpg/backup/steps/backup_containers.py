@@ -24,7 +24,7 @@ from kbpg.engine.model import (
     Want,
 )
 from kbpg.hosts.trust import TLS_DIRECTORY
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.resources.container import (
     BackgroundContainer,
     ContainerConfiguration,

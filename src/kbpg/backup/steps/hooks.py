@@ -9,7 +9,7 @@ from kbpg.backup.services.pgbackrest import repository_mounts
 from kbpg.backup.steps.backup_key import backup_key_requirement
 from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Stage
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.resources.preflight import RequiredPort
 from kbpg.services.layout import PGBACKREST, PGBACKREST_SERVER
 from kbpg.steps.hooks import InstallHooks

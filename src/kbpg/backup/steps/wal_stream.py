@@ -12,7 +12,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Placed, Resource, Stage, State
 from kbpg.hosts.trust import TLS_DIRECTORY
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.resources.container import (
     BackgroundContainer,

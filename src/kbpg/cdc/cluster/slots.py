@@ -15,7 +15,6 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import POLL_INTERVAL, Site
 from kbpg.errors import HostError, NotConverged, Refused, UsageError
 from kbpg.hosts import sql
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
 from kbpg.services.sql_facts import RowsFact
 
@@ -51,7 +50,7 @@ def read_slots(site: Site) -> ClusterSlots:
     context, primary = site.context, find_primary(site)
     port = context.inventory.ports.patroni
     slots, config = SlotsFact(context.superuser_login()), ConfigFact(port)
-    keepers = {primary, *voter_names(context)}  # Patroni keeps no slots on a replica-only node
+    keepers = {primary, *context.topology.promotable}  # Patroni keeps no slots on a replica-only node
     names = [name for name in context.db_names if name in site.hosts and name in keepers]
     facts = site.refresh_facts(dict.fromkeys(names, (slots, config)))
     try:

@@ -19,11 +19,10 @@ from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactTimeout, LoginRejected, NotKnown
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
+from kbpg.inventory.hosts import DbHost, Host
 from kbpg.inventory.load import UNKNOWN_SITE
-from kbpg.inventory.model import DbHost, Host
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import (
     LEADER_ROLES,
     Member,
@@ -223,7 +222,7 @@ class StateReader:
         joining = {name for name, node in self._nodes.items() if node.progress.replica_only}
         seen: dict[str, ConsensusMember | str] = {
             name: self._reason(fact, name) or self._facts.get(fact, name)
-            for name in voter_names(self._context)
+            for name in self._context.topology.voters
             if fact and not (name in joining and self._error(fact, name))
         }
         return consensus_store(self._context).combine(seen)

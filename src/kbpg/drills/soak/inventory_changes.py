@@ -14,7 +14,6 @@ from kbpg.inventory.document import parse_yaml
 from kbpg.inventory.load import read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.services.consensus_record import other_store
-from kbpg.services.node_roles import voter_names
 
 COPY_NAME = ".soak-inventory.yaml"
 """It is in the inventory's directory, so that relative paths and the state directory are the same."""
@@ -28,7 +27,7 @@ def migrate_consensus_and_back(soak: Soak, random: Random) -> str:
 
 def shrink_and_grow(soak: Soak, random: Random) -> str:
     names = soak.ground.context.db_names
-    index = names.index(random.choice(voter_names(soak.ground.context)))
+    index = names.index(random.choice(soak.ground.context.topology.voters))
     _apply_and_revert(soak, lambda settings: {**settings, "db": [settings["db"][index]]})
     return f"to {names[index]} alone, and back"
 
@@ -51,7 +50,7 @@ def skip_reason_for_access_rule(inventory: Inventory, lab: bool) -> str:
 
 
 def skip_reason_for_migration(inventory: Inventory, lab: bool) -> str:
-    if inventory.voters != inventory.db:
+    if inventory.topology.replica_only:
         return "the cluster has replica-only hosts"
     return "" if lab else "it would need the ports and images of the other consensus store"
 

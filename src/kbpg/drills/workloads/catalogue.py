@@ -12,7 +12,6 @@ from kbpg.drills.workloads.routes import Route, is_read_only
 from kbpg.engine.context import Context
 from kbpg.hosts.host import Writer
 from kbpg.services.connection_strings import UriKind, ca_file_path
-from kbpg.services.node_roles import undelayed_names
 
 REPORT_TABLE = "reported"
 """The table that reports read on a replica while VACUUM FULL rewrites it."""
@@ -72,7 +71,7 @@ def select_jobs(context: Context, controller: Writer) -> Selection:
         selection.jobs.append(Job("dump-restore", UriKind.DIRECT, run, DUMP_INTERVAL))
     else:
         selection.skipped["dump-restore"] = f"pg_dump and pg_restore {major} are not on this machine's PATH"
-    if len(undelayed_names(context)) == 1:
+    if len(context.topology.current) == 1:
         selection.jobs = [job for job in selection.jobs if not is_read_only(job.kind)]
         selection.skipped["report"] = "the cluster has no replica"
     return selection

@@ -18,7 +18,6 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.services.layout import host_paths, repository_path
 from kbpg.services.machine import DiskFact
-from kbpg.services.node_roles import undelayed_names
 from kbpg.wait import Poll
 
 SPARE_DISK_SPACE = 1 << 30
@@ -82,7 +81,7 @@ def _await_replay(ground: DrillCluster) -> None:
     primary = ground.current_primary()
     position = wal_position(ground)
     query = f"select pg_last_wal_replay_lsn() - '0/0' >= {position}"
-    behind = [name for name in undelayed_names(ground.context) if name != primary]
+    behind = [name for name in ground.context.topology.current if name != primary]
     for _ in Poll(REPLAY_TIMEOUT, 0.5):
         behind = [name for name in behind if not _fetch_value(ground, name, query)]
         if not behind:

@@ -18,7 +18,6 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.secret import Secret
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
-from kbpg.services.node_roles import undelayed_names
 
 Connection = psycopg.Connection[Any]
 
@@ -68,7 +67,7 @@ def proxy_routes(context: Context) -> Routes:
 
 def control_routes(context: Context, primary: str) -> Routes:
     """Return the same settings with the address of the primary, or of a replica for the read-only routes."""
-    replica = next((name for name in undelayed_names(context) if name != primary), primary)
+    replica = next((name for name in context.topology.current if name != primary), primary)
     addresses = {host.name: str(host.address) for host in context.db_hosts}
     return {
         kind: route.with_options(

@@ -35,7 +35,6 @@ from kbpg.inventory.types import STREAM_ROLE, read_only_database_name
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer
 from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
-from kbpg.services.node_roles import undelayed_names
 from kbpg.wait import Poll
 
 # --- PostgreSQL startup handshake ---
@@ -301,7 +300,7 @@ def check_scram_only(subject: AcceptanceSubject) -> CheckVerdict:
 def _check_hba_rules(subject: AcceptanceSubject) -> tuple[list[str], list[str]]:
     """Return the weak or invalid pg_hba.conf rules on each node, and the methods in use as evidence."""
     problems, evidence = [], []
-    for name in undelayed_names(subject.context):
+    for name in subject.context.topology.current:
         rows, reason = subject.get_fact_or_error(subject.snapshot.ask.views.rules, name)
         if rows is None:
             problems.append(f"{name}: {reason}")
@@ -433,7 +432,7 @@ def check_replica_query_cancellation(subject: AcceptanceSubject) -> CheckVerdict
         for at in range(CANCELS_PER_READ_ROUTE)
     }
     return _check_cancellation_routes(
-        subject, ways, [name for name in undelayed_names(subject.context) if name in subject.hosts]
+        subject, ways, [name for name in subject.context.topology.current if name in subject.hosts]
     )
 
 
@@ -646,7 +645,7 @@ def check_connections_encrypted(subject: AcceptanceSubject) -> CheckVerdict:
 
     def list_connections(name: str) -> list[tuple[str, str, bool, str]]:
         found = []
-        if name in undelayed_names(context):
+        if name in context.topology.current:
             with sql.connect(subject.hosts[name], login) as connection:
                 found += sql.fetch_rows(connection, SSL_SESSIONS_QUERY)
         if name in context.proxy_names:

@@ -21,7 +21,6 @@ from kbpg.inventory.access_rules import pgbouncer_auth_type
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import HAPROXY, PGBOUNCER
-from kbpg.services.node_roles import undelayed_names
 from kbpg.services.patroni import hosts_by_member
 from kbpg.wait import Poll
 
@@ -42,7 +41,7 @@ def check_postgresql_nodes(subject: AcceptanceSubject) -> CheckVerdict:
     for name in subject.context.db_names:
         postgres, reason = subject.get_fact_or_error(subject.snapshot.ask.postgres, name)
         rows, no_identifier = subject.get_fact_or_error(subject.snapshot.ask.views.identifier, name)
-        if subject.context.inventory.delay_of(name) and AUTHENTICATION_FAILED in reason:
+        if subject.context.inventory.topology.delay_of(name) and AUTHENTICATION_FAILED in reason:
             continue  # it gets kbpg's password late
         if not postgres or not rows:
             problems.append(f"{name}: {reason or no_identifier}")
@@ -93,13 +92,13 @@ def check_replicas_streaming(subject: AcceptanceSubject) -> CheckVerdict:
         for _ in Poll(REPLICA_CATCH_UP_TIMEOUT, 0.05):
             rows = connection.execute(_REPLICATION_LAG_QUERY, (position,)).fetchall()
             late = [row for row in rows if row[1] == "streaming" and row[3] is not None and row[3] > 0]
-            if all(subject.context.inventory.delay_of(row[0]) for row in late):
+            if all(subject.context.inventory.topology.delay_of(row[0]) for row in late):
                 break
     facts, node = subject.snapshot.facts, subject.snapshot.ask.node
     hosts = hosts_by_member(facts, node, subject.context.db_names)
     found = {hosts.get(row[0]): row for row in rows}
     evidence = []
-    for other in (each for each in undelayed_names(subject.context) if each != name):
+    for other in (each for each in subject.context.topology.current if each != name):
         _, state, how, lag, now = found.get(other, (other, "disconnected", "async", None, None))
         evidence.append(
             f"{other}: {state} ({how}), {lag} bytes left to replay up to {position}, current lag {now} bytes"
@@ -174,7 +173,7 @@ def check_application_database(subject: AcceptanceSubject) -> CheckVerdict:
             row = connection.execute(f"{query} where datname = %s".encode(), (name,)).fetchone()
         return f"{row[0]}, {row[1]}, {row[2] / 1e6:.1f} MB" if row else ""
 
-    found, problems = subject.try_on_hosts(undelayed_names(subject.context), describe_database)
+    found, problems = subject.try_on_hosts(subject.context.topology.current, describe_database)
     problems += [f"{host}: database {name} does not exist" for host, text in found.items() if not text]
     problems += [
         f"{host}: encoding {t.split(',')[0]}" for host, t in found.items() if t and not t.startswith("UTF8")
@@ -187,7 +186,7 @@ def check_pgvector_extension(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that every node has the expected pgvector version, and its extension files."""
     want, snapshot = subject.context.inventory.versions.pgvector, subject.snapshot
     problems, evidence = [], []
-    for name in undelayed_names(subject.context):
+    for name in subject.context.topology.current:
         rows, reason = subject.get_fact_or_error(snapshot.ask.extensions, name)
         if rows is None:
             problems.append(f"{name}: {reason}")

@@ -23,7 +23,6 @@ from kbpg.health.acceptance.trial_table import VECTOR_DIMENSIONS
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
-from kbpg.services.node_roles import undelayed_names
 from kbpg.wait import Poll
 
 # --- Writes, replication and vector search ---
@@ -84,11 +83,11 @@ def build_insert_statement(subject: AcceptanceSubject, through: str) -> Any:
 
 def check_writes_replicated(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that a row written through either port becomes visible on every replica, and measure the delay."""
-    if len(undelayed_names(subject.context)) == 1:
+    if len(subject.context.topology.current) == 1:
         return NO_REPLICA
     subject.trial.ensure_created()
     ports = subject.context.inventory.ports
-    replicas = [name for name in undelayed_names(subject.context) if name != subject.snapshot.primary]
+    replicas = [name for name in subject.context.topology.current if name != subject.snapshot.primary]
     lost = subject.unreachable_among(replicas)
     problems = [f"{name}: {reason}" for name, reason in lost.items()]
     evidence, figures = [], {}
@@ -265,7 +264,7 @@ def check_pooled_reads(subject: AcceptanceSubject) -> CheckVerdict:
 
 def check_read_only_endpoint(subject: AcceptanceSubject, login: Login, way: str) -> CheckVerdict:
     """Check that on every proxy this login reaches a replica, which refuses a write."""
-    if not subject.context.inventory.has_read_replica:
+    if not subject.context.inventory.topology.has_read_replica:
         return NO_REPLICA
     subject.trial.ensure_created()
 

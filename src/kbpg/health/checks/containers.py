@@ -13,7 +13,7 @@ from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.queries import NeighboursFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import paths_overlap
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.resources.adoption import AdoptionCheck
 from kbpg.resources.container import Container, LoadedConfiguration
 from kbpg.resources.databases import Database, Extension, Role

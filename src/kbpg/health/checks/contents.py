@@ -55,7 +55,9 @@ def check_collation_versions(snapshot: Snapshot) -> Iterable[Observation]:
             _reindex_command(database, changed),
             subject=database,
         )
-    for host in (each for each in snapshot.connected_db_hosts if not snapshot.inventory.delay_of(each)):
+    for host in (
+        each for each in snapshot.connected_db_hosts if not snapshot.inventory.topology.delay_of(each)
+    ):
         if own := [each for each in _mismatched_collations(snapshot, host) if each not in on_primary]:
             yield Observation(
                 host,

@@ -16,7 +16,6 @@ from kbpg.resources.etcd import EtcdContainer
 from kbpg.resources.first_primary import StoreInspector
 from kbpg.services.consensus_record import describe_migration, find_record, is_migration_due
 from kbpg.services.layout import ETCD
-from kbpg.services.node_roles import voter_names
 
 MEMBER_FAULT = (*HOST_FAULT, "etcd-down", "certificate-expires")
 
@@ -30,7 +29,7 @@ def check_migration(snapshot: Snapshot) -> Iterable[Observation]:
 
 def check_store_lost(snapshot: Snapshot) -> Iterable[Observation]:
     if loss := StoreInspector(snapshot.context).find_loss(snapshot.facts):
-        down = [name for name in voter_names(snapshot.context) if name in snapshot.unreachable]
+        down = [name for name in snapshot.context.topology.voters if name in snapshot.unreachable]
         remedy = (
             f"bring {', '.join(down)} back, then: {{kbpg}} apply-all. If it is permanently lost and powered off, "
             f"give up any commits on it: {{kbpg}} consensus rebuild --without {' --without '.join(down)}"

@@ -26,7 +26,7 @@ from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.queries import SwappedFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.document import format_exact_size
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.resources import preflight
 from kbpg.resources.files import DataDirectoryOwner, DirectoryFact, File

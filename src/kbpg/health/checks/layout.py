@@ -11,7 +11,7 @@ from kbpg.health.checks.containers import observe_container_drift
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.host import format_ssh_command
-from kbpg.inventory.model import ProxyHost
+from kbpg.inventory.hosts import ProxyHost
 from kbpg.services.layout import KEEPALIVED
 from kbpg.services.virtual_ip import (
     AddressesFact,

@@ -78,7 +78,7 @@ def check_role_passwords(snapshot: Snapshot) -> Iterable[Observation]:
     user = snapshot.inventory.cluster.superuser
     for host in snapshot.connected_db_hosts:
         why = snapshot.query_error(snapshot.ask.roles, host)
-        if AUTHENTICATION_FAILED in why and not snapshot.inventory.delay_of(host):
+        if AUTHENTICATION_FAILED in why and not snapshot.inventory.topology.delay_of(host):
             where = snapshot.primary or host
             psql = f"psql -h /var/run/postgresql -U {user} -d postgres"
             command = f"docker exec -it --user {CONTAINER_UID} {PATRONI} {psql}"

@@ -15,7 +15,6 @@ from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.consensus import member_addresses
 from kbpg.services.layout import PATRONI
-from kbpg.services.node_roles import voter_names
 from kbpg.services.raft import RAFT_PATCH, UNPATCHED_RISK, RaftPatchFact
 
 MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "raft-silent", "patroni-silent")
@@ -25,7 +24,7 @@ MEMBER_FAULT = (*CONTAINER_FAULT, "raft-rebuild-unfinished", "raft-password", "r
 def check_raft_password(snapshot: Snapshot) -> Iterable[Observation]:
     whys = {host: snapshot.query_error(snapshot.ask.member, host) for host in snapshot.connected_voters}
     odd = [host for host, why in whys.items() if _has_wrong_password(snapshot, host, why)]
-    if odd and len(odd) == len(voter_names(snapshot.context)):
+    if odd and len(odd) == len(snapshot.context.topology.voters):
         path = snapshot.inventory.credentials_path
         yield Observation(
             CLUSTER,
@@ -86,7 +85,7 @@ def _raft_log_repair_and_remedy(snapshot: Snapshot, host: str) -> tuple[Repair |
     """Return the repair and remedy for a corrupt log. There is no repair unless the other members have a quorum."""
     seen = snapshot.health.state.store
     if why_not_stop_patroni(host, seen.members[host], tuple(snapshot.primaries), seen.responding_members):
-        whole = not snapshot.unreachable.keys() & set(voter_names(snapshot.context))
+        whole = not snapshot.unreachable.keys() & set(snapshot.context.topology.voters)
         return (
             None,
             "{kbpg} consensus rebuild" if whole and not seen.hosts_with_quorum else "{kbpg} consensus status",

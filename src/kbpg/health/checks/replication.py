@@ -29,7 +29,6 @@ from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.document import format_exact_size
 from kbpg.resources.patroni import DynamicConfig
 from kbpg.services.layout import PATRONI
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import CLONING_STATE
 from kbpg.services.templates import sql_literal
 
@@ -44,7 +43,7 @@ def check_replay_paused(snapshot: Snapshot) -> Iterable[Observation]:
             remedy=format_psql_command(snapshot, host, "select pg_wal_replay_resume()"),
             # A delayed replica is paused to save its data from a mistake
             repair=None
-            if snapshot.inventory.delay_of(host)
+            if snapshot.inventory.topology.delay_of(host)
             else Repair(
                 Action.RESUME_REPLAY,
                 host,
@@ -76,7 +75,7 @@ def check_synchronous_standby(snapshot: Snapshot) -> Iterable[Observation]:
             problems[0].detail,
         ),
         "{kbpg} step 02" if changed else "",
-        about=tuple(name for name in voter_names(snapshot.context) if name != leader),
+        about=tuple(name for name in snapshot.context.topology.promotable if name != leader),
     )
 
 

@@ -180,7 +180,7 @@ def _announce(inventory: Inventory, state: Upgrade, first: str) -> list[Line]:
         )
     if not inventory.has_failover:
         return [Line(how), Line("with one voter, pg_upgrade copies all data meanwhile", Style.WARNING)]
-    alone = state.in_place or len(inventory.voters) < 4
+    alone = state.in_place or len(inventory.topology.voters) < 4
     return [
         Line(f"{first} becomes the primary of PostgreSQL {state.new.major}"),
         Line(how),
@@ -275,7 +275,7 @@ def _end_upgrade(options: Options, console: Console, sides: Sides, *, finish: bo
         voters = state.old.voters(sides.inventory)
         if state.serving == state.new.major and len(voters) == 1:
             console.log([_single_copy_warning(state.old.major, voters[0])])
-        if sides.inventory.db != sides.inventory.voters and state.serving == state.new.major:
+        if sides.inventory.topology.replica_only and state.serving == state.new.major:
             console.log([Line(REPLICAS_CLONED_AGAIN, Style.WARNING)])
         lossy = force or (state.in_place and state.serving == state.new.major)
         loss = f" writes that only PostgreSQL {state.new.major} has are no longer served" if lossy else ""

@@ -29,7 +29,7 @@ def _upgrade_and_undo(soak: Soak, random: Random) -> str:
 def _skip_reason_without_upgrade(inventory: Inventory, lab: bool) -> str:
     if inventory.versions.postgresql == max(SUPPORTED_POSTGRESQL):
         return "there is no newer major version"
-    if inventory.voters != inventory.db:
+    if inventory.topology.replica_only:
         return "the cluster has replica-only hosts"
     return skip_reason_without_logical_wal(inventory)
 

@@ -54,7 +54,9 @@ def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def _resuming_remedy(inventory: Inventory, state: Upgrade) -> str:
-    has_replicas_to_clone = state.phase == RUNNING and any(map(inventory.is_replica_only, state.old.hosts))
+    has_replicas_to_clone = state.phase == RUNNING and any(
+        map(inventory.topology.is_replica_only, state.old.hosts)
+    )
     is_cutover_incomplete = state.phase == CUTTING_OVER or has_replicas_to_clone
     option = f"--to {state.new.major}" if is_cutover_incomplete else state.ending_option
     return f"unless kbpg upgrade is still running: {{kbpg}} upgrade {option}"

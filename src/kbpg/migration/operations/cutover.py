@@ -41,7 +41,6 @@ from kbpg.migration.services.state import (
 from kbpg.operations import patroni_pause
 from kbpg.resources.wal_position import most_advanced_host, read_wal_positions
 from kbpg.services.layout import PATRONI
-from kbpg.services.node_roles import voter_names
 from kbpg.services.patroni import ConfigFact, NodeFact, member_name
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.workflow import OpeningSession, UnfinishedWork
@@ -179,14 +178,14 @@ def resume_old_cluster(sides: Sides) -> None:
             sides.say(f"warning: {error.message}")
     route_to(sides, sides.state.serving)
     patroni_pause.resume(old)
-    if len(voter_names(old.context)) == 1 or sides.state.lossy:
+    if len(old.context.topology.promotable) == 1 or sides.state.lossy:
         _promote_most_advanced(old)
     require_writes_through_proxies(old)
 
 
 def _promote_most_advanced(old: Site) -> None:
     """Patroni promotes no replica that is alone, or whose last leader responds as the new cluster's primary."""
-    names, node = voter_names(old.context), NodeFact(old.context.inventory.ports.patroni)
+    names, node = old.context.topology.promotable, NodeFact(old.context.inventory.ports.patroni)
     is_alone = len(names) == 1
     positions = {} if is_alone and names[0] in old.hosts else read_wal_positions(old)
     positions = {name: position for name, position in positions.items() if name in names}

@@ -216,7 +216,7 @@ def allow_single_node(site: Site, name: str) -> None:
 def require_quorum_without(site: Site, name: str) -> None:
     """Raise `Refused` if stopping Patroni on this host would cost the quorum, and so stop the primary."""
     primary = await_primary(site)
-    if site.context.inventory.is_replica_only(name):
+    if site.context.inventory.topology.is_replica_only(name):
         return
     for _ in site.poll(20.0):
         status = require_quorum(site).responding_members.get(primary)

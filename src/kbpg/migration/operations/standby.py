@@ -14,6 +14,7 @@ from kbpg.cluster.combined_sites import await_replay
 from kbpg.cluster.replicas import MIN_CLONE_RATE
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
+from kbpg.inventory.topology import SiteRole
 from kbpg.migration.operations import nodes, routes, settings
 from kbpg.migration.operations.sides import Sides, apply_stages
 from kbpg.migration.operations.standby_state import Standby
@@ -39,12 +40,12 @@ def require_roles(source: SiteCluster, standby: Standby) -> None:
         )
     require_source(source)
     report = standby.cluster.read_state()
-    if report.role != "standby" or report.expects or report.releasing:
+    if report.role != SiteRole.STANDBY or report.expects or report.releasing:
         raise Refused(f"site {name} is not the standby", hint=standby.cluster.command("diagnose"))
 
 
 def require_source(source: SiteCluster) -> None:
-    if source.read_state().role != "source":
+    if source.read_state().role != SiteRole.SOURCE:
         raise Refused(
             f"site {source.name} is not the source",
             hint=f"run {source.command('site', 'rejoin')} if it is fenced, and kbpg upgrade --undo",

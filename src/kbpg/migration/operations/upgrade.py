@@ -39,7 +39,6 @@ from kbpg.migration.services.state import (
     UpgradePhase,
 )
 from kbpg.operations.consensus import store_operations
-from kbpg.services.node_roles import require_only_voters, voter_names
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
 
@@ -74,7 +73,7 @@ def _require_one_site_of_voters(site: Site) -> None:
             "cannot upgrade in place with a second site, and a live upgrade needs three voters at the source",
             hint="remove the standby (docs/sites.md#remove-the-standby), and add it again afterwards",
         )
-    require_only_voters(site.context, "upgrade in place")
+    site.context.topology.require_only_voters("upgrade in place")
 
 
 def _require_valid_settings(site: Site, new: Side) -> None:
@@ -148,7 +147,7 @@ def _build_follower(sides: Sides, first: str) -> None:
     sides.subscribe(old)
     sides.begin(UpgradePhase.ANALYZE, host=first)
     sides.call(new, "analyze")
-    _add_hosts_to_new_cluster(sides, leave=(len(sides.inventory.voters) + 1) // 2)
+    _add_hosts_to_new_cluster(sides, leave=(len(sides.inventory.topology.voters) + 1) // 2)
 
 
 def _add_hosts_to_new_cluster(sides: Sides, *, leave: int) -> None:
@@ -158,7 +157,7 @@ def _add_hosts_to_new_cluster(sides: Sides, *, leave: int) -> None:
         nodes.move_host(sides, name, state.new.major)
     while len(sides.state.old.voters(sides.inventory)) > leave:
         old = sides.site(state.old.major)
-        voters = voter_names(old.context)
+        voters = old.context.topology.voters
         kept = voters[-1] if state.in_place else await_primary(old)
         if len(voters) == 2:
             nodes.allow_single_node(old, kept)
@@ -359,7 +358,8 @@ def _unite(sides: Sides) -> Site:
     with suppress(Refused):
         newest = (find_primary(sides.other),)
     moved = sorted(
-        state.other_side.hosts, key=lambda each: (sides.inventory.is_replica_only(each), each in newest)
+        state.other_side.hosts,
+        key=lambda each: (sides.inventory.topology.is_replica_only(each), each in newest),
     )
     names = [*state.serving_side.hosts, *moved]
     with suppress(

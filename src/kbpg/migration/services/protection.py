@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 
-from kbpg.inventory.model import DbHost, Inventory
+from kbpg.inventory.hosts import DbHost
+from kbpg.inventory.model import Inventory
 from kbpg.migration.services.state import STANDBY, Upgrade
 from kbpg.sites.services.state import peer_of, site_name
 
@@ -16,7 +17,7 @@ CLONE_OVERHEAD = 30
 
 def replica_only_hosts(inventory: Inventory) -> list[DbHost]:
     """Return them in the order in which they are cloned: first those that clients are waiting for."""
-    hosts = [host for host in inventory.db if not host.is_voter]
+    hosts = inventory.topology.replica_only_hosts
     return sorted(hosts, key=lambda host: bool(host.delay))
 
 
@@ -33,7 +34,7 @@ def _estimate(state: Upgrade, clones: int) -> str:
 
 
 def _replica_gaps(inventory: Inventory, state: Upgrade) -> list[str]:
-    voters = len(inventory.voters)
+    voters = len(inventory.topology.voters)
     voters_cloned_first = max(voters - 2, 0) if state.in_place else voters // 2
     gaps = []
     for clones, host in enumerate(replica_only_hosts(inventory), start=voters_cloned_first + 1):
@@ -55,7 +56,7 @@ def _standby_gap(inventory: Inventory, state: Upgrade) -> str:
         f"site {site_name(standby)} cannot be promoted from the cutover until kbpg upgrade --finish has cloned it, "
         f"which takes {_estimate(state, 2)}; its reads {reads} meanwhile"
     )
-    delayed = ", ".join(host.name for host in standby.db if host.delay)
+    delayed = ", ".join(standby.topology.delayed)
     return f"{gap}, and the delay of {delayed} builds up from then" if delayed else gap
 
 

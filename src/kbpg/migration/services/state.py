@@ -91,7 +91,7 @@ class Side:
     hosts: tuple[str, ...]
 
     def voters(self, inventory: Inventory) -> list[str]:
-        return [name for name in self.hosts if not inventory.is_replica_only(name)]
+        return [name for name in self.hosts if not inventory.topology.is_replica_only(name)]
 
 
 @dataclass(frozen=True)
@@ -235,7 +235,7 @@ class MigrationProgress(Progress[State]):
     def _save_on_majority(self, state: State) -> State:
         state = replace(state, serial=self.state.serial + 1)
         errors = self._file.save(self._site, self._names, asdict(state), optional=self._names)
-        voters = [host.name for host in self._site.context.inventory.voters]
+        voters = self._site.context.inventory.topology.voters
         missed = [error for error in errors if error.host in voters]
         if 2 * len(missed) >= len(voters):
             raise missed[0]

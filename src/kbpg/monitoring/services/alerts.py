@@ -338,7 +338,7 @@ def alert_rules(inventory: Inventory) -> Iterator[AlertRule]:
         ],
         key=lambda alarm: alarm.severity != CRITICAL,
     )
-    exceptions = DELAYED_REPLICA_EXCEPTIONS if any(host.delay for host in inventory.db) else {}
+    exceptions = DELAYED_REPLICA_EXCEPTIONS if inventory.topology.delayed else {}
     for each in rules:
         unless = exceptions.get(each.name)
         yield replace(each, when=f"({each.when}) unless on (host) {unless}") if unless else each

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kbpg.inventory.model import Host, Inventory
+    from kbpg.inventory.hosts import Host
+    from kbpg.inventory.model import Inventory
 
 
 @dataclass(frozen=True)

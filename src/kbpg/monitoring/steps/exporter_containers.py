@@ -14,7 +14,7 @@ from kbpg.engine.model import (
     Resource,
 )
 from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.monitoring.steps import prometheus
 from kbpg.resources.container import (
@@ -102,7 +102,9 @@ def host_exporters(context: Context, host: Host) -> list[Exporter]:
         POSTGRESQL_METRICS,
         "postgres",
         ports.postgresql_metrics,
-        "pg_up " if context.inventory.delay_of(host.name) else "pg_up 1",  # the role arrives after the delay
+        "pg_up "
+        if context.inventory.topology.delay_of(host.name)
+        else "pg_up 1",  # the role arrives after the delay
         ("--collector.database_wraparound", "--collector.stat_statements"),
         files={"uri": uri.encode(), "password": password.encode()},
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kbpg.engine.context import Context
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources.preflight import RequiredPort
 from kbpg.services.layout import (

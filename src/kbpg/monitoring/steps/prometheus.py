@@ -24,7 +24,7 @@ from kbpg.engine.model import (
 )
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Reader
-from kbpg.inventory.model import Host
+from kbpg.inventory.hosts import Host
 from kbpg.inventory.monitoring import DAY
 from kbpg.inventory.types import LOOPBACK
 from kbpg.monitoring.services import alertmanager, prometheus

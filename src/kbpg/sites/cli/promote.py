@@ -10,6 +10,7 @@ from kbpg.cdc.cluster.site_change import describe_slot_loss, describe_slot_reset
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
+from kbpg.inventory.topology import SiteRole
 from kbpg.session import (
     READ_FOR_DIAGNOSIS,
     REPAIR_NODES,
@@ -33,7 +34,7 @@ def promote(
     options: Options = ctx.obj
     with open_sites(options, "site promote", REPAIR_NODES, READ_FOR_DIAGNOSIS) as (console, own, other):
         promotion.require_no_writes(other, own)
-        if own.read_state().role == "source":
+        if own.read_state().role == SiteRole.SOURCE:
             leader = own.await_writable()
         else:
             _confirm_promotion(options, console, own, other, force=force, accept_loss=accept_loss)

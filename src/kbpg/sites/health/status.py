@@ -11,7 +11,7 @@ from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, Site
 from kbpg.health.batch import query_hosts
 from kbpg.health.status_hooks import StatusHooks, StatusSection
-from kbpg.services.site_changes import SiteRole
+from kbpg.inventory.topology import SiteRole
 from kbpg.sites.services.state import SiteReport, peer_of, site_fact, site_name, site_report
 
 FENCED = ProblemKind(("site-fenced",))
@@ -25,7 +25,7 @@ def read_role(site: Site) -> SiteRole | None:
     context = site.context
     queries = {name: [site_fact(context)] for name in context.db_names if name in site.hosts}
     report = site_report(context, query_hosts(site.hosts, queries, patient=False))
-    return SiteRole(report.role) if report else None
+    return report.role if report else None
 
 
 def _is_outdated(context: Context) -> bool:

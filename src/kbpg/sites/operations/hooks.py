@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from kbpg.engine.model import Site
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.topology import SiteRole
 from kbpg.operations.hooks import OperationHooks, SiteIdentity
 from kbpg.sites.services.state import SiteReport, site_fact, site_name
 
@@ -24,10 +25,12 @@ def identify(inventory: Inventory, reports: Collection[SiteReport]) -> SiteIdent
     if not (inventory.site or any(each.paired for each in reports)):
         return None
     roles = {each.role for each in reports}
-    role = next((each for each in ("source", "fenced", "standby") if each in roles), UNKNOWN)
+    role = next(
+        (each for each in (SiteRole.SOURCE, SiteRole.FENCED, SiteRole.STANDBY) if each in roles), UNKNOWN
+    )
     other_is_writable = any(each.peer_writable for each in reports)
     name = site_name(inventory) or "unnamed"
-    if role == "source":
+    if role == SiteRole.SOURCE:
         return SiteIdentity(name, role, "it has the current data, which the other site only copies", False)
     if role == UNKNOWN:
         return SiteIdentity(name, role, "none of its nodes responds, so it may be the source", False)
@@ -35,7 +38,7 @@ def identify(inventory: Inventory, reports: Collection[SiteReport]) -> SiteIdent
         return SiteIdentity(
             name, role, "it sees no primary at the other site, so it may have the last copy", False
         )
-    if role == "fenced":
+    if role == SiteRole.FENCED:
         return SiteIdentity(
             name, role, "the other site was promoted, and may lack this one's last commits", True
         )

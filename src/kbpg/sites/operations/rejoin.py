@@ -9,6 +9,7 @@ from kbpg.cluster.replicas import MIN_CLONE_RATE, ReplicaState, RoomFact
 from kbpg.engine.model import Site
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, Refused
+from kbpg.inventory.topology import SiteRole
 from kbpg.operations.reinit import await_streaming
 from kbpg.operations.split_brain import DIVERGED_SUFFIX
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
@@ -36,7 +37,7 @@ class SiteRejoinPhase(Phase):
 
 def needs_clone(own: SiteCluster) -> bool:
     state = own.read_state()
-    if state.role == "source":
+    if state.role == SiteRole.SOURCE:
         raise Refused(
             f"site {own.name} is the source, and its data is never replaced",
             hint="if the other site was promoted, repair the network between them: this one then fences itself",
@@ -47,7 +48,7 @@ def needs_clone(own: SiteCluster) -> bool:
 def check_source(own: SiteCluster, source: SiteCluster) -> str:
     """Return its primary. Raises `Refused` unless that accepts writes, and belongs to this cluster."""
     theirs, ours = source.read_state(), own.read_state()
-    if not theirs.writable or theirs.role != "source":
+    if not theirs.writable or theirs.role != SiteRole.SOURCE:
         raise Refused(
             f"site {source.name} has no primary, so site {own.name} may have the best remaining data",
             hint=source.command("diagnose"),
@@ -77,9 +78,7 @@ def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
         SiteRejoinPhase.CLONE.begin(site.say, source=source.name)
         cleared = dict.fromkeys(("rejoining", "superseded_by", "releasing", "expects"))
         # During an upgrade, the first db host may belong to the other cluster
-        first = next(
-            host.name for host in site.context.inventory.voters if host.name in site.context.db_names
-        )
+        first = site.context.topology.promotable[0]
         own.patch(own.standby_patch(cloning=first, **cleared))
     SiteRejoinPhase.CONFIRM.begin()
     leader, _ = own.await_leader("stream", lambda report: report.streaming, TIMEOUT + size / MIN_CLONE_RATE)

@@ -19,7 +19,6 @@ from kbpg.cluster.switchover import await_first_promoted, checkpoint, resume_whe
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.phases import Begins, Phase
-from kbpg.services.node_roles import voter_names
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE
 from kbpg.sites.operations.cluster import SiteCluster, next_epoch
@@ -149,7 +148,7 @@ def _require_ready(old: SiteCluster, new: SiteCluster, both: Site) -> str:
             f"site {new.name} is not healthy", detail=list(map(str, problems)), hint=new.command("diagnose")
         )
     facts = both.refresh_facts(dict.fromkeys(both.context.proxy_names, (SERVERS,)))
-    for name in voter_names(context):
+    for name in context.topology.voters:
         if missing := describe_missing_in_haproxy(both.context, facts, name):
             raise Refused(f"{name} cannot take over: {missing}", hint="run kbpg apply-all at both sites")
     await_rewinds(old.site, primary)

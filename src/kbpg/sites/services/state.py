@@ -8,6 +8,7 @@ from typing import Any
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown, RestFact
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.topology import SiteRole
 
 
 @dataclass(frozen=True)
@@ -37,8 +38,10 @@ class SiteReport:
     peer_seen: float | None = None
 
     @property
-    def role(self) -> str:
-        return "fenced" if self.fenced else "standby" if self.standby else "source"
+    def role(self) -> SiteRole:
+        if self.fenced:
+            return SiteRole.FENCED
+        return SiteRole.STANDBY if self.standby else SiteRole.SOURCE
 
     @property
     def highest_epoch(self) -> int:
