@@ -1,24 +1,44 @@
-"""Package the code of an agent, which runs on the hosts, as one zip file."""
+"""Package code that runs on the hosts as one zip file."""
 
 from __future__ import annotations
 
 import io
 import zipfile
+from collections.abc import Sequence
 from pathlib import Path
 from types import ModuleType
 
 from kbpg import wait, wal
 
+SOURCE_ROOT = Path(__file__).parents[2]
+SHARED_BY_AGENTS = (wait, wal)
 
-def build_agent_zip(package: ModuleType, *, main: str = "", compression: int = zipfile.ZIP_STORED) -> bytes:
-    """Return the package with the modules that agents share. Uncompressed, the same source gives the same bytes."""
-    source, directory = Path(wal.__file__).parents[1], Path(package.__path__[0])
+
+def build_agent_zip(
+    package: ModuleType,
+    *,
+    shared: Sequence[ModuleType] = SHARED_BY_AGENTS,
+    main: str | None = None,
+    compression: int = zipfile.ZIP_STORED,
+) -> bytes:
+    """Return the package, and the `shared` modules and packages of kbpg that it imports.
+
+    `main` is the code that `python3 FILE.zip` runs. Uncompressed, the same source gives the same bytes.
+    """
     files = {"__main__.py": main.encode()} if main else {}
-    files |= {f"{parent}/__init__.py": b"" for parent in directory.relative_to(source).parents[:-1]}
-    for path in (Path(wait.__file__), Path(wal.__file__), *sorted(directory.glob("*.py"))):
-        files[str(path.relative_to(source))] = path.read_bytes()
+    for module in (*shared, package):
+        for path in _source_files(module):
+            name = path.relative_to(SOURCE_ROOT)
+            for parent in name.parents[:-1]:
+                files.setdefault(f"{parent}/__init__.py", b"")
+            files[str(name)] = path.read_bytes()
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:
-        for name, text in files.items():
-            archive.writestr(zipfile.ZipInfo(name), text, compression)
+        for member, text in files.items():
+            archive.writestr(zipfile.ZipInfo(member), text, compression)
     return content.getvalue()
+
+
+def _source_files(module: ModuleType) -> list[Path]:
+    path = SOURCE_ROOT.joinpath(*module.__name__.split("."))
+    return sorted(path.rglob("*.py")) if path.is_dir() else [path.with_suffix(".py")]
