@@ -78,10 +78,14 @@ def _openssh_fingerprints(text: str) -> str:
 
 
 def run_pgbackrest(
-    argv: Sequence[str], timeout: float = TRANSFER_TIMEOUT, env: Mapping[str, str] | None = None
+    argv: Sequence[str],
+    timeout: float = TRANSFER_TIMEOUT,
+    env: Mapping[str, str] | None = None,
+    lock_timeout: float | None = None,
 ) -> bytes:
     """Run pgBackRest once its locks are free, and return its output."""
-    return Poll(LOCK_TIMEOUT, LOCK_INTERVAL).retry(lambda: _run_once(argv, timeout, env), LockBusy)
+    attempts = Poll(lock_timeout or LOCK_TIMEOUT, LOCK_INTERVAL)
+    return attempts.retry(lambda: _run_once(argv, timeout, env), LockBusy)
 
 
 def _run_once(argv: Sequence[str], timeout: float, env: Mapping[str, str] | None) -> bytes:
@@ -232,7 +236,7 @@ class Repo:
     def annotate(self, label: str, values: Mapping[str, str]) -> None:
         """Set annotations of a backup; an empty value removes one. This waits for a running backup."""
         argv = self.argv("annotate", f"--set={label}", *(f"--annotation={k}={v}" for k, v in values.items()))
-        Poll(BACKUP_LOCK_TIMEOUT, LOCK_TIMEOUT).retry(lambda: run_pgbackrest(argv), LockBusy)
+        run_pgbackrest(argv, lock_timeout=BACKUP_LOCK_TIMEOUT)
 
     def list_files(self, directory: str, *, recurse: bool = False) -> dict[str, ArchivedFile]:
         """List a directory, by the names that the files had in pg_wal."""
