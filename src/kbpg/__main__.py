@@ -11,6 +11,7 @@ import typer
 
 from kbpg.cli import console
 from kbpg.cli.app import build_root_command
+from kbpg.cli.former_spellings import to_current_spelling
 from kbpg.cli.options import redact_arguments
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
@@ -25,7 +26,7 @@ def run_command_line(arguments: Sequence[str]) -> int:
     """Run one command line (without the program name) and return the exit code. Never raises."""
     options = Options(words=redact_arguments(arguments))
     _clear_libpq_environment()
-    code = _run_and_report_errors(arguments, options)
+    code = _run_and_report_errors(to_current_spelling(arguments), options)
     console.record_exit_code(code, options)
     return code
 

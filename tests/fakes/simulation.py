@@ -6,6 +6,7 @@ import threading
 from contextlib import contextmanager, nullcontext
 from types import SimpleNamespace
 
+from tests.fakes.command_line import invoke
 from tests.fakes.failpoints import Killed, killed_at
 from tests.fakes.fake_host import FakeFile, FakeHost, UnsupportedByFake
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
@@ -86,12 +87,12 @@ class Simulation:
         for name, function in (dict.fromkeys(without_effect, lambda *_, **__: None) | functions).items():
             self.monkeypatch.setattr(module, name, self.action(function))
 
-    def run_command(self, module, command, open_site, **flags):
-        """Call a command of the CLI `module` with --yes; `open_site` stands for opening its session."""
+    def run_command(self, module, line, open_site):
+        """Run a command line with --yes; `open_site` stands for the session that `module` opens."""
         options, session = Options(yes=True), SimpleNamespace(learn=lambda secrets: None)
         self.monkeypatch.setattr(module, "open_session_with_spinner", lambda *_: nullcontext(session))
         self.monkeypatch.setattr(module, "site_for_session", lambda *_: open_site(options))
-        command(SimpleNamespace(obj=options), **flags)
+        invoke(line, options)
 
     @contextmanager
     def pause_clients(self, *_):

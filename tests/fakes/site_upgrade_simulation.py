@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import yaml
 from tests.fakes.certificates import placeholders
+from tests.fakes.command_line import invoke
 from tests.fakes.simulation import OK
 from tests.fakes.small_cluster import CREDENTIALS, HOSTS
 from tests.fakes.upgrade_simulation import UpgradeSimulation, major_of
@@ -19,7 +20,6 @@ from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.load import load
 from kbpg.migration.capability import Migration
 from kbpg.migration.cli import sites as cli_sites
-from kbpg.migration.cli import upgrade as cli
 from kbpg.migration.health.diagnosis import MIGRATION_CHECKS
 from kbpg.migration.operations import check, routes, sides, standby, upgrade
 from kbpg.migration.services.state import read_state_files, serving_context
@@ -82,7 +82,7 @@ class SiteUpgradeSimulation(UpgradeSimulation):
             replace(self.standby_context, inventory=inventory.model_copy(update={"versions": versions}))
         )
 
-    def upgrade(self, *, at_standby=False, json=False, **flags):
+    def upgrade(self, arguments, *, at_standby=False):
         def open_session(options, *_):
             is_source = options.chosen == self.context.inventory.path
             return nullcontext(self.open_site(options, self.site if is_source else self.standby_site))
@@ -90,9 +90,7 @@ class SiteUpgradeSimulation(UpgradeSimulation):
         self.monkeypatch.setattr(cli_sites, "open_session_with_spinner", open_session)
         self.monkeypatch.setattr(cli_sites, "site_for_session", lambda site, _: site)
         chosen = (self.standby_context if at_standby else self.context).inventory.path
-        cli.app.registered_commands[0].callback(
-            SimpleNamespace(obj=Options(chosen=chosen, yes=True, json=json)), **flags
-        )
+        return invoke(f"upgrade {arguments}", Options(chosen=chosen, yes=True))
 
     def refusal(self, doing, context=None):
         """Return why the session refuses this command at the standby, whose hosts are all reachable."""

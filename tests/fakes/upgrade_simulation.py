@@ -12,7 +12,6 @@ from tests.fakes.small_cluster import PROXIES
 
 from kbpg.migration.agent import MARKER
 from kbpg.migration.cli import sites
-from kbpg.migration.cli import upgrade as cli
 from kbpg.migration.operations import check, cutover, nodes, settings, upgrade
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import read_state_files, serving_context
@@ -95,8 +94,8 @@ class UpgradeSimulation(Simulation):
         site.context = serving_context(site.context, read_state_files(site))
         return site
 
-    def upgrade(self, **flags):
-        self.run_command(sites, cli.app.registered_commands[0].callback, self.open_site, **flags)
+    def upgrade(self, arguments):
+        self.run_command(sites, f"upgrade {arguments}", self.open_site)
 
     def write_through_proxies(self, site):
         self.assert_serves(major_of(site), self.routes.keys() & site.hosts.keys())

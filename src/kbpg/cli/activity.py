@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, truncate, with_leading_blank_line
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_group, command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.cluster.assessment.state import format_bytes
@@ -27,6 +27,9 @@ from kbpg.health.activity import (
 from kbpg.session import OPERATE_NODES, READ_REACHABLE_HOSTS
 
 app = command_group()
+queries_app = command_with_subcommands()
+app.add_typer(queries_app, name="queries")
+
 DEFAULT_ROW_LIMIT = 20
 """Maximum number of sessions shown, and the default number of statements."""
 MAX_STATEMENT_LENGTH = 60
@@ -47,7 +50,7 @@ def top(ctx: typer.Context) -> None:
     raise typer.Exit(int(Exit.OK))
 
 
-@app.command("queries")
+@queries_app.callback()
 def queries(
     ctx: typer.Context,
     by: Annotated[
@@ -59,35 +62,42 @@ def queries(
     last: Annotated[
         int, typer.Option("--last", "-n", min=1, max=1000, help="Number of statements to show.")
     ] = DEFAULT_ROW_LIMIT,
-    resetting: Annotated[
-        bool, typer.Option("--reset", help="Reset the statistics instead of showing them.")
-    ] = False,
     internal: Annotated[
         bool,
         typer.Option("--all", help="Include the statements of kbpg, Patroni, PgBouncer and the exporters."),
     ] = False,
 ) -> None:
     """Show the most expensive statements on the primary, from pg_stat_statements."""
+    if defers_to_subcommand(ctx):
+        return
     options: Options = ctx.obj
+    _require_sort_order(by)
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "queries", READ_REACHABLE_HOSTS) as session:
+            found = list_top_statements(site_for_session(session, console), by, last, internal=internal)
+        document = {"by": by, "statements": [asdict(each) for each in found]}
+        console.report(document, _format_statement_statistics(found, whole=bool(options.verbose)))
+
+
+@queries_app.command("reset")
+def reset_queries(
+    ctx: typer.Context,
+    by: Annotated[str, typer.Option("--by", hidden=True, help="Only repeated in the JSON output.")] = "total",
+) -> None:
+    """Reset the statement statistics on the primary."""
+    options: Options = ctx.obj
+    _require_sort_order(by)
+    with Console.from_options(options) as console:
+        with open_session_with_spinner(options, console, "queries", OPERATE_NODES) as session:
+            reset_statement_stats(site_for_session(session, console))
+        console.report({"by": by, "statements": []}, [Line("the statistics were reset", Style.GOOD)])
+
+
+def _require_sort_order(by: str) -> None:
     if by not in STATEMENT_SORT_ORDERS:
         raise UsageError(
             f"--by: unknown sort order {by}", hint=f"expected one of {', '.join(STATEMENT_SORT_ORDERS)}"
         )
-    with Console.from_options(options) as console:
-        with open_session_with_spinner(
-            options, console, "queries", OPERATE_NODES if resetting else READ_REACHABLE_HOSTS
-        ) as session:
-            site = site_for_session(session, console)
-            if resetting:
-                reset_statement_stats(site)
-            found = [] if resetting else list_top_statements(site, by, last, internal=internal)
-        if options.json:
-            console.print_json({"by": by, "statements": [asdict(each) for each in found]})
-        elif resetting:
-            console.print_result([Line("the statistics were reset", Style.GOOD)])
-        else:
-            console.print_result(_format_statement_statistics(found, whole=bool(options.verbose)))
-    raise typer.Exit(int(Exit.OK))
 
 
 def _format_sessions(found: Sequence[ActiveSession], *, whole: bool) -> list[Line]:

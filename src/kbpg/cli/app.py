@@ -17,6 +17,20 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.capability import CommandEntry
 from kbpg.cli.options import add_global_options, add_global_options_recursively
 
+DAILY_COMMANDS = (
+    "status",
+    "diagnose",
+    "plan",
+    "apply-all",
+    "config",
+    "psql",
+    "logs",
+    "top",
+    "backup",
+    "switchover",
+)
+"""`kbpg --help` shows these on its first screen, instead of in their sections."""
+
 CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
     "Build the cluster": (
         CommandEntry("init", "kbpg.cli.init", "write an inventory with your hosts"),
@@ -69,7 +83,6 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
         CommandEntry(
             "consensus", "kbpg.cli.consensus", "inspect and repair the consensus store, Raft or etcd"
         ),
-        CommandEntry("raft", "kbpg.cli.consensus", "another name for consensus"),
     ),
     "Try": (
         CommandEntry("drill", "kbpg.cli.drill", "inject faults and measure what clients see"),
@@ -84,10 +97,17 @@ def _with_capability_commands(section: Sequence[CommandEntry]) -> Iterator[Comma
         yield entry
 
 
-HELP_SECTIONS = {
-    title: {entry.name: entry for entry in _with_capability_commands(section)}
-    for title, section in CORE_COMMANDS.items()
-}
+def _help_sections() -> dict[str, dict[str, CommandEntry]]:
+    daily: dict[str, CommandEntry] = {}
+    others: dict[str, dict[str, CommandEntry]] = {title: {} for title in CORE_COMMANDS}
+    for title, entries in CORE_COMMANDS.items():
+        for entry in _with_capability_commands(entries):
+            section = daily if entry.name in DAILY_COMMANDS else others[title]
+            section[entry.name] = entry
+    return {"Daily work": {name: daily[name] for name in DAILY_COMMANDS}, **others}
+
+
+HELP_SECTIONS = _help_sections()
 """What `kbpg --help` shows, in its order."""
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, cast
 import typer
 
 from kbpg.cli.console import Console, Style
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_group, single_host_name
 from kbpg.cli.session_setup import open_cli_session
 from kbpg.cli.status import STATUS_CONNECT_DEADLINE
 from kbpg.engine.facts import NotKnown
@@ -170,7 +170,9 @@ def psql(
 @app.command("logs")
 def logs(
     ctx: typer.Context,
-    host: Annotated[str, typer.Argument(metavar="HOST")],
+    hosts: Annotated[
+        list[str], typer.Option("--host", metavar="HOST", help="The host that runs the service.")
+    ],
     component: Annotated[
         str,
         typer.Argument(
@@ -191,6 +193,7 @@ def logs(
 ) -> None:
     """Show a service's log, including that of replaced containers. Passwords are masked."""
     options: Options = ctx.obj
+    host = single_host_name(hosts)
     context, _ = read_context(options, secrets=LOGS_NEEDS.secrets)
     container = log.container_for_component(context, host, component)
     request = log.LogRequest(container, follow=follow, since=since, lines=lines)

@@ -77,7 +77,7 @@ def set_(
         typer.Option(
             "--unset",
             metavar="KEY",
-            help="Remove this setting from the inventory, so that kbpg's default applies; may be repeated.",
+            help="Also remove this setting, in the same change; may be repeated.",
         ),
     ] = None,
 ) -> None:
@@ -86,14 +86,24 @@ def set_(
     Values are validated first. The inventory keeps its comments and order. If the cluster rejects a change, both
     are rolled back. A second site is changed too, except for timers and settings that depend on its hardware.
     """
-    options: Options = ctx.obj
-    words = settings or []
-    wanted = parse_assignments(words, unset or [])
+    raise typer.Exit(_change_settings(ctx.obj, settings or [], unset or []))
+
+
+@app.command("unset")
+def unset_settings(
+    ctx: typer.Context,
+    keys: Annotated[list[str], typer.Argument(metavar="KEY", help="The settings, as for kbpg config set.")],
+) -> None:
+    """Remove settings from the inventory, and apply kbpg's defaults."""
+    raise typer.Exit(_change_settings(ctx.obj, [], keys))
+
+
+def _change_settings(options: Options, words: Sequence[str], unset: Sequence[str]) -> int:
+    wanted = parse_assignments(words, unset)
     edited = prepare_settings_edit(options.inventory_path, wanted)
     with open_all_sites(options) as sites, ExitStack() as stack:
         updates = _prepare_updates(sites, stack, edited, wanted, secrets_in_assignments(words))
-        code = _apply_updates(sites, updates, edited, wanted)
-    raise typer.Exit(code)
+        return _apply_updates(sites, updates, edited, wanted)
 
 
 def _settings_for(sites: AllSites, target: Target, wanted: Sequence[SettingChange]) -> list[SettingChange]:

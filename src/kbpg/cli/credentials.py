@@ -155,6 +155,14 @@ def renew_tls(ctx: typer.Context) -> None:
     raise typer.Exit(code)
 
 
+CutTransactionsOption = Annotated[
+    bool,
+    typer.Option(
+        "--cut-transactions", help="For pgbouncer and raft: terminate long transactions instead of aborting."
+    ),
+]
+
+
 @app.command()
 def rotate(
     ctx: typer.Context,
@@ -166,22 +174,21 @@ def rotate(
             "or all. raft restarts every db host in turn, including the primary: see docs/credentials.md.",
         ),
     ] = None,
-    resume: Annotated[bool, typer.Option("--resume", help="Finish an interrupted rotation.")] = False,
-    cut_transactions: Annotated[
-        bool,
-        typer.Option(
-            "--cut-transactions",
-            help="For pgbouncer and raft: terminate long transactions instead of aborting.",
-        ),
-    ] = False,
+    cut_transactions: CutTransactionsOption = False,
 ) -> None:
     """Rotate passwords one at a time, while the cluster keeps serving; at both sites if there are two.
 
     The credentials file is replaced only after each new password is verified to work and each old one to fail.
-    Until then the new ones are in postgres.env.new. If interrupted, continue with --resume.
+    Until then the new ones are in postgres.env.new. If interrupted, run kbpg credentials resume-rotation.
     """
 
-    raise typer.Exit(rotate_passwords(ctx.obj, what or [], resume=resume, cut=cut_transactions))
+    raise typer.Exit(rotate_passwords(ctx.obj, what or [], resume=False, cut=cut_transactions))
+
+
+@app.command("resume-rotation")
+def resume_rotation(ctx: typer.Context, cut_transactions: CutTransactionsOption = False) -> None:
+    """Finish an interrupted rotation."""
+    raise typer.Exit(rotate_passwords(ctx.obj, [], resume=True, cut=cut_transactions))
 
 
 def _load_credentials_file(ctx: typer.Context) -> ParsedCredentialsFile:
@@ -350,8 +357,6 @@ def _require_sites_for_rotation(sites: AllSites, names: Collection[str]) -> None
 
 def _parse_password_names(context: Context, words: Sequence[str], *, resume: bool) -> tuple[str, ...]:
     """Return the credentials file's keys for the passwords that `words` name. Raises `UsageError`."""
-    if resume and words:
-        raise UsageError("--resume finishes the interrupted rotation and takes no arguments")
     names = rotation.variables_for_arguments(words, context.inventory.login_roles)
     if not names and not resume:
         raise UsageError(

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_group, command_with_subcommands, defers_to_subcommand
 from kbpg.credentials import edit, storage
 from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, NAMES, REQUIRED, ROLE_PASSWORD_PATTERN
 from kbpg.engine.options import Options
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from kbpg.credentials.members import Member
 
 app = command_group()
+replace_ca_app = command_with_subcommands()
+app.add_typer(replace_ca_app, name="replace-ca")
 members_app = command_group("List, add and remove those who can decrypt the credentials.")
 app.add_typer(members_app, name="members")
 
@@ -39,21 +41,29 @@ AFTER_REMOVAL = (
 )
 
 
-@app.command("replace-ca")
-def replace_ca(
-    ctx: typer.Context,
-    finish: Annotated[
-        bool, typer.Option("--finish", help="The clients have the new ca.crt: switch to the new CA.")
-    ] = False,
-) -> None:
+@replace_ca_app.callback()
+def replace_ca(ctx: typer.Context) -> None:
     """Replace a lost, leaked or expiring CA, at both sites, while the cluster keeps serving.
 
-    The first run adds a new CA to ca.crt, and every service trusts both. Give that file to the clients. --finish
-    then replaces all certificates and keys, and removes the old CA. If interrupted, run it again.
+    This adds a new CA to ca.crt, and every service trusts both. Give that file to the clients, then run
+    kbpg credentials replace-ca finish. If interrupted, run the same command again.
+    """
+    if defers_to_subcommand(ctx):
+        return
+    from kbpg.cli import replace_ca  # imports the steps
+
+    replace_ca.replace_ca(ctx.obj, finish=False)
+
+
+@replace_ca_app.command("finish")
+def finish_ca_replacement(ctx: typer.Context) -> None:
+    """Switch to the new CA, once the clients have the new ca.crt.
+
+    All certificates and keys are replaced, and the old CA is removed.
     """
     from kbpg.cli import replace_ca  # imports the steps
 
-    replace_ca.replace_ca(ctx.obj, finish=finish)
+    replace_ca.replace_ca(ctx.obj, finish=True)
 
 
 # --- set and unset ---

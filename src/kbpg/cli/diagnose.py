@@ -6,12 +6,12 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Annotated, Any
+from typing import Any
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import Progress, format_count
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session
 from kbpg.engine.gather import make_cluster_site
@@ -26,29 +26,27 @@ from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_FOR_DIAGNOSIS, Session
 from kbpg.steps import ALL
 
-app = command_group()
+app = command_with_subcommands()
 
 
-@app.command("diagnose")
-def diagnose(
-    ctx: typer.Context,
-    host: Annotated[
-        list[str] | None,
-        typer.Option("--host", metavar="HOST", help="Only findings for this host; may be repeated."),
-    ] = None,
-    repair: Annotated[
-        bool, typer.Option("--repair", help="Apply the safe repairs, asking before each.")
-    ] = False,
-) -> None:
+@app.callback()
+def diagnose(ctx: typer.Context) -> None:
     """Run health checks, and report each problem with its cause and the command that fixes it.
 
     Exit code 0: healthy, or only notices; 1: a critical finding; 3: only warnings.
     """
-
-    ctx.obj.limit |= frozenset(host or ())
-    if repair:
-        raise typer.Exit(repair_findings(ctx.obj))
+    if defers_to_subcommand(ctx):
+        return
     raise typer.Exit(show_diagnosis(ctx.obj))
+
+
+@app.command("repair")
+def repair(ctx: typer.Context) -> None:
+    """Apply the safe repairs, asking before each.
+
+    The exit code is that of kbpg diagnose, for the findings that remain.
+    """
+    raise typer.Exit(repair_findings(ctx.obj))
 
 
 # --- Findings ---

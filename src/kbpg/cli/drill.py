@@ -56,10 +56,10 @@ def drill(
             "--report", metavar="DIR", help="Write drill.html, drill.md, drill.json and junit.xml there."
         ),
     ] = None,
-    i_mean_it: Annotated[
+    confirmation: Annotated[
         str,
         typer.Option(
-            "--i-mean-it", metavar="NAME", help="The cluster's name; required unless the hosts are a lab."
+            "--confirm", metavar="NAME", help="The cluster's name; required unless the hosts are a lab."
         ),
     ] = "",
     minutes: Annotated[
@@ -121,16 +121,16 @@ def drill(
                 "workloads cannot be combined with other drills, "
                 "--times, --report, --clients, --seed, --events or --restores"
             )
-        raise typer.Exit(run_workloads(ctx.obj, minutes, i_mean_it, control=control))
+        raise typer.Exit(run_workloads(ctx.obj, minutes, confirmation, control=control))
     if "soak" in order.names:
         if len(order.names) > 1 or times != 1 or report or clients != ClientMix.pooled:
             raise UsageError("soak cannot be combined with other drills, --times, --report or --clients")
-        raise typer.Exit(run_soak(ctx.obj, order, i_mean_it, events, restores))
+        raise typer.Exit(run_soak(ctx.obj, order, confirmation, events, restores))
     if events or restores:
         raise UsageError("--events and --restores apply only to kbpg drill soak")
     if not names:
         raise typer.Exit(list_drills(ctx.obj))
-    raise typer.Exit(run_drills(ctx.obj, order, report, i_mean_it, clients))
+    raise typer.Exit(run_drills(ctx.obj, order, report, confirmation, clients))
 
 
 # --- Implementation ---
@@ -152,14 +152,14 @@ def list_drills(options: Options) -> int:
 
 
 def run_drills(
-    options: Options, order: DrillRequest, directory: Path | None, i_mean_it: str, clients: int
+    options: Options, order: DrillRequest, directory: Path | None, confirmation: str, clients: int
 ) -> int:
     """Run the drills, print their results, write the report and return the exit code.
 
     Raises `KbpgError`; invalid input raises `InputError` before any connection is opened.
     """
     inventory = load(options.inventory_path)
-    drills = select_runnable_drills(order, inventory, i_mean_it)
+    drills = select_runnable_drills(order, inventory, confirmation)
     if order.is_random and order.seed is None:
         order = DrillRequest(order.names, order.times, order.minutes, random.randrange(1_000_000))  # noqa: S311
     if directory is not None:

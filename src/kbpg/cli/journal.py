@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.output import format_count, format_table
 from kbpg.engine import journal
 from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
@@ -225,7 +225,7 @@ DEFAULT_RUN_COUNT = 20
 
 Hosts = Annotated[
     list[str] | None,
-    typer.Option("--host", metavar="HOST", help="Only what ran on this host; may be repeated."),
+    typer.Option("--host", metavar="HOST[,HOST]", help="Only what ran on these hosts; may be repeated."),
 ]
 Changes = Annotated[bool, typer.Option("--changes", help="Only commands that may have changed something.")]
 
@@ -248,7 +248,7 @@ def list_runs(
             raise UsageError("options must come after show", hint="kbpg journal show RUN --host HOST")
         return
 
-    hosts = frozenset((*(host or ()), *ctx.obj.limit))
+    hosts = frozenset((*split_host_names(host), *ctx.obj.limit))
     raise typer.Exit(show_runs(ctx.obj, last=last, hosts=hosts, changes=changes))
 
 
@@ -266,7 +266,7 @@ def show(
     Secrets are masked, and standard input is never recorded. Long commands are truncated unless -v is given.
     """
 
-    hosts = frozenset((*(host or ()), *ctx.obj.limit))
+    hosts = frozenset((*split_host_names(host), *ctx.obj.limit))
     options: Options = ctx.obj
     names = _journal_file_names(options)
     ids = [name.removesuffix(".jsonl") for name in names]

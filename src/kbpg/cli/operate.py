@@ -13,7 +13,13 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.fence import fence_primary
-from kbpg.cli.options import command_group
+from kbpg.cli.options import (
+    command_group,
+    command_with_subcommands,
+    defers_to_subcommand,
+    single_host_name,
+    split_host_names,
+)
 from kbpg.cli.session_setup import (
     CONNECT_DEADLINE,
     confirm_switchover,
@@ -267,45 +273,58 @@ def _connect_and_lock_db_hosts(options: Options, console: Console, doing: str) -
 
 
 app = command_group()
+failover_app = command_with_subcommands()
+app.add_typer(failover_app, name="failover")
+
+AcceptLossOption = Annotated[
+    bool, typer.Option("--accept-loss", help="Continue even if another node has more WAL.")
+]
 
 
-@app.command("failover")
+@failover_app.callback()
 def failover(
     ctx: typer.Context,
-    to: Annotated[
-        str, typer.Option("--to", metavar="HOST", help="The db host to promote; optional with --fence.")
-    ] = "",
-    accept_loss: Annotated[
-        bool, typer.Option("--accept-loss", help="Continue even if another node has more WAL.")
-    ] = False,
-    demote_others: Annotated[
-        bool,
-        typer.Option(
-            "--demote-others",
-            help="Resolve a split brain: HOST stays the primary, and the others' data is set aside.",
-        ),
-    ] = False,
-    fence: Annotated[
-        bool, typer.Option("--fence", help="Kill PostgreSQL on a primary that hangs, and promote a replica.")
-    ] = False,
+    to: Annotated[str | None, typer.Option("--to", metavar="HOST", help="The db host to promote.")] = None,
+    accept_loss: AcceptLossOption = False,
 ) -> None:
-    """Promote a node in a cluster that has no primary, or whose primary hangs.
+    """Promote a node in a cluster that has no primary.
 
     First shows each node's WAL position and what would be lost; continues only with --yes. Refused while there is
-    a primary, except with --fence. If there is no quorum, use kbpg consensus rebuild.
+    a primary. If there is no quorum, use kbpg consensus rebuild.
     """
-    if fence and demote_others:
-        raise UsageError("--fence and --demote-others cannot be combined")
-    if fence:
-        fence_primary(ctx.obj, to, accept_loss=accept_loss)
+    if defers_to_subcommand(ctx):
         return
     if not to:
         raise UsageError(
-            "missing option --to", hint="name the db host to promote, or use --fence if the primary hangs"
+            "missing option --to",
+            hint="name the db host to promote; if the primary hangs, use kbpg failover fence",
         )
-    if demote_others:
-        raise typer.Exit(resolve_split_brain(ctx.obj, to))
     raise typer.Exit(run_failover(ctx.obj, to, accept_loss=accept_loss))
+
+
+@failover_app.command("fence")
+def fence(
+    ctx: typer.Context,
+    to: Annotated[
+        str,
+        typer.Option("--to", metavar="HOST", show_default=False, help="The replica to promote; optional."),
+    ] = "",
+    accept_loss: AcceptLossOption = False,
+) -> None:
+    """Kill a primary that hangs, and promote a replica."""
+    fence_primary(ctx.obj, to, accept_loss=accept_loss)
+
+
+@failover_app.command("demote-others")
+def demote_others(
+    ctx: typer.Context,
+    to: Annotated[str, typer.Option("--to", metavar="HOST", help="The db host that stays the primary.")],
+) -> None:
+    """Resolve a split brain by keeping one primary.
+
+    The data of the other primaries is set aside, and they are cloned again.
+    """
+    raise typer.Exit(resolve_split_brain(ctx.obj, to))
 
 
 @app.command("pause")
@@ -409,7 +428,8 @@ def reconnect(ctx: typer.Context) -> None:
 def restart(
     ctx: typer.Context,
     host: Annotated[
-        list[str] | None, typer.Option("--host", metavar="HOST", help="Only this db host; may be repeated.")
+        list[str] | None,
+        typer.Option("--host", metavar="HOST[,HOST]", help="Only these db hosts; may be repeated."),
     ] = None,
     pending: Annotated[bool, typer.Option("--pending", help="Only nodes with a pending restart.")] = False,
     without: WithoutProxyOption = None,
@@ -419,19 +439,22 @@ def restart(
     Before each restart, all other nodes must be streaming and have a quorum. PgBouncer clients see no error.
     """
 
-    raise typer.Exit(restart_postgresql(ctx.obj, tuple(host or ()), tuple(without or ()), pending=pending))
+    raise typer.Exit(
+        restart_postgresql(ctx.obj, split_host_names(host), tuple(without or ()), pending=pending)
+    )
 
 
 @app.command("reinit")
 def reinit(
     ctx: typer.Context,
-    host: Annotated[str, typer.Argument(metavar="HOST", help="The replica.")],
+    hosts: Annotated[list[str], typer.Option("--host", metavar="HOST", help="The replica.")],
 ) -> None:
     """Reinitialize a replica from a new base backup of the primary.
 
     Refused for the primary, without a healthy primary of the same cluster, or without enough disk space.
     """
     options: Options = ctx.obj
+    host = single_host_name(hosts)
     load(options.inventory_path).require_db_host(host)
     with (
         Console.from_options(options) as console,

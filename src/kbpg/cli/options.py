@@ -1,10 +1,9 @@
-"""The global options, which every command accepts before or after its name."""
+"""What all commands share: subcommands, `--host`, and the global options, which may also precede a command's name."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from copy import copy
 from functools import cache, partial
 from pathlib import Path
 from typing import Annotated, Any
@@ -22,16 +21,59 @@ def command_group(text: str | None = None, *, no_args_is_help: bool = True) -> t
     return typer.Typer(help=text, no_args_is_help=no_args_is_help and text is not None, rich_markup_mode=None)
 
 
-# --- --limit: a command either supports or rejects it, and never ignores it ---
+def command_with_subcommands() -> typer.Typer:
+    """Return a group that also runs by itself, as `restore` does. Its callback begins with `defers_to_subcommand`."""
+    return typer.Typer(invoke_without_command=True, subcommand_metavar="[COMMAND]", rich_markup_mode=None)
+
+
+def defers_to_subcommand(ctx: typer.Context) -> bool:
+    """Return whether a subcommand follows. Raises `UsageError` for an option before it, which it would not see."""
+    subcommand = ctx.invoked_subcommand
+    if subcommand is None:
+        return False
+    for option in ctx.command.params:
+        source = ctx.get_parameter_source(str(option.name))
+        if option.expose_value and source and source.name == "COMMANDLINE":
+            raise UsageError(
+                f"{option.opts[0]} cannot precede {subcommand}",
+                hint=f"{ctx.command_path} {subcommand} --help lists the options that may follow it",
+            )
+    return True
+
+
+# --- --host ---
+
+
+def split_host_names(values: Sequence[str] | None) -> list[str]:
+    """Return the names in all `--host` options. An empty one is kept, so that it does not select every host."""
+    return [name.strip() for value in values or () for name in value.split(",")]
+
+
+def single_host_name(values: Sequence[str]) -> str:
+    """Return the name in `--host`. Raises `UsageError` if there are several."""
+    names = split_host_names(values)
+    if len(names) > 1:
+        raise UsageError(f"--host: expected one host, got {', '.join(names)}")
+    return names[0]
 
 
 COMMANDS_WITH_LIMIT = frozenset(
-    {"apply-all", "step", "plan", "diagnose", "restart", "journal", "journal show", "credentials renew-tls"}
+    {
+        "apply-all",
+        "step",
+        "plan",
+        "diagnose",
+        "diagnose repair",
+        "restart",
+        "journal",
+        "journal show",
+        "credentials renew-tls",
+    }
 )
-"""The commands that support `--limit`; all others reject it."""
+"""The commands that can be limited to some hosts, with `--host` or its former spelling `--limit`."""
 
 CONFIG_SET_LIMIT_HINT = (
-    "if a host will be down for long, edit the inventory and run kbpg apply-all --limit with the other hosts"
+    "if a host will be down for long, edit the inventory and run kbpg apply-all --host with the other hosts"
 )
 """The alternative to `config set` while a host is down."""
 ROTATION_NEEDS_ALL_HOSTS = "all hosts must be reachable, because a new password is verified on each"
@@ -40,7 +82,7 @@ ROTATION_NEEDS_ALL_HOSTS = "all hosts must be reachable, because a new password 
 _LIMIT_ERRORS: dict[str, tuple[str, str | None]] = {
     **dict.fromkeys(("failover", "switchover"), ("", "use --to HOST to choose the new primary")),
     **dict.fromkeys(("pause", "resume"), ("maintenance mode applies to all nodes", None)),
-    **dict.fromkeys(("consensus", "raft"), ("the consensus store spans all db hosts", None)),
+    "consensus": ("the consensus store spans all db hosts", None),
     "reinit": ("it affects only the replica that you name", None),
     "psql": ("it connects to one node", "use --host HOST to choose the node"),
     "logs": ("it shows only the host that you name", None),
@@ -52,14 +94,13 @@ _LIMIT_ERRORS: dict[str, tuple[str, str | None]] = {
     "inventory": ("it applies to the whole inventory", None),
     "lab": ("it applies to the whole lab", None),
 }
-"""The reason and the hint, by command or group."""
+"""Why the other commands reject `--limit`, and the hint, by command or group."""
 
 
-def supports_limit_option(name: str, command: Any) -> bool:
-    below = getattr(command, "commands", {})
-    return name in COMMANDS_WITH_LIMIT or any(
-        supports_limit_option(f"{name} {each}".strip(), inner) for each, inner in below.items()
-    )
+def _rejects_limit(path: str, command: Any) -> bool:
+    if path in COMMANDS_WITH_LIMIT or path == "backup":  # released versions accept it there
+        return False
+    return command.callback is not None
 
 
 def _invoke_unless_limit_given(name: str, invoke: Any, ctx: Any) -> Any:
@@ -78,9 +119,10 @@ def _store_global_option(ctx: typer.Context, param: typer.CallbackParam, value: 
     if not value or ctx.resilient_parsing:
         return
     options: Options = ctx.obj
-    if param.name == "limit":
-        names = (name.strip() for part in value for name in part.split(","))
-        options.limit |= frozenset(name for name in names if name)
+    if param.name == "host":
+        options.limit |= frozenset(split_host_names(value))
+    elif param.name == "limit":
+        options.limit |= frozenset(name for name in split_host_names(value) if name)
     elif param.name == "no_color":
         options.color = False
     elif param.name == "verbose":
@@ -105,9 +147,12 @@ def _declare_global_options(
             text=f"The inventory file.  [env: {INVENTORY_VARIABLE}; default: {DEFAULT_INVENTORY}]",
         ),
     ] = None,
-    limit: Annotated[
+    host: Annotated[
         list[str] | None,
-        _global_option("--limit", metavar="HOST[,HOST]", text="Only these hosts; may be repeated."),
+        _global_option("--host", metavar="HOST[,HOST]", text="Only these hosts; may be repeated."),
+    ] = None,
+    limit: Annotated[
+        list[str] | None, _global_option("--limit", hidden=True, text="The former spelling of --host.")
     ] = None,
     json: Annotated[bool, _global_option("--json", text="Print JSON on standard output.")] = False,
     verbose: Annotated[
@@ -127,30 +172,26 @@ def _declare_global_options(
 def add_global_options_recursively(command: Any, path: str) -> Any:
     """Add the global options to a command and all its subcommands, and return it.
 
-    `path` is the command's name, including its groups. A command that does not support `--limit` rejects it and
-    omits it from its help.
+    `path` is the command's name, including its groups.
     """
-    limited = supports_limit_option(path, command)
-    add_global_options(command, limited=limited)
-    below = getattr(command, "commands", {})
-    if not limited and not below:
+    add_global_options(command, limited=path in COMMANDS_WITH_LIMIT)
+    if _rejects_limit(path, command):
         command.invoke = partial(_invoke_unless_limit_given, path, command.invoke)
-    for name, each in below.items():
+    for name, each in getattr(command, "commands", {}).items():
         add_global_options_recursively(each, f"{path} {name}")
     return command
 
 
-def add_global_options(command: Any, *, limited: bool = True) -> None:
-    """Add the global options to one command; `--limit` is hidden unless `limited`.
+def add_global_options(command: Any, *, limited: bool = False) -> None:
+    """Add the global options to one command, and `--host` if it can be `limited`.
 
     An option is skipped if the command already defines one with the same name.
     """
     taken = {name for param in command.params for name in param.opts}
     shared = [param for param in _global_option_parameters() if not taken & set(param.opts)]
-    if not limited:
-        shared = [_hidden_option_copy(param) if param.name == "limit" else param for param in shared]
-    command.params += shared
-    command.format_options = partial(_format_options_help, command, {param.name for param in shared})
+    universal = [param for param in shared if param.name != "host"]
+    command.params += shared if limited else universal
+    command.format_options = partial(_format_options_help, command, {param.name for param in universal})
 
 
 @cache
@@ -159,13 +200,6 @@ def _global_option_parameters() -> list[Any]:
     template = typer.Typer(add_completion=False)
     template.command()(_declare_global_options)
     return list(typer.main.get_command(template).params)
-
-
-def _hidden_option_copy(param: Any) -> Any:
-    """Return a copy of the option that is accepted, but hidden from the help and from shell completion."""
-    found = copy(param)
-    found.hidden = True
-    return found
 
 
 def _format_options_help(command: Any, shared: set[str], ctx: Any, formatter: Any) -> None:

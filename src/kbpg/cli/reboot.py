@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.options import Options
@@ -28,7 +28,8 @@ REBOOT_NEEDS = replace(OPERATE_WITH_CLIENT_PAUSE, partial=False, during_upgrade=
 def reboot(
     ctx: typer.Context,
     host: Annotated[
-        list[str] | None, typer.Option("--host", metavar="HOST", help="Only this host; may be repeated.")
+        list[str] | None,
+        typer.Option("--host", metavar="HOST[,HOST]", help="Only these hosts; may be repeated."),
     ] = None,
     upgrade_packages: Annotated[
         bool, typer.Option("--upgrade-packages", help="Run apt-get upgrade on each host before its reboot.")
@@ -41,7 +42,7 @@ def reboot(
     options: Options = ctx.obj
     started = time.monotonic()
     inventory = load(options.inventory_path)
-    remaining = list(dict.fromkeys(inventory.host(name).name for name in host or ()))
+    remaining = list(dict.fromkeys(inventory.host(name).name for name in split_host_names(host)))
     remaining, done = remaining or [each.name for each in inventory.hosts], list[str]()
     outage = len(inventory.proxies) == 1 and inventory.proxies[0].name in remaining
     with Console.from_options(options) as console:

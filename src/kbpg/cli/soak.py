@@ -33,11 +33,11 @@ _OUTCOME_STYLES = {"ok": Style.PLAIN, "refused": Style.WARNING, "failed": Style.
 
 
 def run_soak(
-    options: Options, order: DrillRequest, i_mean_it: str, events: int | None, restores: int | None
+    options: Options, order: DrillRequest, confirmation: str, events: int | None, restores: int | None
 ) -> int:
     """Run the soak test, print its result and return the exit code. Raises `KbpgError` if it cannot start."""
     inventory, started = load(options.inventory_path), datetime.now(UTC)
-    lab = require_lab_or_confirmation(inventory, i_mean_it)
+    lab = require_lab_or_confirmation(inventory, confirmation)
     if inventory.backup is None:
         raise UsageError("soak: the inventory has no `backup:`")
     if inventory.cluster.synchronous == "off":

@@ -28,10 +28,10 @@ DEFAULT_MINUTES = 10.0
 COLUMNS = ("workload", "route", "runs", "recovery conflicts", "disconnections", "errors", "longest")
 
 
-def run_workloads(options: Options, minutes: float | None, i_mean_it: str, *, control: bool) -> int:
+def run_workloads(options: Options, minutes: float | None, confirmation: str, *, control: bool) -> int:
     """Run the drill, print its result and return the exit code. Raises `KbpgError` if it cannot start."""
     inventory = load(options.inventory_path)
-    require_lab_or_confirmation(inventory, i_mean_it)
+    require_lab_or_confirmation(inventory, confirmation)
     if problem := cluster.connection_limit_problem(inventory):
         raise UsageError(problem, hint="raise it to at least twice that number, and run kbpg apply-all")
     started = datetime.now(UTC)

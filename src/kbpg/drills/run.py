@@ -62,7 +62,7 @@ class DrillRequest:
         return RANDOM in self.names
 
 
-def require_lab_or_confirmation(inventory: Inventory, i_mean_it: str) -> bool:
+def require_lab_or_confirmation(inventory: Inventory, confirmation: str) -> bool:
     """Return whether the hosts are lab hosts. If not, raise `UsageError` unless the cluster's name was given."""
     if application_needs_pooler(inventory):
         raise UsageError(
@@ -70,7 +70,7 @@ def require_lab_or_confirmation(inventory: Inventory, i_mean_it: str) -> bool:
             hint="remove its access.networks and run kbpg apply-all; restore them after the drill",
         )
     lab = host_faults.is_lab_inventory(inventory)
-    if not lab and i_mean_it != inventory.cluster.name:
+    if not lab and confirmation != inventory.cluster.name:
         raise UsageError(
             f"nothing was done: a drill disrupts the cluster, and {inventory.path} is not a lab inventory",
             hint=f"confirm with --i-mean-it {inventory.cluster.name}, or create disposable hosts with kbpg lab up",
@@ -78,13 +78,13 @@ def require_lab_or_confirmation(inventory: Inventory, i_mean_it: str) -> bool:
     return lab
 
 
-def select_runnable_drills(order: DrillRequest, inventory: Inventory, i_mean_it: str) -> tuple[Drill, ...]:
+def select_runnable_drills(order: DrillRequest, inventory: Inventory, confirmation: str) -> tuple[Drill, ...]:
     """Return the requested drills that can run on this inventory's hosts. No host is contacted.
 
     Raises `UsageError` if these are not lab hosts and the cluster's name was not given, and for a drill that does
     not exist, is lab-only, or needs something that the inventory lacks.
     """
-    lab = require_lab_or_confirmation(inventory, i_mean_it)
+    lab = require_lab_or_confirmation(inventory, confirmation)
     if {ALL_KEYWORD, RANDOM} & set(order.names):
         found = [drill for drill in ALL_DRILLS if not _reason_drill_cannot_run(drill, inventory, lab=lab)]
     else:

@@ -54,7 +54,7 @@ def untouched(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Path:
         (
             ["work_mem=1MB", "--limit", "db-1"],
             "error: config set does not accept --limit: all nodes share the configuration\n"
-            "hint: if a host will be down for long, edit the inventory and run kbpg apply-all --limit with the "
+            "hint: if a host will be down for long, edit the inventory and run kbpg apply-all --host with the "
             "other hosts\n",
         ),
     ],

@@ -74,7 +74,7 @@ def leaves(group: Any, path: tuple[str, ...] = ()) -> Iterator[str]:
 
 def test_every_command_has_a_section() -> None:
     headings = " ".join(sections())
-    commands = {name.replace("raft ", "consensus ") for name in leaves(build_root_command())}
+    commands = set(leaves(build_root_command()))
     missing = {name for name in commands if not re.search(rf"kbpg {name}(?: [A-Z:]+)* --json", headings)}
     assert missing == WITHOUT
     assert len(commands) > 30

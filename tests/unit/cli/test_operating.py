@@ -121,7 +121,7 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         (
             ["raft", "status", "--limit", "db-1"],
-            ["error: raft status does not accept --limit: the consensus store spans all db hosts"],
+            ["error: consensus status does not accept --limit: the consensus store spans all db hosts"],
         ),
         (
             ["raft", "rebuild", "--without", "db-4"],
@@ -158,10 +158,6 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
                 "error: role reporting: not a login role in the inventory",
                 "hint: login roles: none",
             ],
-        ),
-        (
-            ["credentials", "rotate", "app", "--resume"],
-            ["error: --resume finishes the interrupted rotation and takes no arguments"],
         ),
         (
             ["credentials", "rotate", "app", "--limit", "db-1"],

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
+from tests.fakes.command_line import required_words
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.app import build_root_command
@@ -59,6 +60,22 @@ def test_global_option_works_before_and_after_the_command(
     assert without == getattr(Options(), attribute) != value
 
 
+def test_host_takes_lists_and_may_be_repeated(seen: list[Options]) -> None:
+    assert run_command_line(["plan", "--host", "a,b", "--host", "c"]) == 0
+    assert seen[0].limit == {"a", "b", "c"}
+
+
+def test_first_screen_of_the_help_shows_the_daily_commands(
+    capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "80")
+    assert run_command_line(["--help"]) == 0
+    screen = capsys.readouterr().out.splitlines()[:24]
+    daily = screen[screen.index("Daily work:") + 1 :]
+    assert daily.index("") == 10
+    assert max(map(len, screen)) <= 80
+
+
 def test_options_on_both_sides_add_up(seen: list[Options]) -> None:
     assert (
         run_command_line(["-i", "a.yaml", "--limit", "a", "-v", "--json", "plan", "-v", "--limit", "b", "-y"])
@@ -100,7 +117,7 @@ def test_help(path: tuple[str, ...], scenario: Any, capsys: Capture, snapshot: S
 WHOLE = [
     (path, below)
     for path, below in _commands(build_root_command())
-    if not hasattr(below, "commands") and " ".join(path) not in COMMANDS_WITH_LIMIT
+    if path and below.callback and " ".join(path) not in {*COMMANDS_WITH_LIMIT, "backup"}
 ]
 
 
@@ -108,12 +125,11 @@ WHOLE = [
 def test_command_without_limit_rejects_it_and_omits_it_from_help(
     path: tuple[str, ...], below: Any, capsys: Capture
 ) -> None:
-    words = [param.name for param in below.params if param.param_type_name == "argument" and param.required]
+    words = required_words(below)
     for line in (["--limit", "db-1", *path, *words], [*path, *words, "--limit", "db-1"]):
-        to = ["--to", "db-1"] if path in (("failover",), ("site", "switchover")) else []
-        assert run_command_line([*line, *to]) == 2
+        assert run_command_line(line) == 2
         first = capsys.readouterr().err.splitlines()[0]
-        assert re.fullmatch(f"error: {' '.join(path)} does not accept --limit(: .+)?", first)
+        assert re.fullmatch(f"error: {path[0]}[a-z -]* does not accept --limit(: .+)?", first)
     assert run_command_line([*path, "--help"]) == 0
     assert "--limit" not in capsys.readouterr().out
 
@@ -122,7 +138,7 @@ def test_commands_with_limit_exist_and_list_it_in_help(capsys: Capture) -> None:
     assert {" ".join(path) for path in COMMANDS} >= COMMANDS_WITH_LIMIT
     for name in sorted(COMMANDS_WITH_LIMIT):
         assert run_command_line([*name.split(), "--help"]) == 0
-        assert "--limit HOST[,HOST]" in capsys.readouterr().out
+        assert "--host HOST[,HOST]" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -139,6 +155,13 @@ def test_commands_with_limit_exist_and_list_it_in_help(capsys: Capture) -> None:
         ["uri", "--direct", "--pooled"],
         ["-i", "missing.yaml", "plan"],
         ["lab", "nope"],
+        ["plan", "--host", "db-1,db-9"],
+        ["plan", "--host="],
+        ["reboot", "--host="],
+        ["reinit", "--host", "db-2", "--host", "db-3"],
+        ["restore", "--to", "10m", "undo"],
+        ["failover", "--to", "db-2", "fence"],
+        ["import", "cutovr"],
     ],
     ids=" ".join,
 )

@@ -105,7 +105,7 @@ def test_a_time_is_in_the_past() -> None:
     ("arguments", "message"),
     [
         ("", "expected one of"),
-        ("--to 1m --undo", "expected one of"),
+        ("--to 1m --undo", "no such option: --to"),
         ("--from other.yaml --from-nothing", "expected one of"),
         ("--from other.yaml --to 1m --table a.b", "require --to WHEN"),
         ("--to 1m --cluster 7", "--cluster ID requires"),

@@ -82,5 +82,5 @@ def test_completion_knows_commands_options_and_steps() -> None:
 
     assert {"apply-all", "plan", "lab"} <= completed("kbpg ")
     assert completed("kbpg lab st") == {"status"}
-    assert {"--inventory", "--limit"} <= completed("kbpg plan --")
+    assert {"--inventory", "--host"} <= completed("kbpg plan --")
     assert completed("kbpg step ha") == {"haproxy"}

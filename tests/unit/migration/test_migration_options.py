@@ -16,11 +16,11 @@ URI = "postgresql://owner@old.example/shop"
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        (["upgrade"], "expected one of --to VERSION, --undo, --finish and --resync"),
+        (["upgrade"], "expected --to VERSION or a subcommand"),
         (["upgrade", "--to", "19"], "--to: expected 17 or 18, got 19"),
-        (["upgrade", "--finish", "--force"], "--force requires --undo"),
-        (["import", "--cutover", "--offline"], "require the source's URI"),
-        (["import", URI], "KBPG_SOURCE_PASSWORD is not set"),
+        (["upgrade", "finish", "--force"], "no such option: --force"),
+        (["import", "--cutover", "postgresql://owner:hunter2@old.example/shop"], "no such option: --cutover"),
+        (["import", "start", URI], "KBPG_SOURCE_PASSWORD is not set"),
         (["import", "postgresql://owner:hunter2@old.example/shop"], "contains a password"),
     ],
 )

@@ -12,8 +12,11 @@ from kbpg.errors import Refused
 from kbpg.migration.services.state import UpgradePhase
 from kbpg.services.state_file import UPGRADE_STATE
 
-LIVE, IN_PLACE = {"to": 17}, {"to": 17, "in_place": True}
-FINISH, UNDO, FORCED_UNDO = {"finish": True}, {"undo": True}, {"undo": True, "force": True}
+LIVE = "--to 17"
+IN_PLACE = "--to 17 --in-place"
+FINISH = "finish"
+UNDO = "undo"
+FORCED_UNDO = "undo --force"
 CLONING = "REMOVE_DATA CLONE"
 CUTOVER = f"VERIFY CUT_OVER CLOSE_SOURCE DRAIN SERVE {CLONING}"
 # The commands, of which the last is killed, and the phases that it passes
@@ -35,7 +38,7 @@ STANDBY_ENDS = [
     ([LIVE, FINISH], "AWAIT_STANDBY EMPTY_STANDBY CLONE_STANDBY"),
     ([LIVE, UNDO], "AWAIT_STANDBY"),
 ]
-REPAIRS = [([LIVE, {"resync": True}], "STOP_FOLLOWING RESYNC VERIFY")]
+REPAIRS = [([LIVE, "resync"], "STOP_FOLLOWING RESYNC VERIFY")]
 pytestmark = pytest.mark.usefixtures("clock")
 
 
@@ -73,56 +76,56 @@ def test_phase_has_a_scenario(phase):
 @at_each_phase(STARTS)
 def test_killed_upgrade_is_completed_by_the_same_command(cluster, commands, phase):
     with cluster.killed_at(phase):
-        cluster.upgrade(**commands[0])
-    cluster.upgrade(**commands[0])
+        cluster.upgrade(commands[0])
+    cluster.upgrade(commands[0])
     cluster.assert_serves(17)
     assert sorted(cluster.data.values()) == [16, 17, 17]
-    cluster.upgrade(**FINISH)
+    cluster.upgrade(FINISH)
     assert_united(cluster, 17)
 
 
 @at_each_phase(STARTS)
 def test_killed_upgrade_serves_after_any_command_and_can_be_undone(cluster, commands, phase):
     with cluster.killed_at(phase):
-        cluster.upgrade(**commands[0])
+        cluster.upgrade(commands[0])
     serving = cluster.open_site(Options()).context.inventory.versions.postgresql
     cluster.assert_serves(serving)
     cluster.lossy = commands == [IN_PLACE] and serving == 17
-    cluster.upgrade(**UNDO)
+    cluster.upgrade(UNDO)
     assert_united(cluster, 16)
 
 
 @at_each_phase(ENDS)
 def test_killed_finish_or_undo_is_completed_by_the_same_command(cluster, commands, phase):
     start, end = commands
-    cluster.upgrade(**start)
+    cluster.upgrade(start)
     cluster.lossy = commands in ([LIVE, FORCED_UNDO], [IN_PLACE, UNDO])
     with cluster.killed_at(phase):
-        cluster.upgrade(**end)
+        cluster.upgrade(end)
     if end == FINISH:
         with pytest.raises(Refused):
-            cluster.upgrade(**UNDO)
+            cluster.upgrade(UNDO)
     if phase is not UpgradePhase.UNITE:  # what remains then is the work of apply-all
-        cluster.upgrade(**end)
+        cluster.upgrade(end)
     assert_united(cluster, 17 if end == FINISH else 16)
 
 
 @at_each_phase(REPAIRS)
 def test_killed_resync_is_completed_by_the_same_command(cluster, commands, phase):
     start, resync = commands
-    cluster.upgrade(**start)
+    cluster.upgrade(start)
     with cluster.killed_at(phase):
-        cluster.upgrade(**resync)
-    cluster.upgrade(**resync)
-    cluster.upgrade(**UNDO)
+        cluster.upgrade(resync)
+    cluster.upgrade(resync)
+    cluster.upgrade(UNDO)
     assert_united(cluster, 16)
 
 
 def test_an_upgrade_in_place_collects_statistics_before_it_clones_a_replica(cluster):
-    cluster.upgrade(**IN_PLACE)
+    cluster.upgrade(IN_PLACE)
     assert ("analyze", [16, 16, 17]) in cluster.calls
     with pytest.raises(Refused, match="needs a live upgrade"):
-        cluster.upgrade(resync=True)
+        cluster.upgrade("resync")
 
 
 FILE_OF_60160AB = (
@@ -145,8 +148,8 @@ FILE_OF_60160AB = (
 )
 def test_state_file_of_an_earlier_release_resumes(cluster, phase, recorded):
     with cluster.killed_at(phase):
-        cluster.upgrade(**LIVE)
+        cluster.upgrade(LIVE)
     cluster.put_state_file("upgrade.json", FILE_OF_60160AB.replace("PHASE", recorded))
-    cluster.upgrade(**LIVE)
-    cluster.upgrade(**FINISH)
+    cluster.upgrade(LIVE)
+    cluster.upgrade(FINISH)
     assert_united(cluster, 17)

@@ -7,7 +7,6 @@ import json
 import re
 
 import pytest
-import typer
 from tests.fakes.site_upgrade_simulation import SiteUpgradeSimulation, write_sites
 from tests.unit.migration.test_upgrade_failpoints import (
     ENDS,
@@ -50,40 +49,40 @@ def assert_both_run(sites, major):
 @at_each_phase(live_only(STARTS))
 def test_killed_upgrade_is_completed_with_the_other_inventory(sites, commands, phase):
     with sites.killed_at(phase):
-        sites.upgrade(**commands[0])
-    sites.upgrade(at_standby=True, **commands[0])
+        sites.upgrade(commands[0])
+    sites.upgrade(commands[0], at_standby=True)
     sites.assert_serves(17)
     assert (sites.data["late"], sites.data["reports"], sites.standby_data["far-1"]) == (17, 17, 16)
-    sites.upgrade(at_standby=True, **FINISH)
+    sites.upgrade(FINISH, at_standby=True)
     assert_both_run(sites, 17)
 
 
 @at_each_phase(live_only(ENDS + STANDBY_ENDS))
 def test_killed_finish_or_undo_is_completed_by_the_same_command(sites, commands, phase):
     start, end = commands
-    sites.upgrade(**start)
+    sites.upgrade(start)
     sites.lossy = end == FORCED_UNDO
     with sites.killed_at(phase):
-        sites.upgrade(**end)
-    sites.upgrade(**end)
+        sites.upgrade(end)
+    sites.upgrade(end)
     assert_both_run(sites, 17 if end == FINISH else 16)
 
 
 @pytest.mark.parametrize(("end", "major"), [(FINISH, 17), (UNDO, 16)])
 def test_the_end_is_pending_while_the_standby_is_down(sites, end, major):
-    sites.upgrade(**LIVE)
+    sites.upgrade(LIVE)
     sites.down = STANDBY_HOSTS
     with pytest.raises(NotConverged, match="pending at site far") as error:
-        sites.upgrade(**end)
-    assert f"--{next(iter(end))} again" in error.value.hint
+        sites.upgrade(end)
+    assert f"--{end} again" in error.value.hint
     assert set(sites.data.values()) == {major}
     assert "may lack the commits" in sites.refusal("site promote")
     assert sites.refusal("site switchover", sites.context)
-    assert sites.findings(sites.site())["upgrade-in-progress"].remedy.endswith(f"--{next(iter(end))}")
+    assert sites.findings(sites.site())["upgrade-in-progress"].remedy.endswith(f"--{end}")
     sites.down = set()
     with pytest.raises(Refused):
-        sites.upgrade(**(UNDO if end == FINISH else FINISH))
-    sites.upgrade(**end)
+        sites.upgrade(UNDO if end == FINISH else FINISH)
+    sites.upgrade(end)
     assert_both_run(sites, major)
 
 
@@ -95,36 +94,36 @@ def test_both_sites_report_what_is_missing_from_the_cutover_on(sites):
         )
         return [each and re.findall(r"(late|reports|far) (?:cannot|serves)", each.seen) for each in found]
 
-    sites.upgrade(prepare=True, **LIVE)
+    sites.upgrade("prepare --to 17")
     assert missing() == [None, None]
     with sites.killed_at(UpgradePhase.CLONE):
-        sites.upgrade(**LIVE)
+        sites.upgrade(LIVE)
     assert missing() == [["reports", "late", "far"], ["far"]]
     assert sites.findings(sites.site())["upgrade-protection-missing"].remedy.endswith("--to 17")
-    sites.upgrade(**LIVE)
+    sites.upgrade(LIVE)
     assert missing() == [["far"], ["far"]]
-    sites.upgrade(**FINISH)
+    sites.upgrade(FINISH)
     assert missing() == [None, None]
 
 
 def test_an_upgrade_in_place_is_refused(sites):
     with pytest.raises(Refused, match="in place with a second site"):
-        sites.upgrade(**IN_PLACE)
+        sites.upgrade(IN_PLACE)
     alone = sites.context.inventory.model_copy(update={"site": None})
     with pytest.raises(Refused, match="in place with replica-only hosts"):
         plan_upgrade(sites.site(sites.context.with_effective_inventory(alone)), None, 17, in_place=True)
 
 
 def test_no_cutover_begins_while_a_host_of_the_standby_is_down(sites):
-    sites.upgrade(prepare=True, **LIVE)
+    sites.upgrade("prepare --to 17")
     sites.down = {"far-px"}
     with pytest.raises(Refused, match="far-px at site far is unreachable"):
-        sites.upgrade(**LIVE)
+        sites.upgrade(LIVE)
     sites.assert_serves(16)
 
 
 def test_no_cutover_begins_unless_the_standby_has_recorded_it(sites):
-    sites.upgrade(prepare=True, **LIVE)
+    sites.upgrade("prepare --to 17")
 
     def fail(*_, **__):
         raise HostError("far-1", "the disk is full")
@@ -132,39 +131,39 @@ def test_no_cutover_begins_unless_the_standby_has_recorded_it(sites):
     for name in sites.standby_data:
         sites.hosts[name].write = fail
     with pytest.raises(HostError, match="disk is full"):
-        sites.upgrade(**LIVE)
+        sites.upgrade(LIVE)
     sites.assert_serves(16)
 
 
 def test_the_standby_can_be_promoted_until_the_cutover_but_sites_are_not_switched(sites):
-    sites.upgrade(prepare=True, **LIVE)
+    sites.upgrade("prepare --to 17")
     assert sites.refusal("site promote") is sites.refusal("apply-all") is None
     assert sites.refusal("site switchover")
     with sites.killed_at(UpgradePhase.CLOSE_SOURCE):
-        sites.upgrade(**LIVE)
+        sites.upgrade(LIVE)
     assert "may lack the commits" in sites.refusal("site promote")
     assert "interrupted while cutting over" in sites.refusal("apply-all")
-    sites.upgrade(prepare=True, **LIVE)
+    sites.upgrade("prepare --to 17")
     assert sites.refusal("site promote") is None
 
 
 def test_nothing_is_changed_at_a_standby_whose_source_is_down(sites):
-    sites.upgrade(**LIVE)
+    sites.upgrade(LIVE)
     sites.down = sites.hosts.keys() - STANDBY_HOSTS
     for end in (FINISH, FORCED_UNDO):
         with pytest.raises(Refused, match="site near is unreachable"):
-            sites.upgrade(at_standby=True, **end)
+            sites.upgrade(end, at_standby=True)
 
 
 def test_replica_only_hosts_do_not_count_towards_the_majority_that_has_the_state(sites):
-    sites.upgrade(**LIVE)
+    sites.upgrade(LIVE)
     sites.down = {"db-1", "db-2"}
     with pytest.raises(HostError, match="db-1: is unreachable"):
-        sites.upgrade(**FINISH)
+        sites.upgrade(FINISH)
 
 
 def test_a_site_without_its_peer_ignores_the_state_of_that_ones_upgrade(sites):
-    sites.upgrade(**LIVE)
+    sites.upgrade(LIVE)
     site = sites.standby_site()
     assert find_upgrade(site.context, read_state_files(site))
     alone = site.context.with_effective_inventory(site.context.inventory.model_copy(update={"site": None}))
@@ -173,8 +172,7 @@ def test_a_site_without_its_peer_ignores_the_state_of_that_ones_upgrade(sites):
 
 def test_the_check_announces_each_gap_with_an_estimate(sites, monkeypatch, capsys):
     monkeypatch.setattr("kbpg.migration.operations.upgrade.read_data_size", lambda *_: 30_000 << 20)
-    with pytest.raises(typer.Exit):
-        sites.upgrade(check_only=True, json=True, **LIVE)
+    assert sites.upgrade("check --to 17 --json") == 0
     (note,) = json.loads(capsys.readouterr().out)["obstacles"]
     assert note["problem"].endswith("30,000 MB are cloned at 50 MB/s")
     assert note["objects"] == [

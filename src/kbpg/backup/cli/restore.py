@@ -23,7 +23,7 @@ from kbpg.backup.services.agent import describe_recovery
 from kbpg.backup.steps.s07_backup import steps_with_initial_data
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.install import apply_steps
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_count
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.credentials.model import all_secrets
@@ -36,13 +36,13 @@ from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import repository_path
 from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, read_context
 
-app = command_group()
+app = command_with_subcommands()
 COPY_KEPT = (
     "the restored copy is kept: a restore with the same --to reuses it, kbpg restore --discard removes it"
 )
 
 
-@app.command("restore")
+@app.callback()
 def restore_cluster(
     ctx: typer.Context,
     to: Annotated[
@@ -102,12 +102,6 @@ def restore_cluster(
             help="With --from-nothing or --from: the system identifier to restore, if several have backups.",
         ),
     ] = None,
-    undo: Annotated[
-        bool, typer.Option("--undo", help="Return to the data that the last restore replaced.")
-    ] = False,
-    discard: Annotated[
-        bool, typer.Option("--discard", help="Remove the data kept for --undo, and any unused copy.")
-    ] = False,
     make_room: Annotated[
         bool,
         typer.Option("--make-room", help="If no disk has space for a copy, remove one replica's data first."),
@@ -119,17 +113,20 @@ def restore_cluster(
     """Restore the cluster, or part of it, to a point in time.
 
     A copy is restored while the cluster keeps serving; clients wait about two seconds at the cutover. The replaced
-    data is kept until --discard. With --table, --schema or --database there is no cutover: that part is loaded into
-    the live cluster under a new name.
+    data is kept until kbpg restore discard. With --table, --schema or --database there is no cutover: that part is
+    loaded into the live cluster under a new name.
     """
+    if defers_to_subcommand(ctx):
+        return
     options: Options = ctx.obj
-    part, new_cluster = table or schema or "", from_nothing or source is not None
-    if [bool(to) and not new_cluster, undo, discard, from_nothing, source is not None].count(True) != 1:
+    part = table or schema or ""
+    new_cluster = from_nothing or source is not None
+    if [bool(to) and not new_cluster, from_nothing, source is not None].count(True) != 1:
         raise UsageError(
-            "expected one of --to WHEN, --from-nothing, --from INVENTORY, --undo and --discard",
+            "expected one of --to WHEN, --from-nothing, --from INVENTORY, undo and discard",
             hint="kbpg backup list shows the recovery window",
         )
-    if (part or database or show is not None or make_room) and (new_cluster or not to):
+    if (part or database or show is not None or make_room) and new_cluster:
         raise UsageError(
             "--table, --schema, --database, --show and --make-room require --to WHEN on a live cluster"
         )
@@ -146,30 +143,48 @@ def restore_cluster(
         )
     with (
         Console.from_options(options) as console,
-        open_session_with_spinner(options, console, "restore", CHANGE_WITH_CLIENT_PAUSE) as session,
+        _open_live_cluster(options, console, cuts_over=not (part or database)) as site,
     ):
+        where = database or (site.context.inventory.cluster.database if part else "")
+        request = CopyRequest(text, target, where, part, replica)
+        _restore_to_target(options, console, site, request, show, make_room=make_room)
+
+
+@app.command("undo")
+def undo_restore(ctx: typer.Context) -> None:
+    """Return to the data that the last restore replaced."""
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        _open_live_cluster(options, console, cuts_over=True) as site,
+    ):
+        require_confirmation(options, console, "return to the data that the last restore replaced?")
+        done = restore.cut_over(site, restore_undo.prepare_undo(site))
+        _report_cutover(options, console, done, "the last restore is undone", {})
+
+
+@app.command("discard")
+def discard_kept_data(ctx: typer.Context) -> None:
+    """Remove the data kept for an undo, and any unused copy."""
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        _open_live_cluster(options, console, cuts_over=False) as site,
+    ):
+        _discard_pre_restore_data(options, console, site)
+
+
+@contextmanager
+def _open_live_cluster(options: Options, console: Console, *, cuts_over: bool) -> Iterator[Site]:
+    """Raises `Refused` if the command `cuts_over` and a host is unreachable."""
+    with open_session_with_spinner(options, console, "restore", CHANGE_WITH_CLIENT_PAUSE) as session:
         site = site_for_session(session, console)
         backups.require_backups(site)
         missing = [host.name for host in site.context.inventory.hosts if host.name not in site.hosts]
-        if missing and not (discard or part or database):
+        if missing and cuts_over:
             raise Refused(f"cannot restore while {', '.join(missing)} is unreachable", hint="kbpg diagnose")
         repair_service_file_owners(site)
-        if discard:
-            _discard_pre_restore_data(options, console, site)
-        elif undo:
-            require_confirmation(options, console, "return to the data that the last restore replaced?")
-            done = restore.cut_over(site, restore_undo.prepare_undo(site))
-            _report_cutover(options, console, done, "the last restore is undone", {})
-        else:
-            where = database or (site.context.inventory.cluster.database if part else "")
-            _restore_to_target(
-                options,
-                console,
-                site,
-                CopyRequest(text, target, where, part, replica),
-                show,
-                make_room=make_room,
-            )
+        yield site
 
 
 def _validate_replica(options: Options, replica: str, target: Target, *, partial: bool) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -23,99 +25,141 @@ from kbpg.migration.operations.importing import Importer, Source, check_import
 from kbpg.migration.services.agent import password_file
 from kbpg.migration.services.state import COPYING, FOLLOWING, Import, find_import, read_state_files
 from kbpg.secret import Secret
-from kbpg.session import CHANGE_ALL_HOSTS, CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
+from kbpg.session import CHANGE_ALL_HOSTS, CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS, SessionRequirements
 
-app = command_group()
+app = command_group("Import a database from another server with PostgreSQL 13 or newer.")
 
 PASSWORD_VARIABLE = "KBPG_SOURCE_PASSWORD"  # noqa: S105 (its name)
 PARAMETERS = ("host", "port", "user", "dbname", "sslmode", "sslrootcert", "channel_binding")
 URI_EXAMPLE = "postgresql://USER@HOST:5432/DATABASE?sslmode=require"
 
+UriArgument = Annotated[
+    str, typer.Argument(metavar="URI", help=f"The source, without its password: {URI_EXAMPLE}")
+]
+DatabaseOption = Annotated[
+    str | None,
+    typer.Option(
+        "--database", metavar="NAME", help="The empty database to fill; default: the application's."
+    ),
+]
+OfflineOption = Annotated[
+    bool, typer.Option("--offline", help="Copy once, without following. Stop the source's writers first.")
+]
+KeepRolesOption = Annotated[
+    bool, typer.Option("--keep-roles", help="Keep the source's roles, owners, grants and policies.")
+]
+SourceGoneOption = Annotated[
+    bool, typer.Option("--source-gone", help="End the import even if the source cannot be cleaned up.")
+]
 
-@app.command("import")
-def import_database(
+
+@app.command("check")
+def check_source(
     ctx: typer.Context,
-    uri: Annotated[
-        str | None, typer.Argument(metavar="[URI]", help=f"The source, without its password: {URI_EXAMPLE}")
-    ] = None,
-    database: Annotated[
-        str | None,
-        typer.Option(
-            "--database", metavar="NAME", help="The empty database to fill; default: the application's."
-        ),
-    ] = None,
-    check_only: Annotated[
-        bool, typer.Option("--check", help="Only list the obstacles, each with its fix.")
-    ] = False,
-    offline: Annotated[
-        bool, typer.Option("--offline", help="Copy once, without following. Stop the source's writers first.")
-    ] = False,
+    uri: UriArgument,
+    database: DatabaseOption = None,
+    offline: OfflineOption = False,
+    keep_roles: KeepRolesOption = False,
+) -> None:
+    """List the obstacles to an import, each with its fix.
+
+    The password is read from KBPG_SOURCE_PASSWORD, or prompted for. The db hosts connect to the source.
+    """
+    options: Options = ctx.obj
+    parameters = parse_source(uri)
+    with Console.from_options(options) as console:
+        password = _read_password(console)
+        source = _make_source(parameters, password)
+        with _open_cluster(options, console, READ_REACHABLE_HOSTS, password) as site:
+            name = _target_database(site, database)
+            if state := _read_import(site):
+                raise _in_progress_error(state)
+            _, obstacles = check_import(site, source, name, offline=offline, keep_roles=keep_roles)
+            raise typer.Exit(report_check(options, console, obstacles, "the import"))
+
+
+@app.command("start")
+def start_import(
+    ctx: typer.Context,
+    uri: UriArgument,
+    database: DatabaseOption = None,
+    offline: OfflineOption = False,
+    keep_roles: KeepRolesOption = False,
     jobs: Annotated[
         int, typer.Option("--jobs", min=1, max=16, metavar="N", help="Tables and indexes to work on at once.")
     ] = 2,
-    cutover: Annotated[
-        bool,
-        typer.Option("--cutover", help="Make the source read-only, copy the sequences, and open the copy."),
-    ] = False,
-    abort: Annotated[
-        bool, typer.Option("--abort", help="Drop the copy, and the slot and publication on the source.")
-    ] = False,
-    source_gone: Annotated[
-        bool, typer.Option("--source-gone", help="End the import even if the source cannot be cleaned up.")
-    ] = False,
-    keep_roles: Annotated[
-        bool, typer.Option("--keep-roles", help="Keep the source's roles, owners, grants and policies.")
-    ] = False,
     skip_checksums: SkipChecksums = False,
 ) -> None:
-    """Import a database from another server with PostgreSQL 13 or newer.
+    """Copy a database, and follow its source.
 
-    The database is copied, follows the source by logical replication, and is compared with it. The password is read
-    from KBPG_SOURCE_PASSWORD, or prompted for. The db hosts connect to the source.
+    The copy follows the source by logical replication, and is compared with it. The password is read from
+    KBPG_SOURCE_PASSWORD, or prompted for. The db hosts connect to the source. If interrupted, run it again.
     """
     options: Options = ctx.obj
-    if [uri is not None, cutover, abort].count(True) != 1:
-        raise UsageError("expected one of URI, --cutover and --abort", hint=f"kbpg import {URI_EXAMPLE}")
-    if uri is None and (database or check_only or offline):
-        raise UsageError("--database, --check and --offline require the source's URI")
-    if uri is None and keep_roles:
-        raise UsageError("--keep-roles requires the source's URI")
-    if uri is not None and source_gone:
-        raise UsageError("--source-gone requires --cutover or --abort")
-    needs = READ_REACHABLE_HOSTS if check_only else CHANGE_ALL_HOSTS if uri else CHANGE_REACHABLE_HOSTS
+    parameters = parse_source(uri)
     with Console.from_options(options) as console:
-        parameters = parse_source(uri) if uri is not None else {}
-        password = _read_password(console) if parameters else None
-        source = Source(*_with_files(parameters, password))
-        with open_session_with_spinner(
-            options, console, "import", replace(needs, during_upgrade=False)
-        ) as session:
-            session.learn([password] if password else [])
-            site = site_for_session(session, console)
-            state = find_import(site.context, read_state_files(site))
-            if uri is None:
-                if state is None:
-                    raise Refused("no import is in progress")
-                _end_import(
-                    options,
-                    console,
-                    Importer(site, state, source_gone=source_gone, skip_checksums=skip_checksums),
-                    abort=abort,
-                )
-                return
-            name = database or site.context.inventory.cluster.database
-            _require_same_import(
-                site, state, source, name, offline=offline, keep_roles=keep_roles, check_only=check_only
-            )
+        password = _read_password(console)
+        source = _make_source(parameters, password)
+        with _open_cluster(options, console, CHANGE_ALL_HOSTS, password) as site:
+            name = _target_database(site, database)
+            state = _read_import(site)
             if state is None:
                 state, obstacles = check_import(site, source, name, offline=offline, keep_roles=keep_roles)
-                if check_only:
-                    raise typer.Exit(report_check(options, console, obstacles, "the import"))
                 require_no_obstacles(console, obstacles)
                 if not offline:
                     question = f"create a publication and a replication slot on {state.source_name}?"
                     require_confirmation(options, console, question)
+            elif not _can_resume(state, source, name, offline=offline, keep_roles=keep_roles):
+                raise _in_progress_error(state)
             _copy(options, console, Importer(site, state, skip_checksums=skip_checksums), source, jobs)
+
+
+@app.command("cutover")
+def cut_over_import(
+    ctx: typer.Context, source_gone: SourceGoneOption = False, skip_checksums: SkipChecksums = False
+) -> None:
+    """Make the source read-only, copy the sequences, and open the copy."""
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        _open_cluster(options, console, CHANGE_REACHABLE_HOSTS) as site,
+    ):
+        state = _require_import(site)
+        importer = Importer(site, state, source_gone=source_gone, skip_checksums=skip_checksums)
+        require_confirmation(
+            options, console, f"make {state.source_name} read-only, and disconnect its clients?"
+        )
+        console.show_spinner("import cutover")
+        seconds = importer.cut_over()
+        _report_cutover(console, importer.state, seconds)
+
+
+@app.command("abort")
+def abort_import(ctx: typer.Context, source_gone: SourceGoneOption = False) -> None:
+    """Drop the copy, and the slot and publication on the source."""
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        _open_cluster(options, console, CHANGE_REACHABLE_HOSTS) as site,
+    ):
+        state = _require_import(site)
+        importer = Importer(site, state, source_gone=source_gone)
+        require_confirmation(options, console, f"drop the copy of {state.source_name}?")
+        console.show_spinner("import abort")
+        importer.abort()
+        console.report({"aborted": state.database}, [Line("the import was aborted", Style.GOOD)])
+
+
+@contextmanager
+def _open_cluster(
+    options: Options, console: Console, needs: SessionRequirements, password: Secret | None = None
+) -> Iterator[Site]:
+    """The source's `password` is masked in all output."""
+    with open_session_with_spinner(
+        options, console, "import", replace(needs, during_upgrade=False)
+    ) as session:
+        session.learn([password] if password else [])
+        yield site_for_session(session, console)
 
 
 def parse_source(uri: str) -> dict[str, str]:
@@ -158,8 +202,8 @@ def _read_password(console: Console) -> Secret | None:
     return password
 
 
-def _with_files(parameters: dict[str, str], password: Secret | None) -> tuple[dict[str, str], dict[str, str]]:
-    """Return the parameters that name no file on this machine, and the contents for those that do."""
+def _make_source(parameters: dict[str, str], password: Secret | None) -> Source:
+    """Replace the parameters that name a file on this machine with its contents."""
     files = {"passfile": password_file(password)} if password else {}
     if (path := parameters.get("sslrootcert", "system")) != "system":
         try:
@@ -168,35 +212,44 @@ def _with_files(parameters: dict[str, str], password: Secret | None) -> tuple[di
             raise UsageError(
                 f"sslrootcert: cannot read {path}: {getattr(error, 'strerror', None) or error}"
             ) from error
-    return {key: value for key, value in parameters.items() if key not in files}, files
+    return Source({key: value for key, value in parameters.items() if key not in files}, files)
 
 
-def _require_same_import(
-    site: Site,
-    state: Import | None,
-    source: Source,
-    database: str,
-    *,
-    offline: bool,
-    keep_roles: bool,
-    check_only: bool,
-) -> None:
-    if database not in site.context.inventory.database_names:
-        raise UsageError(
-            f"database {database} is not in the inventory", hint=f"create it with kbpg app add {database}"
-        )
+def _target_database(site: Site, given: str | None) -> str:
+    inventory = site.context.inventory
+    name = given or inventory.cluster.database
+    if name not in inventory.database_names:
+        raise UsageError(f"database {name} is not in the inventory", hint=f"create it with kbpg app {name}")
+    return name
+
+
+def _read_import(site: Site) -> Import | None:
+    return find_import(site.context, read_state_files(site))
+
+
+def _require_import(site: Site) -> Import:
+    state = _read_import(site)
     if state is None:
-        return
-    same = source.parameters.items() <= state.source.items() and (database, offline, keep_roles) == (
-        state.database,
-        state.offline,
-        state.keep_roles,
+        raise Refused("no import is in progress")
+    return state
+
+
+def _can_resume(state: Import, source: Source, database: str, *, offline: bool, keep_roles: bool) -> bool:
+    """Return whether the import in progress is the requested one, and has not begun to end."""
+    return (
+        state.phase in (COPYING, FOLLOWING)
+        and source.parameters.items() <= state.source.items()
+        and database == state.database
+        and offline == state.offline
+        and keep_roles == state.keep_roles
     )
-    if check_only or not same or state.phase not in (COPYING, FOLLOWING):
-        raise Refused(
-            f"an import of {state.source_name} is in progress",
-            hint="end it with kbpg import --cutover or --abort",
-        )
+
+
+def _in_progress_error(state: Import) -> Refused:
+    return Refused(
+        f"an import of {state.source_name} is in progress",
+        hint="end it with kbpg import --cutover or --abort",
+    )
 
 
 def _copy(options: Options, console: Console, importer: Importer, source: Source, jobs: int) -> None:
@@ -231,33 +284,14 @@ def _copy(options: Options, console: Console, importer: Importer, source: Source
         console.print_result(lines + skipped_checksums_warning(importer.state.rows_compared))
 
 
-def _end_import(options: Options, console: Console, importer: Importer, *, abort: bool) -> None:
-    state = importer.state
-    result: dict[str, object]
-    if abort:
-        require_confirmation(options, console, f"drop the copy of {state.source_name}?")
-        console.show_spinner("import --abort")
-        importer.abort()
-        result, lines = {"aborted": state.database}, [Line("the import was aborted", Style.GOOD)]
-    else:
-        require_confirmation(
-            options, console, f"make {state.source_name} read-only, and disconnect its clients?"
-        )
-        console.show_spinner("import --cutover")
-        seconds = importer.cut_over()
-        compared = importer.state.rows_compared
-        result = {"database": state.database, "rows_compared": compared}
-        lines = [
-            Line(
-                f"database {state.database} {'has all data of' if compared else 'replaces'} {state.source_name}, "
-                f"which is now read-only ({seconds:.1f} s)",
-                Style.GOOD,
-            ),
-            *skipped_checksums_warning(compared),
-            Line("point the applications to this cluster: kbpg uri", Style.HINT),
-        ]
-    console.stop_spinner()
-    if options.json:
-        console.print_json(result)
-    else:
-        console.print_result(lines)
+def _report_cutover(console: Console, state: Import, seconds: float) -> None:
+    relation = "has all data of" if state.rows_compared else "replaces"
+    done = (
+        f"database {state.database} {relation} {state.source_name}, which is now read-only ({seconds:.1f} s)"
+    )
+    lines = [
+        Line(done, Style.GOOD),
+        *skipped_checksums_warning(state.rows_compared),
+        Line("point the applications to this cluster: kbpg uri", Style.HINT),
+    ]
+    console.report({"database": state.database, "rows_compared": state.rows_compared}, lines)

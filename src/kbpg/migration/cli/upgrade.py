@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Annotated
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
@@ -32,97 +34,158 @@ from kbpg.migration.services.state import (
 from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, READ_REACHABLE_HOSTS
 from kbpg.sites.operations.cluster import SiteCluster
 
-app = command_group()
+app = command_with_subcommands()
 
 SEARCH_PATH_TRACKED_SINCE = 18
 REPLICAS_CLONED_AGAIN = (
     "warning: replica-only hosts serve no reads until they are cloned again, and lose their delay"
 )
 
+VERSION_OPTION = typer.Option("--to", metavar="VERSION", help="The new major version: 17 or 18.")
+InPlaceOption = Annotated[
+    bool,
+    typer.Option(
+        "--in-place", help="Run pg_upgrade on the primary: a longer pause, and an undo loses later writes."
+    ),
+]
 
-@app.command("upgrade")
+
+@app.callback()
 def upgrade_cluster(
     ctx: typer.Context,
-    to: Annotated[
-        int | None, typer.Option("--to", metavar="VERSION", help="The new major version: 17 or 18.")
-    ] = None,
-    check_only: Annotated[
-        bool, typer.Option("--check", help="Only list the obstacles, each with its fix.")
-    ] = False,
-    prepare: Annotated[
-        bool, typer.Option("--prepare", help="Stop before the cutover; run again without this to cut over.")
-    ] = False,
-    in_place: Annotated[
-        bool,
-        typer.Option(
-            "--in-place", help="Run pg_upgrade on the primary: a longer pause, and --undo loses later writes."
-        ),
-    ] = False,
-    undo: Annotated[bool, typer.Option("--undo", help="Return to the old version on all hosts.")] = False,
-    force: Annotated[
-        bool, typer.Option("--force", help="With --undo: even if the old cluster lacks some writes.")
-    ] = False,
-    finish: Annotated[
-        bool,
-        typer.Option(
-            "--finish", help="Convert the last host and update the inventory; there is no --undo afterwards."
-        ),
-    ] = False,
-    resync: Annotated[
-        bool,
-        typer.Option(
-            "--resync", help="Repair the version that follows: copy the rows that differ, and resume."
-        ),
-    ] = False,
+    to: Annotated[int | None, VERSION_OPTION] = None,
+    in_place: InPlaceOption = False,
     skip_checksums: SkipChecksums = False,
 ) -> None:
     """Upgrade to a new major version of PostgreSQL.
 
     A replica is converted and follows by logical replication. After the rows have been compared, clients move to it
-    during one short pause. The old version then follows the new one, until --finish or --undo.
+    during one short pause. The old version then follows the new one, until you finish or undo the upgrade.
+    """
+    if defers_to_subcommand(ctx):
+        return
+    if to is None:
+        raise UsageError("expected --to VERSION or a subcommand", hint="kbpg upgrade --help")
+    _require_supported(to)
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        _open_for_upgrade(options, console, skip_checksums=skip_checksums) as sites,
+    ):
+        _run_upgrade(
+            options, console, sites, to, in_place=in_place, prepare=False, skip_checksums=skip_checksums
+        )
+
+
+@app.command("check")
+def check_upgrade(
+    ctx: typer.Context, to: Annotated[int, VERSION_OPTION], in_place: InPlaceOption = False
+) -> None:
+    """List the obstacles to an upgrade, each with its fix."""
+    _require_supported(to)
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        open_upgrade_sites(options, console, READ_REACHABLE_HOSTS) as sites,
+    ):
+        _require_all_hosts(sites.site)
+        if sites.state:
+            raise Refused(
+                f"an upgrade to PostgreSQL {sites.state.new.major} is in progress", hint="kbpg status"
+            )
+        _, obstacles = _find_obstacles(sites, _plan(sites, to, in_place=in_place))
+        raise typer.Exit(report_check(options, console, obstacles, f"the upgrade to PostgreSQL {to}"))
+
+
+@app.command("prepare")
+def prepare_upgrade(
+    ctx: typer.Context, to: Annotated[int, VERSION_OPTION], skip_checksums: SkipChecksums = False
+) -> None:
+    """Start an upgrade, but stop before the cutover.
+
+    To cut over, run kbpg upgrade --to VERSION.
+    """
+    _require_supported(to)
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        _open_for_upgrade(options, console, skip_checksums=skip_checksums) as sites,
+    ):
+        _run_upgrade(options, console, sites, to, in_place=False, prepare=True, skip_checksums=skip_checksums)
+
+
+@app.command("finish")
+def finish_upgrade(ctx: typer.Context) -> None:
+    """Convert the last host, and update the inventory.
+
+    The old version's data is removed, so the upgrade cannot be undone afterwards.
     """
     options: Options = ctx.obj
-    if [to is not None, undo, finish, resync].count(True) != 1:
-        raise UsageError("expected one of --to VERSION, --undo, --finish and --resync")
-    if to is None and (check_only or prepare or in_place):
-        raise UsageError("--check, --prepare and --in-place require --to VERSION")
-    if to is not None and to not in SUPPORTED_POSTGRESQL:
-        raise UsageError(f"--to: expected 17 or 18, got {to}")
-    if force and not undo:
-        raise UsageError("--force requires --undo")
-    if prepare and in_place:
-        raise UsageError("--prepare and --in-place cannot be combined")
+    with Console.from_options(options) as console, _open_upgrade_in_progress(options, console) as sides:
+        _finish(options, console, sides)
+
+
+@app.command("undo")
+def undo_upgrade(
+    ctx: typer.Context,
+    force: Annotated[
+        bool, typer.Option("--force", help="Even if the old cluster lacks some writes.")
+    ] = False,
+    skip_checksums: SkipChecksums = False,
+) -> None:
+    """Return to the old version on all hosts."""
+    options: Options = ctx.obj
     options.forced_undo = force
-    needs = READ_REACHABLE_HOSTS if check_only else CHANGE_WITH_CLIENT_PAUSE
-    with Console.from_options(options) as console, open_upgrade_sites(options, console, needs) as sites:
-        if to is None:
-            if sites.state is None:
-                raise Refused(
-                    "no upgrade is in progress",
-                    hint="kbpg apply-all completes one that was interrupted at its very end",
-                )
-            sides = _resume(sites, sites.state, skip_checksums=skip_checksums)
-            if resync:
-                _resync(options, console, sides)
-            else:
-                _end_upgrade(options, console, sides, finish=finish, force=force)
-            return
+    with (
+        Console.from_options(options) as console,
+        _open_upgrade_in_progress(options, console, skip_checksums=skip_checksums) as sides,
+    ):
+        _undo(options, console, sides, force=force)
+
+
+@app.command("resync")
+def resync_upgrade(ctx: typer.Context, skip_checksums: SkipChecksums = False) -> None:
+    """Repair the version that follows the other.
+
+    The rows that differ are copied, and replication resumes.
+    """
+    options: Options = ctx.obj
+    with (
+        Console.from_options(options) as console,
+        _open_upgrade_in_progress(options, console, skip_checksums=skip_checksums) as sides,
+    ):
+        _resync(options, console, sides)
+
+
+def _require_supported(to: int) -> None:
+    if to not in SUPPORTED_POSTGRESQL:
+        raise UsageError(f"--to: expected 17 or 18, got {to}")
+
+
+@contextmanager
+def _open_for_upgrade(options: Options, console: Console, *, skip_checksums: bool) -> Iterator[UpgradeSites]:
+    """Open the sites, and roll back an upgrade that was interrupted before it could cut over."""
+    with open_upgrade_sites(options, console, CHANGE_WITH_CLIENT_PAUSE) as sites:
         _require_all_hosts(sites.site)
         state = sites.state
-        if check_only:
-            if state:
-                raise Refused(
-                    f"an upgrade to PostgreSQL {state.new.major} is in progress", hint="kbpg status"
-                )
-            obstacles = _find_obstacles(sites, _plan(sites, to, in_place=in_place))[1]
-            raise typer.Exit(report_check(options, console, obstacles, f"the upgrade to PostgreSQL {to}"))
         if state and state.phase not in (RUNNING, CUTTING_OVER) and state.serving == state.old.major:
             sites.site.say("rolling back an interrupted upgrade first")
-            united = upgrade.undo(_resume(sites, state, skip_checksums=skip_checksums))[0]
+            united, _ = upgrade.undo(_resume(sites, state, skip_checksums=skip_checksums))
             sites = replace(sites, site=united, state=None)
-        _run_upgrade(
-            options, console, sites, to, in_place=in_place, prepare=prepare, skip_checksums=skip_checksums
-        )
+        yield sites
+
+
+@contextmanager
+def _open_upgrade_in_progress(
+    options: Options, console: Console, *, skip_checksums: bool = False
+) -> Iterator[Sides]:
+    with open_upgrade_sites(options, console, CHANGE_WITH_CLIENT_PAUSE) as sites:
+        if sites.state is None:
+            raise Refused(
+                "no upgrade is in progress",
+                hint="kbpg apply-all completes one that was interrupted at its very end",
+            )
+        yield _resume(sites, sites.state, skip_checksums=skip_checksums)
 
 
 def _require_all_hosts(site: Site) -> None:
@@ -255,37 +318,42 @@ def _resync(options: Options, console: Console, sides: Sides) -> None:
     require_confirmation(options, console, question)
     console.show_spinner("upgrade --resync")
     upgrade.resync(sides)
-    _report(options, console, sides.state, {}, f"PostgreSQL {other} is following", "")
+    _report(options, console, sides.state, {}, f"PostgreSQL {other} is following", None)
 
 
-def _end_upgrade(options: Options, console: Console, sides: Sides, *, finish: bool, force: bool) -> None:
-    state, hint, waits = sides.state, "", Waits()
-    if finish:
-        where = f" at both sites, and clone site {sides.standby.cluster.name} again" if sides.standby else ""
-        require_confirmation(
-            options, console, f"remove the data of PostgreSQL {state.old.major}{where}? --undo needs it"
-        )
-        console.show_spinner("upgrade --finish")
-        upgrade.finish(sides)
-        files = "both inventories" if sides.standby else "the inventory"
-        hint = f"versions.postgresql and cluster.namespace in {files} were updated: keep these changes"
-        if state.old.major < SEARCH_PATH_TRACKED_SINCE <= state.new.major:
-            hint += "; the next kbpg apply-all restarts PgBouncer, so that it tracks search_path"
-    else:
-        voters = state.old.voters(sides.inventory)
-        if state.serving == state.new.major and len(voters) == 1:
-            console.log([_single_copy_warning(state.old.major, voters[0])])
-        if sides.inventory.topology.replica_only and state.serving == state.new.major:
-            console.log([Line(REPLICAS_CLONED_AGAIN, Style.WARNING)])
-        lossy = force or (state.in_place and state.serving == state.new.major)
-        loss = f" writes that only PostgreSQL {state.new.major} has are no longer served" if lossy else ""
-        require_confirmation(options, console, f"return to PostgreSQL {state.old.major}?{loss}")
-        console.show_spinner("upgrade --undo")
-        waits = upgrade.undo(sides, force=force)[1]
-    _report(options, console, sides.state, waits, f"all db hosts run PostgreSQL {sides.state.serving}", hint)
+def _finish(options: Options, console: Console, sides: Sides) -> None:
+    state = sides.state
+    where = f" at both sites, and clone site {sides.standby.cluster.name} again" if sides.standby else ""
+    require_confirmation(
+        options, console, f"remove the data of PostgreSQL {state.old.major}{where}? --undo needs it"
+    )
+    console.show_spinner("upgrade --finish")
+    upgrade.finish(sides)
+    files = "both inventories" if sides.standby else "the inventory"
+    hint = f"versions.postgresql and cluster.namespace in {files} were updated: keep these changes"
+    if state.old.major < SEARCH_PATH_TRACKED_SINCE <= state.new.major:
+        hint += "; the next kbpg apply-all restarts PgBouncer, so that it tracks search_path"
+    _report(options, console, sides.state, {}, f"all db hosts run PostgreSQL {sides.state.serving}", hint)
 
 
-def _report(options: Options, console: Console, state: Upgrade, waits: Waits, done: str, hint: str) -> None:
+def _undo(options: Options, console: Console, sides: Sides, *, force: bool) -> None:
+    state = sides.state
+    voters = state.old.voters(sides.inventory)
+    if state.serving == state.new.major and len(voters) == 1:
+        console.log([_single_copy_warning(state.old.major, voters[0])])
+    if sides.inventory.topology.replica_only and state.serving == state.new.major:
+        console.log([Line(REPLICAS_CLONED_AGAIN, Style.WARNING)])
+    lossy = force or (state.in_place and state.serving == state.new.major)
+    loss = f" writes that only PostgreSQL {state.new.major} has are no longer served" if lossy else ""
+    require_confirmation(options, console, f"return to PostgreSQL {state.old.major}?{loss}")
+    console.show_spinner("upgrade --undo")
+    _, waits = upgrade.undo(sides, force=force)
+    _report(options, console, sides.state, waits, f"all db hosts run PostgreSQL {sides.state.serving}", None)
+
+
+def _report(
+    options: Options, console: Console, state: Upgrade, waits: Waits, done: str, hint: str | None
+) -> None:
     console.stop_spinner()
     if options.json:
         hosts = {str(side.major): list(side.hosts) for side in (state.old, state.new) if side.hosts}
