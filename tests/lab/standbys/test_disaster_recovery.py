@@ -149,7 +149,7 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
 
         operator.follow("-i helsinki/inventory.yaml credentials replace-ca")
         assert query(uri, password, "select count(*) from orders") == 2
-        finished = operator.follow("-i helsinki/inventory.yaml credentials replace-ca --finish", (1,))
+        finished = operator.follow("-i helsinki/inventory.yaml credentials replace-ca finish", (1,))
         assert "pending" in finished.stdout + finished.stderr
         assert old_ca not in (operator.directory / "credentials/pki/ca.crt").read_bytes()
         assert query(uri, password, "select count(*) from orders") == 2
@@ -169,7 +169,7 @@ def test_the_source_and_all_files_are_lost(sites, tmp_path):
             60,
             "the old site",
         )
-        operator.follow("-i helsinki/inventory.yaml credentials replace-ca --finish")
+        operator.follow("-i helsinki/inventory.yaml credentials replace-ca finish")
         operator.follow("-i frankfurt/inventory.yaml site rejoin")
         operator.follow("-i frankfurt/inventory.yaml apply-all")
         forwarded = operator.run(["-i", "first/inventory.yaml", "uri"]).stdout
