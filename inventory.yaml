@@ -12,7 +12,7 @@ cluster:
   # Refuse an outdated inventory, and require a confirmation or --yes to remove hosts, backups or the virtual IP
   # address, to change the consensus store, or to turn this off (docs/teams.md). Without this key: false.
   protect: true
-  # Patroni's namespace in the consensus store. kbpg upgrade --finish sets it; it cannot be changed by hand.
+  # Patroni's namespace in the consensus store. kbpg upgrade finish sets it; it cannot be changed by hand.
   #namespace: null
   # The application database.
   #database: keybuzz

@@ -194,7 +194,7 @@ def undo(source, standby, clients):
 def finish_without_the_standby(source, standby, clients):
     with unreachable_by_kbpg(standby):
         assert f"pending at site {standby.name}" in source.fails("upgrade", "--finish")
-        assert "upgrade --finish" in source.findings()[GAP]["remedy"]
+        assert "upgrade finish" in source.findings()[GAP]["remedy"]
     assert_serves((source, standby), clients, 18)
     assert (data_versions(source), data_versions(standby)) == ({18}, {16})
     assert "may lack the commits of 18" in standby.fails("site", "promote", "--force")

@@ -94,7 +94,7 @@ def test_stopped_reverse_replication_is_repaired_and_the_undo_keeps_every_row(up
     upgrade.prepare()
     upgrade.cut_over()
     upgrade.new.sql("insert into t default values; delete from t where id = 5; insert into child values (1)")
-    assert "kbpg upgrade --resync" in refusal(upgrade.cut_over)
+    assert "kbpg upgrade resync" in refusal(upgrade.cut_over)
     assert "ALTER FUNCTION" in refusal(upgrade.resync)
 
     upgrade.new.sql("alter function ok set search_path from current")

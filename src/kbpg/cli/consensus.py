@@ -151,7 +151,7 @@ def _rebuild_empty(
     found = consensus_members.read_consensus(site)
     result = Line(f"{plan.primary} is the primary", Style.GOOD)
     if not promoted:
-        command = "kbpg apply-all" + (f" --limit {','.join(site.hosts)}" if without else "")
+        command = "kbpg apply-all" + (f" --host {','.join(site.hosts)}" if without else "")
         result = Line(f"there is no primary until {plan.primary} is started: {command}", Style.WARNING)
     document = {"leader": plan.primary if promoted else None, **found.to_json()}
     console.report(document, [*format_members(found), result])

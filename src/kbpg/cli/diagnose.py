@@ -128,7 +128,7 @@ def format_finding(finding: Finding, kbpg: str) -> list[Line]:
     if finding.repair:
         risk = "" if finding.repair.risk == "none" else f" (risk: {finding.repair.risk})"
         place = "" if finding.host in (CLUSTER, CONTROLLER) else f" --host {finding.host}"
-        command = f"{kbpg} diagnose --repair{place}"
+        command = f"{kbpg} diagnose repair{place}"
         if command != finding.remedy:
             lines.append(Line(f"│    or automatically: {command}", Style.HINT))
         lines.append(Line(f"│      it will {finding.repair.will}{risk}"))
@@ -149,7 +149,7 @@ def format_diagnosis_summary(diagnosis: Diagnosis) -> Line:
     return Line(f"not healthy: {text}", _SEVERITY_STYLES[diagnosis.worst_severity])
 
 
-# --- diagnose --repair ---
+# --- diagnose repair ---
 
 
 _VERDICT_STYLES = {RepairVerdict.MENDED: Style.GOOD, RepairVerdict.DECLINED: Style.QUIET}

@@ -1,4 +1,4 @@
-"""`kbpg failover --fence`. The primary's host is locked and used only if its Patroni does not respond."""
+"""`kbpg failover fence`. The primary's host is locked and used only if its Patroni does not respond."""
 
 from __future__ import annotations
 

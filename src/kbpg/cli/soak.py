@@ -60,7 +60,7 @@ def run_soak(
         if result.problems:
             console.log([Line(text, Style.BAD) for text in result.problems])
             kept = f"database {DRILL_DATABASE} and any pre-restore data are kept for inspection"
-            console.log_line(f"{kept}; before the next soak test, run kbpg restore --discard", Style.HINT)
+            console.log_line(f"{kept}; before the next soak test, run kbpg restore discard", Style.HINT)
         document = soak_result_to_json(inventory, started, plan.seed, skipped, result)
         console.report(document, [_format_summary(plan.seed, result)])
     return int(Exit.FAILED if result.problems else Exit.OK)

@@ -305,7 +305,7 @@ class PgBouncerControl:
             raise HostError(
                 self.name,
                 f"could not pause PgBouncer: {sql.short_error_message(error)}",
-                hint="kbpg diagnose shows whether it is already paused; --repair resumes it",
+                hint="kbpg diagnose shows whether it is already paused; kbpg diagnose repair resumes it",
             ) from error
         return True
 
@@ -338,7 +338,7 @@ class PgBouncerControl:
         if ended == FAILED:
             return (
                 "clients are still paused: could not resume PgBouncer by console or signal within "
-                f"{RESUME_RETRY_SECONDS} s; once Docker responds there, run kbpg step 04 --limit {self.name}"
+                f"{RESUME_RETRY_SECONDS} s; once Docker responds there, run kbpg step 04 --host {self.name}"
             )
         if ended != RESUMED:
             return (

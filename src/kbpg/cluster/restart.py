@@ -245,7 +245,7 @@ def request_restart(site: Site, seconds: int) -> None:
             if not _await_new_postmaster(site, before.started if before else "", seconds):
                 if fatal := read_startup_error(site, site.place):
                     raise start_failure(site.place, fatal) from unknown
-                unknown.hint = f"kbpg logs {site.place} patroni"
+                unknown.hint = f"kbpg logs --host {site.place} patroni"
                 raise
             return
         except HostError as error:

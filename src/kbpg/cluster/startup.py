@@ -45,7 +45,9 @@ def read_startup_error(site: Site, host: str) -> Sequence[str]:
 
 
 def start_failure(host: str, error: Sequence[str]) -> StartFailed:
-    return StartFailed(f"PostgreSQL did not start on {host}", detail=error, hint=f"kbpg logs {host} patroni")
+    return StartFailed(
+        f"PostgreSQL did not start on {host}", detail=error, hint=f"kbpg logs --host {host} patroni"
+    )
 
 
 def raise_if_start_keeps_failing(site: Site) -> None:

@@ -206,7 +206,7 @@ RESPONSE_TIMEOUT = 60.0
 """Seconds for Patroni to respond to a switchover request; measured: 2 to 6 s."""
 CHECKPOINT_TIMEOUT = 600.0
 """Seconds for the preceding checkpoint: a busy node has a lot to write."""
-FENCE_HINT = "if the primary hangs, use kbpg failover --fence"
+FENCE_HINT = "if the primary hangs, use kbpg failover fence"
 MIN_SHUTDOWN_SECONDS = 0.3
 """Seconds allowed for the old primary to shut down before the replicas' Patroni is woken."""
 
@@ -429,7 +429,7 @@ def _require_not_stalled(site: Site, primary: str) -> None:
     if node and node.progress.blocks_writes:
         raise Refused(
             f"{primary} cannot shut down cleanly: {node.progress.describe_stall()}",
-            hint="kbpg failover --fence",
+            hint="kbpg failover fence",
         )
 
 

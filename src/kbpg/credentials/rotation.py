@@ -45,7 +45,7 @@ ROTATABLE_PASSWORDS = MappingProxyType(
 """Maps the command-line name of each password that can be rotated to its variable."""
 ROTATED_SEPARATELY = "RAFT_PASS"
 """Rotated separately and last, because each node gets the new value just before it restarts."""
-RESUME_COMMAND = "kbpg credentials rotate --resume"
+RESUME_COMMAND = "kbpg credentials resume-rotation"
 LOCK_TIMEOUT = 1.0
 """Seconds to wait for the lock on the new file, which `is_in_progress` also takes briefly."""
 

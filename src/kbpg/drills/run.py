@@ -73,7 +73,7 @@ def require_lab_or_confirmation(inventory: Inventory, confirmation: str) -> bool
     if not lab and confirmation != inventory.cluster.name:
         raise UsageError(
             f"nothing was done: a drill disrupts the cluster, and {inventory.path} is not a lab inventory",
-            hint=f"confirm with --i-mean-it {inventory.cluster.name}, or create disposable hosts with kbpg lab up",
+            hint=f"confirm with --confirm {inventory.cluster.name}, or create disposable hosts with kbpg lab up",
         )
     return lab
 

@@ -130,7 +130,7 @@ class Context:
 
     @property
     def db_names_outside_limit(self) -> list[str]:
-        """Return the names of the db hosts that `--limit` excludes, in inventory order."""
+        """Return the names of the db hosts that `--host` excludes, in inventory order."""
         return [name for name in self.db_names if name not in self.scope]
 
     @property

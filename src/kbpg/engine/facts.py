@@ -29,7 +29,7 @@ class NotKnown(Exception):
 
 
 class NotConnected(NotKnown):
-    """The host is not connected: it was unreachable, and `--limit` or the command skips it."""
+    """The host is not connected: it was unreachable, and `--host` or the command skips it."""
 
 
 class LoginRejected(NotKnown):

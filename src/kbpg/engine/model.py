@@ -371,7 +371,7 @@ class Stage:
     """Resources that are compared and fixed together: in order within a place, and places in parallel.
 
     `requirement`: the stage is checked, for all steps, before anything is changed. A difference or an unreadable
-    state stops the run. `unlimited`: the stage applies to every host, including those excluded by `--limit`.
+    state stops the run. `unlimited`: the stage applies to every host, including those excluded by `--host`.
     """
 
     title: str

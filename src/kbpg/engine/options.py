@@ -24,7 +24,7 @@ class Options(ConnectOptions):
     """The global options and per-run state; `ctx.obj` of every command.
 
     `limit` selects hosts; empty means all. `renew_tls` reissues every host's certificate.
-    `forced_undo` leaves an upgrade's interrupted cutover to `kbpg upgrade --undo --force`.
+    `forced_undo` leaves an upgrade's interrupted cutover to `kbpg upgrade undo --force`.
     `mask` redacts the secrets known so far. `words` is the command line without secrets. `journals` record the exit
     code, and `ending` the reason for a failure.
     """

@@ -12,7 +12,7 @@ _INTRODUCTION = (
     "# Findings\n\n"
     "This page lists the problems that `kbpg diagnose` can report. It is generated from the source "
     "(`python -m kbpg.health.reference`). Each finding shows what was observed, why it matters, the evidence, and "
-    "the command that fixes it. If it also offers an automatic repair, `kbpg diagnose --repair` performs it. A "
+    "the command that fixes it. If it also offers an automatic repair, `kbpg diagnose repair` performs it. A "
     "finding that is caused by another one is listed under its cause, not separately.\n\n"
     "Severities: **critical** (exit code 1): a service is unavailable or data is at risk. **warning** (exit code "
     "3): the cluster is available but needs attention. **notice** (exit code 0): a known, mitigated risk.\n\n"
@@ -27,7 +27,7 @@ def render_markdown() -> str:
         for check in ALL_CHECKS:
             if check.severity is severity:
                 lines += _render_check_section(check)
-    lines += ["", "## What `--repair` can do", "", *_render_repair_section(), ""]
+    lines += ["", "## What `kbpg diagnose repair` can do", "", *_render_repair_section(), ""]
     return "\n".join(lines)
 
 

@@ -68,7 +68,9 @@ def parse_assignments(words: Sequence[str], unset: Sequence[str] = ()) -> tuple[
         if not equals or not name:
             problems.append(f"expected KEY=VALUE, got {word}")
         elif not value:
-            problems.append(f"{name}: has no value; use --unset {name} to remove it from the inventory")
+            problems.append(
+                f"{name}: has no value; use kbpg config unset {name} to remove it from the inventory"
+            )
         else:
             found.append(_parse_assignment(name, value, problems))
     found += [_parse_assignment(name, None, problems) for name in unset]
@@ -76,7 +78,7 @@ def parse_assignments(words: Sequence[str], unset: Sequence[str] = ()) -> tuple[
     problems += [f"{name}: given twice" for name in dict.fromkeys(names) if names.count(name) > 1]
     raise_if_problems(problems)
     if not found:
-        raise UsageError("nothing to set", hint="kbpg config set KEY=VALUE …, or --unset KEY")
+        raise UsageError("nothing to set", hint="kbpg config set KEY=VALUE …, or kbpg config unset KEY")
     return tuple(found)
 
 

@@ -198,7 +198,7 @@ class Cluster(Section):
     )
     namespace: ClusterName | None = Field(
         None,
-        description="Patroni's namespace in the consensus store; kbpg upgrade --finish sets it, and it cannot be "
+        description="Patroni's namespace in the consensus store; kbpg upgrade finish sets it, and it cannot be "
         "changed by hand (null: Patroni's default)",
     )
     database: Identifier = Field("keybuzz", description="the application database")

@@ -176,4 +176,6 @@ def _reload_node(site: Site, name: str) -> None:
             host.run(signal_container_command(PATRONI, "HUP"), check=False)
         if Poll(inventory.timers.loop_wait + HA_LOOP_MARGIN, 0.2).until(presents_certificate, OSError):
             return
-    raise HostError(name, "Patroni does not present its new certificate", hint=f"kbpg logs {name} patroni")
+    raise HostError(
+        name, "Patroni does not present its new certificate", hint=f"kbpg logs --host {name} patroni"
+    )

@@ -128,7 +128,7 @@ class Migration:
         if unlisted := [each.address for each in find_unlisted_hosts(self._old, facts) if "db" in each.roles]:
             raise Refused(
                 f"cannot remove {', '.join(unlisted)} during the migration of the consensus store",
-                hint="list the same db hosts as before, finish the migration with kbpg apply-all (and --limit, if a "
+                hint="list the same db hosts as before, finish the migration with kbpg apply-all (and --host, if a "
                 "host is lost), and then change them",
             )
         asking, port = self._site.hosts[self._hosts[0]], self._old.inventory.ports.patroni

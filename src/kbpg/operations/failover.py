@@ -91,7 +91,7 @@ def _check_no_primary_exists(seen: FailoverState) -> Refused | None:
         ):
             hint = f"if it must not be the primary, stop its {PATRONI} container first"
         elif any(seen.responding_nodes[name].progress.blocks_writes for name in seen.primaries):
-            hint = "it is stalled: use kbpg failover --fence"
+            hint = "it is stalled: use kbpg failover fence"
         else:
             hint = "kbpg status" if seen.host in seen.primaries else f"kbpg switchover --to {seen.host}"
         role = "is the primary" if len(seen.primaries) == 1 else "are primaries"

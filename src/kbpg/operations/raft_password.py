@@ -224,7 +224,7 @@ def rotate_raft_password(
 ) -> list[str]:
     """Move all members to the new password, and return lines that describe the impact.
 
-    Raises `NotConverged` if the next member cannot be restarted, or `HostError`; --resume continues from there.
+    Raises `NotConverged` if the next member cannot be restarted, or `HostError`; resuming continues from there.
     """
     began, lines = time.monotonic(), list[str]()
     while (seen := _await_member_responses(site)).old:

@@ -46,7 +46,7 @@ def reinitialize(site: Site, host: str) -> str:
     seen = require_data_replaceable(site, watch, host)
     if site.facts.get_or_none(watch.node, host) is None:
         return reinitialize_keeping_old_data(site, host)
-    size = require_disk_space(site, seen, keep=False, then="kbpg diagnose --repair")
+    size = require_disk_space(site, seen, keep=False, then="kbpg diagnose repair")
     site.say(f"{host}: Patroni is cloning {seen.single_primary}, {size >> 20} MB")
     # Patroni finds tablespaces through the data directory, which an interrupted clone does not leave
     hidden_tablespaces = not seen.identifier and read_tablespace_locations(site, seen.single_primary)
@@ -112,7 +112,7 @@ def reinitialize_keeping_old_data(site: Site, host: str) -> str:
     """
     watch = ReplicaInspector(site.context, host)
     seen = require_data_replaceable(site, watch, host)
-    size = require_disk_space(site, seen, keep=True, then="kbpg diagnose --repair")
+    size = require_disk_space(site, seen, keep=True, then="kbpg diagnose repair")
     require_safe_to_stop_patroni(site, watch, seen)
     with patroni_stopped(site, host):
         seen, kept = _make_room_for_clone(site, watch, host, keep=True)

@@ -126,7 +126,7 @@ class Records:
         rotation = self.record.rotation
         if rotation and rotation.checkout != self.checkout.id and not self._context.credentials.previous:
             lines.append(f"the password rotation by {rotation} has not finished, and would be aborted")
-            advice = "have it finished there with kbpg credentials rotate --resume, and get the current files"
+            advice = "have it finished there with kbpg credentials resume-rotation, and get the current files"
         if not lines:
             return None
         return OutdatedFiles(

@@ -258,7 +258,7 @@ class NoFormerEtcdUsers(Resource):
         return ABSENT
 
     def have(self, facts: Facts) -> Want:
-        """With `--limit` they stay, because the other hosts may still log in as one."""
+        """With `--host` they stay, because the other hosts may still log in as one."""
         files = (facts.get_or_none(self._file, name) for name in self._context.topology.voters)
         done = self._context.scope.is_limited or any(file and file.text == self._user for file in files)
         return ABSENT if done else {"users": "not checked"}

@@ -72,7 +72,7 @@ def _require_libraries_on_every_node(site: Site, libraries: Collection[str]) -> 
         if missing := [name for name in libraries if (f"{name}.so",) not in facts.get(fact, host)]:
             raise Refused(
                 f"cannot preload {', '.join(missing)}: the image on {host} does not have it",
-                hint="run kbpg apply-all without --limit, which installs the new image first",
+                hint="run kbpg apply-all without --host, which installs the new image first",
             )
 
 

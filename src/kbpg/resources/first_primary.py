@@ -239,6 +239,6 @@ class FirstPrimary(Resource):
         excluded = [name for name in context.topology.voters if name not in context.scope]
         if chosen in excluded or (loss.lost and excluded):
             raise Refused(
-                f"{loss}, and {chosen} must be the primary", hint="run kbpg apply-all without --limit"
+                f"{loss}, and {chosen} must be the primary", hint="run kbpg apply-all without --host"
             )
         prepare_empty_store(site, chosen, reset=bool(loss.lost))

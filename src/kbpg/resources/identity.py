@@ -193,7 +193,7 @@ class NotBlockedByPreRestoreData(Requirement):
             return []
         return [
             "this host still has its pre-restore data directory, and not enough disk space for a replica",
-            "hint: run kbpg restore --discard or --undo, or exclude this host with --limit",
+            "hint: run kbpg restore discard or kbpg restore undo, or name only the other hosts in --host",
         ]
 
 

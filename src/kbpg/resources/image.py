@@ -98,7 +98,7 @@ class ImageSpec:
 class Images(Resource):
     """Every connected host in `hosts` has every image in `specs`. Runs on the controller, so one build serves all.
 
-    `--limit` therefore does not exclude it, and a disconnected host is not a difference: without `--limit` the run
+    `--host` therefore does not exclude it, and a disconnected host is not a difference: without `--host` the run
     does not start, and with it the other hosts are meant to be repaired before that one is back.
     """
 

@@ -193,7 +193,7 @@ def desired_configuration(
     """Return Patroni's dynamic configuration, sized for the smallest db host (`sizing_facts`). Raises `NotKnown`.
 
     `present` is the current configuration, if the cluster exists: a sufficient `max_connections` is kept. While a
-    host that `--limit` excludes is unreachable, the smallest host is unknown, so settings derived from it are kept.
+    host that `--host` excludes is unreachable, the smallest host is unknown, so settings derived from it are kept.
     """
     inventory, away = context.inventory, _unreachable_excluded_hosts(context, facts) if present else []
     hardware = minimum_hardware(
@@ -223,7 +223,7 @@ def desired_configuration(
 
 
 def _must_defer_timer_change(context: Context, present: Mapping[str, Any]) -> bool:
-    """Return whether changing the timers must wait for a run without `--limit`.
+    """Return whether changing the timers must wait for a run without `--host`.
 
     The excluded hosts may have an older image, whose Patroni raises a lower `ttl` to `SMALLEST_TTL`.
     """
@@ -252,7 +252,7 @@ def describe_adjusted_parameters(context: Context, facts: Facts) -> list[str]:
 
 
 def _unreachable_excluded_hosts(context: Context, facts: Facts) -> list[str]:
-    """Return the db hosts that `--limit` excludes and whose hardware is unknown."""
+    """Return the db hosts that `--host` excludes and whose hardware is unknown."""
     return [
         name for name in context.db_names_outside_limit if facts.get_or_none(HardwareFact(), name) is None
     ]
@@ -349,7 +349,7 @@ class DynamicConfig(Resource):
         if self._context.db_names_outside_limit and _must_defer_timer_change(
             self._context, self._current_config(facts)
         ):
-            later = "Patroni's timers are left unchanged until a run without --limit"
+            later = "Patroni's timers are left unchanged until a run without --host"
             ttl = self._context.inventory.timers.ttl
             missed.append(f"{later}: a ttl of {ttl} s needs kbpg's image on every node")
         return [*missed, *self._describe_unapplied_parameters(facts)]
@@ -542,13 +542,13 @@ class PendingRestart(Resource):
         )
 
     def failure_hint(self, facts: Facts) -> str | None:
-        """Explain a replica's remaining pending restart: `--limit` may have excluded the primary."""
+        """Explain a replica's remaining pending restart: `--host` may have excluded the primary."""
         status = facts.get_or_none(self._node)
         names = ", ".join(sorted(self._leader.pending_limit_changes(facts).shrinks))
         if not names or (status and status.is_primary):
             return None
         return (
-            f"a replica cannot lower {names} until the primary has been restarted: run again without --limit"
+            f"a replica cannot lower {names} until the primary has been restarted: run again without --host"
         )
 
     def fix(self, site: Site, change: Change) -> None:

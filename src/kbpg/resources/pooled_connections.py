@@ -92,4 +92,4 @@ class NoRejectedServerConnections(Resource):
         reconnect_servers(site.context, site.host)
 
     def failure_hint(self, facts: Facts) -> str:
-        return "PostgreSQL still has the previous rules: run kbpg apply-all without --limit, at the source site first"
+        return "PostgreSQL still has the previous rules: run kbpg apply-all without --host, at the source site first"

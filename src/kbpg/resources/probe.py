@@ -18,7 +18,7 @@ class Probe(Resource):
 
     `sources`: the facts to poll, each with its host.
     `evidence_of`: returns details that explain a timeout.
-    `remarks_of`: returns what was skipped although the condition holds, such as hosts that `--limit` excludes.
+    `remarks_of`: returns what was skipped although the condition holds, such as hosts that `--host` excludes.
     `clones`: extend the timeout while a replica is being cloned; `sources` must include every db host's `NodeFact`.
     """
 

@@ -97,7 +97,7 @@ def hosts_behind(context: Context, facts: Facts) -> list[str]:
 
 def missed_replacement_error(context: Context, facts: Facts, *, installs: bool) -> Refused | None:
     """Return why a command cannot work with these hosts. One that `installs` nothing needs only some of the nodes."""
-    hint = format_kbpg_command(context.inventory.path, "credentials", "replace-ca", "--finish")
+    hint = format_kbpg_command(context.inventory.path, "credentials", "replace-ca", "finish")
     behind = hosts_behind(context, facts)
     if behind and (installs or not are_nodes_trusted(context, facts)):
         return Refused(f"the replacement of the CA has not reached {', '.join(behind)}", hint=hint)

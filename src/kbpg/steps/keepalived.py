@@ -140,7 +140,7 @@ def _one_holder_probe(context: Context, address: str) -> Probe:
 
     def read_state(facts: Facts) -> State:
         found = holders(context, facts)
-        if not found:  # it may be on a proxy that --limit excludes
+        if not found:  # it may be on a proxy that --host excludes
             for name in names:
                 facts.get(AddressesFact(), name)
         return {"proxies with the address": len(found)}

@@ -153,7 +153,7 @@ FORM_DEADLINE = 180.0
 
 
 def cluster_healthy_probe(context: Context) -> Probe:
-    """Return the probe for one primary that all other nodes stream from, except those excluded by `--limit`."""
+    """Return the probe for one primary that all other nodes stream from, except those excluded by `--host`."""
     names, left = context.db_names, context.db_names_outside_limit
     node = NodeFact(context.inventory.ports.patroni)
 
@@ -185,7 +185,7 @@ def cluster_healthy_probe(context: Context) -> Probe:
         missing = [name for name in away if name in left]
         streaming = f"{len(names) - 1 - len(away)} of {len(names) - 1} replicas streaming"
         return (
-            [f"{streaming}; {', '.join(missing)} {is_or_are(missing)} excluded by --limit"] if missing else []
+            [f"{streaming}; {', '.join(missing)} {is_or_are(missing)} excluded by --host"] if missing else []
         )
 
     def collect_node_logs(site: Site) -> list[str]:
@@ -199,7 +199,7 @@ def cluster_healthy_probe(context: Context) -> Probe:
     title = f"1 leader, {len(names) - 1} streaming"
     wanted: State = {"primaries": 1, "streaming": len(names) - 1}
     if left:
-        title = f"1 leader, the others streaming, {', '.join(left)} left out by --limit"
+        title = f"1 leader, the others streaming, {', '.join(left)} left out by --host"
         wanted = {"primaries": 1, "not streaming": "none"}
     sources = [(name, node) for name in names]
     return Probe(

@@ -57,7 +57,7 @@ def stages(context: Context) -> Sequence[Stage]:
 def _describe_problems(
     context: Context, facts: Facts, ask: AssessmentQueries, kinds: Sequence[ProblemKind], host: str = ""
 ) -> str:
-    """Return the problems of these kinds, with `host` only its own and the cluster's. `--limit` hides the rest."""
+    """Return the problems of these kinds, with `host` only its own and the cluster's. `--host` hides the rest."""
     return "; ".join(
         str(problem)
         for problem in assess(context, facts, ask).of_kind(*kinds)
@@ -67,7 +67,7 @@ def _describe_problems(
 
 
 def _primary_agreement_probe(context: Context) -> Probe:
-    """Every node, except those excluded by `--limit`, agrees on which one is the primary."""
+    """Every node, except those excluded by `--host`, agrees on which one is the primary."""
     port, names = context.inventory.ports.patroni, context.db_names
     ask = AssessmentQueries(NodeFact(port), cluster=ClusterFact(port))
 
@@ -84,7 +84,7 @@ def _primary_agreement_probe(context: Context) -> Probe:
 
 
 def _replication_probe(context: Context) -> Probe:
-    """Every replica, except those excluded by `--limit`, streams on the primary's timeline and does not lag."""
+    """Every replica, except those excluded by `--host`, streams on the primary's timeline and does not lag."""
     names, postgres = context.db_names, PostgresFact(context.superuser_login())
     ask = AssessmentQueries(NodeFact(context.inventory.ports.patroni), postgres=postgres)
 
@@ -99,7 +99,7 @@ def _replication_probe(context: Context) -> Probe:
 
 
 def _quorum_probe(context: Context, host: str) -> Probe:
-    """This member of the consensus store has a quorum, and reaches all partners within `--limit`."""
+    """This member of the consensus store has a quorum, and reaches all partners within `--host`."""
     member, kinds = member_status_fact(context), (*rules.QUORUM_KINDS, *rules.MEMBERSHIP_KINDS)
     ask = AssessmentQueries(NodeFact(context.inventory.ports.patroni), member)
 

@@ -30,7 +30,7 @@ def continue_without_the_primary(cluster, load):
     primary, *replicas = primary_and_replicas(cluster)
     power("kill", primary)
     refused = cluster.kbpg("apply-all", "--yes")
-    limit = re.search(r"--limit (\S+)", refused.err)
+    limit = re.search(r"--host (\S+)", refused.err)
     assert limit, refused.output
     await_promotion(cluster, replicas)
     cluster.json("apply-all", "--limit", limit[1])

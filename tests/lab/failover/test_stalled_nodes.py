@@ -18,7 +18,7 @@ def test_a_primary_whose_disk_hangs_fences_itself(cluster):
         with stalls.hung_disk(cluster, primary):
             cluster.until(lambda: cluster.rest(primary)["kbpg"]["stall"], 20, "the stall is noticed")
             assert "has not completed a write" in json.loads(cluster.kbpg("status", "--json").out)["summary"]
-            assert "kbpg failover --fence" in cluster.kbpg("switchover").output
+            assert "kbpg failover fence" in cluster.kbpg("switchover").output
             await_promotion(cluster, replicas)
             assert stalls.await_first_finding(cluster, "node-stalled")["host"] == primary
         cluster.await_streaming(90)

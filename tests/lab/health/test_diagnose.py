@@ -37,7 +37,7 @@ TAKEN_PORT = (
 
 
 def repair(cluster):
-    """Run one `diagnose --repair`, which must leave a healthy cluster. Return the (host, id) pairs that it fixed."""
+    """Run one `diagnose repair`, which must leave a healthy cluster. Return the (host, id) pairs that it fixed."""
     document = cluster.json("diagnose", "--repair")
     assert document["healthy"]
     return {(each["host"], each["finding"]) for each in document["repairs"] if each["verdict"] == "mended"}

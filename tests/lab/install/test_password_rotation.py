@@ -25,7 +25,7 @@ def test_killed_rotation_of_role_passwords_is_resumed(cluster):
         cluster.interrupt("password-rotation.pgbouncer-role", *ROTATE, *names)
         load.keep_writing_for(0)  # the guard resumes the paused clients
         assert load.seen().errors == ()
-        assert "rotate --resume" in run(cluster, "apply-all", code=2).err
+        assert "resume-rotation" in run(cluster, "apply-all", code=2).err
         cluster.interrupt("password-rotation.userlist", *ROTATE, "--resume")
         assert passwords(cluster) == old
         new = resume(cluster)

@@ -26,7 +26,7 @@ def test_a_switchover_gives_up_on_a_disk_that_has_just_hung(cluster):
     ):
         ran = cluster.kbpg("switchover")
         print(ran.seconds, ran.output)
-        assert (ran.code, "kbpg failover --fence" in ran.output) == (1, True)
+        assert (ran.code, "kbpg failover fence" in ran.output) == (1, True)
         assert cluster.json("failover", "--fence", "--to", target) == {"leader": target, "fenced": primary}
     cluster.await_streaming(120)
 

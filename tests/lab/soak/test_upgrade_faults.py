@@ -32,7 +32,7 @@ def cut_over(cluster, *words):
     ran = cluster.kbpg("--yes", *words, timeout=600)
     print(ran.output)
     if ran.code:
-        assert "kbpg upgrade --resync" in ran.err
+        assert "kbpg upgrade resync" in ran.err
         cluster.json("upgrade", "--resync")
         cluster.json(*words)
 
@@ -92,7 +92,7 @@ def test_undo_after_a_restore_of_the_new_version(cluster):
     cluster.json("restore", "--to", target)
     cluster.insert(table, 4)
 
-    assert "kbpg upgrade --resync" in cluster.fails("upgrade", "--undo")
+    assert "kbpg upgrade resync" in cluster.fails("upgrade", "--undo")
     cluster.json("upgrade", "--resync")
     cluster.insert(table, 5)
     cluster.json("upgrade", "--undo")

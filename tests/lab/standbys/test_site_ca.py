@@ -65,7 +65,7 @@ def test_one_command_reaches_both_sites_and_a_lost_source_still_fences_itself(si
     with pytest.raises(psycopg.OperationalError, match="refused"):
         first.connect(first.db[0], 5432)
     until(lambda: own_report(second)["peer_responding"], 30, "the new source to see the old one")
-    assert "replace-ca --finish" in first.fails("site", "rejoin")
+    assert "replace-ca finish" in first.fails("site", "rejoin")
     print(run(second, *FINISH).output)
     run(first, "site", "rejoin", "--yes")
     first.apply()

@@ -121,7 +121,7 @@ def test_unreachable_host_does_not_hide_unmet_requirements_on_others(
         "  also, on the reachable hosts:",
         "    db-1, proxy-1 · 01 prepare · require:disk",
         "      fit: False → True",
-        "  to continue with only the reachable hosts: --limit db-1,db-2,proxy-1,proxy-2",
+        "  to continue with only the reachable hosts: --host db-1,db-2,proxy-1,proxy-2",
         "hint: NOPASSWD",
     ]
     assert scenario.states == before
@@ -274,5 +274,5 @@ def test_requirements_are_not_reported_during_an_interrupted_migration(
     scenario.unreachable["db-3"] = Unreachable("db-3", "no answer")
     assert run_command_line(["apply-all"]) == 1
     err = capsys.readouterr().err
-    assert "--limit db-1,db-2," in err
+    assert "--host db-1,db-2," in err
     assert "require:disk" not in err

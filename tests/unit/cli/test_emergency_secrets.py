@@ -26,7 +26,7 @@ COMMANDS = (
     "status",
     "diagnose",
     "failover --to db-2",
-    "failover --to db-2 --demote-others",
+    "failover demote-others --to db-2",
     "switchover",
     "pause",
     "resume",
@@ -111,7 +111,7 @@ def test_fencing_works_with_an_outdated_application_password(member, monkeypatch
     plan = type("Plan", (), {"primary": "db-1", "loss": None})
     monkeypatch.setattr("kbpg.cli.fence._plan", lambda *arguments: plan)
     member.stop_at_session()
-    output = member.kbpg("failover --fence --yes", 1)
+    output = member.kbpg("failover fence --yes", 1)
     assert OPENED in output
     assert "POSTGRES_APP_PASS was replaced" in output  # as a warning
 

@@ -184,7 +184,7 @@ def test_interrupted_rotation_is_reported(capsys: Capture) -> None:
     assert run_command_line(["credentials", "rotate", "rest"]) == 2
     assert capsys.readouterr().err.splitlines() == [
         "error: a rotation of app was interrupted, and rest is not part of it",
-        "hint: finish it first: kbpg credentials rotate --resume",
+        "hint: finish it first: kbpg credentials resume-rotation",
     ]
     assert run_command_line(["credentials", "show"]) == 0
     shown = capsys.readouterr()

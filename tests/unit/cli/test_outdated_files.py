@@ -181,7 +181,7 @@ def test_only_its_own_checkout_aborts_a_rotation(alice, bob):
     pending.write_text(EDITED)
     with session.open_session(Options(chosen=alice.inventory), "rotate", session.ROTATE_PASSWORDS) as opened:
         opened.records.record_rotation(opened.context)
-    assert "rotate --resume" in bob.kbpg("apply-all --yes", 1)
+    assert "resume-rotation" in bob.kbpg("apply-all --yes", 1)
     pending.unlink()
     alice.kbpg("apply-all")
     bob.kbpg("apply-all")
@@ -228,10 +228,10 @@ def test_protected_change_needs_yes(alice, hosts, change, expected):
     alice.credentials.write_text(f"{CREDENTIALS}BACKUP_KEY='{PASSWORD}'\n")
     before = commands(hosts)
     assert expected in alice.kbpg("plan", 3)
-    for command in ("apply-all", "step 3", "apply-all --limit db-1"):
+    for command in ("apply-all", "step 3", "apply-all --host db-1"):
         assert expected in alice.kbpg(command, 1)
     assert commands(hosts) == before
-    alice.kbpg("apply-all --limit db-1 --yes")
+    alice.kbpg("apply-all --host db-1 --yes")
     alice.kbpg("apply-all", 1)
     alice.kbpg("apply-all --yes")
     alice.kbpg("apply-all")
@@ -351,7 +351,7 @@ def test_newest_copy_counts_and_replaces_the_others(alice, bob, hosts, scenario)
     del hosts["db-2"].directories[STATE]  # writes fail, as on a full disk
     hosts["proxy-1"].files[RECORD].content = b'{"format": 1, "revisions": "'
     alice.edit(failover="tolerant")
-    assert "db-2: could not record" in alice.kbpg("apply-all --limit db-2,db-3")
+    assert "db-2: could not record" in alice.kbpg("apply-all --host db-2,db-3")
     scenario.unreachable.clear()
     hosts["db-2"].directories[STATE] = FakeDirectory()
     bob.kbpg("apply-all --yes", 1)

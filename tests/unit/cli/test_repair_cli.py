@@ -1,4 +1,4 @@
-"""`diagnose --repair`: its confirmation prompt, and its output before and after each repair."""
+"""`diagnose repair`: its confirmation prompt, and its output before and after each repair."""
 
 from __future__ import annotations
 

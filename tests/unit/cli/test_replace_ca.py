@@ -31,7 +31,7 @@ from kbpg.steps.node import tls_file_resources
 
 SITES = {"east": ("db-1", "proxy-1"), "west": ("db-2", "proxy-2")}
 PKI = Path("credentials/pki")
-START, FINISH = "credentials replace-ca", "credentials replace-ca --finish"
+START, FINISH = "credentials replace-ca", "credentials replace-ca finish"
 
 
 def directory_of(name):

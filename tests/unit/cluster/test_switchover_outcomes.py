@@ -155,7 +155,7 @@ def test_rejected_switchover_is_reported_and_clients_resume(scenario: Scenario) 
         scenario.run()
     assert caught.value.lines()[1:] == [
         "  clients resume on the current primary, db-1 or another node",
-        "hint: kbpg status; if the primary hangs, use kbpg failover --fence",
+        "hint: kbpg status; if the primary hangs, use kbpg failover fence",
     ]
     assert not scenario.clients.has_paused_clients
 

@@ -174,7 +174,7 @@ def test_failure_of_console_and_guard_is_reported(consoles: Consoles) -> None:
         ends_with(scenario, "px-1", FAILED)
     assert clients.problems == {
         "px-1": "clients are still paused: could not resume PgBouncer by console or signal within 60 s; once "
-        "Docker responds there, run kbpg step 04 --limit px-1"
+        "Docker responds there, run kbpg step 04 --host px-1"
     }
 
 

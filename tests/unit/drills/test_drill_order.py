@@ -51,7 +51,7 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_non_lab_inventory_requires_the_cluster_name(said: str) -> None:
     with pytest.raises(UsageError, match="is not a lab inventory") as caught:
         select_runnable_drills(DrillRequest(("switchover",)), inventory(), said)
-    assert "--i-mean-it kb" in str(caught.value.hint)
+    assert "--confirm kb" in str(caught.value.hint)
 
 
 @pytest.mark.usefixtures("no_lab")

@@ -214,9 +214,9 @@ def test_ctrl_c_ends_all_faults(cluster, tmp_path):
 @pytest.mark.parametrize(
     ("settings", "words", "message"),
     [
-        ("}\n" + BACKUP, "soak --yes", "--i-mean-it kb"),
-        ("}\n", "soak --i-mean-it kb", "no `backup:`"),
-        (", synchronous: 'off'}\n" + BACKUP, "soak --i-mean-it kb", "cluster.synchronous is off"),
+        ("}\n" + BACKUP, "soak --yes", "--confirm kb"),
+        ("}\n", "soak --confirm kb", "no `backup:`"),
+        (", synchronous: 'off'}\n" + BACKUP, "soak --confirm kb", "cluster.synchronous is off"),
         ("}\n", "soak switchover", "cannot be combined"),
         ("}\n", "--events 3", "only to kbpg drill soak"),
     ],

@@ -175,13 +175,13 @@ def test_the_control_needs_direct_access(cluster, capsys):
 @pytest.mark.parametrize(
     ("settings", "words", "message"),
     [
-        ("", "workloads --yes", "--i-mean-it kb"),
+        ("", "workloads --yes", "--confirm kb"),
         ("", "workloads soak", "cannot be combined"),
         ("", "workloads --times 2", "cannot be combined"),
         ("", "all --control", "only to kbpg drill workloads"),
         (
             "haproxy: {max_direct_connections: 39}\n",
-            "workloads --i-mean-it kb",
+            "workloads --confirm kb",
             "max_direct_connections is 39",
         ),
     ],

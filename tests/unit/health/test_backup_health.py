@@ -149,7 +149,7 @@ def test_a_kept_copy_is_reported(agent, tmp_path):
     (tmp_path / "postgres/data/copy-restored").mkdir(parents=True)
     (found,) = findings(agent(), "db-2")
     assert (found.id, found.host) == ("restore-copy", "db-2")
-    assert found.remedy.endswith("kbpg restore --discard")
+    assert found.remedy.endswith("kbpg restore discard")
 
 
 @pytest.mark.parametrize("host", ["db-1", "proxy-2"])

@@ -17,10 +17,10 @@ from kbpg.health.checks.ca import CA_CHECKS, check_ca_key, check_ca_replacement
         (
             True,
             CaStage.TRUSTING,
-            "give pki/ca.crt to every client, then {kbpg} credentials replace-ca --finish",
+            "give pki/ca.crt to every client, then {kbpg} credentials replace-ca finish",
         ),
-        (False, CaStage.ISSUING, "replace-ca --finish"),
-        (False, CaStage.RETIRING, "replace-ca --finish"),
+        (False, CaStage.ISSUING, "replace-ca finish"),
+        (False, CaStage.RETIRING, "replace-ca finish"),
     ],
 )
 def test_one_finding_names_the_next_step(key_lost, stage, remedy):

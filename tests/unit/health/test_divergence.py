@@ -40,7 +40,7 @@ def test_the_point_of_divergence(first: Branch, second: Branch, where: str) -> N
 
 def test_transactions_count_more_than_the_timeline_and_the_wal() -> None:
     finding = diagnose(branch(1, 0x90, xid=750), branch(2, 1 << 24, "1 0/50"))
-    assert finding.remedy.endswith("failover --to db-1 --demote-others")
+    assert finding.remedy.endswith("failover demote-others --to db-1")
     assert "64 bytes of WAL since then, and 50 more write transactions than db-3" in finding.evidence[1]
 
 

@@ -108,7 +108,7 @@ def test_warnings_alone_exit_with_differs(cluster: Show, capsys: Capture) -> Non
     edited(scenario)
     cluster(scenario)
     assert run_command_line(["diagnose"]) == Exit.DIFFERS
-    assert "kbpg step 03 --limit proxy-2" in said(capsys)
+    assert "kbpg step 03 --host proxy-2" in said(capsys)
 
 
 def test_findings_can_be_limited_to_one_host(cluster: Show, capsys: Capture) -> None:

@@ -280,7 +280,7 @@ def test_corrupt_replica_data_is_reported_with_its_owner_and_clone_source() -> N
     damaged_control(scenario)
     finding = only(scenario)
     assert finding.seen == f"{PGDATA}/global/pg_control is corrupt: PostgreSQL cannot start"
-    assert finding.remedy == "kbpg reinit db-2"
+    assert finding.remedy == "kbpg reinit --host db-2"
     assert finding.evidence[1:] == (
         f"{BASE}/kbpg/cluster.json shows that the data belongs to this cluster, system identifier {SYSTEM_ID}",
         f"the primary db-1 has system identifier {SYSTEM_ID}, accepts writes and has a quorum",
@@ -540,7 +540,7 @@ def test_corrupt_raft_log_is_repaired_if_the_others_have_a_quorum() -> None:
         f"could not read the Raft log in {BASE}/postgres/raft (ValueError: cannot mmap an empty file)"
     )
     assert finding.evidence == EMPTY_LOG
-    assert finding.remedy == "kbpg diagnose --repair --host db-2"
+    assert finding.remedy == "kbpg diagnose repair --host db-2"
     assert finding.repair is not None
     assert finding.repair.will.endswith("the PostgreSQL data is not changed")
     assert "db-2: container is in a restart loop" in finding.explains
@@ -732,7 +732,7 @@ def test_missing_wal_receiver_is_repaired_by_step_07() -> None:
     (finding,) = [each for each in scenario.diagnose().findings if each.id == "backup-stream"]
     assert finding.repair
     assert finding.repair.parameters == {"step": "07"}
-    assert finding.remedy.endswith("step 07 --limit proxy-2")
+    assert finding.remedy.endswith("step 07 --host proxy-2")
 
 
 def no_backup_program(scenario: Scenario) -> None:
@@ -756,7 +756,7 @@ def test_missing_exporter_is_reported_by_name() -> None:
         "db-2",
         "the container kbpg-postgresql-metrics is not in the expected state: create",
     )
-    assert remedy.endswith("step 08 --limit db-2")
+    assert remedy.endswith("step 08 --host db-2")
 
 
 OLD = datetime.now(UTC) - timedelta(days=2)
@@ -1621,7 +1621,7 @@ def test_host_without_disk_space_for_restored_data_suggests_restore_discard() ->
     scenario.change("db-2", DataFact("/opt/keybuzz/postgres/data"), version="")
     (finding,) = scenario.diagnose().findings_with_ids("postgres-down")
     assert finding.severity == Severity.WARNING
-    assert finding.remedy == "kbpg restore --discard"
+    assert finding.remedy == "kbpg restore discard"
 
 
 @pytest.mark.parametrize(
@@ -1818,7 +1818,7 @@ def test_remedy_for_a_stopped_container_is_its_step_on_that_host() -> None:
     scenario = Scenario()
     stopped(scenario)
     (finding,) = scenario.diagnose().findings_with_ids("container-stopped")
-    assert finding.remedy == "kbpg step 02 --limit db-2"
+    assert finding.remedy == "kbpg step 02 --host db-2"
 
 
 def test_patroni_3_calls_its_leader_master() -> None:
@@ -2003,7 +2003,7 @@ def test_missing_docker_live_restore_is_reported(daemon: bool, content: bytes | 
     scenario.change("db-2", SystemFact(), daemon=DockerDaemon(live_restore=daemon))
     scenario.change("db-2", DaemonFileFact(), content=content)
     (found,) = scenario.diagnose().findings_with_ids("docker-restart")
-    assert (found.host, found.seen, found.remedy) == ("db-2", seen, "kbpg step 01 --limit db-2")
+    assert (found.host, found.seen, found.remedy) == ("db-2", seen, "kbpg step 01 --host db-2")
     assert found.repair
 
 

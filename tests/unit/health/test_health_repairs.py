@@ -161,7 +161,7 @@ def test_errors_logged_before_the_last_successful_streaming_are_ignored() -> Non
     good = "LOG:  started streaming WAL from primary at 0/5000000 on timeline 1"
     scenario.log("db-2", "patroni", f'{RUNNING_OUT} "replicator"', good, "FATAL:  no route to host")
     assert only(scenario).id == "replica-not-streaming"
-    assert only(scenario).remedy == "kbpg diagnose --repair --host db-2"
+    assert only(scenario).remedy == "kbpg diagnose repair --host db-2"
     scenario.log(
         "db-2", "patroni", good, "FATAL:  could not connect to the primary server: Connection refused"
     )
@@ -177,7 +177,7 @@ def test_a_changed_container_is_replaced_by_the_step_which_keeps_its_log(host: s
     scenario = Scenario()
     scenario.say(host, scenario.ask.views.available, (("vector", "0.8.0", False),))
     on_host, step = only(scenario).remedy.split(" && ")
-    assert step == f"kbpg step 02 --limit {host}"
+    assert step == f"kbpg step 02 --host {host}"
     assert on_host == f"ssh root@192.0.2.{host[-1]} 'docker update --restart=no patroni'"
 
 

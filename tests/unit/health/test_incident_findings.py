@@ -42,7 +42,7 @@ def test_a_hung_postmaster_explains_every_failing_route(scenario):
     scenario.mute("db-1")
     for view in (scenario.ask.views.primary, scenario.ask.views.pooled):
         scenario.silence("proxy-1", view)
-    assert only(scenario, "primary-stalled").remedy == "kbpg failover --fence --yes"
+    assert only(scenario, "primary-stalled").remedy == "kbpg failover fence --yes"
     assert scenario.snapshot().health.verdict == "down"
 
 
@@ -116,7 +116,7 @@ def test_a_sequence_near_its_limit(scenario, used, severity):
     ("name", "is_file", "remedy"),
     [
         ("dump.sql", True, f"rm -- {DATA}/dump.sql"),
-        ("pgdata.before-1", False, "restore --discard"),
+        ("pgdata.before-1", False, "restore discard"),
         ("pgdata/pg_wal", False, f"rm -- {DATA}/.reserve"),
         ("pgdata.diverged-1", False, f"rm -- {DATA}/.reserve"),
     ],

@@ -61,7 +61,7 @@ def test_stopped_reverse_replication_is_critical(slot, problem):
 
 def test_an_upgrade_in_place_has_nothing_to_follow():
     (found,) = upgrade_findings(replace(UPGRADE, in_place=True), valid=False)
-    assert found.endswith("16 on db-3 is kept for --undo")
+    assert found.endswith("16 on db-3 is kept for an undo")
 
 
 @pytest.mark.parametrize(("phase", "severity"), [(CUTTING_OVER, "critical"), (FINISHING, "warning")])

@@ -74,7 +74,7 @@ def test_the_end_is_pending_while_the_standby_is_down(sites, end, major):
     sites.down = STANDBY_HOSTS
     with pytest.raises(NotConverged, match="pending at site far") as error:
         sites.upgrade(end)
-    assert f"--{end} again" in error.value.hint
+    assert f"upgrade {end} again" in error.value.hint
     assert set(sites.data.values()) == {major}
     assert "may lack the commits" in sites.refusal("site promote")
     assert sites.refusal("site switchover", sites.context)
@@ -179,7 +179,7 @@ def test_the_check_announces_each_gap_with_an_estimate(sites, monkeypatch, capsy
         "reports serves no reads from the cutover until it has been cloned, about 21 min later",
         "late cannot restore anything from the cutover until it has been cloned, about 32 min later; "
         "it has its full delay after another 60 min",
-        "site far cannot be promoted from the cutover until kbpg upgrade --finish has cloned it, "
+        "site far cannot be promoted from the cutover until kbpg upgrade finish has cloned it, "
         "which takes about 21 min; its reads are forwarded meanwhile",
     ]
 

@@ -81,7 +81,11 @@ def test_setting_name_maps_to_its_inventory_key(word: str, path: tuple[str, ...]
     [
         (["work_mem"], [], "expected KEY=VALUE, got work_mem"),
         (["=3"], [], "expected KEY=VALUE, got =3"),
-        (["work_mem="], [], "work_mem: has no value; use --unset work_mem to remove it from the inventory"),
+        (
+            ["work_mem="],
+            [],
+            "work_mem: has no value; use kbpg config unset work_mem to remove it from the inventory",
+        ),
         (["work_mem=1MB", "work_mem=2MB"], [], "work_mem: given twice"),
         (["work_mem=1MB"], ["work_mem"], "work_mem: given twice"),
         (["port=1"], [], "port: cannot be set here: set ports.postgresql"),

@@ -1,4 +1,4 @@
-"""What `kbpg failover --fence` requires before it kills the primary."""
+"""What `kbpg failover fence` requires before it kills the primary."""
 
 from dataclasses import replace
 

@@ -172,7 +172,7 @@ def test_second_rotation_fails_without_waiting_for_the_lock(
     with pytest.raises(LockHeld, match="another kbpg process is rotating passwords") as caught:
         rotation.acquire_rotation_lock(new)
     assert (
-        caught.value.hint == "wait for it to finish; if it is interrupted: kbpg credentials rotate --resume"
+        caught.value.hint == "wait for it to finish; if it is interrupted: kbpg credentials resume-rotation"
     )
     os.close(held)
     os.close(rotation.acquire_rotation_lock(new))
@@ -209,7 +209,7 @@ def test_changing_command_is_refused_and_suggests_resume(
         pytest.fail("it opened")
     assert caught.value.lines() == [
         f"{new.path}: a password rotation was interrupted",
-        "hint: kbpg credentials rotate --resume",
+        "hint: kbpg credentials resume-rotation",
     ]
 
 
@@ -246,7 +246,7 @@ def test_read_only_command_uses_both_passwords_and_warns(tmp_path: Path) -> None
             assert session.context.superuser_login().former is None
         assert said == [
             "a password rotation was interrupted: each password in effect is in either postgres.env or "
-            "postgres.env.new; finish it with kbpg credentials rotate --resume"
+            "postgres.env.new; finish it with kbpg credentials resume-rotation"
         ]
         with (  # hosts are contacted: repair commands are not blocked
             pytest.raises(KbpgError, match="could not connect to 4 hosts"),

@@ -1,4 +1,4 @@
-"""`apply-all --limit` cannot make an outdated node the primary of an empty consensus store."""
+"""`apply-all --host` cannot make an outdated node the primary of an empty consensus store."""
 
 import pytest
 from tests.fakes.small_cluster import context, hosts, looking

@@ -193,7 +193,7 @@ def test_sufficient_max_connections_is_unchanged() -> None:
         assert tuple(line for line in compared.lines if line.startswith(name)) == found
 
 
-# --- a host that --limit leaves out ----------------------------------------------------------------------
+# --- a host that --host leaves out ----------------------------------------------------------------------
 
 LIMITED = CONTEXT.limited_to({"db-2", "db-3"})
 
@@ -267,7 +267,7 @@ def test_short_ttl_waits_for_a_run_without_limit(before: int, changes: bool) -> 
     config = right() | {"ttl": before, "loop_wait": 1, "retry_timeout": 4}
     limited = without_db_1(config, instant.limited_to(LIMITED.scope.selected))
     assert (limited.change is not None) is changes
-    told = "Patroni's timers are left unchanged until a run without --limit"
+    told = "Patroni's timers are left unchanged until a run without --host"
     assert any(line.startswith(told) for line in limited.lines) is (before >= 20)
     everywhere = compare(Placed(CLUSTER, DynamicConfig(instant)), knowing(answers(config), CLUSTER))
     assert everywhere.lines == (() if before == 10 else (f"ttl: {before} → 10",))
@@ -727,7 +727,7 @@ def test_replica_that_fails_to_start_raises_host_error(
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
     with pytest.raises(HostError, match="restart failed") as caught:
         restart.restart_postgresql(restarting(patroni, "starting", "start failed"))
-    assert caught.value.hint == "kbpg logs db-3 patroni"
+    assert caught.value.hint == "kbpg logs --host db-3 patroni"
 
 
 def test_restart_timeout_grows_with_the_wal_to_replay(patroni: Patroni) -> None:
@@ -745,4 +745,4 @@ def test_hint_for_a_replica_that_needs_the_primary_restarted_first(
 ) -> None:
     said = PendingRestart(CONTEXT).failure_hint(knowing(leading(setting), place))
     why = "a replica cannot lower max_connections until the primary has been restarted"
-    assert said == (f"{why}: run again without --limit" if advised else None)
+    assert said == (f"{why}: run again without --host" if advised else None)

@@ -294,7 +294,7 @@ def test_parallel_index_builds_are_off_only_where_they_are_dangerous() -> None:
         assert ("max_parallel_maintenance_workers" in probe.want(knowing({}, "cluster"))) is wanted  # type: ignore[operator]
 
 
-# --- a host that --limit leaves out ----------------------------------------------------------------------
+# --- a host that --host leaves out ----------------------------------------------------------------------
 
 OTHERS = frozenset({"db-1", "db-2", "px-1", "px-2"})
 LIMITED = CONTEXT.limited_to(OTHERS)
@@ -325,7 +325,7 @@ def test_host_excluded_by_limit_may_be_down() -> None:
     found = limited(away())
     assert [which for which, seen in found.items() if seen.change] == []
     said = {line for seen in found.values() for line in seen.lines}
-    assert said == {"1 of 2 replicas streaming; db-3 is excluded by --limit"}
+    assert said == {"1 of 2 replicas streaming; db-3 is excluded by --host"}
 
 
 def test_down_host_is_reported_without_a_limit() -> None:

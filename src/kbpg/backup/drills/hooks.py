@@ -51,7 +51,7 @@ DRILLS = (
     Drill(
         "restore",
         "point-in-time recovery of the cluster, then undo",
-        "kbpg restore --to a recent point in time while clients write, then --undo and --discard",
+        "restore to a recent point in time while clients write, then undo that and discard the kept data",
         backups.primary_if_no_restore_leftovers,
         do_nothing,
         undo_on_target(REVERT_RESTORE),

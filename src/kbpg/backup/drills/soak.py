@@ -72,7 +72,7 @@ def _restore(soak: Soak, random: Random) -> str:
     for host in (each for each in soak.ground.context.db_hosts if (each.delay or 0) >= MIN_DELAY):
         checks.check_restore(soak, soak.server_time_after_commits(), "--from-replica", host.name)
     if soak.cutovers:
-        soak.kbpg("restore", "--discard")  # a long test would fill the disks
+        soak.kbpg("restore", "discard")  # a long test would fill the disks
     checks.check_recovery_window(soak)
     until = soak.revoked[-1][0] if soak.revoked else soak.server_time_after_commits()
     target = soak.ledger().random_target(random, soak.start, until)
@@ -82,7 +82,7 @@ def _restore(soak: Soak, random: Random) -> str:
 
 def _undo_restore(soak: Soak, random: Random) -> str:
     detail = ""
-    if soak.ground.current_primary() == soak.undo_host:  # `restore --undo` requires that host to be a replica
+    if soak.ground.current_primary() == soak.undo_host:  # `restore undo` requires that host to be a replica
         detail = f"after a switchover to {soak.kbpg('switchover')['leader']}"
         cluster.await_healthy(soak.ground)
     _cut_over(soak, None)
@@ -91,7 +91,7 @@ def _undo_restore(soak: Soak, random: Random) -> str:
 
 def _cut_over(soak: Soak, target: float | None) -> None:
     before, primary = soak.clients.await_commits(), soak.ground.current_primary()
-    result = soak.kbpg("restore", *(["--undo"] if target is None else ["--to", format_timestamp(target)]))
+    result = soak.kbpg("restore", *(["undo"] if target is None else ["--to", format_timestamp(target)]))
     for name, problem in result.get("problems", {}).items():
         soak.ground.say(f"the cutover reported: {name}: {problem}")
     checks.check_passwords(soak, soak.cutovers[-1].started if target is None else target)

@@ -87,7 +87,7 @@ ARCHIVE_CHECKS = (
         "WAL archiving is stuck",
         Severity.WARNING,
         "unarchived WAL accumulates on the data disk, and the recovery window ends at the last archived segment",
-        "{kbpg} logs {host} patroni",
+        "{kbpg} logs --host {host} patroni",
         check_archiving_stuck,
         explained_by=(*NODE_FAULT, "disk-full", "archive-conflict", "file-owner"),
     ),

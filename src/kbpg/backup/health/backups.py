@@ -186,7 +186,7 @@ BACKUP_CHECKS = (
         "a backup container is not running as configured",
         Severity.WARNING,
         "without it, a db host takes no backups and uploads no missing WAL, and a repository host accepts no WAL",
-        "{kbpg} step 07 --limit {host}",
+        "{kbpg} step 07 --host {host}",
         check_backup_containers,
     ),
     Check(
@@ -212,7 +212,7 @@ BACKUP_CHECKS = (
         "WAL is not streaming to the repository host",
         Severity.WARNING,
         "losing all db hosts now would lose the unarchived commits, up to backup.archive_timeout of them",
-        "{kbpg} logs {host} kbpg-wal-stream",
+        "{kbpg} logs --host {host} kbpg-wal-stream",
         check_wal_stream,
         explained_by=(*NO_SINGLE_PRIMARY, "host-unreachable"),
     ),
@@ -266,7 +266,7 @@ BACKUP_CHECKS = (
         "a restore test could not be completed",
         Severity.WARNING,
         "the backup remains usable but unverified: the cause lies elsewhere, such as low disk space on this host",
-        "{kbpg} logs {host} pgbackrest",
+        "{kbpg} logs --host {host} pgbackrest",
         check_incomplete_restore_tests,
     ),
 )

@@ -57,7 +57,7 @@ RESTORE_CHECKS = (
         "a restored copy exists or is being created",
         Severity.NOTICE,
         "it uses disk space until the restore finishes or is discarded; a restore to the same target reuses it",
-        "rerun the restore command, or {kbpg} restore --discard",
+        "rerun the restore command, or {kbpg} restore discard",
         check_leftover_restored_copy,
     ),
 )

@@ -48,7 +48,7 @@ def pause_replay(site: Site, name: str) -> None:
         )
     if not status.replay_paused:
         _execute(site, name, "select pg_wal_replay_pause()")
-        site.say(f"{name}: WAL replay is paused until this restore succeeds, or kbpg restore --discard")
+        site.say(f"{name}: WAL replay is paused until this restore succeeds, or kbpg restore discard")
         _execute(site, name, _RECORD_PAUSE)
     _execute(site, name, "checkpoint")
 

@@ -102,7 +102,7 @@ def restart_pending_replicas(site: Site) -> None:
         return
     try:
         if idle := hosts_with_placeholder(site):
-            raise Refused(f"{', '.join(idle)} is not a replica until kbpg restore --discard")
+            raise Refused(f"{', '.join(idle)} is not a replica until kbpg restore discard")
         restart_nodes(site, pending)
     except KbpgError as error:
         site.say(

@@ -44,7 +44,7 @@ def stop_replica(site: Site, name: str) -> None:
             wake_patroni(site.context, host)
         if (status := site.read(node, name)) and status.state == "stopped":
             return
-    raise HostError(name, "PostgreSQL did not stop", hint=f"kbpg logs {name} patroni")
+    raise HostError(name, "PostgreSQL did not stop", hint=f"kbpg logs --host {name} patroni")
 
 
 def stop_patroni(site: Site, name: str) -> bool:

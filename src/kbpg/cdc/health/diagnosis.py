@@ -120,7 +120,7 @@ CDC_CHECKS = (
         "a replica lacks a logical replication slot",
         Severity.WARNING,
         "a failover to this replica would lose the slot; Patroni copies it within seconds after a clone or rewind",
-        "{kbpg} logs {host} patroni",
+        "{kbpg} logs --host {host} patroni",
         check_slots_on_replicas,
         explained_by=(*NODE_FAULT, *NO_SINGLE_PRIMARY),
     ),

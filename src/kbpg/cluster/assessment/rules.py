@@ -148,7 +148,7 @@ WRONG_TIMELINE = ProblemKind(
     advice=Advice(
         "a replica is not on the primary's timeline",
         "Patroni does not promote it until it has replayed the last promotion",
-        "{kbpg} logs {host} patroni",
+        "{kbpg} logs --host {host} patroni",
     ),
 )
 REPLICA_ISOLATED = ProblemKind(
@@ -156,7 +156,7 @@ REPLICA_ISOLATED = ProblemKind(
     advice=Advice(
         "a replica-only node cannot use the consensus store",
         "it would not follow the next primary, and gets no changes of the configuration",
-        "{kbpg} logs {host} patroni",
+        "{kbpg} logs --host {host} patroni",
     ),
 )
 REPLICA_KINDS = (NOT_STREAMING, REPLAY_PAUSED, LAGGING, WRONG_TIMELINE)

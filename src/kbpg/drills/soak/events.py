@@ -43,11 +43,11 @@ def _stall_primary(soak: Soak, random: Random) -> str:
     stalls.freeze_primary(ground, primary)
     try:
         if by_operator := random.random() < 0.5 or not ground.context.inventory.timers.stall_timeout:
-            soak.kbpg("failover", "--fence")
+            soak.kbpg("failover", "fence")
         stalls.await_failover(ground, primary)
     finally:
         ground.links.call_with_retries(primary, BOOT_TIMEOUT, stalls.resume_processes)
-    return f"{primary}, fenced by {'kbpg failover --fence' if by_operator else 'itself'}"
+    return f"{primary}, fenced by {'kbpg failover fence' if by_operator else 'itself'}"
 
 
 def _power_loss(soak: Soak, random: Random) -> str:
@@ -65,7 +65,7 @@ def _switchover(soak: Soak, random: Random) -> str:
 def _reinit_replica(soak: Soak, random: Random) -> str:
     primary = soak.ground.current_primary()
     replica = random.choice([name for name in soak.ground.context.db_names if name != primary])
-    soak.kbpg("reinit", replica)
+    soak.kbpg("reinit", "--host", replica)
     return replica
 
 
@@ -110,7 +110,7 @@ def _replace_ca(soak: Soak, random: Random) -> str:
     if key_lost := random.random() < 0.5:
         storage.locate(soak.ground.context.inventory.pki_path / "ca.key").unlink(missing_ok=True)
     soak.kbpg("credentials", "replace-ca")
-    soak.kbpg("credentials", "replace-ca", "--finish")
+    soak.kbpg("credentials", "replace-ca", "finish")
     soak.reload_credentials()
     return "without the old key" if key_lost else ""
 

@@ -163,7 +163,7 @@ class Runner:
 
     def _clean_up(self) -> None:
         if self._soak.cutovers:
-            self._soak.kbpg("restore", "--discard")
+            self._soak.kbpg("restore", "discard")
         undo.run_undo_step(undo.UndoStep(undo.UndoKind.DATABASE), self._soak.ground)
 
     def _stop_faults_and_clients(self) -> None:

@@ -24,7 +24,7 @@ def check_ca_replacement(snapshot: Snapshot) -> Iterable[Observation]:
             CONTROLLER,
             "a new CA has been created, but the certificates are still from the old one",
             remedy=f"give {snapshot.inventory.pki_path}/ca.crt to every client, then "
-            "{kbpg} credentials replace-ca --finish",
+            "{kbpg} credentials replace-ca finish",
         )
     elif stage:
         reason = "was interrupted, or a site was down" if snapshot.inventory.site else "was interrupted"
@@ -45,7 +45,7 @@ CA_CHECKS = (
         "the replacement of the CA is unfinished",
         Severity.WARNING,
         "services may still trust the old CA, and a site that has missed the new one cannot replicate",
-        "{kbpg} credentials replace-ca --finish",
+        "{kbpg} credentials replace-ca finish",
         check_ca_replacement,
     ),
 )

@@ -80,7 +80,7 @@ def apply_step_remedy(host: str, container: str, will: str, risk: str = "none") 
     """Return the remedy and repair that apply the container's step to one host."""
     step = STEP_BY_CONTAINER[container]
     return {
-        "remedy": f"{{kbpg}} step {step} --limit {host}",
+        "remedy": f"{{kbpg}} step {step} --host {host}",
         "repair": step_repair(step, host, will, risk),
         "part": container,
     }
@@ -97,7 +97,7 @@ def observe_container_drift(snapshot: Snapshot, step: str, *names: str) -> Itera
                 host,
                 f"the container {name} is not in the expected state: {lines[0]}",
                 lines,
-                f"{{kbpg}} step {step} --limit {host}",
+                f"{{kbpg}} step {step} --host {host}",
                 repair=step_repair(step, host, will),
                 subject=name if len(names) > 1 else "",
             )
@@ -130,7 +130,7 @@ def check_stopped_containers(snapshot: Snapshot) -> Iterable[Observation]:
             host,
             f"container {name} has been in state {state} since {at} (exit code {found.get('ExitCode')}{killed})",
             last_log_lines(snapshot, host, name),
-            remedy=f"{{kbpg}} step {STEP_BY_CONTAINER[name]} --limit {host}",
+            remedy=f"{{kbpg}} step {STEP_BY_CONTAINER[name]} --host {host}",
             repair=Repair(
                 Action.START_CONTAINER,
                 host,
@@ -253,7 +253,7 @@ CONTAINER_CHECKS = (
         "container missing",
         Severity.CRITICAL,
         "this service is not running on this host, and nothing will start it",
-        "{kbpg} apply-all --limit {host}",
+        "{kbpg} apply-all --host {host}",
         check_missing_containers,
         explained_by=(*HOST_FAULT, "image-missing"),
     ),
@@ -262,7 +262,7 @@ CONTAINER_CHECKS = (
         "container stopped",
         Severity.CRITICAL,
         "it was stopped manually, or it exited and Docker did not restart it; it stays down until it is started",
-        "{kbpg} apply-all --limit {host}",
+        "{kbpg} apply-all --host {host}",
         check_stopped_containers,
         # Patroni takes a data directory that it cannot reach for an empty one, so the owner is repaired first
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished", "data-permissions"),
@@ -272,7 +272,7 @@ CONTAINER_CHECKS = (
         "container is in a restart loop",
         Severity.CRITICAL,
         "the service exits immediately after each start, so it is unavailable",
-        "{kbpg} apply-all --limit {host}",
+        "{kbpg} apply-all --host {host}",
         check_restart_loops,
         explained_by=(
             *HOST_FAULT,
@@ -307,7 +307,7 @@ CONTAINER_CHECKS = (
         "the configuration on disk has not been loaded",
         Severity.WARNING,
         "the service uses the previous configuration until it is reloaded",
-        "{kbpg} apply-all --limit {host}",
+        "{kbpg} apply-all --host {host}",
         check_config_not_loaded,
         explained_by=(*CONTAINER_FAULT, "container-unmanaged", "container-old"),
     ),
@@ -354,7 +354,7 @@ def check_config_drift(snapshot: Snapshot) -> Iterable[Observation]:
             continue
         place = found.placed.place
         number = f"{step.number:02d}"
-        limit = f" --limit {place}" if place not in (CLUSTER, CONTROLLER) else ""
+        limit = f" --host {place}" if place not in (CLUSTER, CONTROLLER) else ""
         will = f"apply step {step.label} so that {found.placed.resource.id} matches the inventory"
         lines = found.lines[:MAX_DIFF_LINES]
         more = (
@@ -442,7 +442,7 @@ IMAGE_CHECKS = (
         "image missing",
         Severity.CRITICAL,
         "the container cannot be recreated without the image",
-        "{kbpg} apply-all --limit {host}",
+        "{kbpg} apply-all --host {host}",
         check_missing_images,
     ),
 )

@@ -66,7 +66,7 @@ def _choose_remedy(
             advice = f"{entry.path} is not PostgreSQL's; if you need it, move it instead of deleting it"
             return snapshot.format_ssh_command(host, "rm --", entry.path), [advice]
         if entry.path.startswith((f"{snapshot.paths.pgdata}.before-", snapshot.paths.restored_copy_dir)):
-            return "{kbpg} restore --discard", ["afterwards the restore cannot be undone"]
+            return "{kbpg} restore discard", ["afterwards the restore cannot be undone"]
     if usage.free < min(256 << 20, CRITICAL_FRACTION * usage.size) and any(
         e.path == reserve for e in contents
     ):

@@ -45,7 +45,7 @@ def check_members_running(snapshot: Snapshot) -> Iterable[Observation]:
         will = f"start {ETCD} on {host} as configured, and add it to the other members if necessary"
         repair = step_repair("02", host, will) if lines else None
         if error or lines:
-            remedy = "" if lines else f"{{kbpg}} logs {host} {ETCD}"
+            remedy = "" if lines else f"{{kbpg}} logs --host {host} {ETCD}"
             seen = error or f"the container {ETCD} is not in the expected state: {lines[0]}"
             yield Observation(
                 host, seen, lines, remedy, repair=repair, severity=None if error else Severity.WARNING
@@ -110,7 +110,7 @@ CHECKS = (
         "etcd is not running as configured",
         Severity.CRITICAL,
         "a member that is down does not count toward the quorum",
-        "{kbpg} step 02 --limit {host}",
+        "{kbpg} step 02 --host {host}",
         check_members_running,
         explained_by=(*HOST_FAULT, "certificate-expires", "consensus-lost"),
         part=ETCD,

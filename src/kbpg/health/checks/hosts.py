@@ -231,7 +231,7 @@ def check_data_directory_permissions(snapshot: Snapshot) -> Iterable[Observation
             host,
             f"{snapshot.paths.pgdata}: {'; '.join(found.lines)}",
             evidence,
-            f"{{kbpg}} {'step 01' if node else 'apply-all'} --limit {host}",
+            f"{{kbpg}} {'step 01' if node else 'apply-all'} --host {host}",
             severity=Severity.WARNING if works else Severity.CRITICAL,
             repair=Repair(
                 Action.OWN_DATA,
@@ -314,7 +314,7 @@ STORAGE_CHECKS = (
         "the data directory has the wrong owner or mode",
         Severity.CRITICAL,
         "PostgreSQL refuses to start if it does not own the data directory or other users can read it",
-        "{kbpg} step 01 --limit {host}",
+        "{kbpg} step 01 --host {host}",
         check_data_directory_permissions,
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
     ),
@@ -323,7 +323,7 @@ STORAGE_CHECKS = (
         "a service's files have the wrong owner",
         Severity.WARNING,
         "the service cannot write them, which breaks WAL archiving, backups, restores or its next start",
-        "{kbpg} step 01 --limit {host}",
+        "{kbpg} step 01 --host {host}",
         check_service_file_owners,
         explained_by=(*HOST_FAULT, "data-permissions"),
     ),
@@ -333,7 +333,7 @@ STORAGE_CHECKS = (
         Severity.CRITICAL,
         "PostgreSQL cannot start without pg_control, so the replica must be reinitialized; the host's state file "
         "shows that the data is this cluster's, and a healthy primary with the same system identifier has all of it",
-        "{kbpg} reinit {host}",
+        "{kbpg} reinit --host {host}",
         check_corrupt_replica_data,
         explained_by=(*HOST_FAULT, *NO_SINGLE_PRIMARY, "cluster-unmanaged", "data-shared"),
     ),
@@ -385,7 +385,7 @@ def check_docker_daemon(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 host.name,
                 why,
-                remedy=f"{{kbpg}} step 01 --limit {host.name}",
+                remedy=f"{{kbpg}} step 01 --host {host.name}",
                 repair=step_repair("01", host.name, f"install Docker on {host.name}"),
             )
             continue
@@ -596,7 +596,7 @@ HOST_CHECKS = (
         "restarting Docker would stop the containers",
         Severity.WARNING,
         "updating Docker restarts its daemon; with unattended upgrades, that can happen on all hosts in one night",
-        "{kbpg} step 01 --limit {host}",
+        "{kbpg} step 01 --host {host}",
         check_docker_live_restore,
     ),
     Check(
@@ -709,7 +709,7 @@ def check_secret_file_permissions(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             item.place,
             f"{resource.path} has mode {found.mode:04o}, not {resource.mode:04o}",
-            remedy=f"{{kbpg}} step {step.number:02d} --limit {item.place}",
+            remedy=f"{{kbpg}} step {step.number:02d} --host {item.place}",
             repair=step_repair(f"{step.number:02d}", item.place, f"set owner and mode of {resource.path}"),
             subject=resource.path,
         )
@@ -740,7 +740,10 @@ def _check_private_key_permissions(snapshot: Snapshot) -> Iterable[Observation]:
     yield Observation(
         CONTROLLER,
         f"{seen[0]}{more}",
-        (*seen[1:], "commands that make changes, including --repair, refuse to run until this is fixed"),
+        (
+            *seen[1:],
+            "commands that make changes, including kbpg diagnose repair, refuse to run until this is fixed",
+        ),
         shlex.join(["chmod", "go=", *map(str, exposed)]),
         why="anyone who reads a key can impersonate its owner (a host, or kbpg); with ca.key, any of them",
         subject="keys",

@@ -122,7 +122,7 @@ CHECKS = (
         "keepalived is not running as configured",
         Severity.WARNING,
         "this proxy cannot take over the virtual IP address",
-        "{kbpg} step 04 --limit {host}",
+        "{kbpg} step 04 --host {host}",
         check_keepalived,
         part=KEEPALIVED,
     ),

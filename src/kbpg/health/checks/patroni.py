@@ -96,7 +96,7 @@ def check_split_brain(snapshot: Snapshot) -> Iterable[Observation]:
             f"the remedy keeps {keep}, which has written most, as the primary; you can name another. "
             "The others' data directories are renamed, and kept",
         ]
-        remedy = f"{{kbpg}} failover --to {keep} --demote-others"
+        remedy = f"{{kbpg}} failover demote-others --to {keep}"
     else:
         lines = [
             f"{host}: {_describe_node(snapshot, host)}; could not read its WAL position: "
@@ -147,7 +147,7 @@ def check_postgres_running(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 host,
                 "it keeps the data from before a restore, and lacks the disk space to run a replica as well",
-                remedy="{kbpg} restore --discard",
+                remedy="{kbpg} restore discard",
                 severity=Severity.WARNING,
             )
             continue
@@ -209,7 +209,7 @@ PATRONI_CHECKS = (
         "split brain: more than one primary",
         Severity.CRITICAL,
         "the nodes' data is diverging; while both claim the leader lock, the proxies send writes to neither",
-        "{kbpg} failover --to HOST --demote-others",
+        "{kbpg} failover demote-others --to HOST",
         check_split_brain,
         explained_by=(),
     ),
@@ -267,7 +267,7 @@ PATRONI_CHECKS = (
         "a node disagrees about which node is the primary",
         Severity.WARNING,
         "its view of the cluster is stale after a network partition or restart, and it may act on that view",
-        "{kbpg} diagnose --repair --host {host}",
+        "{kbpg} diagnose repair --host {host}",
         check_primary_disagreement,
         explained_by=(*HOST_FAULT, *NO_SINGLE_PRIMARY, "raft-password", "raft-silent", "raft-isolated"),
     ),

@@ -142,7 +142,7 @@ def check_passwords_in_pg_stat_statements(snapshot: Snapshot) -> Iterable[Observ
         yield Observation(
             host,
             f"pg_stat_statements shows statements that set a password: {count}",
-            remedy=f"{{kbpg}} step {number} --limit {host}",
+            remedy=f"{{kbpg}} step {number} --host {host}",
             repair=step_repair(number, host, will),
         )
 
@@ -499,7 +499,7 @@ def format_recreate_container_command(snapshot: Snapshot, host: str) -> str:
     Changing an option makes the step replace the container. The step keeps its log and switches a primary over first.
     """
     differs = snapshot.format_ssh_command(host, f"docker update --restart=no {PATRONI}")
-    return f"{differs} && {{kbpg}} step 02 --limit {host}"
+    return f"{differs} && {{kbpg}} step 02 --host {host}"
 
 
 def check_pgvector_version_mismatch(snapshot: Snapshot) -> Iterable[Observation]:

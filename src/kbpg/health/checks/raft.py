@@ -209,7 +209,7 @@ CHECKS = (
         "wrong Raft password",
         Severity.CRITICAL,
         "members with different passwords cannot communicate, so this node does not count toward the quorum",
-        "{kbpg} diagnose --repair --host {host}",
+        "{kbpg} diagnose repair --host {host}",
         check_raft_password,
     ),
     Check(
@@ -218,7 +218,7 @@ CHECKS = (
         Severity.CRITICAL,
         "a power loss can leave the log truncated or zeroed; Patroni then cannot start, and this node does not "
         "count toward the quorum. If the other members have a quorum, they have all of the log's contents",
-        "{kbpg} diagnose --repair --host {host}",
+        "{kbpg} diagnose repair --host {host}",
         check_corrupt_raft_log,
         explained_by=(*HOST_FAULT, "raft-rebuild-unfinished"),
         part=PATRONI,

@@ -300,7 +300,7 @@ def _format_tcp_test_command(snapshot: Snapshot, host: str) -> str:
     return snapshot.format_ssh_command(host, f"timeout 3 bash -c '</dev/tcp/{address}/{port}'")
 
 
-REPAIR_COMMAND = "{kbpg} diagnose --repair --host {host}"
+REPAIR_COMMAND = "{kbpg} diagnose repair --host {host}"
 STREAMING_CHECKS = (
     Check(
         REJOINING,
@@ -344,7 +344,7 @@ STREAMING_CHECKS = (
         "replica belongs to another cluster",
         Severity.CRITICAL,
         "its system identifier differs from the primary's; kbpg does not delete another cluster's data",
-        "{kbpg} step 01 --limit {host}",
+        "{kbpg} step 01 --host {host}",
         streaming_check_for_cause("replica-foreign"),
         explained_by=(*REPLICA_HOST_FAULT, "identity-differs"),
     ),
@@ -371,7 +371,7 @@ STREAMING_CHECKS = (
         "replica is not streaming",
         Severity.CRITICAL,
         "this replica is falling behind, and promoting it would lose the commits that it has not received",
-        "{kbpg} diagnose --repair --host {host}",
+        "{kbpg} diagnose repair --host {host}",
         check_replicas_streaming,
         explained_by=(
             *REPLICA_HOST_FAULT,

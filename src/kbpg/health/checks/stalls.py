@@ -21,7 +21,7 @@ def _remedy_on_host(snapshot: Snapshot, host: str) -> str:
             host, "df -h --output=target,avail,iavail", snapshot.paths.data_mount
         )
     if stall == "probe":
-        return f"{{kbpg}} step 01 --limit {host}"
+        return f"{{kbpg}} step 01 --host {host}"
     return snapshot.format_ssh_command(host, "dmesg -T --level=err,warn")
 
 
@@ -63,7 +63,7 @@ CHECKS = (
         "the primary is stalled",
         Severity.CRITICAL,
         "commits or new connections hang, although PostgreSQL and Patroni are running",
-        "{kbpg} failover --fence --yes",
+        "{kbpg} failover fence --yes",
         check_primary_stalled,
         explained_by=(*HOST_FAULT, "disk-full"),
     ),
@@ -81,7 +81,7 @@ CHECKS = (
         "a stall caused a failover",
         Severity.NOTICE,
         "the cause may return; after two such failovers in 10 minutes, a stalled primary waits for an operator",
-        "{kbpg} logs {host} patroni",
+        "{kbpg} logs --host {host} patroni",
         check_recent_fencing,
         explained_by=("node-stalled", "disk-full"),
     ),

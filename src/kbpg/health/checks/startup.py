@@ -28,7 +28,7 @@ def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
     error = startup_error(snapshot.container_log(host, PATRONI))
     if not error:
         return None
-    remedy, repair = f"{{kbpg}} logs {host} patroni", None
+    remedy, repair = f"{{kbpg}} logs --host {host} patroni", None
     names = _suspected_parameters(snapshot, " ".join(error).lower())
     changes = [found.change for _, found in snapshot.drifted_resources(StartupParameters) if found.change]
     if lines := sorted(set(_BAD_OVERRIDE.findall(" ".join(error)))):
@@ -40,7 +40,7 @@ def observe_start_failure(snapshot: Snapshot, host: str) -> Observation | None:
         will, risk = "set the inventory's parameters", "the other nodes may be restarted, one at a time"
         repair = step_repair("02", CLUSTER, will, risk)
     elif names:
-        remedy = "{kbpg} config set " + " ".join(f"--unset {shlex.quote(name)}" for name in names)
+        remedy = f"{{kbpg}} config unset {shlex.join(names)}"
     return Observation(host, f"PostgreSQL does not start: {error[0]}", tuple(error), remedy, repair=repair)
 
 

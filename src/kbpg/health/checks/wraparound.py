@@ -69,7 +69,7 @@ def _standby_holder(snapshot: Snapshot, standby: str, age: int) -> Holder:
         return Holder(
             age, f"{name}, for {oldest}", f"{terminate_command(standby, oldest)} && sleep {FEEDBACK_SECONDS}"
         )
-    return Holder(age, name, f"{{kbpg}} diagnose --repair --host {standby}", "that replica must stream again")
+    return Holder(age, name, f"{{kbpg}} diagnose repair --host {standby}", "that replica must stream again")
 
 
 def _find_holder(snapshot: Snapshot, primary: str, table: OldTable) -> Holder | None:

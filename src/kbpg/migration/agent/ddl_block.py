@@ -31,7 +31,7 @@ begin
     if not found then return; end if;
   end if;
   raise exception 'cannot run % during a major version upgrade', tg_tag
-    using errcode = 'object_not_in_prerequisite_state', hint = 'Run kbpg upgrade --finish or --undo first.';
+    using errcode = 'object_not_in_prerequisite_state', hint = 'Run kbpg upgrade finish or kbpg upgrade undo first.';
 end $$;
 create event trigger {UPGRADE}_start on ddl_command_start execute function {UPGRADE}.block_ddl();
 create event trigger {UPGRADE}_end on ddl_command_end execute function {UPGRADE}.block_ddl();

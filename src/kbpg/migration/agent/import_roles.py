@@ -1,4 +1,4 @@
-"""`kbpg import --keep-roles`: create the roles that a database uses, without powers over the rest of the cluster."""
+"""`kbpg import start --keep-roles`: create the roles that a database uses, without cluster-wide privileges."""
 
 from __future__ import annotations
 

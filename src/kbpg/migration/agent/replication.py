@@ -31,8 +31,8 @@ TABLES_PER_STATEMENT = 200
 LOOKUP_TIMEOUT = 2.0
 """Seconds after which even a long statement is past its lookup of publications."""
 REMEDY = {
-    UPGRADE: "kbpg upgrade --resync copies the rows that differ, and resumes replication",
-    IMPORT: "run kbpg import --abort and start again",
+    UPGRADE: "kbpg upgrade resync copies the rows that differ, and resumes replication",
+    IMPORT: "run kbpg import abort and start again",
 }
 
 

@@ -18,7 +18,7 @@ from kbpg.migration.agent.server import Session, on_each
 _SCHEMA_REMEDY = {
     UPGRADE: "revert these changes on the source, which is the version that serves clients; a superuser can run DDL "
     "after SET kbpg.allow_ddl = on",
-    IMPORT: "revert these changes, or run kbpg import --abort and start again",
+    IMPORT: "revert these changes, or run kbpg import abort and start again",
 }
 
 

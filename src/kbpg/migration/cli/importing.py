@@ -248,7 +248,7 @@ def _can_resume(state: Import, source: Source, database: str, *, offline: bool, 
 def _in_progress_error(state: Import) -> Refused:
     return Refused(
         f"an import of {state.source_name} is in progress",
-        hint="end it with kbpg import --cutover or --abort",
+        hint="end it with kbpg import cutover or kbpg import abort",
     )
 
 
@@ -265,7 +265,7 @@ def _copy(options: Options, console: Console, importer: Importer, source: Source
         lines = [
             Line(f"the copy of {state.source_name} is following", Style.GOOD),
             Line(
-                "run no DDL on the source; kbpg import --cutover moves the database here, --abort gives up",
+                "run no DDL on the source; kbpg import cutover moves the database here, kbpg import abort gives up",
                 Style.HINT,
             ),
         ]

@@ -23,7 +23,7 @@ def format_obstacles(obstacles: Sequence[Obstacle]) -> list[Line]:
         )
         lines += [Line(f"  {name}") for name in each.objects[:MAX_LISTED]]
         if len(each.objects) > MAX_LISTED:
-            lines.append(Line(f"  … and {len(each.objects) - MAX_LISTED} more, which --check --json lists"))
+            lines.append(Line(f"  … and {len(each.objects) - MAX_LISTED} more, which check --json lists"))
         lines.append(Line(f"  fix: {each.fix}", Style.HINT))
     if snippet := "".join(each.inventory for each in obstacles):
         lines.append(Line("all needed settings, to add to the inventory for one kbpg apply-all:"))
@@ -36,7 +36,7 @@ def _count_blocking(obstacles: Sequence[Obstacle]) -> int:
 
 
 def report_check(options: Options, console: Console, obstacles: Sequence[Obstacle], what: str) -> int:
-    """Print the result of --check, and return its exit code."""
+    """Print the result of `upgrade check` or `import check`, and return its exit code."""
     console.stop_spinner()
     blocking = _count_blocking(obstacles)
     if options.json:

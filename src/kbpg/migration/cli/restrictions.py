@@ -28,7 +28,7 @@ def check_command(opening: OpeningSession, doing: str) -> None:
     if doing == "site switchover":
         raise Refused(
             "kbpg site switchover cannot run during a major version upgrade",
-            hint="end it with kbpg upgrade --finish or --undo",
+            hint="end it with kbpg upgrade finish or kbpg upgrade undo",
         )
     if state.role == STANDBY and doing != "upgrade":
         _check_at_standby(state, site_name(opening.context.inventory), doing)
@@ -40,10 +40,10 @@ def _check_at_standby(state: Upgrade, name: str, doing: str) -> None:
         raise Refused(
             f"site {name} has PostgreSQL {state.old.major}, and may lack the commits of {state.new.major}; "
             "nothing was changed",
-            hint=f"run kbpg upgrade --finish or --undo; {SOURCE_LOST}",
+            hint=f"run kbpg upgrade finish or kbpg upgrade undo; {SOURCE_LOST}",
         )
     if state.phase in (CUTTING_OVER, FINISHING):  # the state here may be outdated, or the data half removed
-        option = "--finish" if state.phase == FINISHING else f"--to {state.new.major}"
+        option = "finish" if state.phase == FINISHING else f"--to {state.new.major}"
         raise Refused(
             f"the upgrade was interrupted while {state.phase}",
             hint=f"run kbpg upgrade {option}; {SOURCE_LOST}",

@@ -233,12 +233,12 @@ def _single_copy_warning(major: int, host: str) -> Line:
 def _announce(inventory: Inventory, state: Upgrade, first: str) -> list[Line]:
     if state.in_place:
         how = (
-            "clients wait while pg_upgrade runs, or get errors after pgbouncer.query_wait_timeout; --undo "
+            "clients wait while pg_upgrade runs, or get errors after pgbouncer.query_wait_timeout; an undo "
             "loses later writes"
         )
     else:
         how = (
-            "DDL is blocked until --finish or --undo; at the cutover, PgBouncer's clients wait and all "
+            "DDL is blocked until you finish or undo the upgrade; at the cutover, PgBouncer's clients wait and all "
             "others reconnect"
         )
     if not inventory.has_failover:
@@ -275,7 +275,7 @@ def _run_upgrade(
     elif state.new.major != to or state.phase not in (RUNNING, CUTTING_OVER):
         raise Refused(
             f"an upgrade to PostgreSQL {state.new.major} is in progress",
-            hint="end it with kbpg upgrade --finish or --undo",
+            hint="end it with kbpg upgrade finish or kbpg upgrade undo",
         )
     else:
         sides = _resume(sites, state, skip_checksums=skip_checksums)
@@ -294,7 +294,7 @@ def _run_upgrade(
                 sides.state,
                 waits,
                 f"PostgreSQL {to} is following",
-                f"kbpg upgrade --to {to} cuts over, --undo gives up",
+                f"kbpg upgrade --to {to} cuts over, kbpg upgrade undo gives up",
             )
             return
         waits = cutover.cut_over(sides)
@@ -302,7 +302,7 @@ def _run_upgrade(
     upgrade.complete_cutover(sides)
     console.log([Line(f"warning: {gap}", Style.WARNING) for gap in current_gaps(inventory, sides.state)])
     rest = f"converts {', '.join(sides.state.old.hosts)}" if sides.state.old.hosts else "removes the old data"
-    hint = f"kbpg upgrade --finish {rest}; --undo returns to PostgreSQL {state.old.major}"
+    hint = f"kbpg upgrade finish {rest}; kbpg upgrade undo returns to PostgreSQL {state.old.major}"
     _report(options, console, sides.state, waits, f"PostgreSQL {to} serves clients", hint)
 
 
@@ -310,13 +310,14 @@ def _resync(options: Options, console: Console, sides: Sides) -> None:
     state, other = sides.state, sides.state.other_side.major
     if state.in_place or state.phase != RUNNING:
         raise Refused(
-            "--resync needs a live upgrade in which one version follows the other", hint="kbpg status"
+            "kbpg upgrade resync needs a live upgrade in which one version follows the other",
+            hint="kbpg status",
         )
     question = (
         f"overwrite the rows of PostgreSQL {other} with those of {state.serving}, which serves clients?"
     )
     require_confirmation(options, console, question)
-    console.show_spinner("upgrade --resync")
+    console.show_spinner("upgrade resync")
     upgrade.resync(sides)
     _report(options, console, sides.state, {}, f"PostgreSQL {other} is following", None)
 
@@ -325,9 +326,9 @@ def _finish(options: Options, console: Console, sides: Sides) -> None:
     state = sides.state
     where = f" at both sites, and clone site {sides.standby.cluster.name} again" if sides.standby else ""
     require_confirmation(
-        options, console, f"remove the data of PostgreSQL {state.old.major}{where}? --undo needs it"
+        options, console, f"remove the data of PostgreSQL {state.old.major}{where}? an undo needs it"
     )
-    console.show_spinner("upgrade --finish")
+    console.show_spinner("upgrade finish")
     upgrade.finish(sides)
     files = "both inventories" if sides.standby else "the inventory"
     hint = f"versions.postgresql and cluster.namespace in {files} were updated: keep these changes"
@@ -346,7 +347,7 @@ def _undo(options: Options, console: Console, sides: Sides, *, force: bool) -> N
     lossy = force or (state.in_place and state.serving == state.new.major)
     loss = f" writes that only PostgreSQL {state.new.major} has are no longer served" if lossy else ""
     require_confirmation(options, console, f"return to PostgreSQL {state.old.major}?{loss}")
-    console.show_spinner("upgrade --undo")
+    console.show_spinner("upgrade undo")
     _, waits = upgrade.undo(sides, force=force)
     _report(options, console, sides.state, waits, f"all db hosts run PostgreSQL {sides.state.serving}", None)
 

@@ -13,14 +13,14 @@ from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 
 def _upgrade_and_undo(soak: Soak, random: Random) -> str:
     if soak.cutovers:
-        soak.kbpg("restore", "--discard")
+        soak.kbpg("restore", "discard")
     current = soak.ground.context.inventory.versions.postgresql
     major = random.choice([each for each in SUPPORTED_POSTGRESQL if each > current])
     since = soak.server_time_after_commits()
     soak.kbpg("upgrade", "--to", str(major))
     soak.clients.await_commits()
-    soak.kbpg("upgrade", "--resync")
-    soak.kbpg("upgrade", "--undo")
+    soak.kbpg("upgrade", "resync")
+    soak.kbpg("upgrade", "undo")
     soak.replayed.append((since, soak.server_time_after_commits()))
     checks.check_live_rows(soak)
     return f"to {major}, and undone"

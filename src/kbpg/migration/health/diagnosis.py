@@ -44,7 +44,9 @@ def check_upgrade(snapshot: Snapshot) -> Iterable[Observation]:
         yield Observation(
             CLUSTER,
             seen,
-            remedy="" if state.serving == state.new.major else f"{start} cuts over; --undo gives up",
+            remedy=""
+            if state.serving == state.new.major
+            else f"{start} cuts over; {{kbpg}} upgrade undo gives up",
         )
     else:
         severity = Severity.CRITICAL if state.phase == CUTTING_OVER else Severity.WARNING
@@ -58,7 +60,7 @@ def _resuming_remedy(inventory: Inventory, state: Upgrade) -> str:
         map(inventory.topology.is_replica_only, state.old.hosts)
     )
     is_cutover_incomplete = state.phase == CUTTING_OVER or has_replicas_to_clone
-    option = f"--to {state.new.major}" if is_cutover_incomplete else state.ending_option
+    option = f"--to {state.new.major}" if is_cutover_incomplete else state.ending_subcommand
     return f"unless kbpg upgrade is still running: {{kbpg}} upgrade {option}"
 
 
@@ -93,7 +95,7 @@ def check_import(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(
                 CLUSTER,
                 f"import of {state.source_name}: {problem}",
-                remedy="run the same kbpg import again, or {kbpg} import --abort; the primary's log has any error",
+                remedy="repeat kbpg import start, or run {kbpg} import abort; the primary's log has any error",
                 severity=Severity.WARNING,
             )
         else:
@@ -106,7 +108,7 @@ MIGRATION_CHECKS = (
         "a major version upgrade is in progress",
         Severity.NOTICE,
         "the cluster that serves clients has fewer replicas, and unless the upgrade is in place, DDL is blocked",
-        "{kbpg} upgrade --finish, or --undo",
+        "{kbpg} upgrade finish, or {kbpg} upgrade undo",
         check_upgrade,
         explained_by=(),
     ),
@@ -116,7 +118,7 @@ MIGRATION_CHECKS = (
         Severity.WARNING,
         "no lossless cutover to it is possible, and the primary retains WAL for it up to max_slot_wal_keep_size; "
         "its hosts are down, or their PostgreSQL log has the reason",
-        "{kbpg} upgrade --resync",
+        "{kbpg} upgrade resync",
         check_upgrade_replication,
         explained_by=NO_SINGLE_PRIMARY,
     ),
@@ -125,7 +127,7 @@ MIGRATION_CHECKS = (
         "a replica-only host or the standby site does not have the new version yet",
         Severity.WARNING,
         "its copy is of the old version, so kbpg sends it no reads, and does not restore from it or promote it",
-        "{kbpg} upgrade --finish",
+        "{kbpg} upgrade finish",
         check_protection,
         explained_by=(),
     ),
@@ -134,7 +136,7 @@ MIGRATION_CHECKS = (
         "an import is in progress",
         Severity.NOTICE,
         "the source retains WAL for it, and its disk fills up if the import stops",
-        "{kbpg} import --cutover, or --abort",
+        "{kbpg} import cutover, or {kbpg} import abort",
         check_import,
         explained_by=NO_SINGLE_PRIMARY,
     ),

@@ -1,4 +1,4 @@
-"""`--check`: what prevents an upgrade or an import. The SQL checks are in `agent/obstacles.py`."""
+"""What prevents an upgrade or an import. The SQL checks are in `agent/obstacles.py`."""
 
 from __future__ import annotations
 
@@ -90,14 +90,14 @@ def _cluster_obstacles(site: Site, primary: str) -> Iterator[Obstacle]:
         yield Obstacle(
             "restore-data",
             "data from a restore is kept, which the new version could not use",
-            "run kbpg restore --discard",
+            "run kbpg restore discard",
             hosts,
         )
     if importing := find_import(site.context, read_state_files(site)):
         yield Obstacle(
             "import",
             "an import is in progress",
-            "run kbpg import --cutover or --abort",
+            "run kbpg import cutover or kbpg import abort",
             [importing.source_name],
         )
     space = read_disk_space(site)
@@ -154,7 +154,7 @@ def standby_obstacles(standby: Site) -> Iterator[Obstacle]:
 def protection_notes(inventory: Inventory, state: Upgrade) -> Iterator[Obstacle]:
     if gaps := describe_gaps(inventory, state):
         problem = f"some protection is missing for a time; the estimates hold {describe_assumption(state)}"
-        fix = "cut over when you can do without it" + ", and run --finish soon" * bool(state.role)
+        fix = "cut over when you can do without it" + ", and run kbpg upgrade finish soon" * bool(state.role)
         yield Obstacle("protection-missing", problem, fix, gaps, blocking=False)
 
 

@@ -196,7 +196,7 @@ def _promote_most_advanced(old: Site) -> None:
         raise Refused(
             "cannot tell which replica of the old cluster has the latest commits",
             detail=unknown,
-            hint="repair that host, then run kbpg upgrade --undo again",
+            hint="repair that host, then run kbpg upgrade undo again",
         )
     name = most_advanced_host(positions) or names[0]
     if is_alone:
@@ -212,7 +212,7 @@ def _promote_most_advanced(old: Site) -> None:
 def _unknown_outcome(hosts: str, major: int) -> Refused:
     return Refused(
         f"cannot determine whether PostgreSQL {major} on {hosts} accepted writes, so the other cluster stays fenced",
-        hint="bring it back and run kbpg upgrade again; or lose those writes with kbpg upgrade --undo --force",
+        hint="bring it back and run kbpg upgrade again; or lose those writes with kbpg upgrade undo --force",
     )
 
 

@@ -142,7 +142,7 @@ class Importer(MigrationProgress[Import]):
             self.abort()
         except KbpgError as problem:
             error.detail = (*error.detail, f"could not clean up: {problem.message}")
-            error.hint = "run kbpg import --abort, or the source may keep WAL for this import"
+            error.hint = "run kbpg import abort, or the source may keep WAL for this import"
         else:
             error.detail = (*error.detail, "the import was aborted, and left nothing on the source")
 
@@ -161,7 +161,7 @@ class Importer(MigrationProgress[Import]):
         if self.state.phase in (COPYING, ABORTING):
             raise Refused(
                 "the copy is not complete",
-                hint="run kbpg import with the source's URI again, or with --abort",
+                hint="run kbpg import start again, or kbpg import abort",
             )
         if not self.has_reached(ImportPhase.REPLACE_TARGET):
             # An interrupted cutover may have closed the source, and the verification can take hours
@@ -187,9 +187,7 @@ class Importer(MigrationProgress[Import]):
 
     def abort(self) -> None:
         if self.state.phase == FINISHING:
-            raise Refused(
-                "the cutover cannot be aborted any more", hint="finish it with kbpg import --cutover"
-            )
+            raise Refused("the cutover cannot be aborted any more", hint="finish it with kbpg import cutover")
         self.begin(ImportPhase.ABORT)
         self._clean_up(reopen=self.state.reopen)
 

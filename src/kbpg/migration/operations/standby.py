@@ -48,7 +48,7 @@ def require_source(source: SiteCluster) -> None:
     if source.read_state().role != SiteRole.SOURCE:
         raise Refused(
             f"site {source.name} is not the source",
-            hint=f"run {source.command('site', 'rejoin')} if it is fenced, and kbpg upgrade --undo",
+            hint=f"run {source.command('site', 'rejoin')} if it is fenced, and kbpg upgrade undo",
         )
 
 
@@ -103,7 +103,7 @@ def clean_up_after_promotion(former_source: Site, promoted: Standby) -> None:
 def end(sides: Sides, standby: Standby) -> None:
     """Once the source is one cluster again, let the standby stream from it. Safe to repeat. Raises `NotConverged`."""
     state = sides.state
-    with _pending_on_error(standby, state, state.ending_option):
+    with _pending_on_error(standby, state, state.ending_subcommand):
         standby.follow(state)
         if state.serving == state.new.major:
             _clone(sides, standby)

@@ -175,7 +175,7 @@ def _rolled_back_on_error(sides: Sides) -> Iterator[None]:
                 undo(sides)
             except KbpgError as problem:
                 sides.say(
-                    f"could not roll back: {problem.message}; once that is fixed, run kbpg upgrade --undo"
+                    f"could not roll back: {problem.message}; once that is fixed, run kbpg upgrade undo"
                 )
             else:
                 sides.say("the upgrade was rolled back")
@@ -262,7 +262,7 @@ def finish(sides: Sides) -> None:
     if state.serving != state.new.major:
         raise Refused(
             f"PostgreSQL {state.new.major} does not serve clients",
-            hint=f"run kbpg upgrade --to {state.new.major} first, or --undo",
+            hint=f"run kbpg upgrade --to {state.new.major} first, or kbpg upgrade undo",
         )
     if state.phase == AWAITING_STANDBY:
         _update_services(sides)
@@ -291,7 +291,7 @@ def undo(sides: Sides, *, force: bool = False) -> tuple[Site, Waits]:
     """
     state, waits = sides.state, Waits()
     if state.phase == FINISHING or (state.phase == AWAITING_STANDBY and state.serving == state.new.major):
-        raise Refused("the old cluster is being removed", hint="run kbpg upgrade --finish")
+        raise Refused("the old cluster is being removed", hint="run kbpg upgrade finish")
     if state.phase == AWAITING_STANDBY:
         return _update_services(sides), waits
     if state.phase not in (PREPARING, UNDOING) and (
@@ -313,7 +313,7 @@ def _suggesting_force() -> Iterator[None]:
     try:
         yield
     except KbpgError as error:
-        other = "kbpg upgrade --undo --force returns without the changes that the old cluster lacks"
+        other = "kbpg upgrade undo --force returns without the changes that the old cluster lacks"
         error.hint = f"{error.hint}; {other}" if error.hint else other
         raise
 

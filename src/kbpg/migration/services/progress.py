@@ -114,7 +114,7 @@ def describe_upgrade(state: Upgrade, found: NodeSlots | None) -> str:
     elif state.phase != RUNNING:
         doing = f"{state.phase}; {other}"
     elif state.in_place:
-        doing = f"{other} is kept for --undo"
+        doing = f"{other} is kept for an undo"
     elif found is None:
         doing = other
     elif problem := upgrade_problem(state, found):

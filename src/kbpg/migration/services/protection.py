@@ -53,7 +53,7 @@ def _standby_gap(inventory: Inventory, state: Upgrade) -> str:
     standby = inventory if state.role == STANDBY else peer_of(inventory)
     reads = "are forwarded" if standby.haproxy.read_fallback == "primary" else "fail"
     gap = (
-        f"site {site_name(standby)} cannot be promoted from the cutover until kbpg upgrade --finish has cloned it, "
+        f"site {site_name(standby)} cannot be promoted from the cutover until kbpg upgrade finish has cloned it, "
         f"which takes {_estimate(state, 2)}; its reads {reads} meanwhile"
     )
     delayed = ", ".join(standby.topology.delayed)

@@ -44,7 +44,7 @@ class UpgradePhase(Phase):
     SUBSCRIBE = Begins()
     ANALYZE = Begins("{host}: collecting statistics")
     FOLLOW = Begins(recorded=RUNNING)
-    STOP_FOLLOWING = Begins()  # only with --resync, like the next
+    STOP_FOLLOWING = Begins()  # only with kbpg upgrade resync, like the next
     RESYNC = Begins("copying the rows that differ to PostgreSQL {major}")
     VERIFY = Begins("waiting for the other cluster to catch up, and comparing both")
     CUT_OVER = Begins(recorded=CUTTING_OVER)
@@ -127,9 +127,9 @@ class Upgrade:
         return self.serving == self.new.major or self.phase == CUTTING_OVER
 
     @property
-    def ending_option(self) -> str:
-        """The option that ends the upgrade on the version that serves clients."""
-        return "--finish" if self.serving == self.new.major else "--undo"
+    def ending_subcommand(self) -> str:
+        """The subcommand that ends the upgrade on the version that serves clients."""
+        return "finish" if self.serving == self.new.major else "undo"
 
     @property
     def serving_side(self) -> Side:
@@ -266,7 +266,7 @@ def side_context(context: Context, upgrade: Upgrade, major: int) -> Context:
     if names != (begun := {*upgrade.old.hosts, *upgrade.new.hosts}):
         raise Refused(
             "the db hosts in the inventory have changed during an upgrade",
-            hint=f"list {', '.join(sorted(begun))} again, until kbpg upgrade --finish or --undo",
+            hint=f"list {', '.join(sorted(begun))} again, until kbpg upgrade finish or kbpg upgrade undo",
         )
     inventory = side_inventory(context, side)
     is_alone = len(side.voters(inventory)) == 1

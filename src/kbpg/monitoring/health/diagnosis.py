@@ -26,7 +26,7 @@ MONITORING_CHECKS = (
         "a metrics exporter is not running as configured",
         Severity.WARNING,
         "Prometheus does not receive this exporter's metrics, so alerts based on them cannot fire",
-        "{kbpg} step 08 --limit {host}",
+        "{kbpg} step 08 --host {host}",
         check_exporter_containers,
     ),
     Check(
@@ -34,7 +34,7 @@ MONITORING_CHECKS = (
         "Prometheus or Alertmanager is not running as configured",
         Severity.WARNING,
         "no alerts are sent, and no metrics are stored",
-        "{kbpg} step 08 --limit {host}",
+        "{kbpg} step 08 --host {host}",
         check_alerting_containers,
     ),
 )

@@ -92,7 +92,7 @@ COMMON_ALERTS = (
         "max by (host) (kbpg_node_stall_seconds{$here}) > 30",
         "{{ $labels.host }} has been stalled for {{ $value | humanizeDuration }}",
         "its disk hangs or is full, or one of PostgreSQL's processes hangs; on the primary, clients are waiting",
-        "kbpg diagnose; if it is still the primary: kbpg failover --fence",
+        "kbpg diagnose; if it is still the primary: kbpg failover fence",
     ),
     AlertRule(
         "PrimaryFenced",
@@ -101,7 +101,7 @@ COMMON_ALERTS = (
         "max by (host) (kbpg_node_recent_fencings{$here}) > 0",
         "{{ $labels.host }} stalled as the primary, and fenced itself",
         "its disk hung or was full, or its postmaster hung",
-        "kbpg diagnose; kbpg logs {{ $labels.host }} patroni has the reason",
+        "kbpg diagnose; kbpg logs --host {{ $labels.host }} patroni has the reason",
     ),
     AlertRule(
         "LockQueue",
@@ -158,7 +158,7 @@ COMMON_ALERTS = (
         """,
         "{{ $labels.job }} on {{ $labels.host }} is not responding",
         "its container was stopped or cannot start; clients cannot connect through this proxy",
-        "kbpg apply-all --limit {{ $labels.host }}",
+        "kbpg apply-all --host {{ $labels.host }}",
     ),
     AlertRule(
         "ProxyWithoutLeader",
@@ -183,7 +183,7 @@ COMMON_ALERTS = (
         """,
         "{{ $labels.host }} is not streaming from the primary",
         "its container was stopped, PostgreSQL cannot start there, or its data has diverged from the primary's",
-        "kbpg diagnose; if it reports that the data is unusable: kbpg reinit {{ $labels.host }}",
+        "kbpg diagnose; if it reports that the data is unusable: kbpg reinit --host {{ $labels.host }}",
     ),
     AlertRule(
         "PoolerQueue",
@@ -284,7 +284,7 @@ COMMON_ALERTS = (
         "The {{ $labels.job }} metrics of {{ $labels.host }} are missing",
         "the exporter's container was stopped or cannot start, or a firewall blocks it; alerts that need these "
         "metrics cannot fire",
-        "kbpg apply-all --limit {{ $labels.host }}",
+        "kbpg apply-all --host {{ $labels.host }}",
     ),
     AlertRule(
         "ExporterCannotConnect",
@@ -385,7 +385,7 @@ def _replication_alerts(inventory: Inventory) -> Iterator[AlertRule]:
         """,
         "The old PostgreSQL version has stopped following the new one, so the upgrade cannot be undone",
         "its host is down, or it cannot apply a change; its PostgreSQL log has the reason",
-        "kbpg upgrade --resync",
+        "kbpg upgrade resync",
         {"stamp": int(upgraded[1]) if upgraded else 0},
     )
     if inventory.slot_names:
@@ -493,7 +493,7 @@ def _backup_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "{{ $labels.host }} has archived no WAL for more than 5 minutes",
             "the repository is unreachable, full, or rejects the login; WAL accumulates on the data disk, and the "
             "recovery window ends at the last archived segment",
-            "kbpg backup check" if backup else "kbpg logs {{ $labels.host }} patroni",
+            "kbpg backup check" if backup else "kbpg logs --host {{ $labels.host }} patroni",
             {"segment": SEGMENT},
         )
     if not backup:

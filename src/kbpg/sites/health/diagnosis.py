@@ -32,7 +32,7 @@ def check_streaming(snapshot: Snapshot) -> Iterable[Observation]:
     for seen in observe_problems(status.NOT_STREAMING)(snapshot):
         if report and report.standby:
             advice = (
-                f"kbpg logs {snapshot.primary} patroni has the cause; wait if the lag is shrinking",
+                f"kbpg logs --host {snapshot.primary} patroni has the cause; wait if the lag is shrinking",
                 "the remedy clones the source again, as is needed after a restore there or the loss of WAL",
             )
             yield replace(seen, evidence=advice)
