@@ -3,6 +3,7 @@
 import gc
 
 from tests.fakes.clock import clock  # noqa: F401 (a fixture)
+from tests.fakes.shortcuts import shortcuts  # noqa: F401 (a fixture)
 
 
 def pytest_configure() -> None:
