@@ -296,6 +296,23 @@ def test_a_failed_shard_fails_the_gate_after_the_others_have_run(checkout: Machi
     assert ran.called[-1].startswith("kbpg lab down")
 
 
+def test_only_a_shard_has_a_time_limit_and_exceeding_it_is_no_failure(checkout: Machine) -> None:
+    (checkout.directory / "now").write_text("0")
+    (checkout.directory / "bin" / "date").unlink()
+    checkout.has("date", "cat now")
+    checkout.has(
+        "pytest", 'case "$*" in *journey*) s=1800 ;; *) s=1801 ;; esac; echo $(($(cat now) + s)) > now'
+    )
+    ran = script_test(checkout, "journey backup soak")
+    assert ran.code == 0
+    assert ran.said[-4:] == [
+        "journey      passed  30 min 00 s",
+        "backup       passed  30 min 01 s  over the limit of 30 min per shard",
+        "soak         passed  30 min 01 s",
+        "total                90 min 02 s",
+    ]
+
+
 def test_an_edit_during_the_gate_fails_it(checkout: Machine) -> None:
     checkout.has("python", "echo $$")
     ran = script_test(checkout, "unit journey")
