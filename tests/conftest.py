@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import signal
 from pathlib import Path
 
 import hypothesis
@@ -47,30 +46,6 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     """Restrict the test's Python sockets to the allowed addresses. libpq is only ever given 127.0.0.1."""
     more = lab_addresses() if item.get_closest_marker("lab") else ()
     socket_allow_hosts([*LOOPBACK, *more], allow_unix_socket=True)
-
-
-@pytest.fixture(autouse=True)
-def isolated_environment(monkeypatch: pytest.MonkeyPatch, surroundings: Path) -> None:
-    """Give every test the same environment: no user settings, an 80-column terminal, and default signal handlers.
-
-    Background jobs of a shell without job control ignore SIGINT, nohup ignores SIGHUP, and child processes inherit
-    both. A test could then not interrupt a watch command.
-    """
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    for name in ("KBPG_INVENTORY", "NO_COLOR", "FORCE_COLOR", "CLICOLOR_FORCE", "TTY_COMPATIBLE"):
-        monkeypatch.delenv(name, raising=False)
-    monkeypatch.setenv("TERM", "xterm-256color")
-    monkeypatch.setenv("COLUMNS", "80")
-    monkeypatch.setenv("XDG_CACHE_HOME", str(surroundings))
-
-
-@pytest.fixture(scope="session")
-def surroundings(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A cache directory that is private to this run."""
-    directory = tmp_path_factory.mktemp("cache")
-    directory.chmod(0o700)
-    return directory
 
 
 @pytest.fixture(scope="session")
