@@ -12,10 +12,10 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg import __version__
 from kbpg.capabilities import CAPABILITIES
 from kbpg.capability import CommandEntry
 from kbpg.cli.options import add_global_options, add_global_options_recursively
+from kbpg.version import kbpg_version
 
 DAILY_COMMANDS = (
     "status",
@@ -161,7 +161,7 @@ app = typer.Typer(
 
 def _print_version(wanted: bool) -> None:
     if wanted:
-        typer.echo(f"kbpg {__version__}")
+        typer.echo(f"kbpg {kbpg_version()}")
         raise typer.Exit
 
 

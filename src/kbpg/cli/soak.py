@@ -7,7 +7,6 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from typing import Any
 
-from kbpg import __version__
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count
 from kbpg.cli.session_setup import open_session_with_spinner
@@ -27,6 +26,7 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.session import CHANGE_EVERY_NODE, READ_ALL_HOSTS, read_context
+from kbpg.version import kbpg_version
 
 DEFAULT_RESTORE_COUNT = 5
 _OUTCOME_STYLES = {"ok": Style.PLAIN, "refused": Style.WARNING, "failed": Style.BAD}
@@ -118,7 +118,7 @@ def soak_result_to_json(
     inventory: Inventory, started: datetime, seed: int, skipped: dict[str, str], result: Result
 ) -> dict[str, Any]:
     return {
-        "kbpg": __version__,
+        "kbpg": kbpg_version(),
         "cluster": inventory.cluster.name,
         "inventory": str(inventory.path),
         "started": started.isoformat(timespec="seconds"),

@@ -7,7 +7,6 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 
-from kbpg import __version__
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_session_with_spinner
@@ -23,6 +22,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
 from kbpg.inventory.load import load
 from kbpg.session import CHANGE_EVERY_NODE
+from kbpg.version import kbpg_version
 
 DEFAULT_MINUTES = 10.0
 COLUMNS = ("workload", "route", "runs", "recovery conflicts", "disconnections", "errors", "longest")
@@ -59,7 +59,7 @@ def run_workloads(options: Options, minutes: float | None, confirmation: str, *,
                 ground, selection.jobs, minutes or DEFAULT_MINUTES, options.state_directory, control=control
             )
         document = {
-            "kbpg": __version__,
+            "kbpg": kbpg_version(),
             "cluster": inventory.cluster.name,
             "inventory": str(inventory.path),
             "started": started.isoformat(timespec="seconds"),

@@ -12,7 +12,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from kbpg import __version__
 from kbpg.drills.catalogue import ALL_DRILLS
 from kbpg.drills.observer import NODE_POLL_INTERVAL
 from kbpg.drills.run import DrillResult, Event
@@ -20,6 +19,7 @@ from kbpg.drills.workload import AccessPath, Attempt, AttemptOutcome, ClientMix
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import RecoveryPrediction, predict_recovery_time
 from kbpg.local import replace_file
+from kbpg.version import kbpg_version
 
 BIN_SECONDS = 0.25
 """Seconds per data point of the chart."""
@@ -211,7 +211,7 @@ def build_json_report(drills: DrillSeries, inventory: Inventory) -> Document:
     names = [found.drill.name for found in drills.done]
     runs = [(names[: index + 1].count(name), names.count(name)) for index, name in enumerate(names)]
     return {
-        "kbpg": __version__,
+        "kbpg": kbpg_version(),
         "cluster": inventory.cluster.name,
         "inventory": str(inventory.path),
         "started": _format_iso_time(drills.started),

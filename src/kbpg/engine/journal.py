@@ -29,12 +29,12 @@ from urllib.parse import quote, quote_plus
 
 import yaml
 
-from kbpg import __version__
 from kbpg.credentials.model import all_secrets
 from kbpg.errors import KbpgError
 from kbpg.inventory.build_args import secret_args
 from kbpg.local import current_username, is_locked
 from kbpg.secret import MASK, Secret, mask_sql_passwords
+from kbpg.version import kbpg_version
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -387,7 +387,7 @@ def run_metadata(arguments: Sequence[str], inventory: Path) -> dict[str, object]
     return {
         "who": f"{current_username()}@{socket.gethostname()}",
         **({"sudo_user": sudo} if sudo else {}),
-        "kbpg": __version__,
+        "kbpg": kbpg_version(),
         "arguments": list(arguments),
         "inventory": str(inventory.absolute()),
     }

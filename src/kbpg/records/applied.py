@@ -14,13 +14,13 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from kbpg import __version__
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.errors import Refused
 from kbpg.records.snapshot import may_expose_secret, take_snapshot, without_locations
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.state_file import StateFile
+from kbpg.version import kbpg_version
 
 APPLIED_STATE = StateFile("applied.json")
 STATE_FORMAT = 1
@@ -135,7 +135,7 @@ class AppliedRecord(BaseModel):
 
     def to_text(self) -> str:
         """Every command reads the file, so the revisions, which are almost alike, are compressed."""
-        fields = {"format": STATE_FORMAT, "kbpg": __version__, **self.model_dump()}
+        fields = {"format": STATE_FORMAT, "kbpg": kbpg_version(), **self.model_dump()}
         revisions = json.dumps(fields["revisions"][-MAX_REVISIONS:]).encode()
         fields["revisions"] = base64.b64encode(lzma.compress(revisions, preset=2)).decode()
         return json.dumps(fields) + "\n"
@@ -167,7 +167,7 @@ def parse_record(text: str, host: str) -> AppliedRecord | None:
     if isinstance(fields.get("format"), int) and fields["format"] > STATE_FORMAT:
         raise Refused(
             f"{host} has state format {fields['format']}, written by kbpg {fields.get('kbpg')}, but this kbpg "
-            f"{__version__} supports only format {STATE_FORMAT}",
+            f"{kbpg_version()} supports only format {STATE_FORMAT}",
             hint="upgrade kbpg on this machine",
         )
     try:

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import cached_property
 
-from kbpg import __version__
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost, NotKnown, merge_facts
@@ -30,6 +29,7 @@ from kbpg.records.applied import (
 )
 from kbpg.records.checkout import Checkout
 from kbpg.records.snapshot import Settings, Snapshot, settings_with_ssh, snapshot_of_contents
+from kbpg.version import kbpg_version
 from kbpg.workflow import OpeningSession
 
 UNPROTECTED_NOTICE = (
@@ -291,7 +291,7 @@ class Records:
             who=f"{about['who']}" + (f" ({about['sudo_user']})" if "sudo_user" in about else ""),
             at=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
             command=self._doing,
-            kbpg=__version__,
+            kbpg=kbpg_version(),
             checkout=self.checkout.id,
             commit=self.checkout.commit,
         )

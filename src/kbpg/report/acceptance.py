@@ -12,7 +12,6 @@ from xml.etree import ElementTree as Tree
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
-from kbpg import __version__
 from kbpg.cluster.assessment.state import MemberStatus
 from kbpg.engine.journal import Redactor
 from kbpg.health.acceptance.check import CheckOutcome
@@ -26,6 +25,7 @@ from kbpg.services.connection_strings import Endpoint, UriKind, format_libpq_uri
 from kbpg.services.layout import HAPROXY, PGBOUNCER
 from kbpg.services.machine import SystemFact
 from kbpg.services.templates import templates_directory
+from kbpg.version import kbpg_version
 
 if TYPE_CHECKING:
     from kbpg.drills.measurements import DrillMeasurement
@@ -103,7 +103,7 @@ def build_report(
     subject = validation.subject
     inventory = subject.context.inventory
     document = {
-        "kbpg": __version__,
+        "kbpg": kbpg_version(),
         "cluster": inventory.cluster.name,
         "inventory": str(inventory.path),
         "started": validation.started.isoformat(timespec="seconds").replace("+00:00", "Z"),

@@ -180,10 +180,10 @@ def test_no_arguments_prints_usage(capsys: Capture) -> None:
 
 
 def test_version(capsys: Capture) -> None:
-    from kbpg import __version__
+    from kbpg.version import kbpg_version
 
     assert run_command_line(["--version"]) == 0
-    assert capsys.readouterr().out == f"kbpg {__version__}\n"
+    assert capsys.readouterr().out == f"kbpg {kbpg_version()}\n"
 
 
 @pytest.mark.parametrize(

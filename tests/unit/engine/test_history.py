@@ -11,10 +11,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kbpg import __version__
 from kbpg.engine import journal as journals
 from kbpg.engine.journal import Journal, Redactor, RunRecord, matching_runs, parse_journal, run_metadata
 from kbpg.secret import Secret
+from kbpg.version import kbpg_version
 
 NAME = "20261128T061003Z-apply-all-12345.jsonl"
 OLD = (
@@ -42,7 +42,7 @@ def test_run_metadata_and_exit_status_are_read_back(tmp_path: Path, monkeypatch:
     record = written(tmp_path, code=1, ending="db-2: no answer with hunter22")
     assert record.who is not None
     assert record.who.count("@") == 1
-    assert (record.sudo_user, record.kbpg, record.command) == ("alice", __version__, "apply-all")
+    assert (record.sudo_user, record.kbpg, record.command) == ("alice", kbpg_version(), "apply-all")
     assert record.arguments == ("apply-all", "--limit", "db-1", "***")
     assert record.inventory == str(Path.cwd() / "inventory.yaml")
     assert (record.code, record.ending) == (1, "db-2: no answer with ***")

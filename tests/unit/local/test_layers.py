@@ -13,7 +13,7 @@ REGISTRY = {"kbpg.capability", "kbpg.capabilities"}
 PACKAGES = [type(each).__module__.split(".")[1] for each in CAPABILITIES]
 """Packages whose subpackages belong to the layer of the same name."""
 LAYERS = (
-    {"errors", "secret", "prompts", "local", "wait", "phases", "wal"},
+    {"errors", "secret", "prompts", "local", "wait", "phases", "wal", "version"},
     {"agent"},
     {"inventory"},
     {"credentials"},
