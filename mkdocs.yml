@@ -27,6 +27,7 @@ nav:
       - import.md
       - migration-verification.md
       - major-upgrade.md
+      - upgrading-kbpg.md
       - layouts.md
       - growing.md
       - replicas.md
