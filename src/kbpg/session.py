@@ -30,11 +30,12 @@ from kbpg.credentials.file import (
 from kbpg.credentials.file import load as load_credentials
 from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS, ExtraSecrets, all_secrets, generate
 from kbpg.engine.context import Context, Scope
-from kbpg.engine.facts import Facts, FactsByHost, FactStore, merge_facts
+from kbpg.engine.facts import Facts, FactStore, merge_facts
 from kbpg.engine.gather import gather
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.lock import HostLocks, underlying_connection_error
 from kbpg.engine.model import CONTROLLER
+from kbpg.engine.preparation import NO_PREPARATION, Preparation
 from kbpg.errors import CredentialsError, HostError, KbpgError, Refused
 from kbpg.hosts.connect import connect_all, raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
@@ -318,8 +319,8 @@ class Session:
     """An open session. `hosts` excludes the `unreachable` ones; `found` is the credentials file, if there is one.
 
     `unknown` are the passwords found neither in the file nor on a host; None if the hosts were not searched. `learn`
-    registers more secrets for masking in the journal, before they are used. `known` holds the facts requested by
-    `first`. `records` is None for commands that do not wait for the hosts' record.
+    registers more secrets for masking in the journal, before they are used. `known` holds the facts read while
+    it was opened. `records` is None for commands that do not wait for the hosts' record.
     """
 
     context: Context
@@ -332,10 +333,6 @@ class Session:
     learn: Callable[[Iterable[Secret]], None] = lambda secrets: None
     known: FactStore = field(default_factory=FactStore)
     records: Records | None = None
-
-
-OtherProblemsCallback = Callable[[Context, Mapping[str, Writer], Writer], Sequence[str]]
-"""Returns further problems of these hosts and the controller, as lines of text."""
 
 
 class CommandWatcher(Protocol):
@@ -474,22 +471,17 @@ def open_session(
     *,
     only: Collection[str] = (),
     connected: Callable[[Context, Writer], object] = lambda context, host: None,
-    besides: OtherProblemsCallback = lambda context, hosts, controller: (),
-    ahead: Callable[[Context], object] = lambda context: None,
-    first: Callable[[Context], FactsByHost] = lambda context: {},
+    preparation: Preparation = NO_PREPARATION,
 ) -> Iterator[Session]:
     """Open a session that meets `needs`; `doing` names the command to anyone who finds the cluster locked.
 
     Hosts outside `--limit` may always be unreachable. With `only`, no other host is connected. Passwords missing from
     the credentials file are read from the hosts that use them; the session's context then differs from the one passed
-    to the callbacks. A command that takes the lock either finishes an interrupted operation or is refused because of
+    to `preparation`. A command that takes the lock either finishes an interrupted operation or is refused because of
     it; other commands get a warning.
 
     `connected` is called for each host in the thread that connected it, before the lock is taken; it may start
-    queries but must not wait for them. If required hosts are unreachable, `besides` supplies the problems of the
-    others, so that all are reported together. `ahead` runs in its own thread while the hosts are being connected, to
-    import and compile in advance. The facts that `first` returns are collected as soon as the hosts are locked, in
-    one batch with the session's own.
+    queries but must not wait for them.
 
     Raises `InputError` before any connection is opened, and afterwards `KbpgError` with every host's problem.
     """
@@ -518,7 +510,7 @@ def open_session(
         opening = OpeningSession(context, options, recorder, talk.tell)
         for work in left if needs.lock else ():
             work.before_connecting(opening)
-        getting_ready = _start_preload_thread(functools.partial(ahead, context))
+        getting_ready = _start_preload_thread(preparation, context)
         hosts, unreachable = connect_all(
             context.inventory,
             options,
@@ -531,7 +523,7 @@ def open_session(
         stack.enter_context(close_on_interrupt(list(hosts.values())))
         if unreachable and not needs.partial:
             getting_ready.join()
-            others = functools.partial(besides, context, hosts, LocalHost(recorder))
+            others = functools.partial(preparation.unreachable_details, context, hosts, LocalHost(recorder))
             raise_if_unreachable(unreachable, options.limit, others)
         opening, interrupted, known = replace(opening, hosts=hosts), list[Workflow](), FactStore()
         on_nodes = (*record_facts(context), *rule_file_facts(context))
@@ -540,7 +532,7 @@ def open_session(
             who = f"{current_username()}@{socket.gethostname()}"
             stack.enter_context(HostLocks.acquire(hosts.values(), who=who, doing=doing))
             interrupted = find_interrupted_on_hosts(
-                opening, known, merge_facts(first(context), state), pauses=needs.pauses
+                opening, known, merge_facts(preparation.first_queries(context), state), pauses=needs.pauses
             )
         elif not (needs.lenient or needs.salvaging):
             gather(hosts, known, merge_facts(UPGRADE_STATE.facts_by_host(context), state))
@@ -627,8 +619,8 @@ def _with_installed_store(context: Context, facts: Facts, needs: SessionRequirem
     return installed
 
 
-def _start_preload_thread(ahead: Callable[[], object]) -> threading.Thread:
-    """Start and return a thread that imports psycopg and then calls `ahead`.
+def _start_preload_thread(preparation: Preparation, context: Context) -> threading.Thread:
+    """Start and return a thread that imports psycopg and then preloads what the command needs.
 
     No other thread may import psycopg until it finishes: Python fails if one thread imports a package while another
     starts with a module that this package imports. The connecting threads import other packages.
@@ -638,7 +630,7 @@ def _start_preload_thread(ahead: Callable[[], object]) -> threading.Thread:
     def preload() -> None:
         with contextlib.suppress(Exception):  # raised again where it is needed
             importlib.import_module("psycopg")
-            ahead()
+            preparation.preload(context)
 
     thread = threading.Thread(target=preload, name="get ready", daemon=True)
     thread.start()

@@ -15,12 +15,12 @@ import typer
 from kbpg import steps as catalogue
 from kbpg.cli import output
 from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_command
+from kbpg.cli.apply import apply_steps
+from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confirmation
-from kbpg.cli.install import READING_HOSTS_MESSAGE, apply_with_tls_transition
 from kbpg.cli.options import command_group
-from kbpg.cli.output import Progress
-from kbpg.cli.records import run_and_record
 from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.cli.step_preparation import READING_HOSTS_MESSAGE
 from kbpg.cli.uri import FastDetectionOption, FormatOption, require_format
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import Report, ResourceOutcome
@@ -185,9 +185,8 @@ def _create_database_and_role(options: Options, console: Console, name: str) -> 
         require_saved_to_disk(context.pki, context.inventory.pki_path)
         console.show_spinner("checking for changes that need a restart")
         _require_no_restart(Run(context, hosts, controller).plan(steps), context)
-        report = run_and_record(
-            session, steps, lambda: apply_with_tls_transition(session, Progress(console), steps, before, part)
-        )
+        request = ApplyRequest(steps, skipped_steps=before, partial_name=part)
+        report = apply_steps(ApplyRun(options, console, session, request))
         if report.has_failures:
             return _Result(context, report)
         console.show_spinner("checking for remaining changes")

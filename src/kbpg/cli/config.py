@@ -24,6 +24,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options
+from kbpg.engine.preparation import ExplainUnreachable
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, NotConverged, Refused
 from kbpg.inventory.edit import Edit, SettingChange, parse_assignments, prepare_settings_edit
@@ -132,9 +133,9 @@ def _prepare_updates(
             sites.console,
             "config set",
             CHANGE_ALL_HOSTS,
-            besides=lambda context, hosts, controller: [
+            preparation=ExplainUnreachable(
                 f"config set needs all hosts to be reachable; {CONFIG_SET_LIMIT_HINT}"
-            ],
+            ),
         )
         session = stack.enter_context(opening)
         session.learn(secrets)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Sequence
 from dataclasses import replace
 
 from kbpg import steps
-from kbpg.cli.console import Console
+from kbpg.cli.apply_run import ApplyRun, RunPhase
 from kbpg.cli.output import Progress
 from kbpg.cli.session_setup import confirm_switchover, site_for_session
 from kbpg.engine.compare import Report, ResourceOutcome
+from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import CLUSTER, Impact, Status
-from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Refused
 from kbpg.operations.consensus_migration import PREPARATION, Migration
@@ -44,35 +44,65 @@ def migration_outcome(session: Session, record: ConsensusRecord, status: Status)
     return ResourceOutcome(steps.PATRONI, CLUSTER, "consensus store", status, lines, impact)
 
 
-def apply_with_migration(
-    options: Options, console: Console, session: Session, apply: Callable[[Session], Report]
-) -> Report:
-    """Apply all other changes on the store in use, migrate, and `apply` again on the new store.
+def with_migration_phases(session: Session, apply_phases: Sequence[RunPhase]) -> list[RunPhase]:
+    """Apply all other changes on the store in use, migrate, and apply again on the new store.
 
     An interrupted migration is finished first, even if the inventory names the old store again.
     """
-    session.context.topology.require_only_voters("migrate the consensus store")
-    context, outcomes = session.context, list[ResourceOutcome]()
-    wanted, record = context.declared.consensus, session_record(session)
-    while True:
-        current = replace(session, context=with_store(context, record.store))
-        if not record.leaving:
-            if record.store != wanted and (options.limit or context.sibling):
-                why = "with --limit" if options.limit else "during a major version upgrade"
-                raise Refused(
-                    f"cannot migrate to {wanted} {why}", hint=f"set consensus: {record.store} for now"
-                )
-            report = apply(current)
-            if not report.has_failures and record.store != wanted:
-                outcomes += [each for each in report.outcomes if each.status is Status.CHANGED]
-                confirm_switchover(options, console, site_for_session(current, console))
-                target = with_store(context, wanted)
-                report = Run(target, session.hosts, session.controller, Progress(console)).apply(PREPARATION)
-            if report.has_failures or record.store == wanted:
-                report.outcomes[:0] = outcomes
-                return report
-            outcomes += [each for each in report.outcomes if each.status is Status.CHANGED]
-        started, done = time.monotonic(), migration_outcome(session, record, Status.CHANGED)
-        record = Migration(site_for_session(current, console), record, record.leaving or wanted).run()
-        outcomes.append(replace(done, seconds=time.monotonic() - started))
-        session = replace(session, known=FactStore())
+    record = session_record(session)
+    change = _StoreChange(session.context, record)
+    phases: list[RunPhase] = [change.require_only_voters]
+    if record.leaving:
+        phases.append(change.migrate)
+    if (record.leaving or record.store) != session.context.declared.consensus:
+        phases += [
+            change.require_whole_cluster,
+            *apply_phases,
+            change.prepare_new_store,
+            change.migrate,
+        ]
+    return [*phases, *apply_phases]
+
+
+class _StoreChange:
+    """The phases that a migration adds to a run."""
+
+    def __init__(self, context: Context, record: ConsensusRecord) -> None:
+        self._context = context
+        self._record = record
+        self._desired = context.declared.consensus
+
+    def require_only_voters(self, run: ApplyRun) -> None:
+        self._context.topology.require_only_voters("migrate the consensus store")
+
+    def require_whole_cluster(self, run: ApplyRun) -> None:
+        if run.options.limit or self._context.sibling:
+            reason = "with --host" if run.options.limit else "during a major version upgrade"
+            raise Refused(
+                f"cannot migrate to {self._desired} {reason}",
+                hint=f"set consensus: {self._record.store} for now",
+            )
+
+    def prepare_new_store(self, run: ApplyRun) -> None:
+        _start_new_report(run)
+        confirm_switchover(run.options, run.console, site_for_session(run.session, run.console))
+        context = with_store(self._context, self._desired)
+        engine = Run(context, run.session.hosts, run.session.controller, Progress(run.console))
+        run.report = engine.apply(PREPARATION)
+
+    def migrate(self, run: ApplyRun) -> None:
+        """Afterwards, the run's session shows the new store."""
+        _start_new_report(run)
+        started = time.monotonic()
+        outcome = migration_outcome(run.session, self._record, Status.CHANGED)
+        site = site_for_session(run.session, run.console)
+        self._record = Migration(site, self._record, self._record.leaving or self._desired).run()
+        run.earlier_changes.append(replace(outcome, seconds=time.monotonic() - started))
+        context = with_store(self._context, self._record.store)
+        run.session = replace(run.session, context=context, known=FactStore())
+
+
+def _start_new_report(run: ApplyRun) -> None:
+    """Keep only the changes so far: the other resources are compared again on the new store."""
+    run.earlier_changes += run.report.outcomes_with_status(Status.CHANGED)
+    run.report = Report()

@@ -16,8 +16,10 @@ import typer
 
 from kbpg.cli import credentials_files, output
 from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_command
+from kbpg.cli.apply import connect_and_apply
+from kbpg.cli.apply_all_sites import run_at_each_site
+from kbpg.cli.apply_run import Applied, ApplyRequest
 from kbpg.cli.console import Console, Line, Style, print_unmasked
-from kbpg.cli.install import Applied, run_at_each_site, run_steps
 from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, command_group
 from kbpg.cli.output import Progress, format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
@@ -37,6 +39,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site, Step
 from kbpg.engine.options import Options
+from kbpg.engine.preparation import ExplainUnreachable
 from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError, Exit, KbpgError, NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
@@ -149,7 +152,9 @@ def renew_tls(ctx: typer.Context) -> None:
 
         def renew(target: Target) -> Applied:
             steps = certificate_steps(read_context(target.options)[0])
-            return run_steps(target.options, sites.console, steps, doing="credentials renew-tls")
+            return connect_and_apply(
+                target.options, sites.console, ApplyRequest(steps), doing="credentials renew-tls"
+            )
 
         code = run_at_each_site(sites, SharedChange("new certificates", ("credentials", "renew-tls")), renew)
     raise typer.Exit(code)
@@ -336,7 +341,7 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
                 sites.console,
                 "credentials rotate",
                 ROTATE_PASSWORDS,
-                besides=lambda context, hosts, controller: [ROTATION_NEEDS_ALL_HOSTS],
+                preparation=ExplainUnreachable(ROTATION_NEEDS_ALL_HOSTS),
             )
             sessions[target.name] = stack.enter_context(opening)
         return _RotationRunner(sites, list(sessions.values())).rotate_and_report(names, cut=cut)

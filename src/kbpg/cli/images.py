@@ -9,8 +9,9 @@ from typing import Annotated
 
 import typer
 
+from kbpg.cli.apply import apply_and_print
+from kbpg.cli.apply_run import ApplyRequest
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.install import apply_steps
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.engine.journal import Journal, Redactor, run_metadata
@@ -50,7 +51,8 @@ def update(
         console.log(format_package_changes(changes))
         require_confirmation(options, console, f"roll the new images out? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
-    raise typer.Exit(apply_steps(options, ALL, doing="images update"))
+    applied = apply_and_print(options, ApplyRequest(ALL), doing="images update")
+    raise typer.Exit(applied.exit_code)
 
 
 def format_package_changes(changes: Sequence[PackageChange]) -> list[Line]:
@@ -79,7 +81,8 @@ def rollback(ctx: typer.Context) -> None:
         revision = images.previous_revision(site_for_session(session, console))
         require_confirmation(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
-    raise typer.Exit(apply_steps(options, ALL, doing="images rollback"))
+    applied = apply_and_print(options, ApplyRequest(ALL), doing="images rollback")
+    raise typer.Exit(applied.exit_code)
 
 
 def _set_revision(options: Options, revision: str) -> None:

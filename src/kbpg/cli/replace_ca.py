@@ -10,15 +10,14 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
 
 from kbpg.cli import output
 from kbpg.cli.all_sites import AllSites, Target, open_all_sites, read_site_role
+from kbpg.cli.apply import apply_steps
+from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Line, Style, require_confirmation
-from kbpg.cli.install import apply_with_tls_transition
-from kbpg.cli.records import run_and_record
-from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.credentials import ca_replacement as files
 from kbpg.credentials import certificate_store
 from kbpg.credentials.certificate_store import CaStage, Pki
@@ -82,16 +81,8 @@ class _LockedSite:
         """Run the steps that install certificates. Raises `NotConverged`."""
         session, console, steps = self._session, self._console, certificate_steps(self.site.context)
         self._sites.announce(replace(self.target, role=self.role))
-        run = partial(
-            apply_with_tls_transition,
-            session,
-            output.Progress(console),
-            steps,
-            (),
-            "kbpg credentials replace-ca",
-            before_switchover=partial(confirm_switchover, self.target.options, console),
-        )
-        report = run_and_record(session, steps, run)
+        request = ApplyRequest(steps, partial_name="kbpg credentials replace-ca")
+        report = apply_steps(ApplyRun(self.target.options, console, session, request))
         if report.has_failures:
             console.stop_spinner()
             console.log(output.format_failure_report(report))
@@ -294,7 +285,7 @@ def replace_ca(options: Options, *, finish: bool) -> None:
             hint="docs/tls.md shows how to replace your own CA",
         )
     if options.limit:
-        raise UsageError("the CA cannot be replaced with --limit", hint="all hosts must trust each other")
+        raise UsageError("the CA cannot be replaced with --host", hint="all hosts must trust each other")
     with open_all_sites(options) as sites, ExitStack() as stack:
         replacement = _lock_sites(sites, stack)
         in_use = replacement.run(finish=finish)

@@ -11,14 +11,14 @@ from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import Progress
 from kbpg.engine.context import Context
-from kbpg.engine.facts import FactsByHost
 from kbpg.engine.gather import make_cluster_site
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
+from kbpg.engine.preparation import Preparation
 from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
-from kbpg.session import OtherProblemsCallback, Session, SessionRequirements, UserInteraction, open_session
+from kbpg.session import Session, SessionRequirements, UserInteraction, open_session
 
 CONNECT_DEADLINE = 4.0
 """Seconds for each stage of an SSH login, unless the inventory sets a timeout, so that a host that is down does not
@@ -31,9 +31,7 @@ class SessionKwargs(TypedDict, total=False):
 
     only: Collection[str]
     connected: Callable[[Context, Writer], object]
-    besides: OtherProblemsCallback
-    ahead: Callable[[Context], object]
-    first: Callable[[Context], FactsByHost]
+    preparation: Preparation
 
 
 def peer_options(options: Options, peer: Inventory) -> Options:

@@ -105,16 +105,18 @@ def connect_all(
 
 
 def raise_if_unreachable(
-    unreachable: Mapping[str, HostError], limit: frozenset[str], besides: Callable[[], Sequence[str]] = tuple
+    unreachable: Mapping[str, HostError],
+    limit: frozenset[str],
+    more_details: Callable[[], Sequence[str]] = tuple,
 ) -> None:
     """Raise a single error for all required hosts that are unreachable.
 
-    In that case `besides` is called for further problems, which are added as detail lines.
+    In that case `more_details` is called for further problems, which are added as detail lines.
     """
     needed = [error for name, error in unreachable.items() if not limit or name in limit]
     if not needed:
         return
-    more = tuple(besides())
+    more = tuple(more_details())
     if len(needed) == 1:
         needed[0].detail += more
         raise needed[0]

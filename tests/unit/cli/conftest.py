@@ -186,7 +186,7 @@ def scenario(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Scenario:
         needs: SessionRequirements,
         talk: UserInteraction,
         *,
-        besides: Any = None,
+        preparation: Any = None,
         **more: Any,
     ) -> Iterator[Session]:
         scenario.opened.append((doing, needs))
@@ -196,9 +196,11 @@ def scenario(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Scenario:
             name: LocalHost(name=name) for name in DATABASES + PROXIES if name not in scenario.unreachable
         }
         controller = LocalHost()
-        if besides:
+        if preparation:
             raise_if_unreachable(
-                scenario.unreachable, options.limit, lambda: besides(context, hosts, controller)
+                scenario.unreachable,
+                options.limit,
+                lambda: preparation.unreachable_details(context, hosts, controller),
             )
         yield Session(context, found, hosts, controller, NullRecorder(), scenario.unreachable)
 

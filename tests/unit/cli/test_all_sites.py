@@ -112,7 +112,7 @@ def pair(tmp_path, monkeypatch):
     monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
     monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, **more: False)
     monkeypatch.setattr("kbpg.resources.certificate_names.refuse_partial_run_during_rename", lambda *_: None)
-    monkeypatch.setattr("kbpg.cli.install._find_unlisted_hosts", lambda _: [])
+    monkeypatch.setattr("kbpg.cli.apply.membership_facts", lambda _: {})
     monkeypatch.setattr(standby_first, "can_precede_source", lambda _: True)
     monkeypatch.setattr(standby_first, "growing_limits", lambda _: pair.limits)
     monkeypatch.setattr(standby_first, "raise_limits_step", lambda _: pair.step(2, "limits"))

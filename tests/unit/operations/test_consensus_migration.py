@@ -12,9 +12,12 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.cli import consensus_migration as command
+from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Console
+from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import gather
+from kbpg.engine.model import Status
 from kbpg.engine.options import Options
 from kbpg.errors import NotConverged, Refused
 from kbpg.hosts import rest
@@ -30,6 +33,7 @@ from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact
 from kbpg.services.state_file import CONSENSUS_STATE
 from kbpg.session import Session
+from kbpg.steps import PREPARE
 from kbpg.steps.images import patroni_image
 
 CONTEXT = context("external_etcd: {endpoints: ['http://192.0.2.31']}\n")
@@ -114,18 +118,20 @@ class Cluster:
 
     # The command
 
-    def apply_steps(self, session):
-        store = session.context.inventory.consensus
+    def apply_steps(self, run):
+        store = run.session.context.inventory.consensus
         assert {self.running[name] for name in self.hosts} == {store}, "the steps would move nodes"
         self.applied.append(store)
-        return SimpleNamespace(has_failures=self.failing, outcomes=[])
+        if self.failing:
+            run.report.outcomes.append(ResourceOutcome(PREPARE, DATABASES[0], "file", Status.FAILED))
 
     def apply_all(self, store, **options):
         declared = replace(CONTEXT, inventory=CONTEXT.inventory.model_copy(update={"consensus": store}))
         session = Session(declared, None, self.hosts, FakeHost(), None)
         gather(self.hosts, session.known, dict.fromkeys(self.hosts, record_facts(declared)))
         session = replace(session, context=with_store(declared, command.session_record(session).store))
-        return command.apply_with_migration(Options(**options), Console(mask=str), session, self.apply_steps)
+        run = ApplyRun(Options(**options), Console(mask=str), session, ApplyRequest([]))
+        return run.execute(command.with_migration_phases(session, [self.apply_steps]))
 
     def interrupt(self, phase, count=1, store="etcd"):
         with killed_at(phase, self.hosts.values(), count=count):
@@ -134,11 +140,11 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch, clock):
-    fake, prepared = Cluster(), SimpleNamespace(has_failures=False, outcomes=[])
+    fake = Cluster()
     monkeypatch.setattr(consensus_migration, "OneNodeAtATime", lambda _: fake)
     monkeypatch.setattr(consensus_migration, "ImageCheckedRollout", Mock())
     monkeypatch.setattr(command, "confirm_switchover", Mock())
-    monkeypatch.setattr(command, "Run", lambda *_: Mock(apply=lambda _: prepared))
+    monkeypatch.setattr(command, "Run", lambda *_: Mock(apply=lambda _: Report()))
     monkeypatch.setattr(rest, "request", lambda host, *_, **__: SimpleNamespace(status=200, body=host))
     monkeypatch.setattr(NodeFact, "parse", lambda _, status, host: fake.node(host))
     for fact in (RaftFact, EtcdFact, ExternalEtcdFact):
@@ -200,7 +206,7 @@ def test_a_recorded_migration_is_finished_before_it_is_reversed(cluster):
 
 
 def test_no_migration_begins_with_limit_or_after_a_failed_step(cluster):
-    with pytest.raises(Refused, match="cannot migrate to etcd with --limit"):
+    with pytest.raises(Refused, match="cannot migrate to etcd with --host"):
         cluster.apply_all("etcd", limit=frozenset({"db-1"}))
     cluster.failing = True
     assert cluster.apply_all("etcd").has_failures

@@ -27,6 +27,7 @@ from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
+from kbpg.engine.preparation import Preparation
 from kbpg.errors import (
     AccessDenied,
     ConnectionLost,
@@ -119,14 +120,17 @@ def test_partial_session_opens_without_unreachable_hosts(tmp_path: Path) -> None
 def test_background_preparation_finishes_before_the_session_opens(tmp_path: Path) -> None:
     done: list[Context] = []
 
-    def ahead(context: Context) -> None:
-        time.sleep(0.2)  # longer than the hosts take to refuse a connection
-        done.append(context)
-        raise RuntimeError("it comes again where it is needed")
+    class Slow(Preparation):
+        def preload(self, context: Context) -> None:
+            time.sleep(0.2)  # longer than the hosts take to refuse a connection
+            done.append(context)
+            raise RuntimeError("it comes again where it is needed")
 
     with (
         closed_ports() as ports,
-        open_session(write_inventory(tmp_path, ports), "status", RECOVER_CREDENTIALS, ahead=ahead) as session,
+        open_session(
+            write_inventory(tmp_path, ports), "status", RECOVER_CREDENTIALS, preparation=Slow()
+        ) as session,
     ):
         assert done == [session.context]
 
@@ -264,16 +268,19 @@ def test_reachable_hosts_are_still_checked_when_another_host_fails(
 
     asked: list[list[str]] = []
 
-    def besides(context: Context, there: Mapping[str, Writer], controller: Writer) -> list[str]:
-        asked.append(sorted(there))
-        assert not any(host.closed.is_set() for host in hosts.values())
-        return ["db-1: too little memory"]
+    class FindsProblem(Preparation):
+        def unreachable_details(
+            self, context: Context, there: Mapping[str, Writer], controller: Writer
+        ) -> list[str]:
+            asked.append(sorted(there))
+            assert not any(host.closed.is_set() for host in hosts.values())
+            return ["db-1: too little memory"]
 
     monkeypatch.setattr("kbpg.hosts.ssh.connect", connect)
     options = write_inventory(tmp_path, UNUSED)
     with (
         pytest.raises(AccessDenied) as caught,
-        open_session(options, "apply-all", CHANGES, besides=besides),
+        open_session(options, "apply-all", CHANGES, preparation=FindsProblem()),
     ):
         pytest.fail("it opened")
     assert caught.value.lines() == [

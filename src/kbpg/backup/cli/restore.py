@@ -21,8 +21,9 @@ from kbpg.backup.operations.restore_placement import CopyPlacement
 from kbpg.backup.resources.initial_restore import InitialData
 from kbpg.backup.services.agent import describe_recovery
 from kbpg.backup.steps.s07_backup import steps_with_initial_data
+from kbpg.cli.apply import apply_and_print
+from kbpg.cli.apply_run import ApplyRequest
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.install import apply_steps
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_count
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
@@ -217,13 +218,13 @@ def _build_cluster_from_backup(options: Options, initial: InitialData, source: P
         other, _ = read_context(Options(chosen=source), credentials_exist=True)
         _validate_clone_inventory(context, other, source)
         initial = replace(initial, source=other)
-    return apply_steps(
-        options,
+    request = ApplyRequest(
         steps_with_initial_data(initial),
-        doing="restore --from" if source else "restore --from-nothing",
         rebuilds=True,
         other_secrets=all_secrets(initial.source.credentials) if initial.source else (),
     )
+    doing = "restore --from" if source else "restore --from-nothing"
+    return apply_and_print(options, request, doing=doing).exit_code
 
 
 def _validate_clone_inventory(clone: Context, source: Context, path: Path) -> None:

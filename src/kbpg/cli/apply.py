@@ -1,0 +1,133 @@
+"""Apply steps at one site: what `apply-all`, `step` and the commands built on them do."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+
+from kbpg.cli.apply_run import Applied, ApplyRequest, ApplyRun, RunPhase
+from kbpg.cli.console import Console
+from kbpg.cli.session_setup import open_session_with_spinner
+from kbpg.cli.step_preparation import READING_HOSTS_MESSAGE, StepPreparation
+from kbpg.credentials.certificate_store import require_saved_to_disk
+from kbpg.engine.compare import Report
+from kbpg.engine.facts import Facts
+from kbpg.engine.gather import gather
+from kbpg.engine.model import CONTROLLER
+from kbpg.engine.options import Options
+from kbpg.hosts.address_book import update_address_book
+from kbpg.services import tls_change
+from kbpg.services.consensus_record import is_migration_due
+from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
+from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, Session
+
+LAST_SERVICE_STEP = 4
+"""The last step that configures services; later steps only use them."""
+
+
+def apply_steps(run: ApplyRun) -> Report:
+    """Make the hosts match the inventory. A phase that has nothing to do returns at once."""
+    phases: list[RunPhase] = [
+        remove_unlisted_hosts,
+        refuse_partial_rename,
+        accept_both_tls_modes,
+        run_steps,
+    ]
+    if is_migration_due(run.session.context, Facts(run.session.known, CONTROLLER)):
+        from kbpg.cli.consensus_migration import with_migration_phases  # seldom needed
+
+        phases = with_migration_phases(run.session, phases)
+    return run.execute(phases)
+
+
+def connect_and_apply(options: Options, console: Console, request: ApplyRequest, *, doing: str) -> Applied:
+    """Connect to the hosts, lock them, and call `apply_steps`."""
+    started = time.monotonic()
+    if options.limit:
+        request = replace(request, partial_name="--host")
+    needs = INSTALL if request.saves_credentials else CHANGE_ALL_HOSTS
+    needs = replace(needs, migrates=request.migrates, rebuilds=request.rebuilds)
+    checked_steps = [*request.skipped_steps, *request.steps]
+    preparation = StepPreparation(checked_steps, removes_hosts=request.removes_hosts)
+    with open_session_with_spinner(
+        options, console, doing, needs, then=READING_HOSTS_MESSAGE, preparation=preparation
+    ) as session:
+        session.learn(request.other_secrets)
+        if not request.saves_credentials:  # unsaved certificates must never reach a cluster
+            require_saved_to_disk(session.context.pki, session.context.inventory.pki_path)
+        report = apply_steps(ApplyRun(options, console, session, request, preparation))
+    console.stop_spinner()
+    return Applied(report, session.context, time.monotonic() - started, whole=len(request.steps) > 1)
+
+
+def apply_and_print(options: Options, request: ApplyRequest, *, doing: str) -> Applied:
+    """Call `connect_and_apply`, and print its result as that of the command."""
+    with Console.from_options(options) as console:
+        applied = connect_and_apply(options, console, request, doing=doing)
+        applied.print(console, as_json=options.json)
+    return applied
+
+
+# --- Phases ---
+
+
+def remove_unlisted_hosts(run: ApplyRun) -> None:
+    """Nothing is removed if a requirement is not met, which a later phase then reports."""
+    if not run.request.removes_hosts:
+        return
+    session = run.session
+    update_address_book(run.options.state_directory, session.context.inventory)
+    unlisted_hosts = read_unlisted_hosts(session)
+    if not unlisted_hosts:
+        return
+    if run.create_engine(session.context).unmet_requirements(run.request.steps):
+        return
+    from kbpg.cli.host_removal import remove_hosts  # seldom needed
+
+    tls_change.is_tls_mode_changing(session.context, session.hosts, session.known)  # allows both modes
+    run.earlier_changes += remove_hosts(run.options, run.console, session, unlisted_hosts)
+
+
+def refuse_partial_rename(run: ApplyRun) -> None:
+    """Only a full run can change the names in the certificates."""
+    from kbpg.resources.certificate_names import refuse_partial_run_during_rename  # loaded while connecting
+
+    if run.request.partial_name:
+        refuse_partial_run_during_rename(run.session.context, run.session.hosts, run.request.partial_name)
+
+
+def accept_both_tls_modes(run: ApplyRun) -> None:
+    """If `tls` has changed, configure all services for a transitional state that accepts both modes."""
+    session = run.session
+    context = session.context
+    request = run.request
+    if not tls_change.is_tls_mode_changing(context, session.hosts, session.known, adopting=request.adopting):
+        return
+    if request.partial_name:
+        tls_change.refuse_partial_tls_change(context, request.partial_name)
+    run.create_engine(context).stages(request.steps)  # raises any error before the first change
+    mode = context.inventory.tls.mode
+    run.listener.report_progress(
+        CONTROLLER, f"tls: changing to {mode}; first configuring all services to accept both modes"
+    )
+    transitional = replace(context, accepts_both_tls_modes=True)
+    service_steps = [step for step in request.steps if step.number <= LAST_SERVICE_STEP]
+    run.report = run.create_engine(transitional).apply(service_steps)
+
+
+def run_steps(run: ApplyRun) -> None:
+    """Check all requirements, then fix what differs, step by step. `steps/__init__.py` lists the steps."""
+    from kbpg.steps.partial_run import access_check_steps  # not needed before the hosts are connected
+
+    steps = run.request.steps
+    only_checked = [*run.request.skipped_steps, *access_check_steps(steps)]
+    engine = run.create_engine(run.session.context)
+    engine.report.outcomes.extend(run.report.outcomes)
+    run.report = engine.apply(steps, only_checked)
+
+
+def read_unlisted_hosts(session: Session) -> list[UnlistedHost]:
+    if session.context.sibling:  # an upgrade has already refused other db hosts
+        return []
+    gather(session.hosts, session.known, membership_facts(session.context))
+    return find_unlisted_hosts(session.context, Facts(session.known, CONTROLLER))

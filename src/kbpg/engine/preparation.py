@@ -1,0 +1,42 @@
+"""A command's part in opening its session."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import FactsByHost
+from kbpg.hosts.host import Writer
+
+
+class Preparation:
+    """What a command does while its session is being opened; by default, nothing."""
+
+    def preload(self, context: Context) -> None:
+        """Import and compute in advance. This runs in its own thread while the hosts are being connected."""
+
+    def first_queries(self, context: Context) -> FactsByHost:
+        """Return the facts to read as soon as the hosts are locked, in one batch with the session's own."""
+        return {}
+
+    def unreachable_details(
+        self, context: Context, reachable: Mapping[str, Writer], controller: Writer
+    ) -> Sequence[str]:
+        """Return further lines for the error that required hosts are unreachable."""
+        return ()
+
+
+NO_PREPARATION = Preparation()
+
+
+@dataclass(frozen=True)
+class ExplainUnreachable(Preparation):
+    """Explains why the command cannot do without an unreachable host."""
+
+    reason: str
+
+    def unreachable_details(
+        self, context: Context, reachable: Mapping[str, Writer], controller: Writer
+    ) -> Sequence[str]:
+        return [self.reason]
