@@ -117,11 +117,16 @@ def accept_both_tls_modes(run: ApplyRun) -> None:
 
 def run_steps(run: ApplyRun) -> None:
     """Check all requirements, then fix what differs, step by step. `steps/__init__.py` lists the steps."""
-    from kbpg.steps.partial_run import access_check_steps  # not needed before the hosts are connected
+    from kbpg.steps import partial_run  # not needed before the hosts are connected
 
+    context = run.session.context
     steps = run.request.steps
-    only_checked = [*run.request.skipped_steps, *access_check_steps(steps)]
-    engine = run.create_engine(run.session.context)
+    only_checked = [
+        *run.request.skipped_steps,
+        *partial_run.access_check_steps(steps, run.request.skipped_steps),
+        *partial_run.limit_check_steps(context, steps),
+    ]
+    engine = run.create_engine(context)
     engine.report.outcomes.extend(run.report.outcomes)
     run.report = engine.apply(steps, only_checked)
 

@@ -77,6 +77,9 @@ def plan_site(options: Options, console: Console, steps: Sequence[Step], *, remo
 def _plan_steps_and_migration(
     session: Session, steps: Sequence[Step], preparation: StepPreparation
 ) -> Report:
+    from kbpg.steps.partial_run import limit_check_steps  # not needed before the hosts are connected
+
+    steps = [*steps, *limit_check_steps(session.context, steps)]
     run = Run(
         session.context, session.hosts, session.controller, known=preparation.stages_for(session.context)
     )

@@ -105,7 +105,7 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
         require_saved_to_disk(site.context.pki, site.context.inventory.pki_path)
     context = site.context.limited_to(_hosts_for_step(site, repair.host))
     run = Run(context, site.hosts, site.controller, bench.listener)
-    report = run.apply((step,), [*after, *access_check_steps([step])])
+    report = run.apply((step,), [*after, *access_check_steps([step], after)])
     failed = report.outcomes_with_status(Status.FAILED)
     if failed:
         error = failed[0].error

@@ -48,10 +48,15 @@ RulePart = Literal["server", "pooler", "roles"]
 
 @dataclass(frozen=True)
 class Transition:
-    """One route's rules on the hosts, and in the inventory."""
+    """One route's rules on the hosts, and in the inventory.
+
+    Clients connect to `host`, which has the firewall and PgBouncer. `nodes` are the db hosts with `old.server`.
+    """
 
     old: Rules
     new: Rules
+    host: str
+    nodes: Sequence[str]
 
     def intermediate_rules(self, *, in_order: bool) -> Iterator[Rules]:
         """Yield the rules that may hold meanwhile. The firewall changes first, and the roles last.
@@ -115,13 +120,13 @@ class NoAccidentalAdmission(Requirement):
         cases = [
             Case(between, (each.old, each.new))
             for each in self._transitions(facts)
-            for between in self._rules_meanwhile(each)
+            for between in self._rules_meanwhile(each, facts)
         ]
         own = {LOOPBACK, *(host.address for site in self._context.inventory.sites for host in site.hosts)}
         found = find_admissions(cases, ignored_addresses=own, tls_only=True)
         return self._describe_problem(found) if found else []
 
-    def _rules_meanwhile(self, transition: Transition) -> Iterator[Rules]:
+    def _rules_meanwhile(self, transition: Transition, facts: Facts) -> Iterator[Rules]:
         return transition.intermediate_rules(in_order=not self._context.scope.is_limited)
 
     def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
@@ -140,16 +145,20 @@ class NoAccidentalAdmission(Requirement):
         tls = TlsState(inventory.tls.mode)
         desired = _as_read(access_rules.pg_hba_records(inventory, tls.hba_record_type))
 
+        servers: dict[str, tuple[HbaRecord, ...]] = {}
+
         def transition(
             host: Host, route: Route, server: tuple[HbaRecord, ...], proxy: str | None
         ) -> Transition:
             port = route.ports[0]
+            nodes = [name for name in servers if servers[name] == server] if proxy else [host.name]
             return Transition(
                 Rules(route, self._read_firewall(facts, host, port), server, old_roles, proxy),
                 Rules(route, _desired_firewall(inventory, host, port), desired, new_roles, proxy),
+                host.name,
+                nodes,
             )
 
-        servers = {}
         for node in self._context.db_hosts:
             if file := facts.get_or_none(self._pg_hba, node.name):
                 servers[node.name] = read_records(file.text or "")
@@ -160,9 +169,9 @@ class NoAccidentalAdmission(Requirement):
             for server in dict.fromkeys(servers.values()):
                 yield transition(host, Route(PROXIES, (ports.primary, ports.replicas)), server, host.address)
                 pooled = transition(host, Route(PROXIES, (ports.pgbouncer,)), server, host.address)
-                yield Transition(
-                    replace(pooled.old, pooler=pooler), replace(pooled.new, pooler=_desired_pooler(inventory))
-                )
+                old = replace(pooled.old, pooler=pooler)
+                new = replace(pooled.new, pooler=_desired_pooler(inventory))
+                yield replace(pooled, old=old, new=new)
 
     def _read_firewall(self, facts: Facts, host: Host, port: int) -> Networks:
         found = facts.get_or_none(self._firewall, host.name)
@@ -214,11 +223,15 @@ class NoAdmissionByPartialRun(NoAccidentalAdmission):
 
     id = "logins admitted by a partial run"
 
-    def __init__(self, context: Context, parts: Collection[RulePart]) -> None:
+    def __init__(self, context: Context, parts: Collection[RulePart], *, lists_admissions: bool) -> None:
         super().__init__(context, adopting=False)
         self._parts = parts
+        self._lists_admissions = lists_admissions
 
-    def _rules_meanwhile(self, transition: Transition) -> Iterator[Rules]:
+    def admissions(self, facts: Facts) -> Sequence[Admission]:
+        return super().admissions(facts) if self._lists_admissions else ()
+
+    def _rules_meanwhile(self, transition: Transition, facts: Facts) -> Iterator[Rules]:
         return transition.partly_applied_rules(self._parts)
 
     def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
@@ -226,6 +239,50 @@ class NoAdmissionByPartialRun(NoAccidentalAdmission):
             "this command would apply only some of the inventory's access changes, and so admit",
             *(f"  {each}" for each in found),
             "hint: run kbpg apply-all first",
+        ]
+
+
+class NoAdmissionOutsideLimit(NoAccidentalAdmission):
+    """The same for the end of a run with --host: the roles change on all hosts, but their rules only on some.
+
+    A host outside the limit that cannot be read is assumed to have the rules that the others have now.
+    """
+
+    id = "logins admitted outside the limit"
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context, adopting=False)
+
+    def admissions(self, facts: Facts) -> Sequence[Admission]:
+        return ()  # step 01 lists them
+
+    def _rules_meanwhile(self, transition: Transition, facts: Facts) -> Iterator[Rules]:
+        unread_nodes = self._unread_outside_limit(facts, self._pg_hba, self._context.db_names)
+        unread_proxies = self._unread_outside_limit(facts, self._ini, self._context.proxy_names)
+
+        def rules_on(name: str) -> Rules:
+            return transition.new if name in self._context.scope else transition.old
+
+        for node in (*transition.nodes, *unread_nodes):
+            entrances = (transition.host, *unread_proxies) if transition.old.proxy else (node,)
+            for entrance in entrances:
+                yield replace(rules_on(entrance), server=rules_on(node).server, roles=transition.new.roles)
+
+    def _unread_outside_limit(self, facts: Facts, fact: Fact[object], names: Iterable[str]) -> list[str]:
+        unread = []
+        for name in names:
+            try:
+                facts.get(fact, name)
+            except NotKnown:
+                if name not in self._context.scope:
+                    unread.append(name)
+        return unread
+
+    def _describe_problem(self, found: Sequence[Admission]) -> list[str]:
+        return [
+            "roles change on all hosts, but those outside --host keep their access rules, and so would admit",
+            *(f"  {each}" for each in found),
+            "hint: run kbpg apply-all without --host, or postpone the change to this role until that is possible",
         ]
 
 

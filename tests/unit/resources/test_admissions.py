@@ -23,7 +23,7 @@ from kbpg.services.templates import render
 from kbpg.sites.cli.new_roles import roles_without_rules
 from kbpg.steps import ALL
 from kbpg.steps.node import render_patroni_config
-from kbpg.steps.partial_run import access_check_steps
+from kbpg.steps.partial_run import access_check_steps, limit_check_steps
 from kbpg.steps.s05_pgvector import role_stages
 
 NETWORK, INSIDE, OUTSIDE = "198.51.100.0/24", "198.51.100.7", "203.0.113.7"
@@ -56,7 +56,7 @@ def node(role):
     return NodeFact(8008).parse(200, {"state": "running", "role": role})
 
 
-def facts_of(installed, resource, by_hand=(), role="primary"):
+def facts_of(installed, resource, by_hand=(), role="primary", down=()):
     """Return the facts of hosts to which `installed` was applied, and where SQL has created further roles."""
     inventory, answers = installed.inventory, {}
     roles = {each.name: (each.login, each.replication, each.member_of) for each in inventory.roles}
@@ -80,7 +80,7 @@ def facts_of(installed, resource, by_hand=(), role="primary"):
                 for name, each in roles.items()
             },
         }
-    return knowing(answers, CLUSTER)
+    return knowing({name: answers[name] for name in answers if name not in down}, CLUSTER)
 
 
 def after(installed, desired):
@@ -324,8 +324,8 @@ def test_replacing_a_rule_by_the_firewall_is_refused_only_with_limit():
     assert compared(installed, desired.limited_to([*DATABASES, PROXIES[0]])).change
 
 
-def compared_for_steps(numbers, installed, desired):
-    (check,) = access_check_steps([ALL[number] for number in numbers])
+def compared_for_steps(numbers, installed, desired, skipped=()):
+    (check,) = access_check_steps([ALL[number] for number in numbers], skipped)
     (stage,) = check.stages(after(installed, desired))
     (item,) = stage.items
     return compare(item, facts_of(installed, item.resource))
@@ -357,6 +357,45 @@ def test_the_steps_before_a_limited_role_is_created_run_alone(number):
 @pytest.mark.parametrize("steps", [ALL, steps_before_source(ALL), [ALL[0], raise_limits_step({})]])
 def test_no_run_of_apply_all_counts_as_partial(steps):
     assert access_check_steps(steps) == []
+
+
+def refusals_with_limit(installed, desired, outside, down=()):
+    """Return what the access checks of `apply-all` report if --host leaves out these hosts."""
+    limited = after(installed, desired).limited_to(
+        [name for name in desired.host_names if name not in outside]
+    )
+    steps = [ALL[1], *limit_check_steps(limited, ALL)]
+    items = [item for each in steps for stage in each.stages(limited) for item in stage.items]
+    checks = [item for item in items if isinstance(item.resource, NoAccidentalAdmission)]
+    results = [compare(item, facts_of(installed, item.resource, down=down)) for item in checks]
+    return [line for each in results if each.change for line in each.lines]
+
+
+@pytest.mark.parametrize("outside", [PROXIES[-1], DATABASES[-1]])
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_limited_role_is_not_created_while_a_host_outside_the_limit_lacks_its_rule(outside, is_down):
+    lines = refusals_with_limit(cluster(), cluster({"access": NEAR}), [outside], [outside] * is_down)
+    assert any(line.startswith("  role ann to any database from any network") for line in lines)
+    assert "without --host" in lines[-1]
+
+
+@pytest.mark.parametrize("outside", [PROXIES[-1], DATABASES[-1]])
+@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize(
+    ("installed", "desired"),
+    [({"access": NEAR}, {"access": NEAR}), (None, {}), ({}, {"access": NEAR}), ({"access": NEAR}, None)],
+    ids=["no change", "role without a rule", "rule for an existing role", "removed role"],
+)
+def test_a_limit_that_admits_nobody_by_accident_is_allowed(installed, desired, outside, is_down):
+    assert refusals_with_limit(cluster(installed), cluster(desired), [outside], [outside] * is_down) == []
+
+
+def test_a_limit_with_all_hosts_can_create_a_limited_role():
+    assert refusals_with_limit(cluster(), cluster({"access": NEAR}), []) == []
+
+
+def test_a_single_step_leaves_the_list_of_new_logins_to_step_01():
+    assert compared_for_steps([4], cluster({"access": NEAR}), cluster({}), skipped=ALL[:4]).admissions == ()
 
 
 def test_a_partial_run_lists_whom_it_admits():
