@@ -23,7 +23,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from kbpg.drills.catalogue import ALL_DRILLS
+from kbpg.capabilities import CAPABILITIES
+from kbpg.drills.catalogue import all_drills
 from monitored import Monitored, last_line, monitored
 
 QUIET = ("switchover", "rolling-restart")
@@ -159,7 +160,7 @@ def spoken(alert: Result) -> str:
 
 def main() -> int:
     """Run them, print the table, return an exit code."""
-    names = [each.name for each in ALL_DRILLS]
+    names = [each.name for each in all_drills(CAPABILITIES)]
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--lab", type=Path, default=Path(".lab"), help="the lab's directory")
     parser.add_argument("--only", default=",".join(names), help="drills, separated by commas; or none")

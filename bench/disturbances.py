@@ -21,6 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console
 from kbpg.cli.drill import run_drill_series
 from kbpg.cluster import consensus_members
@@ -304,7 +305,11 @@ def run(inventory: Path, preset: str, drill: Drill) -> Run:
     """Run one disturbance, and return how often the leadership changed and how long the slowest client waited."""
     with Console(color=False, mask=lambda text: text) as console:
         found = run_drill_series(
-            Options(chosen=inventory), console, DrillRequest((drill.name,)), (drill,), ClientMix()
+            Options(chosen=inventory, capabilities=CAPABILITIES),
+            console,
+            DrillRequest((drill.name,)),
+            (drill,),
+            ClientMix(),
         )
     (done,) = found.done or (None,)
     problems = [*([found.broken_off] if found.broken_off else []), *(done.problems if done else [])]

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 import typer
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import console
 from kbpg.cli.app import build_root_command
 from kbpg.cli.former_spellings import to_current_spelling
@@ -24,7 +25,7 @@ GC_THRESHOLD = 200_000
 
 def run_command_line(arguments: Sequence[str]) -> int:
     """Run one command line (without the program name) and return the exit code. Never raises."""
-    options = Options(words=redact_arguments(arguments))
+    options = Options(words=redact_arguments(arguments), capabilities=CAPABILITIES)
     _clear_libpq_environment()
     code = _run_and_report_errors(to_current_spelling(arguments), options)
     console.record_exit_code(code, options)
@@ -45,7 +46,8 @@ def _run_and_report_errors(arguments: Sequence[str], options: Options) -> int:
     try:
         options.passwords = SudoPasswords.from_environment(os.environ)
         with failpoint_enabled(os.environ.get(FAILPOINT_VARIABLE, "")):
-            code = build_root_command().main(list(arguments), "kbpg", standalone_mode=False, obj=options)
+            root = build_root_command(options.capabilities)
+            code = root.main(list(arguments), "kbpg", standalone_mode=False, obj=options)
     except KbpgError as error:
         return console.report_error(error, options)
     except typer.TyperException as error:

@@ -1,12 +1,12 @@
-"""The list of capabilities. No other module of the core may name one of their modules."""
+"""The list of capabilities. Only the entry point imports it, and no other module of the core names one of them."""
 
 from __future__ import annotations
 
-from kbpg.backup.capability import Backup
-from kbpg.capability import Capability
-from kbpg.cdc.capability import Cdc
-from kbpg.migration.capability import Migration
-from kbpg.monitoring.capability import Monitoring
-from kbpg.sites.capability import Sites
+from kbpg.backup.capability import BACKUP
+from kbpg.cdc.capability import CDC
+from kbpg.engine.capability import Capabilities
+from kbpg.migration.capability import MIGRATION
+from kbpg.monitoring.capability import MONITORING
+from kbpg.sites.capability import SITES
 
-CAPABILITIES: tuple[Capability, ...] = (Backup(), Monitoring(), Migration(), Cdc(), Sites())
+CAPABILITIES = Capabilities((BACKUP, MONITORING, MIGRATION, CDC, SITES))

@@ -19,7 +19,6 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Protocol
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import rotation
 from kbpg.credentials.file import (
     ParsedCredentialsFile,
@@ -58,14 +57,8 @@ from kbpg.services.consensus_record import (
 from kbpg.services.locked_roles import rule_file_facts, with_locked_roles
 from kbpg.services.serving import serving_context
 from kbpg.services.state_file import UPGRADE_STATE
-from kbpg.workflow import (
-    OpeningSession,
-    UnfinishedWork,
-    Workflow,
-    find_interrupted_on_hosts,
-    find_unfinished_on_controller,
-    finish_unfinished_work,
-)
+from kbpg.unfinished import find_interrupted_on_hosts, find_unfinished_on_controller, finish_unfinished_work
+from kbpg.workflow import OpeningSession, SessionHooks, UnfinishedWork, Workflow
 
 if TYPE_CHECKING:
     from kbpg.engine.options import Options
@@ -404,6 +397,7 @@ def _load_inventory_and_credentials(
         scope=Scope(options.limit),
         pki=pki,
         etcd_certificates=load_etcd_certificates(inventory, lenient=lenient),
+        capabilities=options.capabilities,
     )
     return with_unfinished_rotation(context, found), found
 
@@ -437,7 +431,7 @@ def _read_missing_passwords_from_hosts(
         with_adopted_passwords,
     )
 
-    taken = read_passwords_from_hosts(context.inventory, hosts)
+    taken = read_passwords_from_hosts(context.inventory, hosts, context.capabilities)
     redactor.add(taken.seen)
     whole = with_adopted_passwords(found, taken, strict=strict)
     credentials = replace(complete_credentials(whole), previous=context.credentials.previous)
@@ -565,10 +559,9 @@ def open_session(
                 f"kbpg {doing} cannot run during a major version upgrade",
                 hint="end it with kbpg upgrade --finish or --undo",
             )
-        for capability in (
-            CAPABILITIES if (needs.lock or doing == "validate") and not needs.replaces_ca else ()
-        ):
-            capability.before_command(replace(opening, context=context), doing)
+        if (needs.lock or doing == "validate") and not needs.replaces_ca:
+            for hooks in context.capabilities.hooks(SessionHooks):
+                hooks.before_command(replace(opening, context=context), doing)
         if needs.lock:
             finish_unfinished_work(replace(opening, context=context), left, interrupted)
         if needs.lock and context.sibling:  # an interrupted cutover may have ended either way

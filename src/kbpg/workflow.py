@@ -3,28 +3,25 @@
 A workflow writes a state file before its first change and removes it after its last. Every session checks for those
 on the controller; only one that takes the lock checks the hosts. If a file exists, the function `unfinished` of the
 workflow's module returns what is left, and the session warns about it, refuses to run, or finishes it. To add a
-workflow, write that function and list it in `list_workflows` or in its capability. See also `phases.py`.
+workflow, write that function and list it in `unfinished.py` or in `SessionHooks`. See also `phases.py`.
 """
 
 from __future__ import annotations
 
-import importlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from kbpg.capabilities import CAPABILITIES
-from kbpg.credentials.rotation import pending_file_path
+from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore
-from kbpg.engine.gather import gather, make_cluster_site
-from kbpg.engine.model import CONTROLLER, Site
+from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
-from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, StateFile
+from kbpg.services.state_file import StateFile
 
 DRILL_STATE_FILE = "drill.json"
 
@@ -72,57 +69,13 @@ class Workflow:
     only_before_pause: bool = False
 
 
-def list_workflows() -> list[Workflow]:
-    """Return them in the order in which they are finished. A capability may build on those listed before it."""
-    return [
-        Workflow(
-            "kbpg.operations.password_rotation",
-            lambda context, _: pending_file_path(context.inventory.credentials_path),
-        ),
-        Workflow("kbpg.drills.undo", lambda _, options: options.state_directory / DRILL_STATE_FILE),
-        *(workflow for each in reversed(CAPABILITIES) for workflow in each.workflows()),
-        Workflow("kbpg.operations.raft", RAFT_REBUILD_STATE, only_before_pause=True),
-        Workflow("kbpg.cluster.pooler_pause", PAUSE_STATE, only_before_pause=True),
-    ]
+@dataclass(frozen=True)
+class SessionHooks(Hooks):
+    """What a capability adds to the start of a command. Every session loads them, so they must import little."""
 
+    kind = HookKind.SESSION
 
-def _load_unfinished_work(
-    workflows: list[Workflow], context: Context, options: Options
-) -> list[UnfinishedWork]:
-    found = (importlib.import_module(each.module).unfinished(context, options) for each in workflows)
-    return [work for work in found if work]
-
-
-def find_unfinished_on_controller(context: Context, options: Options) -> list[UnfinishedWork]:
-    found = [
-        each
-        for each in list_workflows()
-        if not isinstance(each.state, StateFile) and each.state(context, options).exists()
-    ]
-    return _load_unfinished_work(found, context, options)
-
-
-def find_interrupted_on_hosts(
-    opening: OpeningSession, known: FactStore, also: FactsByHost, *, pauses: bool
-) -> list[Workflow]:
-    """Return the workflows that have a state file on a host. `also` is read into `known` in the same round trip."""
-    files = {
-        each: each.state
-        for each in list_workflows()
-        if isinstance(each.state, StateFile) and (pauses or not each.only_before_pause)
-    }
-    wanted = dict[str, list[Fact[object]]]()
-    for facts_by_host in (also, *(file.facts_by_host(opening.context) for file in files.values())):
-        for name, facts in facts_by_host.items():
-            wanted.setdefault(name, []).extend(facts)
-    gather(opening.hosts, known, wanted)
-    return [
-        each for each, file in files.items() if file.hosts_having(opening.context, Facts(known, CONTROLLER))
-    ]
-
-
-def finish_unfinished_work(
-    opening: OpeningSession, on_controller: list[UnfinishedWork], on_hosts: list[Workflow]
-) -> None:
-    for work in (*on_controller, *_load_unfinished_work(on_hosts, opening.context, opening.options)):
-        work.finish(opening)
+    workflows: Sequence[Workflow] = ()
+    """Its operations that must not stay half-done."""
+    before_command: Callable[[OpeningSession, str], None] = lambda opening, doing: None
+    """Raises `Refused` if this command, which writes to the cluster or its hosts, must not run."""

@@ -2,6 +2,7 @@
 
 from functools import cache
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.app import build_root_command
 from kbpg.engine.options import Options
 
@@ -15,7 +16,7 @@ def invoke(line, options):
 
 def parse(words):
     """Return the context of the command that these words would run. Raises typer's usage errors."""
-    context = root_command().make_context("kbpg", list(words), obj=Options())
+    context = root_command().make_context("kbpg", list(words), obj=Options(capabilities=CAPABILITIES))
     while rest := [*context._protected_args, *context.args]:
         name, command, rest = context.command.resolve_command(context, rest)
         context = command.make_context(name, rest, parent=context)

@@ -19,6 +19,7 @@ from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cdc.services.slots import NodeSlots, SlotsFact
 from kbpg.cluster.assessment.queries import PostgresStatus, ReplicationConnection
 from kbpg.credentials import scram
@@ -29,6 +30,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, LoginRejected, NotKnown, RestFact, SqlFact
 from kbpg.engine.model import ABSENT, CLUSTER, CONTROLLER, Resource
 from kbpg.errors import HostError
+from kbpg.health.collect import snapshot_queries
 from kbpg.health.diagnose import Diagnosis, run_checks
 from kbpg.health.incident_queries import DiskContentsFact
 from kbpg.health.queries import (
@@ -40,7 +42,6 @@ from kbpg.health.queries import (
     StepResources,
     SwappedFact,
     UnknownStatementsFact,
-    build_diagnosis_queries,
     list_step_resources,
 )
 from kbpg.health.snapshot import Snapshot
@@ -137,7 +138,12 @@ def context(text: str = INVENTORY) -> Context:
     """Return the inventory and credentials of a simulated cluster."""
     parsed = load.parse(text, Path("inventory.yaml"))
     own = {name: generate_password() for name in parsed.login_roles}
-    return Context(parsed, dataclasses.replace(CREDENTIALS, roles=own), pki=placeholders(parsed))
+    return Context(
+        parsed,
+        dataclasses.replace(CREDENTIALS, roles=own),
+        pki=placeholders(parsed),
+        capabilities=CAPABILITIES,
+    )
 
 
 CREDENTIALS = generate("kb_admin", "kb_app")
@@ -185,7 +191,7 @@ class Scenario:
         self.taken: float | None = None
         self.answers: dict[str, dict[str, Any]] = {}
         self.named: dict[str, dict[str, Any]] = {}
-        for host, facts in build_diagnosis_queries(self.context, self._items).items():
+        for host, facts in snapshot_queries(self.context, self._items).items():
             logs = [LogsFact(self.containers(host).names)] if host != CONTROLLER else []
             for fact in (*facts, *logs):
                 self.named.setdefault(host, {})[fact.key] = fact

@@ -22,6 +22,7 @@ from tests.fakes.fake_docker import docker, image, with_docker
 from tests.fakes.fake_host import FakeDirectory, FakeHost
 from tests.fakes.small_cluster import DATABASES, HOSTS, PROXIES
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster import pooler_pause
 from kbpg.credentials import certificate_store, scram
 from kbpg.credentials.certificates import pki_for_inventory
@@ -97,7 +98,7 @@ class Scenario:
 
     @property
     def options(self) -> Options:
-        return Options(chosen=self.directory / "inventory.yaml", color=False)
+        return Options(chosen=self.directory / "inventory.yaml", color=False, capabilities=CAPABILITIES)
 
     @contextlib.contextmanager
     def act(self, text: str) -> Iterator[None]:

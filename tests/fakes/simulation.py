@@ -11,6 +11,7 @@ from tests.fakes.failpoints import Killed, killed_at
 from tests.fakes.fake_host import FakeFile, FakeHost, UnsupportedByFake
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
@@ -89,7 +90,10 @@ class Simulation:
 
     def run_command(self, module, line, open_site):
         """Run a command line with --yes; `open_site` stands for the session that `module` opens."""
-        options, session = Options(yes=True), SimpleNamespace(learn=lambda secrets: None)
+        options, session = (
+            Options(yes=True, capabilities=CAPABILITIES),
+            SimpleNamespace(learn=lambda secrets: None),
+        )
         self.monkeypatch.setattr(module, "open_session_with_spinner", lambda *_: nullcontext(session))
         self.monkeypatch.setattr(module, "site_for_session", lambda *_: open_site(options))
         invoke(line, options)

@@ -13,13 +13,14 @@ from tests.fakes.simulation import OK
 from tests.fakes.small_cluster import CREDENTIALS, HOSTS
 from tests.fakes.upgrade_simulation import UpgradeSimulation, major_of
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.load import load
-from kbpg.migration.capability import Migration
 from kbpg.migration.cli import sites as cli_sites
+from kbpg.migration.cli.hooks import HOOKS
 from kbpg.migration.health.diagnosis import MIGRATION_CHECKS
 from kbpg.migration.operations import check, routes, sides, standby, upgrade
 from kbpg.migration.services.state import read_state_files, serving_context
@@ -51,7 +52,9 @@ def write_sites(directory):
         (directory / name).mkdir()
         (directory / name / "inventory.yaml").write_text(yaml.safe_dump(settings))
     inventories = [load(directory / name / "inventory.yaml") for name in by_name]
-    return [Context(each, CREDENTIALS, pki=placeholders(each)) for each in inventories]
+    return [
+        Context(each, CREDENTIALS, pki=placeholders(each), capabilities=CAPABILITIES) for each in inventories
+    ]
 
 
 class SiteUpgradeSimulation(UpgradeSimulation):
@@ -90,7 +93,7 @@ class SiteUpgradeSimulation(UpgradeSimulation):
         self.monkeypatch.setattr(cli_sites, "open_session_with_spinner", open_session)
         self.monkeypatch.setattr(cli_sites, "site_for_session", lambda site, _: site)
         chosen = (self.standby_context if at_standby else self.context).inventory.path
-        return invoke(f"upgrade {arguments}", Options(chosen=chosen, yes=True))
+        return invoke(f"upgrade {arguments}", Options(chosen=chosen, yes=True, capabilities=CAPABILITIES))
 
     def refusal(self, doing, context=None):
         """Return why the session refuses this command at the standby, whose hosts are all reachable."""
@@ -98,7 +101,7 @@ class SiteUpgradeSimulation(UpgradeSimulation):
         site = replace(super().site(), context=context)
         context = serving_context(context, read_state_files(site))
         try:
-            Migration().before_command(SimpleNamespace(context=context, make_site=lambda: site), doing)
+            HOOKS.before_command(SimpleNamespace(context=context, make_site=lambda: site), doing)
         except Refused as error:
             return error.message
         return None

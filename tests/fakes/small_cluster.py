@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeFile, FakeHost
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
@@ -43,7 +44,7 @@ CREDENTIALS = Credentials(
 
 def context(settings: str = "", cluster: str = "name: kb") -> Context:
     inventory = parse(f"cluster: {{{cluster}}}\n{settings}{HOSTS}", "i.yaml")
-    return Context(inventory, CREDENTIALS, pki=placeholders(inventory))
+    return Context(inventory, CREDENTIALS, pki=placeholders(inventory), capabilities=CAPABILITIES)
 
 
 @dataclass

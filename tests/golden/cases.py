@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
@@ -82,7 +83,9 @@ def other_files(inventory: Inventory, host: Host, program: str) -> dict[str, str
     """Return the files that `program` reads besides its configuration, by container path. Certificates are
     generated.
     """
-    context = Context(inventory, credentials(PLAIN), pki=pki_for_inventory(inventory))
+    context = Context(
+        inventory, credentials(PLAIN), pki=pki_for_inventory(inventory), capabilities=CAPABILITIES
+    )
     found = tls_file_contents(context, host, bundle=program == "haproxy")
     names = SCRIPTS if program == "haproxy" else ()
     scripts = {f"/etc/haproxy/{name}": render(f"haproxy/{name}") for name in names}

@@ -2,14 +2,15 @@
 
 from itertools import count, islice
 
-from kbpg.drills.soak.events import EVENTS, skipped_events
+from kbpg.capabilities import CAPABILITIES
+from kbpg.drills.soak.events import all_events, skipped_events
 from kbpg.drills.soak.schedule import schedule
 from kbpg.inventory.load import load
 
 
 def available_events(cluster):
-    skipped = skipped_events(load(cluster.inventory), lab=True)
-    return [event for event in EVENTS if event.name not in skipped]
+    skipped = skipped_events(load(cluster.inventory), CAPABILITIES, lab=True)
+    return [event for event in all_events(CAPABILITIES) if event.name not in skipped]
 
 
 def soak_command(cluster, names, length=1, *, restores=1, start=0):

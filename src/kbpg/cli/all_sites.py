@@ -10,7 +10,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session_setup import CONNECT_DEADLINE, peer_options, site_for_session
 from kbpg.cluster.combined_sites import await_replay
@@ -18,6 +17,7 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
+from kbpg.health.status_hooks import StatusHooks
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
@@ -243,7 +243,8 @@ def connect_site(target: Target, console: Console, stack: ExitStack) -> Target:
 
 
 def read_site_role(site: Site) -> SiteRole | None:
-    return next(filter(None, (each.site_role(site) for each in CAPABILITIES)), None)
+    roles = (hooks.site_role(site) for hooks in site.context.capabilities.hooks(StatusHooks))
+    return next(filter(None, roles), None)
 
 
 def whole_system_command(inventory: Inventory, command: str) -> str:

@@ -12,9 +12,8 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.capabilities import CAPABILITIES
-from kbpg.capability import CommandEntry
 from kbpg.cli.options import add_global_options, add_global_options_recursively
+from kbpg.engine.capability import Capabilities, CommandEntry
 from kbpg.version import kbpg_version
 
 DAILY_COMMANDS = (
@@ -91,31 +90,34 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
 }
 
 
-def _with_capability_commands(section: Sequence[CommandEntry]) -> Iterator[CommandEntry]:
+HelpSections = Mapping[str, Mapping[str, CommandEntry]]
+"""The commands by section title and name."""
+
+
+def _with_capability_commands(
+    section: Sequence[CommandEntry], capabilities: Capabilities
+) -> Iterator[CommandEntry]:
     for entry in section:
-        yield from (added for each in CAPABILITIES for added in each.commands if added.before == entry.name)
+        yield from (added for added in capabilities.commands if added.before == entry.name)
         yield entry
 
 
-def _help_sections() -> dict[str, dict[str, CommandEntry]]:
+def help_sections(capabilities: Capabilities) -> HelpSections:
+    """Return what `kbpg --help` shows, in its order."""
     daily: dict[str, CommandEntry] = {}
     others: dict[str, dict[str, CommandEntry]] = {title: {} for title in CORE_COMMANDS}
     for title, entries in CORE_COMMANDS.items():
-        for entry in _with_capability_commands(entries):
+        for entry in _with_capability_commands(entries, capabilities):
             section = daily if entry.name in DAILY_COMMANDS else others[title]
             section[entry.name] = entry
     return {"Daily work": {name: daily[name] for name in DAILY_COMMANDS}, **others}
 
 
-HELP_SECTIONS = _help_sections()
-"""What `kbpg --help` shows, in its order."""
-
-
 class _LazyCommands(Mapping[str, Any]):
     """The commands by name, each imported on first lookup."""
 
-    def __init__(self) -> None:
-        self._entries = {name: entry for section in HELP_SECTIONS.values() for name, entry in section.items()}
+    def __init__(self, sections: HelpSections) -> None:
+        self._entries = {name: entry for section in sections.values() for name, entry in section.items()}
         self._loaded: dict[str, Any] = {}
 
     def __getitem__(self, name: str) -> Any:
@@ -137,13 +139,12 @@ class _LazyCommands(Mapping[str, Any]):
 class _RootGroup(typer.core.TyperGroup):
     """The top-level `kbpg` command."""
 
-    def __init__(self, **settings: Any) -> None:
-        super().__init__(**{**settings, "commands": _LazyCommands()})
+    sections: HelpSections
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         """Write the help sections, with their columns aligned."""
-        width = max(len(name) for section in HELP_SECTIONS.values() for name in section)
-        for title, section in HELP_SECTIONS.items():
+        width = max(len(name) for section in self.sections.values() for name in section)
+        for title, section in self.sections.items():
             with formatter.section(title):
                 formatter.write_dl([(name.ljust(width), entry.summary) for name, entry in section.items()])
 
@@ -174,8 +175,10 @@ def _root_callback(
     pass
 
 
-def build_root_command() -> Any:
+def build_root_command(capabilities: Capabilities) -> Any:
     """Return the root command. Every command below it accepts the global options."""
-    root = typer.main.get_command(app)
+    root: Any = typer.main.get_command(app)
+    root.sections = help_sections(capabilities)
+    root.commands = _LazyCommands(root.sections)
     add_global_options(root)
     return root

@@ -38,7 +38,7 @@ from kbpg.secret import mask_json_strings
 from kbpg.services.connection_strings import FORMATS, Endpoint
 from kbpg.services.site_changes import SharedChange
 from kbpg.session import SessionRequirements, read_context
-from kbpg.workflow import find_unfinished_on_controller
+from kbpg.unfinished import find_unfinished_on_controller
 
 app = command_group()
 
@@ -175,8 +175,9 @@ def _require_name_available(inventory: Inventory, name: str) -> None:
 
 def _create_database_and_role(options: Options, console: Console, name: str) -> _Result:
     """At a standby, which has replayed both, only the proxies change. Raises `KbpgError`."""
-    steps = [step for number in ADD_APP_STEPS for step in catalogue.ALL if step.number == number]
-    before = [step for step in catalogue.ALL if step.number < max(ADD_APP_STEPS) and step not in steps]
+    all_steps = catalogue.all_steps(options.capabilities)
+    steps = [step for number in ADD_APP_STEPS for step in all_steps if step.number == number]
+    before = [step for step in all_steps if step.number < max(ADD_APP_STEPS) and step not in steps]
     part = f"app {name}"
     with open_session_with_spinner(
         options, console, part, ADD_APP_NEEDS, then=READING_HOSTS_MESSAGE
@@ -192,7 +193,7 @@ def _create_database_and_role(options: Options, console: Console, name: str) -> 
         console.show_spinner("checking for remaining changes")
         left = (
             Run(context, hosts, controller)
-            .plan(catalogue.ALL)
+            .plan(all_steps)
             .outcomes_with_status(Status.DIFFERS, Status.UNKNOWN)
         )
         return _Result(context, report, left)

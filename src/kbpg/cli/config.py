@@ -42,7 +42,7 @@ from kbpg.secret import Secret
 from kbpg.services.patroni import max_lag_on_failover
 from kbpg.services.site_changes import SharedChange
 from kbpg.session import CHANGE_ALL_HOSTS, READ_REACHABLE_HOSTS, Session
-from kbpg.steps import ALL
+from kbpg.steps import all_steps
 
 app = command_group("Show and change PostgreSQL and Patroni settings.")
 
@@ -265,7 +265,7 @@ class _SettingsUpdate:
         """Return the result as JSON and as text."""
         self._console.show_spinner("verifying the settings")
         verified = config.verify_effective_settings(self.site, self._trials)
-        plan = self._create_run(self._new, quiet=True).plan(ALL)
+        plan = self._create_run(self._new, quiet=True).plan(all_steps(self._new.capabilities))
         left = plan.outcomes_with_status(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
         return self._result_to_json(edit, self._applied, verified, left), self._format_result(
             edit, verified, left

@@ -18,7 +18,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
 from kbpg.local import format_kbpg_command
 from kbpg.operations import uninstall
-from kbpg.operations.hooks import SiteIdentity, operation_hooks
+from kbpg.operations.hooks import OperationHooks, SiteIdentity
 from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
 from kbpg.services.layout import host_paths
 from kbpg.session import CHANGE_REACHABLE_HOSTS, Session, read_context
@@ -104,7 +104,7 @@ class Target:
 
 
 def _read_target(site: Site) -> Target:
-    identities = (hooks.site_identity(site) for hooks in operation_hooks())
+    identities = (hooks.site_identity(site) for hooks in site.context.capabilities.hooks(OperationHooks))
     return Target(site.context.inventory, next(filter(None, identities), None))
 
 
@@ -188,7 +188,11 @@ def _describe_kept_items(session: Session, wanted: RemovalOptions) -> list[str]:
             f"kept: {credentials}, now the only copy of the passwords: do not delete it",
             "kbpg apply-all brings the same cluster back",
         ]
-    left += [f"kept: {item}" for hooks in operation_hooks() for item in hooks.kept_by_destroy(context)]
+    left += [
+        f"kept: {item}"
+        for hooks in context.capabilities.hooks(OperationHooks)
+        for item in hooks.kept_by_destroy(context)
+    ]
     return [*left, "not changed: Docker, base images, and kernel settings (until the next boot)"]
 
 

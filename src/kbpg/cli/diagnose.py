@@ -24,7 +24,7 @@ from kbpg.health.finding import Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_FOR_DIAGNOSIS, Session
-from kbpg.steps import ALL
+from kbpg.steps import all_steps
 
 app = command_with_subcommands()
 
@@ -229,7 +229,7 @@ def _create_repair_loop(
     session: Session, options: Options, progress: Progress, guide: ConsoleRepairPrompter
 ) -> RepairLoop:
     site = make_cluster_site(session.context, session.hosts, session.controller, progress.report_progress)
-    bench = RepairContext(site, progress, tuple(ALL))
+    bench = RepairContext(site, progress, all_steps(options.capabilities))
 
     def run_checks() -> Diagnosis:
         found = diagnose_cluster(session.context, session.hosts, session.unreachable)

@@ -20,7 +20,7 @@ from kbpg.cli.soak import DEFAULT_RESTORE_COUNT, run_soak
 from kbpg.cli.workloads import run_workloads
 from kbpg.drills import measurements, undo
 from kbpg.drills import run as running
-from kbpg.drills.catalogue import ALL_DRILLS
+from kbpg.drills.catalogue import all_drills
 from kbpg.drills.measurements import Document, DrillSeries, build_json_report, client_downtime
 from kbpg.drills.model import Drill
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
@@ -138,11 +138,12 @@ def drill(
 
 def list_drills(options: Options) -> int:
     """Print every drill, and return the exit code. No inventory is needed."""
+    drills = all_drills(options.capabilities)
     with Console.from_options(options) as console:
-        width = max(len(each.name) for each in ALL_DRILLS)
+        width = max(len(each.name) for each in drills)
         console.report(
-            [{"name": each.name, "title": each.title, "summary": each.summary} for each in ALL_DRILLS],
-            [Line(f"{each.name:<{width}}  {each.summary}{' (lab only)' * each.lab}") for each in ALL_DRILLS],
+            [{"name": each.name, "title": each.title, "summary": each.summary} for each in drills],
+            [Line(f"{each.name:<{width}}  {each.summary}{' (lab only)' * each.lab}") for each in drills],
         )
         if not options.json:
             usage = "kbpg drill NAME..., kbpg drill all, kbpg drill random --minutes 10, kbpg drill soak"
@@ -159,14 +160,15 @@ def run_drills(
     Raises `KbpgError`; invalid input raises `InputError` before any connection is opened.
     """
     inventory = load(options.inventory_path)
-    drills = select_runnable_drills(order, inventory, confirmation)
+    drills = select_runnable_drills(order, inventory, confirmation, options.capabilities)
     if order.is_random and order.seed is None:
         order = DrillRequest(order.names, order.times, order.minutes, random.randrange(1_000_000))  # noqa: S311
     if directory is not None:
         prepare_report_directory(directory)
     crowd = ClientMix(pooled=clients)
     with Console.from_options(options) as console:
-        console.log([Line(text, Style.QUIET) for text in describe_skipped_drills(order, inventory, drills)])
+        skipped = describe_skipped_drills(order, inventory, drills, options.capabilities)
+        console.log([Line(text, Style.QUIET) for text in skipped])
         found = run_drill_series(options, console, order, drills, crowd)
         document = build_json_report(found, inventory)
         written = write_report_files(directory, document, DRILL_FILES) if directory is not None else []

@@ -21,7 +21,7 @@ from kbpg.inventory.edit import prepare_key_edits, set_string_value
 from kbpg.operations import image_bundle, images
 from kbpg.operations.images import PackageChange
 from kbpg.session import CHANGE_EVERY_NODE, SessionRequirements, read_context
-from kbpg.steps import ALL
+from kbpg.steps import all_steps
 
 app = command_group(
     "Update the container images, roll them back, or move them to a site without internet access."
@@ -51,7 +51,7 @@ def update(
         console.log(format_package_changes(changes))
         require_confirmation(options, console, f"roll the new images out? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
-    applied = apply_and_print(options, ApplyRequest(ALL), doing="images update")
+    applied = apply_and_print(options, ApplyRequest(all_steps(options.capabilities)), doing="images update")
     raise typer.Exit(applied.exit_code)
 
 
@@ -81,7 +81,7 @@ def rollback(ctx: typer.Context) -> None:
         revision = images.previous_revision(site_for_session(session, console))
         require_confirmation(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
-    applied = apply_and_print(options, ApplyRequest(ALL), doing="images rollback")
+    applied = apply_and_print(options, ApplyRequest(all_steps(options.capabilities)), doing="images rollback")
     raise typer.Exit(applied.exit_code)
 
 

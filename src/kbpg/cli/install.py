@@ -27,12 +27,14 @@ class _CommandWithStepList(typer.core.TyperCommand):
     """A command whose help ends with the list of steps."""
 
     def format_epilog(self, ctx: Any, formatter: Any) -> None:
+        steps = catalogue.all_steps(ctx.obj.capabilities)
         with formatter.section("Steps"):
-            formatter.write_dl([(step.label, step.summary) for step in catalogue.ALL])
+            formatter.write_dl([(step.label, step.summary) for step in steps])
 
 
-def _complete_step_name(incomplete: str) -> list[tuple[str, str]]:
-    return [(step.name, step.summary) for step in catalogue.ALL if step.name.startswith(incomplete)]
+def _complete_step_name(ctx: typer.Context, incomplete: str) -> list[tuple[str, str]]:
+    steps = catalogue.all_steps(ctx.obj.capabilities)
+    return [(step.name, step.summary) for step in steps if step.name.startswith(incomplete)]
 
 
 Adopt = Annotated[
@@ -94,7 +96,7 @@ def _all_steps(options: Options, *, adopting: bool, allow_collation_change: bool
     if adopting and options.limit:
         raise UsageError("--adopt and --host cannot be combined", hint="only a whole cluster can be adopted")
     if not (adopting or allow_collation_change):
-        return catalogue.ALL
+        return catalogue.all_steps(options.capabilities)
     from kbpg.steps import s01_prepare, s02_patroni, s04_pgbouncer  # otherwise loaded while connecting
 
     stages = {
@@ -104,7 +106,10 @@ def _all_steps(options: Options, *, adopting: bool, allow_collation_change: bool
         ),
         catalogue.PGBOUNCER: partial(s04_pgbouncer.stages, adopting=adopting),
     }
-    return [replace(each, stages=stages[each]) if each in stages else each for each in catalogue.ALL]
+    return [
+        replace(each, stages=stages[each]) if each in stages else each
+        for each in catalogue.all_steps(options.capabilities)
+    ]
 
 
 @app.command("step", cls=_CommandWithStepList)
@@ -120,8 +125,9 @@ def step(
     ],
 ) -> None:
     """Run one step of apply-all."""
-    chosen = find_step(which)
-    before = [each for each in catalogue.ALL if each.number < chosen.number]
+    steps = catalogue.all_steps(ctx.obj.capabilities)
+    chosen = find_step(which, steps)
+    before = [each for each in steps if each.number < chosen.number]
     request = ApplyRequest([chosen], skipped_steps=before, partial_name="a single step" if before else None)
     applied = apply_and_print(ctx.obj, request, doing=f"step {chosen.label}")
     raise typer.Exit(applied.exit_code)
@@ -135,18 +141,18 @@ def plan(ctx: typer.Context, adopt: Adopt = False, all_sites: AllSitesOption = F
     """
     if all_sites:
         _require_whole_sites(ctx.obj, adopting=adopt)
-        raise typer.Exit(plan_all_sites(ctx.obj, catalogue.ALL))
+        raise typer.Exit(plan_all_sites(ctx.obj, catalogue.all_steps(ctx.obj.capabilities)))
     raise typer.Exit(
         show_plan(ctx.obj, _all_steps(ctx.obj, adopting=adopt), removes_hosts=not (adopt or ctx.obj.limit))
     )
 
 
-def find_step(which: str) -> Step:
+def find_step(which: str, steps: Sequence[Step]) -> Step:
     """Return the step of that number or name; raises UsageError."""
-    for step in catalogue.ALL:
+    for step in steps:
         if which == step.name or (which.isdecimal() and int(which) == step.number):
             return step
-    close = difflib.get_close_matches(which, [step.name for step in catalogue.ALL], n=1)
+    close = difflib.get_close_matches(which, [step.name for step in steps], n=1)
     guess = f", did you mean {close[0]}?" if close else ""
-    labels = ", ".join(step.label for step in catalogue.ALL)
+    labels = ", ".join(step.label for step in steps)
     raise UsageError(f"unknown step {which}{guess}", hint=f"steps: {labels}")

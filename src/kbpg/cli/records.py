@@ -40,7 +40,8 @@ def run_and_record(session: Session, steps: Sequence[Step], run: Callable[[], Re
     numbers, context = {step.number for step in steps}, session.context
     if session.records is None or numbers == {0}:
         return run()
-    whole = len(steps) == len(catalogue.ALL) and not context.scope.is_limited
+    all_steps = catalogue.all_steps(context.capabilities)
+    whole = len(steps) == len(all_steps) and not context.scope.is_limited
     if whole:
         session.records.print_notices()
     return session.records.record_run(context, run, whole=whole, passwords=ROLES_STEP in numbers)
@@ -53,7 +54,7 @@ def plan_outcomes(session: Session) -> list[ResourceOutcome]:
         return []
     records.print_notices()
     records.warn(differences_warning(session.context.inventory))
-    outcome = partial(ResourceOutcome, catalogue.ALL[0], CLUSTER)
+    outcome = partial(ResourceOutcome, catalogue.CORE_STEPS[0], CLUSTER)
     if records.superseded:
         found.append(outcome("credentials:superseded", Status.FAILED, tuple(records.superseded.lines())))
     lines = records.stale.lines() if records.stale else []

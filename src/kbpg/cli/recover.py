@@ -207,7 +207,7 @@ class _Recovery:
                 hint="start one, or correct the SSH settings in that file; then run this command again",
             )
         self._console.show_spinner("reading the credentials")
-        passwords = recover_passwords(inventory, hosts, self._record)
+        passwords = recover_passwords(inventory, hosts, self._record, self._options.capabilities)
         if ask_app_password:
             self._console.stop_spinner()
             _add_app_password(passwords, inventory.cluster.app_user)

@@ -15,7 +15,7 @@ from kbpg.drills import undo
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
 from kbpg.drills.run import RANDOM_MINUTES, DrillRequest, require_lab_or_confirmation
 from kbpg.drills.soak.commands import Commands
-from kbpg.drills.soak.events import EVENTS, skipped_events
+from kbpg.drills.soak.events import all_events, skipped_events
 from kbpg.drills.soak.faults import Faults
 from kbpg.drills.soak.runner import Plan, Record, Result, Runner
 from kbpg.drills.soak.state import Soak
@@ -45,10 +45,10 @@ def run_soak(
             "soak: cluster.synchronous is off, so any failover may lose acknowledged commits",
             hint="set it to quorum or strict",
         )
-    skipped = skipped_events(inventory, lab=lab)
+    skipped = skipped_events(inventory, options.capabilities, lab=lab)
     plan = Plan(
         seed=secrets.randbelow(1_000_000) if order.seed is None else order.seed,
-        events=[event for event in EVENTS if event.name not in skipped],
+        events=[event for event in all_events(options.capabilities) if event.name not in skipped],
         minutes=order.minutes or (None if events else RANDOM_MINUTES),
         max_events=events,
         restores=restores or DEFAULT_RESTORE_COUNT,

@@ -67,7 +67,10 @@ def run_acceptance_tests(options: Options, directory: Path | None) -> int:
             )
         subject = found.subject
         drills = load_measurements_by_fault(
-            options.state_directory, subject.context.inventory, subject.snapshot.system_identifier
+            options.state_directory,
+            subject.context.inventory,
+            subject.snapshot.system_identifier,
+            options.capabilities,
         )
         document = build_report(found, drills)
         written = write_report_files(directory, document) if directory is not None else []

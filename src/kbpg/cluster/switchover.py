@@ -9,7 +9,7 @@ from concurrent import futures
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.cluster.hooks import SwitchoverHooks
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change, require_quorum, wake_patroni
 from kbpg.cluster.pooler_pause import (
     LENIENT_PAUSE,
@@ -266,8 +266,8 @@ def switchover(
         return _switch_standby_leader(site, leaving, candidate.name)
     await_replicas_eligible(site, leaving)
     named = candidate.name if to or not can_leave_choice_to_patroni(site, leaving) else ""
-    for capability in CAPABILITIES:
-        capability.before_switchover(site, named)
+    for hooks in site.context.capabilities.hooks(SwitchoverHooks):
+        hooks.before_switchover(site, named)
     doing = f"switchover from {leaving}" + (f" to {named}" if named else "")
     SwitchoverPhase.CHECKPOINT.begin(site.say, doing=doing)
     checkpoint(site, leaving)

@@ -7,10 +7,11 @@ from collections.abc import Callable
 from kbpg.cluster.replicas import list_switchover_candidates
 from kbpg.cluster.switchover import switchover
 from kbpg.drills import host_faults, stalls, virtual_ip
-from kbpg.drills.hooks import with_additions
+from kbpg.drills.hooks import DrillHooks, with_additions
 from kbpg.drills.model import Drill, undo_on_target, uniform_goals
 from kbpg.drills.observer import DrillCluster, wait_until_healthy
 from kbpg.drills.undo import UndoKind, UndoStep
+from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
 from kbpg.errors import NotConverged, UsageError
 from kbpg.hosts.host import Writer
@@ -362,17 +363,22 @@ CORE_DRILLS = (
         power=True,
     ),
 )
-ALL_DRILLS = with_additions(CORE_DRILLS, lambda hooks: hooks.drills)
 
 RANDOM = "random"
 """Not a drill: runs drills for some minutes, in a random order that a seed determines."""
 
 
-def find_drill_by_name(name: str) -> Drill:
+def all_drills(capabilities: Capabilities) -> tuple[Drill, ...]:
+    added = [drill for hooks in capabilities.hooks(DrillHooks) for drill in hooks.drills]
+    return with_additions(CORE_DRILLS, added)
+
+
+def find_drill_by_name(name: str, capabilities: Capabilities) -> Drill:
     """Return the drill of that name. Raises `UsageError`."""
-    for drill in ALL_DRILLS:
+    drills = all_drills(capabilities)
+    for drill in drills:
         if drill.name == name:
             return drill
     raise UsageError(
-        f"unknown drill: {name}", hint=f"available drills: {', '.join(drill.name for drill in ALL_DRILLS)}"
+        f"unknown drill: {name}", hint=f"available drills: {', '.join(drill.name for drill in drills)}"
     )

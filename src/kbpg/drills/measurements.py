@@ -12,10 +12,11 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from kbpg.drills.catalogue import ALL_DRILLS
+from kbpg.drills.catalogue import all_drills
 from kbpg.drills.observer import NODE_POLL_INTERVAL
 from kbpg.drills.run import DrillResult, Event
 from kbpg.drills.workload import AccessPath, Attempt, AttemptOutcome, ClientMix
+from kbpg.engine.capability import Capabilities
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import RecoveryPrediction, predict_recovery_time
 from kbpg.local import replace_file
@@ -369,7 +370,7 @@ def save_measurements(
 
 
 def load_measurements_by_fault(
-    state: Path, inventory: Inventory, system_identifier: str
+    state: Path, inventory: Inventory, system_identifier: str, capabilities: Capabilities
 ) -> dict[str, DrillMeasurement]:
     """Return the latest measurement by `prediction.Fault`; if two drills share one, the first in the catalogue wins.
 
@@ -378,7 +379,7 @@ def load_measurements_by_fault(
     """
     kept = _load_cluster_measurements(state, inventory, system_identifier)
     found = dict[str, DrillMeasurement]()
-    for drill in ALL_DRILLS:
+    for drill in all_drills(capabilities):
         if drill.predicted and drill.name in kept:
             found.setdefault(drill.predicted.value, kept[drill.name])
     return found

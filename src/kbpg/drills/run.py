@@ -16,7 +16,7 @@ from psycopg.sql import SQL, Identifier
 
 from kbpg.drills import host_faults
 from kbpg.drills import undo as note
-from kbpg.drills.catalogue import ALL_DRILLS, RANDOM, find_drill_by_name
+from kbpg.drills.catalogue import RANDOM, all_drills, find_drill_by_name
 from kbpg.drills.model import Drill
 from kbpg.drills.observer import DrillCluster, NodeSample, Observer, RunningDrill, wait_until_healthy
 from kbpg.drills.undo import DrillPhase, UndoKind, UndoStep, run_undo_step
@@ -31,6 +31,7 @@ from kbpg.drills.workload import (
     compare_attempts_with_rows,
     monotonic_since,
 )
+from kbpg.engine.capability import Capabilities
 from kbpg.errors import HostError, KbpgError, Unreachable, UsageError
 from kbpg.hosts import sql
 from kbpg.inventory.access_rules import application_needs_pooler
@@ -78,7 +79,9 @@ def require_lab_or_confirmation(inventory: Inventory, confirmation: str) -> bool
     return lab
 
 
-def select_runnable_drills(order: DrillRequest, inventory: Inventory, confirmation: str) -> tuple[Drill, ...]:
+def select_runnable_drills(
+    order: DrillRequest, inventory: Inventory, confirmation: str, capabilities: Capabilities
+) -> tuple[Drill, ...]:
     """Return the requested drills that can run on this inventory's hosts. No host is contacted.
 
     Raises `UsageError` if these are not lab hosts and the cluster's name was not given, and for a drill that does
@@ -86,9 +89,13 @@ def select_runnable_drills(order: DrillRequest, inventory: Inventory, confirmati
     """
     lab = require_lab_or_confirmation(inventory, confirmation)
     if {ALL_KEYWORD, RANDOM} & set(order.names):
-        found = [drill for drill in ALL_DRILLS if not _reason_drill_cannot_run(drill, inventory, lab=lab)]
+        found = [
+            drill
+            for drill in all_drills(capabilities)
+            if not _reason_drill_cannot_run(drill, inventory, lab=lab)
+        ]
     else:
-        found = [find_drill_by_name(name) for name in order.names]
+        found = [find_drill_by_name(name, capabilities) for name in order.names]
     for drill in found:
         if problem := _reason_drill_cannot_run(drill, inventory, lab=lab):
             raise UsageError(f"{drill.name}: {problem}")
@@ -97,13 +104,15 @@ def select_runnable_drills(order: DrillRequest, inventory: Inventory, confirmati
     return tuple(replace(drill, hold=order.minutes * 60) if drill.timed else drill for drill in found)
 
 
-def describe_skipped_drills(order: DrillRequest, inventory: Inventory, drills: Sequence[Drill]) -> list[str]:
+def describe_skipped_drills(
+    order: DrillRequest, inventory: Inventory, drills: Sequence[Drill], capabilities: Capabilities
+) -> list[str]:
     if not {ALL_KEYWORD, RANDOM} & set(order.names):
         return []
     chosen, lab = {drill.name for drill in drills}, host_faults.is_lab_inventory(inventory)
     return [
         f"skipping {drill.name}: {_reason_drill_cannot_run(drill, inventory, lab=lab)}"
-        for drill in ALL_DRILLS
+        for drill in all_drills(capabilities)
         if drill.name not in chosen
     ]
 
@@ -297,7 +306,7 @@ def _undo_fault(ground: DrillCluster, found: DrillResult, happened: Callable[[st
         except KbpgError as error:
             found.problems.append(error.message)
         else:
-            happened("mended", f"undo step done: {act.description}")
+            happened("mended", f"undo step done: {act.describe(ground.context.capabilities)}")
 
 
 def tear_down_drill(ground: DrillCluster, found: DrillResult, state: Path) -> None:
@@ -325,16 +334,15 @@ def temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None
         _reopen_connections(ground)
         raise
     finally:
-        left = note.read_state_file(state)
+        left = note.read_state_file(state, ground.context.capabilities)
         complete = True
         for act in left.undo if left else ():
             try:
                 run_undo_step(act, ground)
             except KbpgError as error:
                 complete = False
-                ground.say(
-                    f"cleanup failed: {act.description}: {error.message}; the next kbpg run will retry"
-                )
+                description = act.describe(ground.context.capabilities)
+                ground.say(f"cleanup failed: {description}: {error.message}; the next kbpg run will retry")
         if complete:
             note.delete_state_file(state)
 

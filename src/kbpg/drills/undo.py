@@ -17,9 +17,9 @@ from pathlib import Path
 
 from psycopg.sql import SQL, Identifier
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.drills import host_faults, stalls
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links
+from kbpg.engine.capability import Capabilities, HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, LockHeld
@@ -76,15 +76,22 @@ class UndoAction:
 
 
 @dataclass(frozen=True)
+class UndoHooks(Hooks):
+    kind = HookKind.UNDO
+
+    actions: Mapping[str, UndoAction]
+    """The types of undo step that a capability's drills and soak events use, by their name in the state file."""
+
+
+@dataclass(frozen=True)
 class UndoStep:
     """One undo step on `host`, which is "" if the step concerns the whole cluster."""
 
     kind: str
     host: str = ""
 
-    @property
-    def description(self) -> str:
-        return undo_actions()[self.kind].description.format(host=self.host)
+    def describe(self, capabilities: Capabilities) -> str:
+        return undo_actions(capabilities)[self.kind].description.format(host=self.host)
 
 
 # --- Undo steps ---
@@ -103,7 +110,7 @@ _START_WITHOUT_RAFT_SCRIPT = (
 def run_undo_step(step: UndoStep, ground: DrillCluster) -> None:
     """Raises `KbpgError`."""
     DrillPhase.UNDO_STEP.begin()
-    undo_actions()[step.kind].run(ground, step.host)
+    undo_actions(ground.context.capabilities)[step.kind].run(ground, step.host)
 
 
 def _power_on(ground: DrillCluster, name: str) -> None:
@@ -146,7 +153,7 @@ def _drop_drill_database(ground: DrillCluster, _: str) -> None:
         raise KbpgError(f"could not drop database {DRILL_DATABASE}: {error}") from error
 
 
-def undo_actions() -> Mapping[str, UndoAction]:
+def undo_actions(capabilities: Capabilities) -> Mapping[str, UndoAction]:
     on_host = UndoAction.on_host
     actions: dict[str, UndoAction] = {
         UndoKind.POWER_ON: UndoAction("power on {host}", _power_on),
@@ -168,9 +175,8 @@ def undo_actions() -> Mapping[str, UndoAction]:
         ),
         UndoKind.DATABASE: UndoAction("drop the drill database", _drop_drill_database),
     }
-    for capability in CAPABILITIES:
-        if hooks := capability.drills():
-            actions.update(hooks.undo_actions)
+    for hooks in capabilities.hooks(UndoHooks):
+        actions.update(hooks.actions)
     return actions
 
 
@@ -192,9 +198,8 @@ class UndoPlan:
     target: str
     undo: tuple[UndoStep, ...]
 
-    @property
-    def steps_description(self) -> str:
-        return ", ".join(act.description for act in self.undo)
+    def describe_steps(self, capabilities: Capabilities) -> str:
+        return ", ".join(act.describe(capabilities) for act in self.undo)
 
     @property
     def interruption_message(self) -> str:
@@ -214,12 +219,12 @@ def delete_state_file(state: Path) -> None:
     (state / DRILL_STATE_FILE).unlink(missing_ok=True)
 
 
-def read_state_file(state: Path) -> UndoPlan | None:
+def read_state_file(state: Path, capabilities: Capabilities) -> UndoPlan | None:
     """Return the state file's content; None if it is missing or unreadable."""
     try:
         document = json.loads((state / DRILL_STATE_FILE).read_text())
         acts = tuple(UndoStep(str(act["kind"]), str(act["host"])) for act in document["undo"])
-        if any(act.kind not in undo_actions() for act in acts):
+        if any(act.kind not in undo_actions(capabilities) for act in acts):
             return None
         return UndoPlan(str(document["drill"]), str(document["target"]), acts)
     except (OSError, ValueError, KeyError, TypeError):
@@ -241,7 +246,7 @@ def hold_drill_lock(state: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
-def read_interrupted_drill(state: Path) -> UndoPlan | None:
+def read_interrupted_drill(state: Path, capabilities: Capabilities) -> UndoPlan | None:
     """Return the undo steps of an interrupted drill; None if there is no state file or the drill is still running.
 
     Raises `KbpgError` if the file is unreadable.
@@ -251,7 +256,7 @@ def read_interrupted_drill(state: Path) -> UndoPlan | None:
         return None
     try:
         with hold_drill_lock(state):
-            plan = read_state_file(state)
+            plan = read_state_file(state, capabilities)
             if plan is None and path.exists():
                 raise KbpgError(f"could not read {path}, which lists the faults of an interrupted drill")
             return plan
@@ -266,7 +271,8 @@ def _power_on_hosts(plan: UndoPlan, opening: OpeningSession) -> None:
     """Power on the hosts that the drill powered off. Raises `KbpgError`."""
     off = [act for act in plan.undo if act.kind == UndoKind.POWER_ON]
     for act in off:
-        opening.say(f"{plan.interruption_message}; running undo step: {act.description}")
+        description = act.describe(opening.context.capabilities)
+        opening.say(f"{plan.interruption_message}; running undo step: {description}")
     if off:
         host_faults.power_on_hosts(opening.context, LocalHost(opening.journal), *(act.host for act in off))
 
@@ -283,7 +289,7 @@ def _run_undo_steps(plan: UndoPlan, opening: OpeningSession) -> None:
                 complete = False
                 opening.say(f"{drill}; an undo step failed: {error}")
             else:
-                opening.say(f"{drill}; undo step done: {act.description}")
+                opening.say(f"{drill}; undo step done: {act.describe(context.capabilities)}")
     if complete:
         delete_state_file(opening.options.state_directory)
 
@@ -294,13 +300,14 @@ def unfinished(context: Context, options: Options) -> UnfinishedWork | None:
     An unreadable state file blocks nothing, because the command may be what repairs the drill's fault.
     """
     try:
-        note = read_interrupted_drill(options.state_directory)
+        note = read_interrupted_drill(options.state_directory, context.capabilities)
     except KbpgError as error:
         warning = f"{error.message}; check the cluster with kbpg diagnose, then delete the file"
         return UnfinishedWork(warning, before_connecting=lambda opening: opening.say(warning))
     if note is None:
         return None
-    text = f"{note.interruption_message}; kbpg apply-all will run its undo steps: {note.steps_description}"
+    steps = note.describe_steps(context.capabilities)
+    text = f"{note.interruption_message}; kbpg apply-all will run its undo steps: {steps}"
     return UnfinishedWork(
         text, before_connecting=partial(_power_on_hosts, note), finish=partial(_run_undo_steps, note)
     )

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import KW_ONLY, dataclass, replace
 from typing import TYPE_CHECKING
 
+from kbpg.engine.capability import Capabilities
 from kbpg.hosts.sql import Login
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.topology import Topology
@@ -43,7 +44,7 @@ class SiblingCluster:
 
 @dataclass(frozen=True)
 class Context:
-    """Everything that determines the desired state: the inventory, the credentials and the certificates.
+    """Everything that determines the desired state: inventory, credentials, certificates and capabilities.
 
     `inventory` is the one in effect. Where the cluster cannot follow the file yet, `declared` has the file's.
     A command's own choices do not belong here: pass them to the steps that need them.
@@ -53,6 +54,7 @@ class Context:
     credentials: Credentials
     _: KW_ONLY
     pki: Pki
+    capabilities: Capabilities
     etcd_certificates: EtcdCertificates | None = None
     scope: Scope = Scope()
     sibling: SiblingCluster | None = None

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kbpg.engine.capability import Capabilities
 from kbpg.hosts.options import ConnectOptions
 from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY
 
@@ -29,6 +30,7 @@ class Options(ConnectOptions):
     code, and `ending` the reason for a failure.
     """
 
+    capabilities: Capabilities = field(kw_only=True)
     chosen: Path | None = None
     limit: frozenset[str] = frozenset()
     json: bool = False

@@ -9,9 +9,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.problem import Advice, ProblemKind
+from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
 from kbpg.engine.journal import Redactor
 from kbpg.engine.model import CLUSTER
@@ -36,8 +36,10 @@ from kbpg.health.checks import (
     stalls,
     wraparound,
 )
+from kbpg.health.collect import take_snapshot
+from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Action, Finding, Severity
-from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot, take_snapshot
+from kbpg.health.snapshot import UNEXPECTED_RESPONSE, Snapshot
 from kbpg.hosts.host import Reader
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.services.layout import PATRONI
@@ -50,47 +52,52 @@ def _check_from_advice(kind: ProblemKind, advice: Advice) -> Check:
     return Check(kind.findings[0], advice.title, severity, advice.why, advice.remedy, observe_problems(kind))
 
 
-_HOOKS = [hooks for each in CAPABILITIES if (hooks := each.diagnosis())]
 _CHECKS_BY_STORE = {"raft": raft.CHECKS, "etcd": etcd.CHECKS, EXTERNAL_ETCD: etcd.EXTERNAL_CHECKS}
 _STORE_CHECKS = [check for checks in _CHECKS_BY_STORE.values() for check in checks]
-ALL_CHECKS: tuple[Check, ...] = (
-    *hosts.HOST_CHECKS,
-    *hosts.CERTIFICATE_CHECKS,
-    *ca.CA_CHECKS,
-    *containers.UNFINISHED_CHECKS,
-    *(check for hooks in _HOOKS for check in hooks.operation_checks),
-    *etcd.MIGRATION_CHECKS,
-    *containers.IMAGE_CHECKS,
-    *containers.CONTAINER_CHECKS,
-    *hosts.STORAGE_CHECKS,
-    *stalls.CHECKS,
-    *sessions.CHECKS,
-    *_STORE_CHECKS,
-    *network.CHECKS,
-    *patroni.PATRONI_CHECKS,
-    *patroni.SETTINGS_CHECKS,
-    *replication.STREAMING_CHECKS,
-    *replication.REPLICATION_CHECKS,
-    *(_check_from_advice(kind, kind.advice) for kind in rules.all_kinds() if kind.advice),
-    *(check for hooks in _HOOKS for check in hooks.checks),
-    *postgres.POSTGRES_CHECKS,
-    *postgres.PGVECTOR_CHECKS,
-    *postgres.UPGRADE_CHECKS,
-    *contents.CONTENT_CHECKS,
-    *wraparound.CHECKS,
-    *proxies.HAPROXY_CHECKS,
-    *proxies.PGBOUNCER_CHECKS,
-    *proxies.READ_CHECKS,
-    *layout.CHECKS,
-    *clients.CLIENT_CHECKS,
-    *proxies.PAUSE_CHECKS,
-    *hosts.SECURITY_CHECKS,
-    *containers.DRIFT_CHECKS,
-)
 
 
-def checks_for(context: Context, checks: Sequence[Check] = ALL_CHECKS) -> list[Check]:
-    """Return the checks except those of the other consensus stores."""
+def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
+    added = capabilities.hooks(DiagnosisHooks)
+    return (
+        *hosts.HOST_CHECKS,
+        *hosts.CERTIFICATE_CHECKS,
+        *ca.CA_CHECKS,
+        *containers.UNFINISHED_CHECKS,
+        *(check for hooks in added for check in hooks.operation_checks),
+        *etcd.MIGRATION_CHECKS,
+        *containers.IMAGE_CHECKS,
+        *containers.CONTAINER_CHECKS,
+        *hosts.STORAGE_CHECKS,
+        *stalls.CHECKS,
+        *sessions.CHECKS,
+        *_STORE_CHECKS,
+        *network.CHECKS,
+        *patroni.PATRONI_CHECKS,
+        *patroni.SETTINGS_CHECKS,
+        *replication.STREAMING_CHECKS,
+        *replication.REPLICATION_CHECKS,
+        *(_check_from_advice(kind, kind.advice) for kind in rules.all_kinds() if kind.advice),
+        *(check for hooks in added for check in hooks.checks),
+        *postgres.POSTGRES_CHECKS,
+        *postgres.PGVECTOR_CHECKS,
+        *postgres.UPGRADE_CHECKS,
+        *contents.CONTENT_CHECKS,
+        *wraparound.CHECKS,
+        *proxies.HAPROXY_CHECKS,
+        *proxies.PGBOUNCER_CHECKS,
+        *proxies.READ_CHECKS,
+        *layout.CHECKS,
+        *clients.CLIENT_CHECKS,
+        *proxies.PAUSE_CHECKS,
+        *hosts.SECURITY_CHECKS,
+        *containers.DRIFT_CHECKS,
+    )
+
+
+def checks_for(context: Context, checks: Sequence[Check] | None = None) -> list[Check]:
+    """Return the checks (default: all) except those of the other consensus stores."""
+    if checks is None:
+        checks = all_checks(context.capabilities)
     own = _CHECKS_BY_STORE[context.inventory.consensus]
     return [check for check in checks if check in own or check not in _STORE_CHECKS]
 
@@ -181,7 +188,7 @@ def run_checks_with_logs(
     return found if fuller is snapshot else run_checks(fuller)
 
 
-def run_checks(snapshot: Snapshot, checks: Sequence[Check] = ALL_CHECKS) -> Diagnosis:
+def run_checks(snapshot: Snapshot, checks: Sequence[Check] | None = None) -> Diagnosis:
     """Run the checks (default: all). The only side effect is that the snapshot records which logs they need."""
     chosen = checks_for(snapshot.context, checks)
     found: list[Finding] = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
 from kbpg.health.check import Check
@@ -12,7 +13,9 @@ from kbpg.health.snapshot import Snapshot
 
 
 @dataclass(frozen=True)
-class DiagnosisHooks:
+class DiagnosisHooks(Hooks):
+    kind = HookKind.DIAGNOSIS
+
     checks: Sequence[Check]
     facts: Callable[[Context], FactsByHost] = lambda context: {}
     """What the checks read besides the facts of the steps and of `StatusHooks`."""

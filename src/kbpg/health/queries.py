@@ -6,14 +6,13 @@ import shlex
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
-from kbpg.capabilities import CAPABILITIES
-from kbpg.cluster.assessment.queries import AssessmentQueries, PostgresFact
+from kbpg.cluster.assessment.queries import PostgresFact
 from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Condition, Fact, Facts, FactsByHost, FactStore, NotKnown, ShellFact, merge_facts
+from kbpg.engine.facts import Condition, Fact, Facts, FactsByHost, FactStore, NotKnown, ShellFact
 from kbpg.engine.model import Placed, Step
 from kbpg.health import incident_queries
-from kbpg.health.status_hooks import status_hooks
+from kbpg.health.status_hooks import StatusHooks
 from kbpg.hosts.host import Output
 from kbpg.hosts.sql import Login
 from kbpg.inventory.types import read_only_database_name
@@ -390,9 +389,9 @@ StepResources = list[tuple["Step", "Placed"]]
 
 def list_step_resources(context: Context) -> StepResources:
     """Return the resources of all steps, except the probes: those cannot drift, and checks replace them."""
-    from kbpg.steps import ALL
+    from kbpg.steps import all_steps
 
-    steps = [step for step in ALL if step.name != "diagnostics"]
+    steps = [step for step in all_steps(context.capabilities) if step.name != "diagnostics"]
     return [
         (step, i)
         for step in steps
@@ -403,7 +402,7 @@ def list_step_resources(context: Context) -> StepResources:
 
 
 def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHost:
-    """Return all queries of a diagnosis by host: those of the resources in `items`, the capabilities' and its own."""
+    """Return, by host, what the resources in `items`, the status hooks and the core's checks need."""
     ask = HealthQueries(context)
     found: dict[str, list[Fact[object]]] = {}
     for _, item in items:
@@ -412,7 +411,9 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
     for host in context.inventory.hosts:
         found.setdefault(host.name, []).append(FileFact(host_tls_path(context, host, HOST_CERTIFICATE_FILE)))
     for name in context.db_names:
-        found[name] += [fact for hooks in status_hooks() for fact in hooks.facts(context)]
+        found[name] += [
+            fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.facts(context)
+        ]
         found[name] += AdoptionCheck(context, Facts(FactStore(), name)).required_facts()
         found[name] += [RAFT_REBUILD_STATE.fact(context), ask.config, ask.roles, ask.extensions]
         found[name].append(BranchFact(context.superuser_login()))
@@ -424,8 +425,7 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
         found[name] += _queries_for_any_host(context, name, ask)
     for name in context.proxy_names:
         found[name] += [*ask.views.on_proxies, *_queries_for_any_host(context, name, ask)]
-    added = [hooks.facts(context) for each in CAPABILITIES if (hooks := each.diagnosis())]
-    return merge_facts(AssessmentQueries.for_cluster(context).by_host(context), *added, found)
+    return found
 
 
 def checked_containers(context: Context, host: str) -> ContainersFact:

@@ -1,17 +1,18 @@
-"""Generate the findings reference from the checks: `python -m kbpg.health.reference > docs/findings.md`."""
+"""Generate the findings reference from the checks: `python script/findings.py > docs/findings.md`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
+from kbpg.engine.capability import Capabilities
 from kbpg.health.check import Check
-from kbpg.health.diagnose import ALL_CHECKS
+from kbpg.health.diagnose import all_checks
 from kbpg.health.finding import Action, Severity
 
 _INTRODUCTION = (
     "# Findings\n\n"
     "This page lists the problems that `kbpg diagnose` can report. It is generated from the source "
-    "(`python -m kbpg.health.reference`). Each finding shows what was observed, why it matters, the evidence, and "
+    "(`python script/findings.py`). Each finding shows what was observed, why it matters, the evidence, and "
     "the command that fixes it. If it also offers an automatic repair, `kbpg diagnose repair` performs it. A "
     "finding that is caused by another one is listed under its cause, not separately.\n\n"
     "Severities: **critical** (exit code 1): a service is unavailable or data is at risk. **warning** (exit code "
@@ -20,25 +21,24 @@ _INTRODUCTION = (
 )
 
 
-def render_markdown() -> str:
+def render_markdown(capabilities: Capabilities) -> str:
+    checks = all_checks(capabilities)
     lines = [_INTRODUCTION, "| finding | description | severity |", "|---|---|---|"]
-    lines += [f"| [`{check.id}`](#{check.id}) | {check.title} | {check.severity} |" for check in ALL_CHECKS]
+    lines += [f"| [`{check.id}`](#{check.id}) | {check.title} | {check.severity} |" for check in checks]
     for severity in sorted(Severity, reverse=True):
-        for check in ALL_CHECKS:
+        for check in checks:
             if check.severity is severity:
-                lines += _render_check_section(check)
+                lines += _render_check_section(check, checks)
     lines += ["", "## What `kbpg diagnose repair` can do", "", *_render_repair_section(), ""]
     return "\n".join(lines)
 
 
-def _render_check_section(check: Check) -> Iterable[str]:
+def _render_check_section(check: Check, checks: Sequence[Check]) -> Iterable[str]:
     yield from ("", f"## {check.id}", "", f"**{check.title}** · {check.severity}", "")
     yield f"{_capitalize_first(check.why)}."
     yield ""
     yield f"Fix: `{check.remedy.replace('{kbpg}', 'kbpg').replace('{host}', 'HOST')}`"
-    known = [
-        cause for cause in dict.fromkeys(check.explained_by) if any(cause == each.id for each in ALL_CHECKS)
-    ]
+    known = [cause for cause in dict.fromkeys(check.explained_by) if any(cause == each.id for each in checks)]
     known = [cause for cause in known if cause != check.id]
     if known:
         yield ""
@@ -55,9 +55,3 @@ def _render_repair_section() -> Iterable[str]:
 
 def _capitalize_first(text: str) -> str:
     return text[:1].upper() + text[1:]
-
-
-if __name__ == "__main__":
-    import sys
-
-    sys.stdout.write(render_markdown())

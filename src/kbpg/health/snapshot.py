@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import time
 from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from functools import cached_property
@@ -13,21 +12,17 @@ from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import Assessment, assess
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
-from kbpg.engine.facts import CountedFacts, Fact, Facts, FactsByHost, NotChecked, merge_facts
+from kbpg.engine.facts import CountedFacts, Fact, Facts, NotChecked
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Resource, Step
 from kbpg.errors import HostError
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
-from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.queries import (
     HealthQueries,
     LogsFact,
-    SqlQueries,
     StepResources,
-    build_diagnosis_queries,
     checked_containers,
-    list_step_resources,
 )
-from kbpg.health.slowness import DIAGNOSIS_PATIENCE, Slowness, find_slow_hosts
+from kbpg.health.slowness import Slowness, find_slow_hosts
 from kbpg.health.status_hooks import with_capability_problems
 from kbpg.hosts.host import Reader, format_ssh_command
 from kbpg.inventory.hosts import Host
@@ -39,7 +34,6 @@ from kbpg.services.machine import ClockFact, HardwareFact
 from kbpg.services.patroni import NodeStatus
 from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.quorum import ConsensusMember
-from kbpg.services.serving import effective_context
 
 T = TypeVar("T")
 UNEXPECTED_RESPONSE = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
@@ -269,39 +263,3 @@ class Snapshot:
         """Return PostgreSQL's settings by name: value, unit, whether a restart is pending."""
         rows = self.facts.get_or_none(self.ask.views.settings, host) or ()
         return {str(name): (str(value), str(unit or ""), bool(wait)) for name, value, unit, wait in rows}
-
-
-SECONDS_PER_DATABASE = 0.1
-"""Added to the timeout for each additional database: reading them slows down the primary's other queries."""
-
-
-def take_snapshot(
-    context: Context,
-    hosts: Mapping[str, Reader],
-    unreachable: Mapping[str, HostError] | None = None,
-    more: FactsByHost | None = None,
-) -> Snapshot:
-    """Query all hosts within `batch.QUERY_TIMEOUT` seconds plus `SECONDS_PER_DATABASE`, unless one is late.
-
-    `more` are queried in addition to those of a diagnosis.
-    """
-    items = list_step_resources(context)
-    wanted = merge_facts(build_diagnosis_queries(context, items), more or {})
-    deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * (len(context.inventory.database_names) - 1)
-    facts = query_hosts(hosts, wanted, deadline=deadline, late=DIAGNOSIS_PATIENCE)
-    if (in_use := effective_context(context, facts)) is not context:
-        return take_snapshot(in_use, hosts, unreachable, more=more)
-    if skipped := _skipped_collation_queries(context, facts):
-        facts = facts.merged_with(query_hosts(hosts, skipped))
-    facts = confirm_connect_timeouts(context, hosts, facts)
-    return Snapshot(context, facts, items, unreachable, time.time())
-
-
-def _skipped_collation_queries(context: Context, facts: Facts) -> FactsByHost:
-    """A replica's own collation versions matter only in the databases where the primary has found some in use."""
-    wanted: dict[str, list[Fact[object]]] = {}
-    for fact in SqlQueries(context).collations:
-        if any(facts.get_or_none(fact, name) for name in context.db_names):
-            for name in (each for each in context.db_names if not facts.was_queried(fact, each)):
-                wanted.setdefault(name, []).append(fact)
-    return wanted

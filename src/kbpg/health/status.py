@@ -13,7 +13,7 @@ from kbpg.engine.facts import Facts, SqlFact, merge_facts
 from kbpg.errors import HostError
 from kbpg.health.batch import query_hosts
 from kbpg.health.slowness import STATUS_PATIENCE, find_slow_hosts
-from kbpg.health.status_hooks import StatusSection, status_hooks, with_capability_problems
+from kbpg.health.status_hooks import StatusHooks, StatusSection, with_capability_problems
 from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import predict_recovery_times
@@ -100,7 +100,7 @@ def build_status(
         _endpoints(context.inventory),
         _predict_downtime(context.inventory),
         tuple(notes),
-        tuple(hooks.section(context, on_primary) for hooks in status_hooks()),
+        tuple(hooks.section(context, on_primary) for hooks in context.capabilities.hooks(StatusHooks)),
     )
 
 
@@ -145,7 +145,7 @@ def collect_status(
     unreachable hosts with their errors. Queries that need a password `missing` from the credentials file are skipped.
     """
     ask, inventory = status_queries(context, missing), context.inventory
-    added = [fact for hooks in status_hooks() for fact in hooks.facts(context)]
+    added = [fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.facts(context)]
     added = [fact for fact in added if ask.postgres or not isinstance(fact, SqlFact)]
     login = "POSTGRES_APP_PASS" not in missing
     wanted = merge_facts(
@@ -162,7 +162,9 @@ def collect_status(
     facts = query_hosts(hosts, wanted, deadline=timeout, patient=False, late=STATUS_PATIENCE)
     if (in_use := effective_context(context, facts)) is not context:
         return collect_status(in_use, hosts, lost, missing=missing, deadline=deadline)
-    details = [fact for hooks in status_hooks() for fact in hooks.details(context, facts)]
+    details = [
+        fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.details(context, facts)
+    ]
     if details and (primary := assess(context, facts, ask, lost).state.leader):
         facts = facts.merged_with(query_hosts(hosts, {primary: details}))
     return build_status(context, facts, ask, lost)

@@ -5,11 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.assessment.problem import Problem
 from kbpg.cluster.assessment.verdict import Assessment
+from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
+from kbpg.engine.model import Site
+from kbpg.services.site_changes import SiteRole
 
 
 @dataclass(frozen=True)
@@ -21,8 +23,10 @@ class StatusSection:
 
 
 @dataclass(frozen=True)
-class StatusHooks:
+class StatusHooks(Hooks):
     """`section` and `problems` are pure functions. They get the primary's view of the facts, if there is one."""
+
+    kind = HookKind.STATUS
 
     facts: Callable[[Context], Sequence[Fact[object]]]
     """What to query on every db host."""
@@ -30,13 +34,15 @@ class StatusHooks:
     problems: Callable[[Context, Facts], Iterable[Problem]] = lambda context, facts: ()
     details: Callable[[Context, Facts], Sequence[Fact[object]]] = lambda context, facts: ()
     """What `section` also needs from the primary, given the results of `facts`."""
-
-
-def status_hooks() -> list[StatusHooks]:
-    return [hooks for each in CAPABILITIES if (hooks := each.status())]
+    site_role: Callable[[Site], SiteRole | None] = lambda site: None
+    """If it has paired the cluster with another, its role according to the connected hosts."""
 
 
 def with_capability_problems(assessment: Assessment, context: Context, facts: Facts) -> Assessment:
     on_primary = facts.for_place(assessment.state.leader or facts.here)
-    found = (problem for hooks in status_hooks() for problem in hooks.problems(context, on_primary))
+    found = (
+        problem
+        for hooks in context.capabilities.hooks(StatusHooks)
+        for problem in hooks.problems(context, on_primary)
+    )
     return replace(assessment, problems=(*assessment.problems, *found))

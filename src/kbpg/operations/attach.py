@@ -11,7 +11,7 @@ from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
 from kbpg.local import load_host_script
-from kbpg.operations.hooks import Component, operation_hooks
+from kbpg.operations.hooks import Component, OperationHooks
 from kbpg.secret import Secret
 from kbpg.services.consensus import STORES
 from kbpg.services.layout import HAPROXY, KEEPALIVED, OWNER, PATRONI, PGBOUNCER
@@ -51,7 +51,7 @@ def _components(context: Context) -> Iterator[Component]:
             yield Component(name, hosts, f"the inventory has no `consensus: {key}`")
     holders = proxies if context.inventory.cluster.virtual_ip else []
     yield Component(KEEPALIVED, holders, "the inventory has no `cluster.virtual_ip`")
-    for hooks in operation_hooks():
+    for hooks in context.capabilities.hooks(OperationHooks):
         yield from hooks.components(context)
 
 

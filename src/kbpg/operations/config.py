@@ -37,7 +37,7 @@ from kbpg.services.machine import HardwareFact, minimum_hardware
 from kbpg.services.node_roles import node_parameters
 from kbpg.services.patroni import HOT_STANDBY_LIMITS, ConfigFact, NodeFact, primary_from_facts
 from kbpg.services.postgres import BLOCK_SIZE, KB, MB, MIN_WAL_KEEP_SIZE, PRELOAD_SETTING
-from kbpg.steps import ALL, settings
+from kbpg.steps import CORE_STEPS, settings
 from kbpg.steps.partial_run import access_check_steps
 
 # --- Facts about PostgreSQL settings ---
@@ -201,7 +201,7 @@ def steps_for_settings(assignments: Sequence[SettingChange]) -> tuple[Step, ...]
     names = {"haproxy" for each in assignments if re.fullmatch("(max|.*reserved)_connections", each.name)}
     if any(each.name == "failover" for each in assignments):
         names = {"haproxy", "pgbouncer"}
-    proxy_steps = [step for step in ALL if step.name in names]
+    proxy_steps = [step for step in CORE_STEPS if step.name in names]
     return (*access_check_steps(proxy_steps), settings.SETTINGS_STEP, *proxy_steps)
 
 

@@ -19,6 +19,7 @@ from kbpg.credentials.model import (
     ExtraSecrets,
     generate_password,
 )
+from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, Refused
@@ -65,9 +66,11 @@ class RecoveredSecrets:
         return {name: value for name, value in self.passwords.items() if name in EXTERNAL_SECRET_NAMES}
 
 
-def read_secrets_by_host(inventory: Inventory, hosts: Mapping[str, Reader]) -> SecretsInUse:
+def read_secrets_by_host(
+    inventory: Inventory, hosts: Mapping[str, Reader], capabilities: Capabilities
+) -> SecretsInUse:
     """Like `read_secrets_in_use`, with the passwords of the superuser and of an external etcd."""
-    found = read_secrets_in_use(inventory, hosts)
+    found = read_secrets_in_use(inventory, hosts, capabilities)
     for name, running in found.patroni.items():
         if "superuser" in running.roles:
             found.secrets[name]["POSTGRES_SUPERPASS"] = running.roles["superuser"][1]
@@ -79,7 +82,7 @@ def read_secrets_by_host(inventory: Inventory, hosts: Mapping[str, Reader]) -> S
 def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
     """Read the secrets from the connected hosts. Changes and stores nothing."""
     inventory = site.context.inventory
-    found = read_secrets_by_host(inventory, site.hosts)
+    found = read_secrets_by_host(inventory, site.hosts, site.context.capabilities)
     superusers = {each.roles["superuser"][0] for each in found.patroni.values() if "superuser" in each.roles}
     agreed, differing = compare_across_hosts(found.secrets)
     sources = {key: tuple(host for host, each in found.secrets.items() if key in each) for key in agreed}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact
 from kbpg.engine.model import Site
@@ -33,13 +33,11 @@ class SiteIdentity:
 
 
 @dataclass(frozen=True)
-class OperationHooks:
+class OperationHooks(Hooks):
+    kind = HookKind.OPERATION
+
     components: Callable[[Context], Iterable[Component]] = lambda context: ()
     secret_facts: Callable[[Inventory], Iterable[Fact[Mapping[str, Secret]]]] = lambda inventory: ()
     """The queries for its secrets on a db host, which return them by their names in the credentials file."""
     kept_by_destroy: Callable[[Context], Iterable[str]] = lambda context: ()
     site_identity: Callable[[Site], SiteIdentity | None] = lambda site: None
-
-
-def operation_hooks() -> list[OperationHooks]:
-    return [hooks for each in CAPABILITIES if (hooks := each.operations())]

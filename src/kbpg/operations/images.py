@@ -13,7 +13,7 @@ from kbpg.hosts.host import Writer
 from kbpg.resources import image
 from kbpg.resources.image import Images, ImageSpec
 from kbpg.services.docker import inspect_images
-from kbpg.steps import ALL
+from kbpg.steps import all_steps
 
 # Some images have no shell, so the files are copied out of a container that never starts
 _DPKG_STATUS_SCRIPT = """
@@ -36,7 +36,12 @@ class PackageChange:
 def cluster_images(context: Context) -> dict[str, tuple[ImageSpec, list[str]]]:
     """Return the cluster's images by name, each with the hosts that need it."""
     found: dict[str, tuple[ImageSpec, list[str]]] = {}
-    resources = (item.resource for step in ALL for stage in step.stages(context) for item in stage.items)
+    resources = (
+        item.resource
+        for step in all_steps(context.capabilities)
+        for stage in step.stages(context)
+        for item in stage.items
+    )
     for images in (each for each in resources if isinstance(each, Images)):
         for spec in images.specs:
             _, hosts = found.setdefault(spec.name, (spec, []))

@@ -12,13 +12,14 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from kbpg.credentials.file import ParsedCredentialsFile, value_problems
+from kbpg.engine.capability import Capabilities
 from kbpg.engine.facts import Facts, FactStore, NotKnown, merge_facts
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CLUSTER
 from kbpg.errors import CredentialsError
 from kbpg.hosts.host import Reader
 from kbpg.inventory.model import Inventory
-from kbpg.operations.hooks import operation_hooks
+from kbpg.operations.hooks import OperationHooks
 from kbpg.secret import Secret
 from kbpg.services.layout import REPLICATION_USER, REWIND_USER, Layout
 from kbpg.services.patroni import REST_USER
@@ -91,11 +92,13 @@ class SecretsInUse:
     unread: dict[str, str] = field(default_factory=dict)
 
 
-def read_secrets_in_use(inventory: Inventory, hosts: Mapping[str, Reader]) -> SecretsInUse:
+def read_secrets_in_use(
+    inventory: Inventory, hosts: Mapping[str, Reader], capabilities: Capabilities
+) -> SecretsInUse:
     paths, known, found = Layout(inventory.cluster.base_dir), FactStore(), SecretsInUse()
     patroni = PatroniInUseFact(f"{paths.patroni_dir}/secrets.yml")
     pooler = PoolerInUseFact(f"{paths.pgbouncer_dir}/userlist.txt")
-    more = [fact for hooks in operation_hooks() for fact in hooks.secret_facts(inventory)]
+    more = [fact for hooks in capabilities.hooks(OperationHooks) for fact in hooks.secret_facts(inventory)]
     db, proxies = [host.name for host in inventory.db], [host.name for host in inventory.proxies]
     wanted = merge_facts(dict.fromkeys(db, (patroni, *more)), dict.fromkeys(proxies, (pooler,)))
     gather(hosts, known, wanted)
@@ -116,9 +119,11 @@ def read_secrets_in_use(inventory: Inventory, hosts: Mapping[str, Reader]) -> Se
     return found
 
 
-def read_passwords_from_hosts(inventory: Inventory, hosts: Mapping[str, Reader]) -> HostPasswords:
+def read_passwords_from_hosts(
+    inventory: Inventory, hosts: Mapping[str, Reader], capabilities: Capabilities
+) -> HostPasswords:
     """Read the passwords in use on the connected hosts. Changes nothing and never raises."""
-    found = read_secrets_in_use(inventory, hosts)
+    found = read_secrets_in_use(inventory, hosts, capabilities)
     unread = {name: why for name, why in found.unread.items() if name in hosts}
     seen = [secret for each in found.secrets.values() for secret in each.values()]
     seen += [secret for running in found.patroni.values() for secret in running.all_passwords()]

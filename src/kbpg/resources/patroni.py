@@ -6,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.patroni_change import await_config_refresh, patch_dynamic_config
 from kbpg.cluster.pooler_pause import LeftoverPause, clear_leftover_pause, parse_pause_state_file
 from kbpg.cluster.restart import restart_postgresql
@@ -21,6 +20,7 @@ from kbpg.inventory.site import SITE_KEY, SITE_SLOT
 from kbpg.resources.extensions import preloaded_libraries, require_safe_preload_change
 from kbpg.services import patroni, postgres
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
+from kbpg.services.hooks import ServiceHooks
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware, smallest_disk_size
 from kbpg.services.patroni import (
@@ -203,13 +203,16 @@ def desired_configuration(
     disk = smallest_disk_size(facts, context.db_names, inventory.cluster.base_dir)
     found = ((present or {}).get("postgresql") or {}).get("parameters") or {}
     connections = _parse_int(found.get("max_connections"))
+    slot_names = [
+        name for hooks in context.capabilities.hooks(ServiceHooks) for name in hooks.slot_names(present or {})
+    ]
     parameters = postgres.compute_parameters(
         memory,
         hardware.cores,
         inventory,
         disk,
         connections,
-        [name for each in CAPABILITIES for name in each.slot_names(present or {})],
+        slot_names,
         _parse_int(found.get("max_wal_senders")),
     )
     if away:

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.services.consensus_record import record_facts, with_installed_store
+from kbpg.services.hooks import ServiceHooks
 from kbpg.services.locked_roles import with_locked_roles
 from kbpg.services.state_file import UPGRADE_STATE
 
 
 def serving_context(context: Context, facts: Facts) -> Context:
     """Return the context of the cluster that serves clients. `facts` must include the hosts' state files."""
-    for each in CAPABILITIES:
-        context = each.serving_context(context, facts)
+    for hooks in context.capabilities.hooks(ServiceHooks):
+        context = hooks.serving_context(context, facts)
     return context
 
 

@@ -1,16 +1,17 @@
-"""The installation steps, in order. Commands, help texts and documentation are derived from this tuple."""
+"""The installation steps, in order. Commands, help texts and documentation are derived from `all_steps`."""
 
 from __future__ import annotations
 
 import importlib
 from collections.abc import Sequence
+from functools import cache
 
-from kbpg.capabilities import CAPABILITIES
-from kbpg.capability import StepEntry
+from kbpg.engine.capability import Capabilities, StepEntry
 from kbpg.engine.context import Context
 from kbpg.engine.model import Stage, Step
 
 
+@cache  # steps are compared with each other
 def _lazy_step(entry: StepEntry) -> Step:
     """Return a step whose module is imported only when its stages are needed."""
 
@@ -30,7 +31,7 @@ PREPARE = _core_step(
 )
 PATRONI = _core_step(2, "patroni", "build the Patroni image, start the cluster, wait until it is healthy")
 PGBOUNCER = _core_step(4, "pgbouncer", "PgBouncer on the proxies: transaction pools to the primary")
-ALL: tuple[Step, ...] = (
+CORE_STEPS: tuple[Step, ...] = (
     _core_step(0, "credentials", "generate or complete credentials/postgres.env and the certificates"),
     PREPARE,
     PATRONI,
@@ -46,5 +47,8 @@ ALL: tuple[Step, ...] = (
         "diagnostics",
         "check the primary, replicas, quorum, pgvector, routes, and a query as the application",
     ),
-    *(_lazy_step(entry) for each in CAPABILITIES for entry in each.steps),
 )
+
+
+def all_steps(capabilities: Capabilities) -> tuple[Step, ...]:
+    return (*CORE_STEPS, *map(_lazy_step, capabilities.steps))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from kbpg.capabilities import CAPABILITIES
+from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.model import Stage
 from kbpg.inventory.hosts import Host
@@ -17,8 +17,10 @@ Stages = Callable[[Context], Iterable[Stage]]
 
 
 @dataclass(frozen=True)
-class InstallHooks:
+class InstallHooks(Hooks):
     """Pure functions, like the steps that call them."""
+
+    kind = HookKind.INSTALL
 
     credential_requirements: Stages = lambda context: ()
     """Step 00: what must hold before a secret is saved."""
@@ -34,7 +36,3 @@ class InstallHooks:
     """Step 02, before any other SQL change: remove what restored data may still contain."""
     database_stages: Stages = lambda context: ()
     """Step 05: its objects in the databases."""
-
-
-def install_hooks() -> list[InstallHooks]:
-    return [hooks for each in CAPABILITIES if (hooks := each.install())]

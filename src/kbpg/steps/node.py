@@ -49,7 +49,7 @@ from kbpg.services.patroni import REST_USER, NodeFact
 from kbpg.services.postgres import max_connections
 from kbpg.services.scripts import WATCHDOG
 from kbpg.services.templates import render
-from kbpg.steps.hooks import install_hooks
+from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.images import patroni_image
 from kbpg.wait import Poll
 
@@ -399,7 +399,11 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
             *dict.fromkeys(
                 (
                     *(f"{path}:{path}:rw" for path in context.inventory.postgresql.mounts),
-                    *(mount for hooks in install_hooks() for mount in hooks.node_mounts(context)),
+                    *(
+                        mount
+                        for hooks in context.capabilities.hooks(InstallHooks)
+                        for mount in hooks.node_mounts(context)
+                    ),
                 )
             ),
         ),

@@ -15,7 +15,7 @@ from kbpg.resources.files import File
 from kbpg.resources.probe import Probe
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
-from kbpg.steps import ALL, consensus, s02_patroni, s04_pgbouncer, s05_pgvector
+from kbpg.steps import all_steps, consensus, s02_patroni, s04_pgbouncer, s05_pgvector
 from kbpg.steps.node import CertificateFile, patroni_file_resources
 from kbpg.steps.settings import select_stages
 
@@ -100,7 +100,9 @@ def other_service_password_stages(context: Context) -> Sequence[Stage]:
     def has_password(resource: Resource) -> bool:
         return isinstance(resource, File) and any(resource.contains_secret(each) for each in passwords)
 
-    stages = (stage for step in ALL if step.number > 5 for stage in step.stages(context))
+    stages = (
+        stage for step in all_steps(context.capabilities) if step.number > 5 for stage in step.stages(context)
+    )
     return [stage for stage in stages if any(has_password(item.resource) for item in stage.items)]
 
 
@@ -111,7 +113,7 @@ def certificate_steps(context: Context) -> list[Step]:
         items = (item for stage in step.stages(context) for item in stage.items)
         return any(isinstance(item.resource, CertificateFile) for item in items)
 
-    return [step for step in ALL if step.number == 0 or has_certificate(step)]
+    return [step for step in all_steps(context.capabilities) if step.number == 0 or has_certificate(step)]
 
 
 def _pgbouncer_resources(context: Context, kind: type[Resource]) -> tuple[Placed, ...]:

@@ -27,7 +27,7 @@ from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC, PROXY_CONTAINERS
 from kbpg.services.files import FileFact
 from kbpg.services.layout import PATRONI, host_paths
 from kbpg.steps import s05_pgvector
-from kbpg.steps.hooks import install_hooks
+from kbpg.steps.hooks import InstallHooks
 
 # --- Certificates ---
 
@@ -294,7 +294,11 @@ def stages(context: Context) -> Sequence[Stage]:
     lost += [Placed(name, ProxyCredentialsNotLost(context)) for name in context.proxy_names]
     return (
         Stage("check for an existing cluster", tuple(lost), requirement=True, unlimited=True),
-        *(stage for hooks in install_hooks() for stage in hooks.credential_requirements(context)),
+        *(
+            stage
+            for hooks in context.capabilities.hooks(InstallHooks)
+            for stage in hooks.credential_requirements(context)
+        ),
         *s05_pgvector.role_password_requirements(context),
         Stage(
             "credentials unchanged", (Placed(CONTROLLER, CredentialsUnchanged(context)),), requirement=True

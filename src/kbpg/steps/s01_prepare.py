@@ -34,7 +34,7 @@ from kbpg.services.layout import (
 )
 from kbpg.services.templates import render, templates_directory
 from kbpg.steps import s03_haproxy, s04_pgbouncer
-from kbpg.steps.hooks import install_hooks
+from kbpg.steps.hooks import InstallHooks
 
 
 def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
@@ -89,7 +89,9 @@ def host_requirements(context: Context, host: Host) -> HostRequirements:
         ports += _proxy_ports(context, host)
         files["HAProxy"] = s03_haproxy.required_open_files(inventory.haproxy.max_connections)
         files["PgBouncer"] = s04_pgbouncer.required_open_files(inventory)
-    ports += [port for hooks in install_hooks() for port in hooks.ports(context, host)]
+    ports += [
+        port for hooks in context.capabilities.hooks(InstallHooks) for port in hooks.ports(context, host)
+    ]
     repository = (repository_path(context),) if inventory.is_repository_host(host.name) else ()
     return HostRequirements(
         main_containers(inventory, host.name),

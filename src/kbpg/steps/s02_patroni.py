@@ -51,7 +51,7 @@ from kbpg.services.patroni import NodeFact
 from kbpg.services.standby_site import first_site_config
 from kbpg.services.templates import render
 from kbpg.steps import access, consensus
-from kbpg.steps.hooks import install_hooks
+from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import (
     cluster_healthy_probe,
@@ -90,7 +90,11 @@ def stages(
         Stage(NO_REBUILD_LEFT, on_each(names, NoUnfinishedRaftRebuild(context)), requirement=True),
         Stage(REPLICAS, on_each(names, NotBlockedByPreRestoreData(context)), requirement=True),
         Stage(RAFT_PASSWORD, on_each(names, SameRaftPassword(context)), requirement=True),
-        *(stage for hooks in install_hooks() for stage in hooks.node_requirements(context)),
+        *(
+            stage
+            for hooks in context.capabilities.hooks(InstallHooks)
+            for stage in hooks.node_requirements(context)
+        ),
         *([] if adopting else [Stage("startup parameters", (Placed(CLUSTER, StartupParameters(context)),))]),
         Stage("image", (Placed(CONTROLLER, Images(PATRONI, [image], [*names, *keepers])),)),
         *(
@@ -111,7 +115,11 @@ def stages(
         *consensus.stages_after_nodes(context),
         *access.stages_after_nodes(context),
         Stage(SUPERUSER, (Placed(CLUSTER, SuperuserAccess(context)),)),  # before any stage that logs in
-        *(stage for hooks in install_hooks() for stage in hooks.cleanup_stages(context)),
+        *(
+            stage
+            for hooks in context.capabilities.hooks(InstallHooks)
+            for stage in hooks.cleanup_stages(context)
+        ),
         access.locked_roles_stage(context),
         Stage(CONFIGURATION, (Placed(CLUSTER, config),)),
         Stage(
@@ -183,7 +191,7 @@ def _bootstrap_file(context: Context) -> File:
     def render_bootstrap(facts: Facts) -> bytes:
         dynamic = desired_configuration(context, facts) | first_site_config(context.inventory)
         if is_disaster_recovery(context, facts):
-            for hooks in install_hooks():
+            for hooks in context.capabilities.hooks(InstallHooks):
                 dynamic |= hooks.recovery_config(context.inventory)
         values = {
             "inventory": context.inventory,

@@ -35,7 +35,7 @@ from kbpg.resources.roles import (
 )
 from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RowsFact
-from kbpg.steps.hooks import install_hooks
+from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.s04_pgbouncer import userlist_stage
 
 # --- The inventory's databases and roles ---
@@ -177,7 +177,11 @@ def stages(context: Context) -> Sequence[Stage]:
         userlist_stage(context),
         *_server_connection_stages(context),
         *database_stages(context),
-        *(stage for hooks in install_hooks() for stage in hooks.database_stages(context)),
+        *(
+            stage
+            for hooks in context.capabilities.hooks(InstallHooks)
+            for stage in hooks.database_stages(context)
+        ),
         Stage("recorded passwords", on_each(context.topology.current, NoPasswordsInStatStatements(context))),
         Stage(
             "every node",

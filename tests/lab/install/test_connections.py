@@ -9,6 +9,7 @@ from tests.lab.faults_patroni import REST_PASSWORD, make_lag, startup_process
 from tests.lab.harness import DB, PROXIES, REST
 from tests.lab.load import no_client_errors
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.engine.options import Options
 from kbpg.session import CHANGE_REACHABLE_HOSTS, open_session
@@ -66,7 +67,7 @@ def test_reconnect_releases_a_leftover_lock_and_waits_for_no_transaction(cluster
 
 def test_reconnect_causes_no_errors_while_the_pool_refills_after_another(cluster):
     """apply-all does this when it reloads both HAProxies. Two commands could not follow each other as closely."""
-    options = Options(chosen=cluster.inventory)
+    options = Options(chosen=cluster.inventory, capabilities=CAPABILITIES)
     with (
         no_client_errors(cluster, [PROXY], 8),
         open_session(options, "test", CHANGE_REACHABLE_HOSTS) as session,

@@ -5,6 +5,7 @@ import shlex
 import pytest
 from tests.lab.harness import DB
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.session import read_context
 from kbpg.steps.images import patroni_image
@@ -25,7 +26,7 @@ os.rename(path + ".new", path)
 def select_an_image_with_glibc_2_99(cluster):
     """kbpg finds it on the hosts as the previous image, and builds nothing."""
     cluster.set("build", images={"pgvector": "kbpg-lab-pgvector:never-built"})
-    image = patroni_image(read_context(Options(chosen=cluster.inventory))[0])
+    image = patroni_image(read_context(Options(chosen=cluster.inventory, capabilities=CAPABILITIES))[0])
     cluster.everywhere(
         f"""set -e
         docker run --name patch --network none --user 0 {image.name} python -c {shlex.quote(PATCH_LIBC)}

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.steps import use_steps
 
 from kbpg.__main__ import run_command_line
 from kbpg.credentials.certificate_store import StoredCertificates, write
@@ -170,7 +171,7 @@ def scenario(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Scenario:
     )
     for place in DATABASES + PROXIES:
         scenario.states[place, "require:disk"] = {"fit": True}
-    monkeypatch.setattr("kbpg.steps.ALL", steps)
+    use_steps(monkeypatch, steps)
     monkeypatch.chdir(tmp_path)
     Path("inventory.yaml").write_text(INVENTORY)
     Path("credentials").mkdir()

@@ -2,7 +2,7 @@
 
 import json
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -11,10 +11,12 @@ import pytest
 import yaml
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
+from tests.fakes.steps import use_steps
 from tests.fakes.two_sites import write_inventories
 from tests.unit.cli.conftest import CREDENTIALS, Scenario, Thing
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.certificate_store import load as load_certificates
 from kbpg.credentials.certificate_store import write as write_certificates
@@ -31,7 +33,7 @@ from kbpg.inventory.topology import SiteRole
 from kbpg.operations import config, standby_first
 from kbpg.services.site_changes import read_pending_changes
 from kbpg.session import Session, read_context
-from kbpg.sites.capability import Sites
+from kbpg.sites.health.status import STATUS
 from kbpg.steps.s00_credentials import CredentialsFile
 
 A, B = "a/inventory.yaml", "b/inventory.yaml"
@@ -81,7 +83,7 @@ class Pair:
         return self.roles[site.context.inventory.site.name] if site.hosts else None
 
     def pending(self, name="a"):
-        context, _ = read_context(Options(chosen=Path(name, "inventory.yaml")))
+        context, _ = read_context(Options(chosen=Path(name, "inventory.yaml"), capabilities=CAPABILITIES))
         site = make_cluster_site(context, self.hosts, LocalHost())
         return [" ".join(each.command) for each in read_pending_changes(site)]
 
@@ -103,11 +105,10 @@ def pair(tmp_path, monkeypatch):
         0, "credentials", "", lambda context: [Stage("", (Placed(CONTROLLER, CredentialsFile(context)),))]
     )
     steps = (first, pair.step(2, "nodes"), pair.step(5, "roles"))
-    for target in ("kbpg.steps.ALL", "kbpg.cli.config.ALL"):
-        monkeypatch.setattr(target, steps)
+    use_steps(monkeypatch, steps)
     for module in ("session_setup", "all_sites"):
         monkeypatch.setattr(f"kbpg.cli.{module}.open_session", pair.open_session)
-    monkeypatch.setattr(Sites, "site_role", lambda _, site: pair.role(site))
+    monkeypatch.setattr("kbpg.sites.health.status.STATUS", replace(STATUS, site_role=pair.role))
     monkeypatch.setattr("kbpg.cli.all_sites.await_replay", lambda *_: None)
     monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
     monkeypatch.setattr("kbpg.services.tls_change.is_tls_mode_changing", lambda *_, **more: False)

@@ -8,12 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import Scenario, Thing
 
-from kbpg import steps
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Stage, Step
 from kbpg.services.connection_strings import FORMATS
+from kbpg.steps import all_steps
 from kbpg.steps.s00_credentials import CredentialsFile
 
 INVENTORY, CREDENTIALS = Path("inventory.yaml"), Path("credentials/postgres.env")
@@ -35,8 +37,8 @@ def cluster(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Scenario:
     mine |= {
         number: Step(number, name, "", made(name)) for number, name in ((4, "pgbouncer"), (5, "pgvector"))
     }
-    others = [step for step in steps.ALL if step.number not in mine]
-    monkeypatch.setattr("kbpg.steps.ALL", tuple(sorted([*others, *mine.values()], key=lambda s: s.number)))
+    others = [step for step in all_steps(CAPABILITIES) if step.number not in mine]
+    use_steps(monkeypatch, tuple(sorted([*others, *mine.values()], key=lambda s: s.number)))
     assert run_command_line(["apply-all", "--json"]) == 0
     for name in ("pgbouncer", "pgvector"):
         del scenario.states[CLUSTER, name]
@@ -110,7 +112,7 @@ def test_pending_restart_is_not_applied_as_a_side_effect(
     pooler = Thing(cluster, "proxy-1", "container:pgbouncer", {"image": "new"}, Impact.RESTART)
     stage = Stage("containers", (Placed("proxy-1", pooler),))
     newer = Step(4, "pgbouncer", "", lambda _: [stage])
-    monkeypatch.setattr("kbpg.steps.ALL", tuple(newer if s.number == 4 else s for s in steps.ALL))
+    use_steps(monkeypatch, tuple(newer if s.number == 4 else s for s in all_steps(CAPABILITIES)))
     cluster.states["proxy-1", "container:pgbouncer"] = {"image": "old"}
     before = dict(cluster.states)
     assert run_command_line(["app", "shop", "--yes"]) == 1

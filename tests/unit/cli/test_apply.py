@@ -12,15 +12,17 @@ from urllib.parse import quote
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
+from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import PASSWORD, Thing
 
-from kbpg import steps as catalogue
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import AccessDenied, InputError, Unreachable
 from kbpg.services.consensus_record import ConsensusRecord
 from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN
+from kbpg.steps import all_steps
 
 CONFIGURATION = "file:/opt/keybuzz/haproxy/haproxy.cfg"
 Capture = pytest.CaptureFixture[str]
@@ -93,9 +95,9 @@ def test_an_unmet_requirement_stops_before_any_change(
 def test_error_in_a_later_step_is_raised_before_any_change_even_during_a_tls_change(
     scenario: Any, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    *steps, last = catalogue.ALL
+    *steps, last = all_steps(CAPABILITIES)
     broken = replace(last, stages=Mock(side_effect=InputError("a template is missing")))
-    monkeypatch.setattr("kbpg.steps.ALL", (*steps, broken))
+    use_steps(monkeypatch, (*steps, broken))
     before = dict(scenario.states)
     for changes in (False, True):
         monkeypatch.setattr(

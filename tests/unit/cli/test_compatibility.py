@@ -8,8 +8,9 @@ from tests.fakes.command_line import parse
 from tests.fakes.health_scenario import Scenario
 from tests.fakes.small_cluster import context
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.former_spellings import to_current_spelling
-from kbpg.health.diagnose import ALL_CHECKS, run_checks
+from kbpg.health.diagnose import all_checks, run_checks
 from kbpg.inventory.reference import json_schema
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis
 from kbpg.monitoring.services.alerts import alert_rules
@@ -101,7 +102,7 @@ def alerts():
 
 KINDS = {
     "key": inventory_keys,
-    "finding": lambda: [check.id for check in ALL_CHECKS],
+    "finding": lambda: [check.id for check in all_checks(CAPABILITIES)],
     "metric": metrics,
     "alert": alerts,
 }

@@ -10,6 +10,7 @@ import threading
 import pytest
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console, Line, Style, require_confirmation, to_plain_text
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
@@ -211,8 +212,10 @@ def test_confirmation_needs_the_yes_option_or_an_answer_at_a_terminal(
     monkeypatch.setattr("sys.stdin", stdin)
     console, _, err = consoles()
     if agreed:
-        require_confirmation(Options(yes=yes), console, "remove it?")
+        require_confirmation(Options(yes=yes, capabilities=CAPABILITIES), console, "remove it?")
     else:
         with pytest.raises(Refused, match="nothing was removed"):
-            require_confirmation(Options(yes=yes), console, "remove it?", "nothing was removed")
+            require_confirmation(
+                Options(yes=yes, capabilities=CAPABILITIES), console, "remove it?", "nothing was removed"
+            )
     assert ("remove it?" in err.getvalue()) is asked

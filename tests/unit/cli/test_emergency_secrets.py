@@ -12,6 +12,7 @@ from tests.unit.cli.conftest import CREDENTIALS, DATABASES, PASSWORD
 from tests.unit.cli.test_outdated_files import alice, hosts  # noqa: F401 (fixtures)
 
 from kbpg import session
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.options import Options
@@ -156,7 +157,7 @@ def test_placeholders_never_reach_a_host(member, request):
     files = {f"server.{kind}": (member.pki / f"db-1.{kind}").read_bytes() for kind in ("crt", "key")}
     for name in ("ca.key", "db-1.crt", "db-1.key"):
         (member.pki / name).unlink()
-    options, installed = Options(chosen=member.inventory), {}
+    options, installed = Options(chosen=member.inventory, capabilities=CAPABILITIES), {}
     request.getfixturevalue("hosts")["db-1"].run = lambda argv, check: Output(
         int(argv[-1] not in installed), installed.get(argv[-1], "")
     )

@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, looking
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import host_removal as command
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options
@@ -76,7 +77,9 @@ class Cluster:
 
 @pytest.fixture
 def cluster(monkeypatch, tmp_path):
-    fake = Cluster(Options(chosen=tmp_path / "inventory.yaml", accept_new_host_keys=True))
+    fake = Cluster(
+        Options(chosen=tmp_path / "inventory.yaml", accept_new_host_keys=True, capabilities=CAPABILITIES)
+    )
     monkeypatch.setattr(command, "connect_all", fake.connect)
     monkeypatch.setattr(command, "site_for_session", fake.site)
     monkeypatch.setattr(command, "confirm_switchover", lambda *_: fake.events.append("confirm"))

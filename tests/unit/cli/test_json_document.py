@@ -15,6 +15,7 @@ from tests.unit.cli.conftest import Scenario
 from tests.unit.health.test_status_answers import QueryBatch
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.app import build_root_command
 from kbpg.cli.diagnose import diagnosis_to_json as diagnosed
 from kbpg.cli.status_screen import status_to_json as status
@@ -74,7 +75,7 @@ def leaves(group: Any, path: tuple[str, ...] = ()) -> Iterator[str]:
 
 def test_every_command_has_a_section() -> None:
     headings = " ".join(sections())
-    commands = set(leaves(build_root_command()))
+    commands = set(leaves(build_root_command(CAPABILITIES)))
     missing = {name for name in commands if not re.search(rf"kbpg {name}(?: [A-Z:]+)* --json", headings)}
     assert missing == WITHOUT
     assert len(commands) > 30

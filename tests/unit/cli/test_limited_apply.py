@@ -10,7 +10,9 @@ from kbpg.resources.admissions import NoAdmissionOutsideLimit
 
 @pytest.fixture(autouse=True)
 def missing_rule(scenario, monkeypatch):
-    monkeypatch.setattr(steps, "ALL", (*steps.ALL, Step(5, "pgvector", "roles", lambda context: [])))
+    monkeypatch.setattr(
+        steps, "CORE_STEPS", (*steps.CORE_STEPS, Step(5, "pgvector", "roles", lambda context: []))
+    )
     monkeypatch.setattr(NoAdmissionOutsideLimit, "required_facts", lambda *_: ())
     monkeypatch.setattr(NoAdmissionOutsideLimit, "problem", lambda *_: ["would admit ann"])
 

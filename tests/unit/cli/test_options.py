@@ -12,6 +12,7 @@ from syrupy.assertion import SnapshotAssertion
 from tests.fakes.command_line import required_words
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.app import build_root_command
 from kbpg.cli.options import COMMANDS_WITH_LIMIT
 from kbpg.engine.options import Options
@@ -57,7 +58,7 @@ def test_global_option_works_before_and_after_the_command(
     assert run_command_line(["plan"]) == 0
     before, after, without = (getattr(options, attribute) for options in seen)
     assert before == after == value
-    assert without == getattr(Options(), attribute) != value
+    assert without == getattr(Options(capabilities=CAPABILITIES), attribute) != value
 
 
 def test_host_takes_lists_and_may_be_repeated(seen: list[Options]) -> None:
@@ -103,7 +104,7 @@ def _commands(below: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[st
         yield from _commands(inner, (*path, name))
 
 
-COMMANDS = [path for path, _ in _commands(build_root_command())]
+COMMANDS = [path for path, _ in _commands(build_root_command(CAPABILITIES))]
 
 
 @pytest.mark.parametrize("path", COMMANDS, ids=lambda path: " ".join(path) or "kbpg")
@@ -116,7 +117,7 @@ def test_help(path: tuple[str, ...], scenario: Any, capsys: Capture, snapshot: S
 
 WHOLE = [
     (path, below)
-    for path, below in _commands(build_root_command())
+    for path, below in _commands(build_root_command(CAPABILITIES))
     if path and below.callback and " ".join(path) not in {*COMMANDS_WITH_LIMIT, "backup"}
 ]
 

@@ -13,10 +13,12 @@ from pathlib import Path
 import pytest
 import yaml
 from tests.fakes.fake_host import FakeDirectory, FakeFile, FakeHost
+from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import CREDENTIALS, DATABASES, INVENTORY, PASSWORD, PROXIES
 
-from kbpg import session, steps
+from kbpg import session
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
@@ -27,6 +29,7 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.load import load
 from kbpg.prompts import Prompter
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
+from kbpg.steps import all_steps
 
 STATE = "/opt/keybuzz/kbpg"
 RECORD = f"{STATE}/applied.json"
@@ -57,7 +60,7 @@ def hosts(scenario, monkeypatch):
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", session.open_session)
     monkeypatch.setattr(session, "connect_all", connect)
-    monkeypatch.setattr(steps, "ALL", (*steps.ALL, Step(5, "roles", "", lambda context: [])))
+    use_steps(monkeypatch, (*all_steps(CAPABILITIES), Step(5, "roles", "", lambda context: [])))
     return found
 
 
@@ -179,7 +182,9 @@ def test_outdated_ca_is_refused(alice, hosts, recorded):
 def test_only_its_own_checkout_aborts_a_rotation(alice, bob):
     pending = alice.credentials.with_suffix(".env.new")
     pending.write_text(EDITED)
-    with session.open_session(Options(chosen=alice.inventory), "rotate", session.ROTATE_PASSWORDS) as opened:
+    with session.open_session(
+        Options(chosen=alice.inventory, capabilities=CAPABILITIES), "rotate", session.ROTATE_PASSWORDS
+    ) as opened:
         opened.records.record_rotation(opened.context)
     assert "resume-rotation" in bob.kbpg("apply-all --yes", 1)
     pending.unlink()
@@ -266,7 +271,9 @@ def test_outdated_inventory_is_refused_until_it_is_pulled(alice, bob, git):
     assert "roles[hers].name: hers → unset (revision 3" in bob.kbpg("plan", 3)
     for command in ("apply-all", "config set work_mem=9MB", "destroy"):
         assert "inventory pull" in bob.kbpg(f"{command} --yes", 1)
-    with session.open_session(Options(chosen=bob.inventory), "failover", session.REPAIR_NODES):
+    with session.open_session(
+        Options(chosen=bob.inventory, capabilities=CAPABILITIES), "failover", session.REPAIR_NODES
+    ):
         pass
     assert "never applied" in bob.kbpg("inventory pull", 1)
     bob.kbpg("inventory pull --yes")
@@ -316,7 +323,9 @@ def test_inventory_from_before_the_record_is_outdated(alice, hosts):
 
 
 def test_edit_by_a_command_is_recorded(alice, bob):
-    with session.open_session(Options(chosen=alice.inventory), "config set", session.CHANGE_ALL_HOSTS):
+    with session.open_session(
+        Options(chosen=alice.inventory, capabilities=CAPABILITIES), "config set", session.CHANGE_ALL_HOSTS
+    ):
         alice.edit(failover="tolerant")
     assert alice.history()[-1]["command"] == "config set"
     bob.kbpg("apply-all --yes", 1)

@@ -13,12 +13,14 @@ from pathlib import Path
 import pytest
 import yaml
 from tests.fakes.fake_host import FakeDirectory, FakeFile, FakeHost
+from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import CREDENTIALS, PASSWORD
 from tests.unit.cli.test_outdated_files import RECORD, STATE, read_file, stored_text
 
-from kbpg import session, steps
+from kbpg import session
 from kbpg.__main__ import run_command_line
 from kbpg.backup.services.pgbackrest import SecretsFact, render_backup_files
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import scram
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
@@ -32,7 +34,7 @@ from kbpg.secret import Secret
 from kbpg.services.files import FileFact
 from kbpg.services.running_config import PatroniInUseFact, PoolerInUseFact
 from kbpg.services.templates import render
-from kbpg.sites.capability import Sites
+from kbpg.steps import all_steps
 from kbpg.steps.node import render_patroni_config, render_patroni_secrets
 
 BASE = "/opt/keybuzz"
@@ -56,7 +58,7 @@ OWN = "-i b/inventory.yaml"
 
 
 def context_of(path):
-    return session.read_context(Options(chosen=Path(path)))[0]
+    return session.read_context(Options(chosen=Path(path), capabilities=CAPABILITIES))[0]
 
 
 def configuration(context):
@@ -166,8 +168,8 @@ def disaster(scenario, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(session, "connect_all", found.connect)
     monkeypatch.setattr("kbpg.cli.recover.connect_all", found.connect)
     monkeypatch.setattr("kbpg.hosts.ssh.connect", lambda *args, **more: next(iter(found.hosts.values())))
-    monkeypatch.setattr(Sites, "before_command", lambda *args: None)
-    monkeypatch.setattr(steps, "ALL", (steps.ALL[0], Step(5, "roles", "", lambda context: [])))
+    monkeypatch.setattr("kbpg.sites.cli.restrictions.check_command", lambda *args: None)
+    use_steps(monkeypatch, (all_steps(CAPABILITIES)[0], Step(5, "roles", "", lambda context: [])))
     found.install()
     (tmp_path / "empty").mkdir()
     monkeypatch.chdir(tmp_path / "empty")

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console, to_plain_text
 from kbpg.cli.diagnose import ConsoleRepairPrompter, format_repair_summary
 from kbpg.engine.options import Options
@@ -29,7 +30,7 @@ FINDING = Finding(
 
 
 def guide(err: io.StringIO, *, terminal: bool = True, **how: Any) -> ConsoleRepairPrompter:
-    options = Options(**how)
+    options = Options(capabilities=CAPABILITIES, **how)
     console = Console(mask=options.mask_secrets, err=err, out=io.StringIO(), terminal=False)
     return ConsoleRepairPrompter(console, options, terminal=terminal)
 

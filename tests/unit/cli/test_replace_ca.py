@@ -7,6 +7,7 @@ import json
 import shlex
 import shutil
 import subprocess
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -14,9 +15,10 @@ import pytest
 import yaml
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.fake_host import FakeDirectory, FakeHost
+from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import CREDENTIALS
 
-from kbpg import session, steps
+from kbpg import session
 from kbpg.__main__ import run_command_line
 from kbpg.cli.console import EXIT_INTERRUPTED
 from kbpg.cli.replace_ca import ReplaceCaPhase
@@ -26,6 +28,7 @@ from kbpg.errors import Unreachable
 from kbpg.hosts.host import Output
 from kbpg.inventory.topology import SiteRole
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact, content_digest
+from kbpg.sites.health.status import STATUS
 from kbpg.steps import s00_credentials
 from kbpg.steps.node import tls_file_resources
 
@@ -70,11 +73,10 @@ class Hosts:
             Step(2, "patroni", "", certificate_files),
             Step(5, "roles", "", lambda context: []),
         )
-        monkeypatch.setattr("kbpg.steps.rotation.ALL", fake_steps)
-        monkeypatch.setattr(steps, "ALL", fake_steps)
+        use_steps(monkeypatch, fake_steps)
         monkeypatch.setattr(session, "connect_all", self._connect)
         monkeypatch.setattr("kbpg.sites.cli.restrictions.check_command", lambda *arguments: None)
-        monkeypatch.setattr("kbpg.sites.health.status.read_role", self._role)
+        monkeypatch.setattr("kbpg.sites.health.status.STATUS", replace(STATUS, site_role=self._role))
         monkeypatch.setattr("kbpg.engine.run.WriteOutageGuard.can_start_changes", lambda *arguments: True)
         for name in (
             "require_new_ca_trusted",

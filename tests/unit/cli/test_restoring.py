@@ -14,6 +14,7 @@ from kbpg.backup.agent.planner import Target
 from kbpg.backup.cli.recovery_target import parse_target, parse_time
 from kbpg.backup.cli.restore import _confirm_fewer_replicas, _validate_clone_inventory
 from kbpg.backup.operations.restore_placement import CopyPlacement
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
@@ -29,7 +30,7 @@ def no_inventory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     "ground", [CopyPlacement("db-2", vacated=True, full="db-1"), CopyPlacement("db-2", full="db-1")]
 )
 def test_yes_alone_does_not_give_up_a_replica(ground: CopyPlacement) -> None:
-    options = Options(yes=True)
+    options = Options(yes=True, capabilities=CAPABILITIES)
     with Console(mask=str) as console, pytest.raises(Refused) as caught:
         _confirm_fewer_replicas(options, console, ground)
     assert "--make-room" in (caught.value.hint or "")

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import session_setup
 from kbpg.cli.console import Console
 from kbpg.cluster import unlogged
@@ -27,7 +28,7 @@ def test_only_a_terminal_is_asked(monkeypatch, capsys, warning, terminal, yes, a
     stdin.isatty = lambda: terminal
     monkeypatch.setattr(sys, "stdin", stdin)
     monkeypatch.setattr(unlogged, "switchover_warning", lambda site: warning)
-    options, result = Options(yes=yes), "continues"
+    options, result = Options(yes=yes, capabilities=CAPABILITIES), "continues"
     with Console.from_options(options) as console:
         try:
             session_setup.confirm_switchover(options, console, None)

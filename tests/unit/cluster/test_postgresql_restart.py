@@ -15,6 +15,7 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, PROXIES, site
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import operate
 from kbpg.cluster import restart as module
 from kbpg.cluster.restart import restart_postgresql
@@ -123,7 +124,7 @@ def test_command_fails_if_a_proxy_passes_no_write(
     monkeypatch.setattr(operate, "_open_session_and_site", opened)
     monkeypatch.setattr(operate, "_require_proxies_reachable", lambda *_: None)
     monkeypatch.setattr(operate, "restart_nodes", lambda *_, **__: RestartResult(["db-2", "db-1"], problems))
-    assert operate.restart_postgresql(Options(), (), (), pending=False) == code
+    assert operate.restart_postgresql(Options(capabilities=CAPABILITIES), (), (), pending=False) == code
     printed = capsys.readouterr().out
     assert "restarted: db-2, db-1" in printed
     assert ("px-2: could not write to db-1 through this proxy" in printed) is bool(problems)

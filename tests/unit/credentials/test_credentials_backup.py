@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import HOSTS
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import rotation
 from kbpg.credentials.file import complete_credentials, parse, render
 from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, ExtraSecrets, all_secrets, generate
@@ -95,7 +96,7 @@ def options(directory: Path, inventory: str, credentials: str | None) -> Options
     if credentials is not None:
         (directory / "credentials").mkdir()
         (directory / "credentials/postgres.env").write_text(credentials)
-    return Options(chosen=path)
+    return Options(chosen=path, capabilities=CAPABILITIES)
 
 
 def test_a_new_cluster_starts_from_a_file_with_only_the_storage_secrets(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import certificate_store, file, rotation
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError
@@ -48,7 +49,7 @@ def commit():
 
 
 def context(**options):
-    return read_context(Options(**options))[0]
+    return read_context(Options(capabilities=CAPABILITIES, **options))[0]
 
 
 def secrets():
@@ -57,7 +58,7 @@ def secrets():
 
 
 def step_00(**options):
-    found, stored = read_context(Options(**options))
+    found, stored = read_context(Options(capabilities=CAPABILITIES, **options))
     file.write(PLAIN, file.render(found.credentials, stored))
     certificate_store.write(found.pki, certificate_store.load(found.inventory.pki_path))
 
@@ -296,7 +297,10 @@ def test_a_member_from_a_merge_gets_access_with_encrypt(team, keys):
 def test_plain_files_ignore_the_users_own_copy_and_do_not_import_age(kbpg):
     ENCRYPTED.write_text("a backup")
     step_00()
-    script = "import sys, kbpg.cli.credentials as c; c.read_context(c.Options()); print(*sys.modules)"
+    script = (
+        "import sys, kbpg.cli.credentials as c; from kbpg.capabilities import CAPABILITIES; "
+        "c.read_context(c.Options(capabilities=CAPABILITIES)); print(*sys.modules)"
+    )
     assert b"pyrage" not in run(sys.executable, "-c", script)
 
 

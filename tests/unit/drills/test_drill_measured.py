@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import HOSTS
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.console import Console
 from kbpg.cli.drill import _save_measurements
-from kbpg.drills.catalogue import ALL_DRILLS
+from kbpg.drills.catalogue import all_drills
 from kbpg.drills.measurements import (
     MEASUREMENTS_FILE,
     DrillMeasurement,
@@ -28,7 +29,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.services.patroni import NodeFact
 
 MINE, OTHER = "7711359422993199136", "7722222222222222222"
-DRILLS = {drill.name: drill for drill in ALL_DRILLS}
+DRILLS = {drill.name: drill for drill in all_drills(CAPABILITIES)}
 
 
 def inventory(name: str = "kb", path: str = "i.yaml") -> Inventory:
@@ -104,7 +105,7 @@ def test_latest_measurement_is_loaded_per_fault(tmp_path: Path) -> None:
     save_measurements(state, inventory(), MINE, [SWITCHED, POWER])
     again = DrillMeasurement("switchover", 1.9, 0, "2026-11-05T10:00:00Z", 1)
     save_measurements(state, inventory(), MINE, [again])
-    assert load_measurements_by_fault(state, inventory(), MINE) == {
+    assert load_measurements_by_fault(state, inventory(), MINE, CAPABILITIES) == {
         "switchover": again,
         "leader-power-cut": POWER,
     }
@@ -116,33 +117,35 @@ def test_latest_measurement_is_loaded_per_fault(tmp_path: Path) -> None:
 def test_first_drill_in_the_catalogue_wins_for_a_shared_fault(tmp_path: Path) -> None:
     rolling = DrillMeasurement("rolling-restart", 3.0, 0, "2026-11-09T10:00:00Z", 1)
     save_measurements(tmp_path, inventory(), MINE, [rolling, SWITCHED])
-    assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"switchover": SWITCHED}
+    assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {"switchover": SWITCHED}
 
 
 def test_measurements_are_kept_per_cluster(tmp_path: Path) -> None:
     save_measurements(tmp_path, inventory(), MINE, [SWITCHED])
-    assert load_measurements_by_fault(tmp_path, inventory("other"), MINE) == {}
-    assert load_measurements_by_fault(tmp_path, inventory(path="second.yaml"), MINE) == {}
+    assert load_measurements_by_fault(tmp_path, inventory("other"), MINE, CAPABILITIES) == {}
+    assert load_measurements_by_fault(tmp_path, inventory(path="second.yaml"), MINE, CAPABILITIES) == {}
     save_measurements(tmp_path, inventory("second", "second.yaml"), OTHER, [POWER])
-    assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"switchover": SWITCHED}
+    assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {"switchover": SWITCHED}
     # the inventory file now describes another cluster
     save_measurements(tmp_path, inventory("other"), OTHER, [POWER])
-    assert load_measurements_by_fault(tmp_path, inventory("other"), OTHER) == {"leader-power-cut": POWER}
+    assert load_measurements_by_fault(tmp_path, inventory("other"), OTHER, CAPABILITIES) == {
+        "leader-power-cut": POWER
+    }
 
 
 def test_rebuilt_cluster_with_the_same_name_has_no_measurements(tmp_path: Path) -> None:
     save_measurements(tmp_path, inventory(), MINE, [SWITCHED, POWER])
-    assert load_measurements_by_fault(tmp_path, inventory(), OTHER) == {}
+    assert load_measurements_by_fault(tmp_path, inventory(), OTHER, CAPABILITIES) == {}
     again = DrillMeasurement("switchover", 1.9, 0, "2026-11-05T10:00:00Z", 1)
     save_measurements(tmp_path, inventory(), OTHER, [again])
-    assert load_measurements_by_fault(tmp_path, inventory(), OTHER) == {"switchover": again}
-    assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {}
+    assert load_measurements_by_fault(tmp_path, inventory(), OTHER, CAPABILITIES) == {"switchover": again}
+    assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {}
 
 
 @pytest.mark.parametrize("kept", [MINE, ""])
 def test_nothing_is_loaded_without_a_system_identifier(kept: str, tmp_path: Path) -> None:
     save_measurements(tmp_path, inventory(), kept, [SWITCHED])
-    assert load_measurements_by_fault(tmp_path, inventory(), "") == {}
+    assert load_measurements_by_fault(tmp_path, inventory(), "", CAPABILITIES) == {}
 
 
 def test_measurements_saved_without_a_system_identifier_are_ignored(tmp_path: Path) -> None:
@@ -150,9 +153,11 @@ def test_measurements_saved_without_a_system_identifier_are_ignored(tmp_path: Pa
     document = json.loads((tmp_path / MEASUREMENTS_FILE).read_text())
     assert document["i.yaml"].pop("system_identifier") == MINE
     (tmp_path / MEASUREMENTS_FILE).write_text(json.dumps(document))
-    assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {}
+    assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {}
     save_measurements(tmp_path, inventory(), MINE, [POWER])
-    assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"leader-power-cut": POWER}
+    assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {
+        "leader-power-cut": POWER
+    }
 
 
 @pytest.mark.parametrize(
@@ -172,9 +177,9 @@ def test_system_identifier_comes_from_the_primary(looks: tuple[NodeSample, ...],
 @pytest.mark.parametrize("text", ["", "{", "[]", "\xff", '{"i.yaml": []}', '{"i.yaml": {"cluster": "kb"}}'])
 def test_invalid_file_is_ignored_and_overwritten(text: str, tmp_path: Path) -> None:
     (tmp_path / MEASUREMENTS_FILE).write_bytes(text.encode("latin-1"))
-    assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {}
+    assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {}
     save_measurements(tmp_path, inventory(), MINE, [SWITCHED])
-    assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"switchover": SWITCHED}
+    assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {"switchover": SWITCHED}
 
 
 @pytest.mark.parametrize(
@@ -198,7 +203,9 @@ def test_invalid_measurement_is_skipped(key: str, value: object, tmp_path: Path)
     document = json.loads((tmp_path / MEASUREMENTS_FILE).read_text())
     document["i.yaml"]["drills"][0][key] = value
     (tmp_path / MEASUREMENTS_FILE).write_text(json.dumps(document))
-    assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"leader-power-cut": POWER}
+    assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {
+        "leader-power-cut": POWER
+    }
 
 
 def test_measurements_are_saved_under_the_drilled_cluster(tmp_path: Path) -> None:
@@ -206,7 +213,9 @@ def test_measurements_are_saved_under_the_drilled_cluster(tmp_path: Path) -> Non
         _save_measurements(
             console, tmp_path, inventory(), [drilled("switchover", 2.4), drilled("disk-full", 9.0, looks=())]
         )
-        assert load_measurements_by_fault(tmp_path, inventory(), MINE) == {"switchover": SWITCHED}
+        assert load_measurements_by_fault(tmp_path, inventory(), MINE, CAPABILITIES) == {
+            "switchover": SWITCHED
+        }
         kept = (tmp_path / MEASUREMENTS_FILE).read_bytes()
         _save_measurements(console, tmp_path, inventory(), [drilled("switchover", 1.9, looks=())])
     assert (tmp_path / MEASUREMENTS_FILE).read_bytes() == kept

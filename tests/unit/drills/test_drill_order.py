@@ -13,6 +13,7 @@ import pytest
 from tests.fakes.small_cluster import context
 
 from kbpg.backup.drills.backups import repository_ports
+from kbpg.capabilities import CAPABILITIES
 from kbpg.drills import catalogue, host_faults, run, undo
 from kbpg.drills.run import DrillRequest, describe_skipped_drills, drills_in_run_order, select_runnable_drills
 from kbpg.drills.undo import UndoKind, UndoStep
@@ -50,15 +51,17 @@ def lab(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("said", ["", "other", "KB"])
 def test_non_lab_inventory_requires_the_cluster_name(said: str) -> None:
     with pytest.raises(UsageError, match="is not a lab inventory") as caught:
-        select_runnable_drills(DrillRequest(("switchover",)), inventory(), said)
+        select_runnable_drills(DrillRequest(("switchover",)), inventory(), said, CAPABILITIES)
     assert "--confirm kb" in str(caught.value.hint)
 
 
 @pytest.mark.usefixtures("no_lab")
 def test_power_drill_requires_power_commands() -> None:
     with pytest.raises(UsageError, match="leader-poweroff: it powers hosts off"):
-        select_runnable_drills(DrillRequest(("leader-poweroff",)), inventory(), "kb")
-    (drill,) = select_runnable_drills(DrillRequest(("leader-poweroff",)), inventory(POWER), "kb")
+        select_runnable_drills(DrillRequest(("leader-poweroff",)), inventory(), "kb", CAPABILITIES)
+    (drill,) = select_runnable_drills(
+        DrillRequest(("leader-poweroff",)), inventory(POWER), "kb", CAPABILITIES
+    )
     assert drill.name == "leader-poweroff"
     off, on = host_faults.power_control_commands(inventory(POWER), "db-2", lab=False)
     assert off == ["virsh", "destroy", "db-2"]
@@ -68,8 +71,11 @@ def test_power_drill_requires_power_commands() -> None:
 @pytest.mark.usefixtures("no_lab")
 def test_lab_only_drill_is_refused_elsewhere_and_skipped_by_all() -> None:
     with pytest.raises(UsageError, match="disk-full: it runs only on lab hosts"):
-        select_runnable_drills(DrillRequest(("disk-full",)), inventory(POWER), "kb")
-    names = [drill.name for drill in select_runnable_drills(DrillRequest(("all",)), inventory(), "kb")]
+        select_runnable_drills(DrillRequest(("disk-full",)), inventory(POWER), "kb", CAPABILITIES)
+    names = [
+        drill.name
+        for drill in select_runnable_drills(DrillRequest(("all",)), inventory(), "kb", CAPABILITIES)
+    ]
     assert "disk-full" not in names
     assert "leader-poweroff" not in names
     assert "leader-partition" in names
@@ -80,28 +86,27 @@ def test_lab_can_run_every_drill() -> None:
     plain = inventory(BACKUP)
     cluster = plain.cluster.model_copy(update={"virtual_ip": "192.0.2.9"})
     everything = DrillRequest(("all",))
-    assert (
-        select_runnable_drills(everything, plain.model_copy(update={"cluster": cluster}), "")
-        == catalogue.ALL_DRILLS
-    )
+    assert select_runnable_drills(
+        everything, plain.model_copy(update={"cluster": cluster}), "", CAPABILITIES
+    ) == catalogue.all_drills(CAPABILITIES)
     with pytest.raises(UsageError, match=r"needs cluster\.virtual_ip"):
-        select_runnable_drills(DrillRequest(("virtual-ip",)), plain, "")
+        select_runnable_drills(DrillRequest(("virtual-ip",)), plain, "", CAPABILITIES)
     with pytest.raises(UsageError, match="unknown drill: earthquake"):
-        select_runnable_drills(DrillRequest(("earthquake",)), inventory(), "")
+        select_runnable_drills(DrillRequest(("earthquake",)), inventory(), "", CAPABILITIES)
 
 
 @pytest.mark.usefixtures("lab")
 @pytest.mark.parametrize("name", ["repository-away", "restore"])
 def test_backup_drills_require_a_backup_configuration(name: str) -> None:
     with pytest.raises(UsageError, match=f"{name}: the inventory has no `backup:`"):
-        select_runnable_drills(DrillRequest((name,)), inventory(), "")
+        select_runnable_drills(DrillRequest((name,)), inventory(), "", CAPABILITIES)
     everything = DrillRequest(("all",))
-    drills = select_runnable_drills(everything, inventory(), "")
+    drills = select_runnable_drills(everything, inventory(), "", CAPABILITIES)
     assert name not in [drill.name for drill in drills]
     assert f"skipping {name}: the inventory has no `backup:`" in describe_skipped_drills(
-        everything, inventory(), drills
+        everything, inventory(), drills, CAPABILITIES
     )
-    assert describe_skipped_drills(DrillRequest(("switchover",)), inventory(), drills) == []
+    assert describe_skipped_drills(DrillRequest(("switchover",)), inventory(), drills, CAPABILITIES) == []
 
 
 @pytest.mark.usefixtures("lab")
@@ -109,14 +114,16 @@ def test_repository_outage_blocks_the_repository_server_ports() -> None:
     assert repository_ports(inventory(BACKUP)) == [8432]
     assert repository_ports(inventory(SFTP)) == [2222, 8432]
     with pytest.raises(UsageError, match="there is no connection to block"):
-        select_runnable_drills(DrillRequest(("repository-away",)), inventory(DIRECTORY), "")
-    assert select_runnable_drills(DrillRequest(("restore",)), inventory(DIRECTORY), "")
+        select_runnable_drills(DrillRequest(("repository-away",)), inventory(DIRECTORY), "", CAPABILITIES)
+    assert select_runnable_drills(DrillRequest(("restore",)), inventory(DIRECTORY), "", CAPABILITIES)
 
 
 @pytest.mark.usefixtures("lab")
 def test_minutes_set_the_drill_duration_except_in_random_runs() -> None:
     def lasts(names: str, minutes: float | None) -> float:
-        drills = select_runnable_drills(DrillRequest((names,), minutes=minutes), inventory(BACKUP), "")
+        drills = select_runnable_drills(
+            DrillRequest((names,), minutes=minutes), inventory(BACKUP), "", CAPABILITIES
+        )
         return next(drill.hold for drill in drills if drill.name == "repository-away")
 
     assert lasts("repository-away", None) == 60
@@ -129,7 +136,8 @@ def test_seed_determines_the_order() -> None:
         return [
             drill.name
             for drill in islice(
-                drills_in_run_order(DrillRequest(("random",), seed=seed), catalogue.ALL_DRILLS), 12
+                drills_in_run_order(DrillRequest(("random",), seed=seed), catalogue.all_drills(CAPABILITIES)),
+                12,
             )
         ]
 
@@ -138,16 +146,16 @@ def test_seed_determines_the_order() -> None:
 
 
 def test_times_repeats_the_drills() -> None:
-    drills = catalogue.ALL_DRILLS[:2]
+    drills = catalogue.all_drills(CAPABILITIES)[:2]
     assert list(drills_in_run_order(DrillRequest(("all",), times=3), drills)) == [*drills] * 3
 
 
 def test_all_drills_have_unique_names_and_undo_steps() -> None:
-    names = [drill.name for drill in catalogue.ALL_DRILLS]
+    names = [drill.name for drill in catalogue.all_drills(CAPABILITIES)]
     assert len(set(names)) == len(names)
     assert not {run.ALL_KEYWORD, catalogue.RANDOM} & set(names)
-    assert set(undo.undo_actions()) >= set(UndoKind)
-    for drill in catalogue.ALL_DRILLS:
+    assert set(undo.undo_actions(CAPABILITIES)) >= set(UndoKind)
+    for drill in catalogue.all_drills(CAPABILITIES):
         acts = drill.undo(context(), "db-1")
         assert bool(acts) is (not drill.planned or drill.name == "restore"), drill.name
 
@@ -160,16 +168,16 @@ BROKEN = undo.UndoPlan(
 
 
 def test_state_file_counts_as_interrupted_once_the_drill_lock_is_released(tmp_path: Path) -> None:
-    assert undo.read_interrupted_drill(tmp_path) is None
+    assert undo.read_interrupted_drill(tmp_path, CAPABILITIES) is None
     with undo.hold_drill_lock(tmp_path):
         undo.write_state_file(tmp_path, BROKEN)
-        assert undo.read_interrupted_drill(tmp_path) is None
+        assert undo.read_interrupted_drill(tmp_path, CAPABILITIES) is None
         with pytest.raises(LockHeld, match="another drill is running"), undo.hold_drill_lock(tmp_path):
             pytest.fail("two at once")
-    assert undo.read_interrupted_drill(tmp_path) == BROKEN
+    assert undo.read_interrupted_drill(tmp_path, CAPABILITIES) == BROKEN
     assert (tmp_path / DRILL_STATE_FILE).stat().st_mode & 0o777 == 0o600
     undo.delete_state_file(tmp_path)
-    assert undo.read_interrupted_drill(tmp_path) is None
+    assert undo.read_interrupted_drill(tmp_path, CAPABILITIES) is None
 
 
 def test_drill_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
@@ -179,7 +187,7 @@ def test_drill_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
         with undo.hold_drill_lock(tmp_path):
             os._exit(0)
     os.waitpid(child, 0)
-    assert undo.read_interrupted_drill(tmp_path) == BROKEN
+    assert undo.read_interrupted_drill(tmp_path, CAPABILITIES) == BROKEN
 
 
 @pytest.mark.parametrize(
@@ -188,7 +196,7 @@ def test_drill_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
 )
 def test_invalid_state_file_is_reported_and_blocks_nothing(tmp_path: Path, text: str) -> None:
     (tmp_path / DRILL_STATE_FILE).write_text(text)
-    work, said = undo.unfinished(None, SimpleNamespace(state_directory=tmp_path)), []
+    work, said = undo.unfinished(context(), SimpleNamespace(state_directory=tmp_path)), []
     work.before_connecting(SimpleNamespace(say=said.append))
     assert work.text.startswith(f"could not read {tmp_path / DRILL_STATE_FILE}")
     assert (said, work.refusal) == ([work.text], None)

@@ -9,6 +9,7 @@ import pytest
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.small_cluster import DATABASES, context
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.drills import run, undo
 from kbpg.drills.catalogue import find_drill_by_name
 from kbpg.drills.observer import DrillCluster
@@ -31,7 +32,7 @@ class Cluster:
 
     def drill(self, name):
         ground = DrillCluster(context(), self.links, None, print)
-        result = run.run_drill(ground, find_drill_by_name(name), ClientMix(), self.state)
+        result = run.run_drill(ground, find_drill_by_name(name, CAPABILITIES), ClientMix(), self.state)
         run.tear_down_drill(ground, result, self.state)
 
     def run_next_command(self):
@@ -69,14 +70,14 @@ def test_a_drill_is_undone_from_every_failpoint(cluster, name, phase):
     with killed_at(DrillPhase.UNDO_STEP, cluster.hosts.values(), count=2):
         cluster.run_next_command()
     cluster.run_next_command()
-    assert (cluster.faults, undo.read_state_file(cluster.state)) == (set(), None)
+    assert (cluster.faults, undo.read_state_file(cluster.state, CAPABILITIES)) == (set(), None)
 
 
 def test_the_state_files_of_all_releases_are_understood(tmp_path):
     steps = [{"kind": kind, "host": "db-1"} for kind in RELEASED_KINDS.split()]
     document, path = {"drill": "soak", "target": "", "undo": steps}, tmp_path / DRILL_STATE_FILE
     path.write_text(json.dumps(document))
-    plan = undo.read_interrupted_drill(tmp_path)
-    assert len({step.description for step in plan.undo}) == len(steps)
+    plan = undo.read_interrupted_drill(tmp_path, CAPABILITIES)
+    assert len({step.describe(CAPABILITIES) for step in plan.undo}) == len(steps)
     undo.write_state_file(tmp_path, plan)
     assert json.loads(path.read_text()) == document

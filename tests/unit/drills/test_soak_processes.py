@@ -7,6 +7,7 @@ import pytest
 from tests.fakes.small_cluster import HOSTS, context
 
 from kbpg.backup.drills import soak
+from kbpg.capabilities import CAPABILITIES
 from kbpg.drills.soak import commands, faults
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, Refused
@@ -15,7 +16,7 @@ from kbpg.secret import Secret
 
 
 def kbpg(**options):
-    return commands.Commands(Options(**options), context().inventory, print)
+    return commands.Commands(Options(capabilities=CAPABILITIES, **options), context().inventory, print)
 
 
 def test_the_real_program_accepts_the_global_options(tmp_path):

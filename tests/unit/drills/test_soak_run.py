@@ -16,10 +16,12 @@ from tests.fakes.small_cluster import HOSTS, context
 from tests.unit.cli.test_json_document import tables
 
 from kbpg.__main__ import run_command_line
+from kbpg.backup.drills.hooks import HOOKS as BACKUP_HOOKS
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.model import generate_password
 from kbpg.drills import undo
 from kbpg.drills.soak.checks import recovery_window_problems
-from kbpg.drills.soak.events import EVENTS
+from kbpg.drills.soak.events import all_events
 from kbpg.drills.soak.inventory_changes import COPY_NAME
 from kbpg.drills.soak.ledger import format_timestamp
 from kbpg.drills.workloads.catalogue import Selection
@@ -67,9 +69,9 @@ class Cluster:
                     self.applied.append((inventory.consensus, len(inventory.db)))
                 case ("apply-all",):
                     self.applied.append("original")
-                case ("restore", "--discard"):
+                case ("restore", "discard"):
                     self.kept = None
-                case ("restore", "--undo"):
+                case ("restore", "undo"):
                     self.rows, self.kept = self.rows if self.defect == "undo" else self.kept, self.rows
                     self.timeline += 1
                 case ("restore", "--to", target):
@@ -140,7 +142,7 @@ def cluster(monkeypatch, tmp_path):
         "drills.observer.find_primary": lambda _: "db-1",
         "drills.stalls.await_failover": Mock(),
         "drills.undo._drop_drill_database": lambda *_: setattr(fake, "dropped", True),
-        "drills.soak.runner.drill_hooks": list,
+        "backup.drills.hooks.HOOKS": replace(BACKUP_HOOKS, before_soak=lambda cluster: None),
         "drills.soak.runner.recreate_drill_database": Mock(),
         "drills.soak.runner.recreate_drill_table": Mock(),
         "drills.soak.cluster.refuse_user_data": Mock(),
@@ -175,12 +177,16 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
     assert not (tmp_path / COPY_NAME).exists()
     refusals = {(each["detail"], each["degraded"]) for each in result["events"] if each["outcome"] != "ok"}
     assert refusals == {("error: not now", "the repository is down")}
-    assert (cluster.dropped, cluster.kept, undo.read_state_file(tmp_path / ".kbpg")) == (True, None, None)
+    assert (cluster.dropped, cluster.kept, undo.read_state_file(tmp_path / ".kbpg", CAPABILITIES)) == (
+        True,
+        None,
+        None,
+    )
 
 
 def test_accepting_outdated_files_fails_the_test(cluster, capsys, tmp_path):
     (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb, protect: true}}\n{BACKUP}{HOSTS}")
-    assert soak("--events", str(sum(event.count for event in EVENTS))) == 1
+    assert soak("--events", str(sum(event.count for event in all_events(CAPABILITIES)))) == 1
     assert "accepted outdated files" in capsys.readouterr().err
 
 
@@ -197,18 +203,24 @@ def test_accepting_outdated_files_fails_the_test(cluster, capsys, tmp_path):
 )
 def test_a_defect_fails_the_test_and_keeps_the_data(cluster, capsys, tmp_path, defect, message):
     cluster.defect = defect
-    assert soak("--events", str(sum(event.count for event in EVENTS))) == 1
+    assert soak("--events", str(sum(event.count for event in all_events(CAPABILITIES)))) == 1
     output = capsys.readouterr()
     assert output.out.startswith("seed 1 failed")
     assert message in output.err
-    assert (cluster.dropped, cluster.outage, undo.read_state_file(tmp_path / ".kbpg")) == (False, False, None)
+    assert (cluster.dropped, cluster.outage, undo.read_state_file(tmp_path / ".kbpg", CAPABILITIES)) == (
+        False,
+        False,
+        None,
+    )
 
 
 def test_ctrl_c_ends_all_faults(cluster, tmp_path):
     cluster.defect = "interrupt"
-    assert soak("--events", str(sum(event.count for event in EVENTS))) == 130
+    assert soak("--events", str(sum(event.count for event in all_events(CAPABILITIES)))) == 130
     assert (cluster.off, cluster.outage) == (set(), False)
-    assert undo.read_state_file(tmp_path / ".kbpg").undo == (undo.UndoStep(undo.UndoKind.DATABASE),)
+    assert undo.read_state_file(tmp_path / ".kbpg", CAPABILITIES).undo == (
+        undo.UndoStep(undo.UndoKind.DATABASE),
+    )
 
 
 @pytest.mark.parametrize(

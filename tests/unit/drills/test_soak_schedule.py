@@ -8,9 +8,12 @@ from hypothesis import strategies as st
 from tests.fakes.small_cluster import context
 from tests.fakes.two_sites import write_inventories
 
-from kbpg.drills.soak.events import EVENTS, skipped_events
+from kbpg.capabilities import CAPABILITIES
+from kbpg.drills.soak.events import all_events, skipped_events
 from kbpg.drills.soak.schedule import ORDERED_EVENTS, schedule
 from kbpg.inventory.load import load
+
+EVENTS = all_events(CAPABILITIES)
 
 
 def rounds(seed, events=EVENTS):
@@ -60,7 +63,7 @@ def test_unavailable_events_are_left_out(seed, kind):
 
 
 def test_a_round_with_two_sites_switches_them_and_restores_nothing(tmp_path):
-    skipped = skipped_events(load(write_inventories(tmp_path)[0]), lab=True)
+    skipped = skipped_events(load(write_inventories(tmp_path)[0]), CAPABILITIES, lab=True)
     order = names(rounds(1, [event for event in EVENTS if event.name not in skipped])[0])
     assert set(order) == {
         "site-switchover",

@@ -14,6 +14,7 @@ from tests.unit.cli.test_json_document import tables
 from tests.unit.drills.test_workloads import PRIMARY, REPLICA
 
 from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
 from kbpg.drills import undo
 from kbpg.drills.workload import StoredRow
 from kbpg.drills.workloads.catalogue import Job, Selection
@@ -124,7 +125,7 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path, d
     assert [set(result), set(result["workloads"][0])] == tables("kbpg drill workloads --json")
     assert result["workloads"][0]["recovery_conflicts"] == (1 if defect else 0)
     assert result["acknowledged"] == len(cluster.rows) > 0
-    assert (cluster.database, undo.read_state_file(tmp_path / ".kbpg")) == ("dropped", None)
+    assert (cluster.database, undo.read_state_file(tmp_path / ".kbpg", CAPABILITIES)) == ("dropped", None)
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from tests.fakes import validation_scenario
 from tests.fakes.fake_host import FakeHost
 
 from kbpg.backup.services.archiver import Archiver, ArchiverFact
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.cluster.assessment.verdict import ClusterVerdict
@@ -17,7 +18,7 @@ from kbpg.engine.facts import FactTimeout, LoginRejected
 from kbpg.engine.model import Impact, Site
 from kbpg.errors import NotConverged
 from kbpg.health.acceptance.check import CheckOutcome
-from kbpg.health.diagnose import ALL_CHECKS
+from kbpg.health.diagnose import all_checks
 from kbpg.health.status import build_status, status_queries
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis
 from kbpg.resources.rolling import OneNodeAtATime
@@ -195,5 +196,5 @@ def test_problem_that_its_check_overlooks_is_still_reported(monkeypatch):
 
 def test_every_kind_names_existing_findings():
     assert {each for kind in rules.all_kinds() for each in kind.findings} <= {
-        check.id for check in ALL_CHECKS
+        check.id for check in all_checks(CAPABILITIES)
     }

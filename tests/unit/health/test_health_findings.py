@@ -20,6 +20,7 @@ from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import BackupStateFact
 from kbpg.backup.services.restore_state import COPYING, CUTTING_OVER, Cutover
 from kbpg.backup.services.wal_stream import DataLossWindow, SafeFact
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import SubjectAltNames, required_alt_names
 from kbpg.credentials.certificates import CLIENT_USAGE, HOST_USAGES, CertificateRequirements
@@ -1578,7 +1579,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "upgrade-protection-missing",
         "upgrade-in-progress", "upgrade-not-following", "import-in-progress",  # in test_migration_findings.py
     }  # fmt: skip
-    assert {check.id for check in diagnose.ALL_CHECKS} == tried | here | left
+    assert {check.id for check in diagnose.all_checks(CAPABILITIES)} == tried | here | left
 
 
 def test_unresponsive_postgresql_is_reported_and_its_checks_count_as_unknown() -> None:

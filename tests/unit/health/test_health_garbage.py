@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 from tests.fakes.health_scenario import Scenario
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.facts import NotKnown
 from kbpg.health import diagnose
 from kbpg.health.check import Check, Observation
@@ -112,9 +113,9 @@ def test_exception_in_a_check_becomes_a_finding(healthy: Scenario) -> None:
 
 
 def test_ids_are_unique_and_causes_are_known() -> None:
-    ids = [check.id for check in diagnose.ALL_CHECKS]
+    ids = [check.id for check in diagnose.all_checks(CAPABILITIES)]
     assert len(ids) == len(set(ids))
-    assert {cause for check in diagnose.ALL_CHECKS for cause in check.explained_by} <= set(ids)
+    assert {cause for check in diagnose.all_checks(CAPABILITIES) for cause in check.explained_by} <= set(ids)
 
 
 # --- parsers, with what real programs print -------------------------------------------------------------

@@ -17,6 +17,7 @@ from tests.fakes.validation_scenario import document, scenario
 from tests.unit.report.test_report import Page
 from tests.unit.services.test_passwords_in_use import HOSTS, PROGRAM, four, parse_inventory
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.file import complete_credentials, parse, render
 from kbpg.engine.journal import parse_journal as read_journal
 from kbpg.errors import CredentialsError
@@ -150,7 +151,7 @@ def test_adopted_password_is_stored_unchanged_or_rejected(said: dict[str, str]) 
     inventory = parse_inventory(HOSTS, "inventory.yaml")
     hosts: dict[str, Any] = {name: Host(name, answer) for name in ("db-1", "db-2", "db-3")}
     hosts["px-1"] = Host("px-1", userlist)
-    taken = read_passwords_from_hosts(inventory, hosts)
+    taken = read_passwords_from_hosts(inventory, hosts, CAPABILITIES)
     try:
         whole = with_adopted_passwords(four(), taken, strict=True)
     except CredentialsError:

@@ -7,7 +7,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import INVENTORY, Scenario, context
 
 from kbpg.engine import gather
-from kbpg.health.snapshot import take_snapshot
+from kbpg.health.collect import take_snapshot
 
 
 @pytest.mark.parametrize(("collations", "expected"), [((), ["db-1"]), (("de",), ["db-1", "db-2", "db-3"])])

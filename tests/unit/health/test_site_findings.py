@@ -9,6 +9,7 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.small_cluster import CREDENTIALS
 from tests.fakes.two_sites import write_inventories
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.health.finding import Severity
@@ -23,7 +24,7 @@ from kbpg.steps.node import render_patroni_config
 
 def first_site(directory, **settings):
     inventory = load(write_inventories(directory, settings)[0])
-    return Context(inventory, CREDENTIALS, pki=placeholders(inventory))
+    return Context(inventory, CREDENTIALS, pki=placeholders(inventory), capabilities=CAPABILITIES)
 
 
 def knowing(fact, value):

@@ -13,6 +13,7 @@ import pytest
 from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.session.test_session import write_inventory
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.hosts.connect import connect_all
 from kbpg.hosts.settings import NullRecorder
@@ -33,7 +34,7 @@ def options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Options:
     path.write_text("\n".join(lines) + "\n")
     (tmp_path / "home/.ssh").mkdir(parents=True)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    return Options(chosen=path)
+    return Options(chosen=path, capabilities=CAPABILITIES)
 
 
 def test_ssh_config_supplies_settings_missing_from_the_inventory(options: Options, tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ from tests.fakes.pki_scenario import Store
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS
 from tests.fakes.waiting import HANG_TIMEOUT
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.patroni_change import NO_TLS_HINT, request_patroni_change
 from kbpg.credentials.certificate_store import certificate_file_name, key_file_name
 from kbpg.engine.context import Context
@@ -97,7 +98,7 @@ class Scenario:
         # An inventory may not set this, because the test's directory is below /tmp
         cluster = inventory.cluster.model_copy(update={"base_dir": str(self.base)})
         inventory = inventory.model_copy(update={"cluster": cluster})
-        self.context = Context(inventory, CREDENTIALS, pki=placeholders(inventory))
+        self.context = Context(inventory, CREDENTIALS, pki=placeholders(inventory), capabilities=CAPABILITIES)
         self.host = LocalHost(name="db-1")
         self.host.trust = self.trust = Trust(store.directory, mode)
 

@@ -2,27 +2,75 @@
 
 from __future__ import annotations
 
+import importlib
+import pkgutil
 import subprocess
 import sys
+from collections import Counter
 
+import pytest
+from tests.fakes.small_cluster import context
+from tests.fakes.steps import ALL_STEPS
+from tests.unit.local.test_layers import PACKAGES
+
+import kbpg
 from kbpg.capabilities import CAPABILITIES
-from kbpg.capability import Capability
-from kbpg.cli.app import CORE_COMMANDS, HELP_SECTIONS
-from kbpg.steps import ALL
+from kbpg.cdc.services.slots import UPGRADE_SLOT_PREFIX
+from kbpg.cli.app import CORE_COMMANDS, help_sections
+from kbpg.engine.capability import Capabilities, Capability, HookKind, Hooks
+from kbpg.engine.context import Context
+from kbpg.engine.options import Options
+from kbpg.migration.agent import UPGRADE
+from kbpg.steps.hooks import InstallHooks
 
 
 def test_every_command_has_its_own_name_and_a_place_in_the_help():
-    declared = [*CORE_COMMANDS.values(), *(each.commands for each in CAPABILITIES)]
-    shown = {name for section in HELP_SECTIONS.values() for name in section}
+    declared = [*CORE_COMMANDS.values(), CAPABILITIES.commands]
+    shown = {name for section in help_sections(CAPABILITIES).values() for name in section}
     assert sorted(entry.name for entries in declared for entry in entries) == sorted(shown)
 
 
 def test_steps_are_numbered_in_order():
-    assert [step.number for step in ALL] == list(range(len(ALL)))
+    assert [step.number for step in ALL_STEPS] == list(range(len(ALL_STEPS)))
 
 
-def test_no_capability_misspells_a_hook():
-    assert [name for each in CAPABILITIES for name in dir(each) if name not in dir(Capability())] == []
+def test_every_hook_is_declared():
+    """The core would never call one that is not."""
+    defined = {
+        value
+        for module in pkgutil.walk_packages(kbpg.__path__, "kbpg.")
+        if module.name.split(".")[1] in PACKAGES and ".agent" not in module.name
+        for value in hooks_in(module.name)
+    }
+    assert defined == {location for each in CAPABILITIES.members for location in each.hooks.values()}
+
+    classes = Hooks.__subclasses__()
+    assert Counter(each.kind for each in classes) == Counter(HookKind)
+    assert sum(len(CAPABILITIES.hooks(each)) for each in classes) == len(defined)
+
+
+def hooks_in(module):
+    members = vars(importlib.import_module(module))
+    return [f"{module}:{name}" for name, value in members.items() if isinstance(value, Hooks)]
+
+
+def test_hooks_of_another_kind_are_an_error():
+    mistaken = Capability(hooks={HookKind.INSTALL: "kbpg.backup.cli.hooks:HOOKS"})
+    with pytest.raises(TypeError, match="not an instance of InstallHooks"):
+        Capabilities((mistaken,)).hooks(InstallHooks)
+
+
+def test_capabilities_have_no_default():
+    """Without the hooks of `backup`, a run would stop WAL archiving."""
+    given = context()
+    with pytest.raises(TypeError, match="capabilities"):
+        Context(given.inventory, given.credentials, pki=given.pki)
+    with pytest.raises(TypeError, match="capabilities"):
+        Options()
+
+
+def test_cdc_recognizes_the_slots_of_an_upgrade():
+    assert UPGRADE_SLOT_PREFIX == UPGRADE
 
 
 def test_the_list_imports_only_declarations():
@@ -30,6 +78,6 @@ def test_the_list_imports_only_declarations():
         "import sys, kbpg.capabilities; print(*(name for name in sys.modules if name.startswith('kbpg.')))"
     )
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
-    declarations = {type(each).__module__ for each in CAPABILITIES}
-    packages = {name.rpartition(".")[0] for name in declarations}
-    assert set(loaded) - declarations - packages == {"kbpg.capability", "kbpg.capabilities"}
+    packages = {f"kbpg.{name}" for name in (*PACKAGES, "engine")}
+    declarations = {f"{package}.capability" for package in packages}
+    assert set(loaded) == {"kbpg.capabilities", *packages, *declarations}

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kbpg.cli.app import HELP_SECTIONS
+from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.app import help_sections
 
 ROOT = Path(__file__).parents[3]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
@@ -44,7 +45,9 @@ def test_every_module_that_is_named_exists(document: Path) -> None:
     assert sorted(name for name in named if not any((place / name).exists() for place in places)) == []
 
 
-@pytest.mark.parametrize("name", [name for section in HELP_SECTIONS.values() for name in section])
+@pytest.mark.parametrize(
+    "name", [name for section in help_sections(CAPABILITIES).values() for name in section]
+)
 def test_every_command_is_on_the_page_of_commands(name: str) -> None:
     rows = re.findall(r"^\| (`[^|]+`) \|", (ROOT / "docs/commands.md").read_text(), re.MULTILINE)
     named = {code.removeprefix("kbpg ").split()[0] for row in rows for code in re.findall(r"`([^`]+)`", row)}

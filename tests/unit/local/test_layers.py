@@ -5,13 +5,9 @@ import re
 from functools import cache
 from pathlib import Path
 
-from kbpg.capabilities import CAPABILITIES
-
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
-REGISTRY = {"kbpg.capability", "kbpg.capabilities"}
-"""Any layer may import these. They load other code only when it is called for."""
-PACKAGES = [type(each).__module__.split(".")[1] for each in CAPABILITIES]
-"""Packages whose subpackages belong to the layer of the same name."""
+PACKAGES = ("backup", "cdc", "monitoring", "sites", "migration")
+"""The capabilities. Each imports only those before it. Their subpackages belong to the layer of the same name."""
 LAYERS = (
     {"errors", "secret", "prompts", "local", "wait", "phases", "wal", "version"},
     {"agent"},
@@ -30,7 +26,7 @@ LAYERS = (
     {"lab"},
     {"drills"},
     {"report"},
-    {"session"},
+    {"unfinished", "session"},
     {"cli"},
     {"capability", "capabilities"},
     {"__main__"},
@@ -44,7 +40,7 @@ MODULES = {
 
 @cache
 def imports(module):
-    """Return the modules of kbpg that a module imports, anywhere in its text, except `REGISTRY`."""
+    """Return the modules of kbpg that a module imports, anywhere in its text, or names in a string."""
     names = set()
     for node in ast.walk(ast.parse(MODULES[module].read_text(encoding="utf-8"))):
         if isinstance(node, ast.Import):
@@ -53,7 +49,11 @@ def imports(module):
             assert not node.level, f"{module} has a relative import"
             full = (f"{node.module}.{alias.name}" for alias in node.names)
             names |= {name if name in MODULES else node.module for name in full}
-    return names & MODULES.keys() - {module} - REGISTRY
+        elif (
+            isinstance(node, ast.Constant) and isinstance(node.value, str) and node.value.startswith("kbpg.")
+        ):
+            names.add(node.value.partition(":")[0])
+    return names & MODULES.keys() - {module}
 
 
 def layer(module):
@@ -84,6 +84,26 @@ def test_there_are_no_import_cycles():
     while free := {module for module in MODULES.keys() - done if imports(module) <= done}:
         done |= free
     assert sorted(MODULES.keys() - done) == []
+
+
+def test_a_capability_imports_only_those_before_it():
+    ranks = {
+        module: rank
+        for rank, package in enumerate(PACKAGES)
+        for module, path in MODULES.items()
+        if path.is_relative_to(SOURCE / package)
+    }
+    upward = [
+        f"{module} -> {target}"
+        for module in ranks
+        for target in imports(module) & ranks.keys()
+        if ranks[target] > ranks[module]
+    ]
+    assert upward == []
+
+
+def test_only_the_entry_point_imports_the_list_of_capabilities():
+    assert [module for module in MODULES if "kbpg.capabilities" in imports(module)] == ["kbpg.__main__"]
 
 
 def names_a_capability(module):

@@ -11,6 +11,7 @@ from tests.fakes.fake_docker import docker, image, shell, with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import consensus_migration as command
 from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Console
@@ -130,7 +131,9 @@ class Cluster:
         session = Session(declared, None, self.hosts, FakeHost(), None)
         gather(self.hosts, session.known, dict.fromkeys(self.hosts, record_facts(declared)))
         session = replace(session, context=with_store(declared, command.session_record(session).store))
-        run = ApplyRun(Options(**options), Console(mask=str), session, ApplyRequest([]))
+        run = ApplyRun(
+            Options(capabilities=CAPABILITIES, **options), Console(mask=str), session, ApplyRequest([])
+        )
         return run.execute(command.with_migration_phases(session, [self.apply_steps]))
 
     def interrupt(self, phase, count=1, store="etcd"):

@@ -16,6 +16,7 @@ from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.operations.test_ownership import container
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import destroy as command
 from kbpg.cli.console import Console
 from kbpg.engine.gather import make_cluster_site
@@ -269,7 +270,9 @@ def ordered(scenario: Scenario, monkeypatch: pytest.MonkeyPatch, *seen: BeforeRe
     monkeypatch.setattr(command, "site_for_session", lambda session, console: scenario.site())
     session = cast(Session, SimpleNamespace(context=scenario.context))
     with Console(mask=str) as console:
-        command._confirm_and_destroy(session, console, Options(yes=True), RemovalOptions(), None)
+        command._confirm_and_destroy(
+            session, console, Options(yes=True, capabilities=CAPABILITIES), RemovalOptions(), None
+        )
 
 
 def test_primary_at_confirmation_time_is_stopped_last(

@@ -9,6 +9,7 @@ import pytest
 from tests.fakes.small_cluster import context
 from tests.fakes.two_sites import write_inventories
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import destroy as command
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
@@ -36,7 +37,9 @@ def destroy(tmp_path, monkeypatch):
         command.uninstall.reset_mock()
         wanted = RemovalOptions(with_data=True, force=True)
         with suppress(Refused):
-            command._confirm_and_destroy(SimpleNamespace(), MagicMock(), Options(yes=True), wanted, confirm)
+            command._confirm_and_destroy(
+                SimpleNamespace(), MagicMock(), Options(yes=True, capabilities=CAPABILITIES), wanted, confirm
+            )
         return command.uninstall.destroy.called
 
     return run

@@ -15,6 +15,7 @@ from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import consensus as raft_commands
 from kbpg.cli.console import to_plain_text
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
@@ -343,7 +344,7 @@ def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callab
     monkeypatch.setattr(raft_commands, "open_session_with_spinner", working)
     monkeypatch.setattr(raft_commands, "site_for_session", lambda *_: cluster.site())
     monkeypatch.setattr(raft_commands, "_prompt_for_confirmation_word", typed)
-    raft_commands.rebuild_store(Options(), ())
+    raft_commands.rebuild_store(Options(capabilities=CAPABILITIES), ())
 
 
 def test_quorum_restored_before_confirmation_refuses_the_rebuild(

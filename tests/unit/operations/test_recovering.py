@@ -12,6 +12,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, PROXIES, context
 
 from kbpg.backup.services.pgbackrest import SecretsFact, render_backup_files
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import scram
 from kbpg.credentials.file import parse, render
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
@@ -261,4 +262,7 @@ def test_a_host_with_both_roles_has_the_passwords_of_both() -> None:
     hosts = {"one": FakeHost("one", answers=answers, programs={"docker": lambda *_: Output(1, "")})}
     site = make_cluster_site(replace(CONTEXT, inventory=inventory), hosts, FakeHost("c"))
     assert read_secrets_from_hosts(site).missing_keys == []
-    assert read_passwords_from_hosts(inventory, hosts).values.keys() >= {"RAFT_PASS", "PGBOUNCER_AUTH_PASS"}
+    assert read_passwords_from_hosts(inventory, hosts, CAPABILITIES).values.keys() >= {
+        "RAFT_PASS",
+        "PGBOUNCER_AUTH_PASS",
+    }

@@ -12,6 +12,7 @@ import pytest
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, looking
+from tests.fakes.steps import ALL_STEPS
 
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import ReplicaInspector
@@ -35,7 +36,6 @@ from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.state_file import RAFT_REBUILD_STATE
-from kbpg.steps import ALL
 
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
@@ -297,12 +297,12 @@ def own_data(site: Site, host: str) -> str:
     repair = Repair(
         Action.OWN_DATA, host, "own it", parameters={"path": PATHS.pgdata, "container": "patroni"}
     )
-    return acts.perform_repair(acts.RepairContext(site, None, ALL), repair)
+    return acts.perform_repair(acts.RepairContext(site, None, ALL_STEPS), repair)
 
 
 def by_repair(site: Site, host: str) -> str:
     repair = Repair(Action.START_CONTAINER, host, "start it", parameters={"container": "patroni"})
-    return acts.perform_repair(acts.RepairContext(site, None, ALL), repair)
+    return acts.perform_repair(acts.RepairContext(site, None, ALL_STEPS), repair)
 
 
 @pytest.mark.parametrize("noted", DATABASES)

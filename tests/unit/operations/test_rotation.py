@@ -8,6 +8,7 @@ import pytest
 from tests.fakes.failpoints import every_phase, killed_at
 from tests.fakes.rotation_scenario import Killed, Scenario, build, secrets_in
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
+from tests.fakes.steps import ALL_STEPS
 
 from kbpg.credentials import rotation, scram
 from kbpg.credentials.file import ParsedCredentialsFile, complete_credentials, load
@@ -18,7 +19,7 @@ from kbpg.errors import CredentialsError, NotConverged, Refused
 from kbpg.operations.password_rotation import PasswordRotationPhase
 from kbpg.services.layout import POOLER_USER
 from kbpg.session import read_context
-from kbpg.steps import ALL, s02_patroni
+from kbpg.steps import s02_patroni
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, APPLICATIONS_STEP, DB_HOST_PASSWORDS_STEP
 from kbpg.steps.settings import select_stages
 
@@ -336,12 +337,12 @@ def test_outdated_file_does_not_overwrite_the_raft_password(scenario: Scenario) 
         "\n".join(s for s in text.splitlines() if "RAFT_PASS" not in s) + "\nRAFT_PASS=of-an-older-copy\n"
     )
     context, _ = read_context(scenario.options, credentials_exist=True)
-    unmet = scenario.run(context).unmet_requirements([ALL[2]])
+    unmet = scenario.run(context).unmet_requirements([ALL_STEPS[2]])
     assert [(each.place, each.resource) for each in unmet] == [(name, "raft:password") for name in DATABASES]
     assert "remove the RAFT_PASS=… line" in unmet[0].lines[1]
     scenario.path.write_text(text)
     context, _ = read_context(scenario.options, credentials_exist=True)
-    assert not scenario.run(context).unmet_requirements([ALL[2]])
+    assert not scenario.run(context).unmet_requirements([ALL_STEPS[2]])
     assert scenario.rafts == used
 
 
@@ -351,4 +352,4 @@ def test_a_minority_with_another_raft_password_may_be_repaired(scenario, odd, re
     for name in odd:
         file = scenario.hosts[name].files["/opt/keybuzz/patroni/secrets.yml"]
         file.content = file.content.replace(context.credentials.raft_password.reveal().encode(), b"another")
-    assert [each.place for each in scenario.run(context).unmet_requirements([ALL[2]])] == list(refused)
+    assert [each.place for each in scenario.run(context).unmet_requirements([ALL_STEPS[2]])] == list(refused)

@@ -5,6 +5,7 @@ from unittest.mock import MagicMock
 import pytest
 from tests.fakes.small_cluster import context, knowing
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cdc.cluster import site_change
 from kbpg.cdc.cluster.slots import ClusterSlots
 from kbpg.cdc.resources.slots import ManagedSlot, StandbySlots
@@ -67,10 +68,12 @@ def test_the_notice_names_unlisted_slots_but_not_lost_ones(monkeypatch):
 def test_yes_is_no_consent_to_losing_slots(monkeypatch, yes, terminal, answer, allowed, proceeds):
     monkeypatch.setattr("sys.stdin", MagicMock(isatty=lambda: terminal))
     console = MagicMock(confirm=lambda _: answer)
-    _confirm_slot_loss(Options(yes=yes), console, [], allowed=False)
+    _confirm_slot_loss(Options(yes=yes, capabilities=CAPABILITIES), console, [], allowed=False)
     if proceeds:
-        _confirm_slot_loss(Options(yes=yes), console, ["orders"], allowed=allowed)
+        _confirm_slot_loss(Options(yes=yes, capabilities=CAPABILITIES), console, ["orders"], allowed=allowed)
     else:
         with pytest.raises(Refused, match="would lose the slots orders"):
-            _confirm_slot_loss(Options(yes=yes), console, ["orders"], allowed=allowed)
+            _confirm_slot_loss(
+                Options(yes=yes, capabilities=CAPABILITIES), console, ["orders"], allowed=allowed
+            )
     assert "are lost: orders" in str(console.log.call_args)

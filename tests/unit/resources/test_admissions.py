@@ -5,6 +5,7 @@ import json
 import pytest
 import yaml
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, knowing, step
+from tests.fakes.steps import ALL_STEPS
 
 from kbpg.cli.output import format_plan, plan_to_json
 from kbpg.engine.compare import Report, ResourceOutcome, compare
@@ -21,7 +22,6 @@ from kbpg.services.locked_roles import find_roles_with_rules, rule_file_facts, w
 from kbpg.services.patroni import NodeFact
 from kbpg.services.templates import render
 from kbpg.sites.cli.new_roles import roles_without_rules
-from kbpg.steps import ALL
 from kbpg.steps.node import render_patroni_config
 from kbpg.steps.partial_run import access_check_steps, limit_check_steps
 from kbpg.steps.s05_pgvector import role_stages
@@ -325,7 +325,7 @@ def test_replacing_a_rule_by_the_firewall_is_refused_only_with_limit():
 
 
 def compared_for_steps(numbers, installed, desired, skipped=()):
-    (check,) = access_check_steps([ALL[number] for number in numbers], skipped)
+    (check,) = access_check_steps([ALL_STEPS[number] for number in numbers], skipped)
     (stage,) = check.stages(after(installed, desired))
     (item,) = stage.items
     return compare(item, facts_of(installed, item.resource))
@@ -354,7 +354,9 @@ def test_the_steps_before_a_limited_role_is_created_run_alone(number):
     assert compared_for_steps([number], cluster(), cluster({"access": NEAR})).change is None
 
 
-@pytest.mark.parametrize("steps", [ALL, steps_before_source(ALL), [ALL[0], raise_limits_step({})]])
+@pytest.mark.parametrize(
+    "steps", [ALL_STEPS, steps_before_source(ALL_STEPS), [ALL_STEPS[0], raise_limits_step({})]]
+)
 def test_no_run_of_apply_all_counts_as_partial(steps):
     assert access_check_steps(steps) == []
 
@@ -364,7 +366,7 @@ def refusals_with_limit(installed, desired, outside, down=()):
     limited = after(installed, desired).limited_to(
         [name for name in desired.host_names if name not in outside]
     )
-    steps = [ALL[1], *limit_check_steps(limited, ALL)]
+    steps = [ALL_STEPS[1], *limit_check_steps(limited, ALL_STEPS)]
     items = [item for each in steps for stage in each.stages(limited) for item in stage.items]
     checks = [item for item in items if isinstance(item.resource, NoAccidentalAdmission)]
     results = [compare(item, facts_of(installed, item.resource, down=down)) for item in checks]
@@ -395,7 +397,10 @@ def test_a_limit_with_all_hosts_can_create_a_limited_role():
 
 
 def test_a_single_step_leaves_the_list_of_new_logins_to_step_01():
-    assert compared_for_steps([4], cluster({"access": NEAR}), cluster({}), skipped=ALL[:4]).admissions == ()
+    assert (
+        compared_for_steps([4], cluster({"access": NEAR}), cluster({}), skipped=ALL_STEPS[:4]).admissions
+        == ()
+    )
 
 
 def test_a_partial_run_lists_whom_it_admits():

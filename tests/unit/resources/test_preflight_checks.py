@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from tests.fakes.certificates import placeholders
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.model import generate
 from kbpg.engine.compare import compare
 from kbpg.engine.context import Context
@@ -60,7 +61,9 @@ PROXY_PORTS = "ports:5432,5433,6432,8404"
 
 def context(settings: str = "") -> Context:
     inventory = parse(f"cluster: {{name: kb}}\n{settings}{HOSTS}", "i.yaml")
-    return Context(inventory, generate("kb_admin", "kb_app"), pki=placeholders(inventory))
+    return Context(
+        inventory, generate("kb_admin", "kb_app"), pki=placeholders(inventory), capabilities=CAPABILITIES
+    )
 
 
 def record(cluster: str = "kb", identifier: str = "111") -> FileState:

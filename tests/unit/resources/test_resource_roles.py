@@ -11,7 +11,9 @@ from psycopg.sql import SQL, Composed
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, HOSTS, knowing, site
+from tests.fakes.steps import ALL_STEPS
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import output
 from kbpg.cli.output import plan_to_json
 from kbpg.credentials import scram
@@ -37,7 +39,7 @@ from kbpg.resources.roles import ManagedRole, Membership, PasswordKnown
 from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact
 from kbpg.services.patroni import NodeFact
-from kbpg.steps import ALL, s05_pgvector
+from kbpg.steps import s05_pgvector
 
 TEXT = """
 cluster: {name: kb}
@@ -58,7 +60,7 @@ def context(text: str = TEXT, *, written: bool = True) -> Context:
     credentials = generate("kb_admin", "kb_app", ExtraSecrets.from_inventory(inventory))
     if written:
         credentials = dataclasses.replace(credentials, generated=frozenset())
-    return Context(inventory, credentials, pki=placeholders(inventory))
+    return Context(inventory, credentials, pki=placeholders(inventory), capabilities=CAPABILITIES)
 
 
 CONTEXT = context()
@@ -633,7 +635,7 @@ def test_a_missing_role_is_absent() -> None:
 def test_plan_without_changes_still_shows_notes() -> None:
     there = (("old", "UTF8", True, []),)
     found = compared(UnmanagedObjects(CONTEXT), databases=there, roles={})
-    report = Report([ResourceOutcome.from_comparison(ALL[5], found, Status.OK)])
+    report = Report([ResourceOutcome.from_comparison(ALL_STEPS[5], found, Status.OK)])
     shown = [line.text for line in output.format_plan(report)]
     assert shown[0] == "note: database old is not in the inventory; kbpg neither manages nor drops it"
     assert shown[-1] == "plan: no changes, 1 ok"

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from kbpg.backup.services.pgbackrest import SecretsFact
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.file import ParsedCredentialsFile, parse
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets
 from kbpg.engine.facts import NotKnown
@@ -160,7 +161,7 @@ def test_the_file_is_completed_and_nothing_in_it_changes() -> None:
     program = Output(0, json.dumps(PROGRAM))
     pooler = Output(0, '"pgbouncer_auth" "pool-secret"\n')
     taken = read_passwords_from_hosts(
-        parse_inventory(HOSTS, "i.yaml"), hosts(program, program, program, pooler)
+        parse_inventory(HOSTS, "i.yaml"), hosts(program, program, program, pooler), CAPABILITIES
     )
     whole = with_adopted_passwords(four(), taken, strict=True)
     assert whole.missing_names == ("PATRONI_REST_PASS",)  # another user's there, so kbpg's own is a new one
@@ -177,7 +178,9 @@ def test_a_password_in_use_is_never_regenerated() -> None:
     inventory = parse_inventory(HOSTS, "i.yaml")
     with pytest.raises(CredentialsError) as raised:
         with_adopted_passwords(
-            four(), read_passwords_from_hosts(inventory, hosts(program, other, silent, silent)), strict=True
+            four(),
+            read_passwords_from_hosts(inventory, hosts(program, other, silent, silent), CAPABILITIES),
+            strict=True,
         )
     assert raised.value.lines() == [
         "credentials/postgres.env: RAFT_PASS: missing, and it differs between the hosts: db-1, db-2\n"
@@ -189,7 +192,9 @@ def test_a_password_in_use_is_never_regenerated() -> None:
     assert (
         "RAFT_PASS"
         not in with_adopted_passwords(
-            four(), read_passwords_from_hosts(inventory, hosts(program, program, silent, silent)), strict=True
+            four(),
+            read_passwords_from_hosts(inventory, hosts(program, program, silent, silent), CAPABILITIES),
+            strict=True,
         ).missing_names
     )
 
@@ -199,7 +204,7 @@ def test_the_backup_key_is_adopted_from_the_hosts() -> None:
     program = Output(0, json.dumps(PROGRAM))
     found = hosts(program, program, program, Output(0, ""))
     found["db-2"].backups = Output(0, "repo1-cipher-type=aes-256-cbc\nrepo1-cipher-pass=the-key\n")
-    taken = read_passwords_from_hosts(parse_inventory(HOSTS, "i.yaml"), found)
+    taken = read_passwords_from_hosts(parse_inventory(HOSTS, "i.yaml"), found, CAPABILITIES)
     wanted = replace(four(), wanted=ExtraSecrets((), (BACKUP_KEY,)))
     assert with_adopted_passwords(wanted, taken, strict=False).values[BACKUP_KEY] == Secret("the-key")
     assert Secret("the-key") in taken.seen

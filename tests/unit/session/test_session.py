@@ -22,6 +22,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg import session as session_module
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import certificate_store
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
@@ -69,7 +70,7 @@ def write_inventory(directory: Path, ports: dict[str, int]) -> Options:
         lines.append(f"  - {{name: {name}, address: 192.0.2.{index + 1}, ssh: {ssh}}}")
     path = directory / "inventory.yaml"
     path.write_text("\n".join(lines) + "\n")
-    return Options(chosen=path)
+    return Options(chosen=path, capabilities=CAPABILITIES)
 
 
 @contextmanager

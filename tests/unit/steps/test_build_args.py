@@ -7,6 +7,7 @@ import tarfile
 
 import pytest
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context
@@ -27,7 +28,9 @@ proxies: [{{name: proxy, address: 192.0.2.2}}]
 @pytest.fixture
 def context(tmp_path):
     inventory = parse(INVENTORY, tmp_path / "inventory.yaml")
-    return Context(inventory, generate("kb_admin", "kb_app"), pki=pki_for_inventory(inventory))
+    return Context(
+        inventory, generate("kb_admin", "kb_app"), pki=pki_for_inventory(inventory), capabilities=CAPABILITIES
+    )
 
 
 @pytest.mark.parametrize(

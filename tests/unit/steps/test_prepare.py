@@ -12,6 +12,7 @@ from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import SYSTEM
 from tests.fakes.fake_host import FakeHost
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
@@ -48,7 +49,9 @@ BARE = System("debian", "", "Debian 13", "x86_64", True, "missing", "", "", 1_04
 
 def context(settings: str = "") -> Context:
     inventory = parse(f"cluster: {{name: kb}}\n{settings}{HOSTS}", "i.yaml")
-    return Context(inventory, generate("kb_admin", "kb_app"), pki=placeholders(inventory))
+    return Context(
+        inventory, generate("kb_admin", "kb_app"), pki=placeholders(inventory), capabilities=CAPABILITIES
+    )
 
 
 def knowing(key: str, answer: object, host: str = "db-1") -> Facts:

@@ -5,13 +5,14 @@ from dataclasses import replace
 
 import pytest
 from tests.fakes.health_scenario import INVENTORY
+from tests.fakes.steps import ALL_STEPS
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.context import Context
 from kbpg.inventory.load import parse
 from kbpg.resources.files import File
-from kbpg.steps import ALL
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, certificate_steps
 
 FEATURES = "backup: {repositories: [{type: host}], stream_wal: true}\nmonitoring: {server: proxy-1}\n"
@@ -27,8 +28,8 @@ def files(context, steps):
 
 
 def changed_files(before, after):
-    old = files(before, ALL)
-    return {name for name, content in files(after, ALL).items() if content != old[name]}
+    old = files(before, ALL_STEPS)
+    return {name for name, content in files(after, ALL_STEPS).items() if content != old[name]}
 
 
 @pytest.fixture(scope="module")
@@ -40,6 +41,7 @@ def context(tmp_path_factory):
         inventory,
         generate("kb_admin", "kb_app", ExtraSecrets.from_inventory(inventory)),
         pki=pki_for_inventory(inventory),
+        capabilities=CAPABILITIES,
     )
 
 

@@ -10,7 +10,9 @@ from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.pki_scenario import DAY, NOW
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, PROXIES
+from tests.fakes.steps import ALL_STEPS
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.certificate_store import Pki, require_saved_to_disk
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.context import Context
@@ -18,7 +20,6 @@ from kbpg.engine.model import CONTROLLER, Status
 from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError
 from kbpg.inventory.load import load
-from kbpg.steps import ALL
 
 OWN = "certificates:"
 TRUSTED = {"db-2": "/opt/keybuzz/patroni/tls/ca.crt", "px-1": "/opt/keybuzz/pgbouncer/tls/ca.crt"}
@@ -38,9 +39,11 @@ class Scenario:
     def apply(self, pki: Pki | None = None, limit: str = "", *, plan: bool = False) -> dict[str, Status]:
         """Run step 00, and return the outcome of each certificate resource, by place and kind."""
         limited = frozenset({limit} if limit else ())
-        context = Context(self.inventory, CREDENTIALS, pki=pki or self.pki).limited_to(limited)
+        context = Context(
+            self.inventory, CREDENTIALS, pki=pki or self.pki, capabilities=CAPABILITIES
+        ).limited_to(limited)
         run = Run(context, self.hosts, FakeHost(CONTROLLER))
-        self.report = run.plan([ALL[0]]) if plan else run.apply([ALL[0]])
+        self.report = run.plan([ALL_STEPS[0]]) if plan else run.apply([ALL_STEPS[0]])
         own = [each for each in self.report.outcomes if each.resource.startswith(OWN)]
         self.lines = [line for each in own for line in each.lines]
         kinds = {f"{OWN}{self.directory}": "files", f"{OWN}as read": "as read", f"{OWN}lost": "lost"}

@@ -9,7 +9,9 @@ import pytest
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeDirectory, FakeFile, FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, PROXIES
+from tests.fakes.steps import ALL_STEPS
 
+from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import file
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
@@ -21,7 +23,6 @@ from kbpg.inventory.load import load
 from kbpg.secret import Secret
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import LABEL_SPEC
-from kbpg.steps import ALL
 
 PGDATA = "/opt/keybuzz/postgres/data/pgdata"
 RECORD = "/opt/keybuzz/kbpg/cluster.json"
@@ -32,14 +33,16 @@ class Scenario:
         path = directory / "inventory.yaml"
         path.write_text(f"cluster: {{name: kb}}\n{HOSTS}")
         inventory = load(path)
-        self.context = Context(inventory, CREDENTIALS, pki=pki_for_inventory(inventory))
+        self.context = Context(
+            inventory, CREDENTIALS, pki=pki_for_inventory(inventory), capabilities=CAPABILITIES
+        )
         self.file = self.context.inventory.credentials_path
         self.hosts = {name: with_docker(FakeHost(name)) for name in (*DATABASES, *PROXIES)}
 
     def apply(self, limit: str | None = None) -> dict[str, Status]:
         limited = self.context.limited_to({limit} if limit else ())
         run = Run(limited, self.hosts, FakeHost(CONTROLLER))
-        self.report = run.apply([ALL[0]])
+        self.report = run.apply([ALL_STEPS[0]])
         return {
             outcome.place: outcome.status
             for outcome in sorted(self.report.outcomes, key=lambda each: each.status is Status.FAILED)
@@ -210,7 +213,12 @@ def test_added_role_gets_a_password(scenario: Scenario) -> None:
     found = file.load(scenario.file, ExtraSecrets.from_inventory(inventory))
     assert found is not None
     assert found.missing_names == ("POSTGRES_ROLE_CLERK_PASS",)
-    scenario.context = Context(inventory, file.complete_credentials(found), pki=pki_for_inventory(inventory))
+    scenario.context = Context(
+        inventory,
+        file.complete_credentials(found),
+        pki=pki_for_inventory(inventory),
+        capabilities=CAPABILITIES,
+    )
     statuses = scenario.apply()
     assert Status.CHANGED in statuses.values(), scenario.report.outcomes
     assert not scenario.report.has_failures
@@ -219,7 +227,12 @@ def test_added_role_gets_a_password(scenario: Scenario) -> None:
     assert after.removeprefix(before).count("POSTGRES_ROLE_") == 1
     again = file.load(scenario.file, ExtraSecrets.from_inventory(inventory))
     assert again is not None
-    scenario.context = Context(inventory, file.complete_credentials(again), pki=pki_for_inventory(inventory))
+    scenario.context = Context(
+        inventory,
+        file.complete_credentials(again),
+        pki=pki_for_inventory(inventory),
+        capabilities=CAPABILITIES,
+    )
     assert Status.CHANGED not in scenario.apply().values()
     assert scenario.file.read_text() == after
 
@@ -231,7 +244,12 @@ def with_backups(scenario: Scenario) -> None:
     inventory = load(path)
     found = file.load(scenario.file, ExtraSecrets.from_inventory(inventory))
     assert found is not None
-    scenario.context = Context(inventory, file.complete_credentials(found), pki=pki_for_inventory(inventory))
+    scenario.context = Context(
+        inventory,
+        file.complete_credentials(found),
+        pki=pki_for_inventory(inventory),
+        capabilities=CAPABILITIES,
+    )
 
 
 def test_enabling_backups_generates_a_backup_key(scenario: Scenario) -> None:
@@ -278,7 +296,9 @@ def test_file_without_passwords_is_refused_for_an_existing_cluster(scenario: Sce
     credentials = generate(
         "kb_admin", "kb_app", ExtraSecrets.from_inventory(inventory), {BACKUP_KEY: Secret("x")}
     )
-    scenario.context = Context(inventory, credentials, pki=pki_for_inventory(inventory))
+    scenario.context = Context(
+        inventory, credentials, pki=pki_for_inventory(inventory), capabilities=CAPABILITIES
+    )
     data(scenario.hosts["db-3"])
     assert scenario.apply()["db-3"] is Status.FAILED
     (failed,) = scenario.report.outcomes_with_status(Status.FAILED)

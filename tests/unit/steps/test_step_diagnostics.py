@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing, site
+from tests.fakes.steps import ALL_STEPS
 
 from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, ReplicationConnection
 from kbpg.cluster.restart import CloneAwareTimeout
@@ -22,7 +23,6 @@ from kbpg.services.patroni import ClusterFact, Member, NodeFact, NodeStatus, Str
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact
 from kbpg.services.sql_facts import RolesFact, RowsFact
-from kbpg.steps import ALL
 
 CONTEXT = context()
 NODE, CLUSTER, RAFT = NodeFact(8008), ClusterFact(8008), RaftFact(7000, CREDENTIALS.raft_password)
@@ -84,7 +84,7 @@ def well() -> Answers:
             RAFT.key: ConsensusMember("192.0.2.1:7000", True, 1, 1, 1, others),
             ROLES.key: {each: dict(role) for each in names},
         }
-    for step in ALL:
+    for step in ALL_STEPS:
         for stage in step.stages(CONTEXT):
             for item in stage.items:
                 for place, fact in item.resource.required_facts(item.place, CONTEXT):
@@ -97,7 +97,7 @@ def probes(given: Context) -> Mapping[tuple[int, str, str], Placed]:
     """Return the probes of all steps, by step, place and id."""
     return {
         (step.number, item.place, item.resource.id): item
-        for step in ALL
+        for step in ALL_STEPS
         for stage in step.stages(given)
         for item in stage.items
         if isinstance(item.resource, Probe)
@@ -287,7 +287,7 @@ def test_roles_that_do_not_log_in_need_no_password() -> None:
 def test_parallel_index_builds_are_off_only_where_they_are_dangerous() -> None:
     """CVE-2026-3172, fixed in pgvector 0.8.2."""
     for version, wanted in (("0.8.1", True), ("0.8.2", False)):
-        stages = ALL[6].stages(context(f"versions: {{pgvector: {version}}}\n"))
+        stages = ALL_STEPS[6].stages(context(f"versions: {{pgvector: {version}}}\n"))
         (probe,) = [
             i.resource for s in stages for i in s.items if i.resource.id == "probe:protective settings"
         ]

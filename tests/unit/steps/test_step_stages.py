@@ -15,9 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeHost
+from tests.fakes.steps import ALL_STEPS
 
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.steps import s07_backup
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import output
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
@@ -41,7 +43,7 @@ from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.machine import DiskFact, Hardware, HardwareFact, SystemFact
 from kbpg.services.patroni import NodeFact, NodeStatus
 from kbpg.services.volumes import MissingVolumesFact
-from kbpg.steps import ALL, s02_patroni
+from kbpg.steps import s02_patroni
 from kbpg.steps.images import patroni_image, proxy_images
 
 ROOT = Path(__file__).parents[3]
@@ -81,6 +83,7 @@ def context(name: str) -> Context:
             external={"BACKUP_KEY": Secret("Secret-of-the-backup-key")},
         ),
         pki=placeholders(inventory),
+        capabilities=CAPABILITIES,
     )
 
 
@@ -100,7 +103,7 @@ def cluster(request: pytest.FixtureRequest) -> Context:
 
 
 def stages(cluster: Context) -> Iterator[tuple[Step, Stage]]:
-    for step in ALL:
+    for step in ALL_STEPS:
         for stage in step.stages(cluster):
             yield step, stage
 
@@ -158,12 +161,12 @@ def test_images_are_replaced_before_patroni_gets_timers_that_need_them(adopting:
 
 
 def test_the_steps_are_nine_in_order() -> None:
-    assert [step.number for step in ALL] == list(range(9))
-    assert [step.label for step in ALL] == [
+    assert [step.number for step in ALL_STEPS] == list(range(9))
+    assert [step.label for step in ALL_STEPS] == [
         *("00 credentials", "01 prepare", "02 patroni", "03 haproxy"),
         *("04 pgbouncer", "05 pgvector", "06 diagnostics", "07 backup", "08 monitoring"),
     ]
-    assert all(step.summary and not step.summary.endswith(".") for step in ALL)
+    assert all(step.summary and not step.summary.endswith(".") for step in ALL_STEPS)
 
 
 def test_a_step_is_a_function_of_the_context_alone(cluster: Context) -> None:
@@ -488,7 +491,7 @@ def plan(cluster: Context, answer: object) -> Run:
     controller = FakeHost(CONTROLLER, answers={object: bare})
     controller.programs["docker"] = lambda *_: Output(127, "", "not found")
     run = Run(cluster, hosts, controller)
-    run.plan(ALL)
+    run.plan(ALL_STEPS)
     assert all(host.journal == [] for host in hosts.values())
     return run
 
@@ -524,7 +527,7 @@ def test_a_bare_hosts_files_are_created_without_any_impact(cluster: Context) -> 
 
 def test_plan_of_unreachable_hosts_is_all_unknown(cluster: Context) -> None:
     run = Run(cluster, {}, FakeHost(CONTROLLER))
-    report = run.plan(ALL)
+    report = run.plan(ALL_STEPS)
     # an unresponsive node does not report that it is paused
     quiet = (CLUSTER, CONTROLLER), "patroni:pause"
     hosts = [o for o in report.outcomes if o.place not in quiet[0] and o.resource != quiet[1]]
@@ -571,7 +574,7 @@ def test_the_plan_of_a_first_installation_has_one_line_per_step() -> None:
     report = plan(cluster, bare).report
     assert output.is_first_installation(report, cluster)
     lines = [line.text for line in output.format_first_installation_plan(report)]
-    assert [line[:2] for line in lines if line[:2].isdigit()] == [f"{step.number:02}" for step in ALL]
+    assert [line[:2] for line in lines if line[:2].isdigit()] == [f"{step.number:02}" for step in ALL_STEPS]
     assert len(lines) < 20
 
     [own, *_] = (each for each in report.outcomes if each.resource == "directory:/opt/keybuzz/kbpg")

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from tests.fakes.small_cluster import context
+from tests.fakes.steps import ALL_STEPS
 
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.resources.initial_restore import InitialData
 from kbpg.backup.steps.restored import roles_step
 from kbpg.backup.steps.s07_backup import steps_with_initial_data
+from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.install import _all_steps
 from kbpg.engine.facts import SqlFact
 from kbpg.engine.options import Options
 from kbpg.services.patroni import NodeFact
-from kbpg.steps import ALL
 
 CONTEXT = context(
     "backup: {repositories: [{type: directory, path: /srv/b}], encrypt: false}\ndatabases: [{name: shop}]\n"
@@ -30,15 +31,19 @@ def sql_queries(step):
 
 
 def test_adoption_flag_reaches_the_steps():
-    assert "adopt" not in titles(ALL[2])
-    assert "adopt" in [title for step in _all_steps(Options(), adopting=True) for title in titles(step)]
+    assert "adopt" not in titles(ALL_STEPS[2])
+    assert "adopt" in [
+        title
+        for step in _all_steps(Options(capabilities=CAPABILITIES), adopting=True)
+        for title in titles(step)
+    ]
 
 
 def test_disaster_recovery_requires_empty_hosts_and_restores_before_patroni_starts():
-    step = steps_with_initial_data(InitialData("latest", Target()))[2]
+    step = steps_with_initial_data(InitialData("latest", Target()), CAPABILITIES)[2]
     required = [stage.title for stage in step.stages(CONTEXT) if stage.requirement]
     assert "db hosts are empty" in required
-    assert "no interrupted restore" in set(titles(ALL[2])) - set(required)
+    assert "no interrupted restore" in set(titles(ALL_STEPS[2])) - set(required)
     assert titles(step).index("restore") < titles(step).index("nodes")
 
 
@@ -48,7 +53,7 @@ def test_restored_copy_is_the_only_node_that_is_read_although_it_is_not_the_prim
 
 
 def test_further_databases_are_read_only_on_the_primary():
-    facts = [fact for step in ALL for _, fact in sql_queries(step) if fact.login.database == "shop"]
+    facts = [fact for step in ALL_STEPS for _, fact in sql_queries(step) if fact.login.database == "shop"]
     primary, replica = (
         NodeFact(8008).parse(200, {"state": "running", "role": role}) for role in ("primary", "replica")
     )

@@ -215,11 +215,13 @@ def _build_cluster_from_backup(options: Options, initial: InitialData, source: P
         hint = "a clone needs a repository of its own" if source else "add the lost cluster's repository"
         raise UsageError("the inventory has no `backup:`", hint=hint)
     if source:
-        other, _ = read_context(Options(chosen=source), credentials_exist=True)
+        other, _ = read_context(
+            Options(chosen=source, capabilities=options.capabilities), credentials_exist=True
+        )
         _validate_clone_inventory(context, other, source)
         initial = replace(initial, source=other)
     request = ApplyRequest(
-        steps_with_initial_data(initial),
+        steps_with_initial_data(initial, options.capabilities),
         rebuilds=True,
         other_secrets=all_secrets(initial.source.credentials) if initial.source else (),
     )

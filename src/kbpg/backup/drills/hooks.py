@@ -7,7 +7,7 @@ from kbpg.drills import host_faults
 from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.model import Drill, do_nothing, undo_on_target, uniform_goals
 from kbpg.drills.observer import DrillCluster
-from kbpg.drills.undo import RECONNECT_TIMEOUT, UndoAction, UndoStep
+from kbpg.drills.undo import RECONNECT_TIMEOUT, UndoAction, UndoHooks, UndoStep
 from kbpg.inventory.model import Inventory
 from kbpg.services.layout import repository_server_name
 
@@ -78,4 +78,5 @@ UNDO_ACTIONS = {
         "return to the data that {host} had before the drill's restore", _revert_restore
     ),
 }
-HOOKS = DrillHooks(DRILLS, soak.EVENTS, UNDO_ACTIONS, before_soak=backups.primary_if_no_restore_leftovers)
+UNDO = UndoHooks(UNDO_ACTIONS)
+HOOKS = DrillHooks(DRILLS, soak.EVENTS, before_soak=backups.primary_if_no_restore_leftovers)

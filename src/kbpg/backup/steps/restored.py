@@ -10,11 +10,13 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import CLUSTER, Placed, Stage, Step
 from kbpg.resources.databases import PrimaryResource
 from kbpg.steps import access, s04_pgbouncer, s05_pgvector
-from kbpg.steps.hooks import install_hooks
+from kbpg.steps.hooks import InstallHooks
 
 
 def _sql_stages(context: Context, copy_host: str) -> Iterator[Stage]:
-    cleanup = (stage for hooks in install_hooks() for stage in hooks.cleanup_stages(context))
+    cleanup = (
+        stage for hooks in context.capabilities.hooks(InstallHooks) for stage in hooks.cleanup_stages(context)
+    )
     usual = (
         stage for module in (s04_pgbouncer, wal_stream, s05_pgvector) for stage in module.stages(context)
     )

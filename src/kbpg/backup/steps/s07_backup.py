@@ -19,6 +19,7 @@ from kbpg.backup.steps.backup_containers import (
     source_client_tls_files,
 )
 from kbpg.backup.steps.hooks import NO_INTERRUPTED_RESTORE
+from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
 from kbpg.engine.model import (
     CLUSTER,
@@ -32,7 +33,7 @@ from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.resources.identity import NoExistingCluster
 from kbpg.resources.image import Images
 from kbpg.services.layout import PGBACKREST
-from kbpg.steps import ALL, PATRONI, s02_patroni
+from kbpg.steps import PATRONI, all_steps, s02_patroni
 from kbpg.steps.images import patroni_image
 
 
@@ -84,7 +85,7 @@ def _unused_combined_servers(context: Context) -> tuple[Placed, ...]:
     return on_each(names, combined_server_removal(context))
 
 
-def steps_with_initial_data(initial: InitialData) -> list[Step]:
+def steps_with_initial_data(initial: InitialData, capabilities: Capabilities) -> list[Step]:
     """Return all steps, for a cluster that starts from a backup. They also resume an interrupted restore."""
 
     def patroni_stages(context: Context) -> Sequence[Stage]:
@@ -93,7 +94,9 @@ def steps_with_initial_data(initial: InitialData) -> list[Step]:
         usual = s02_patroni.stages(context, first_data=_initial_restore_stages(context, initial))
         return [empty, *(stage for stage in usual if stage.title != NO_INTERRUPTED_RESTORE)]
 
-    return [replace(step, stages=patroni_stages) if step is PATRONI else step for step in ALL]
+    return [
+        replace(step, stages=patroni_stages) if step is PATRONI else step for step in all_steps(capabilities)
+    ]
 
 
 def _initial_restore_stages(context: Context, initial: InitialData) -> Sequence[Stage]:

@@ -13,8 +13,9 @@ from typing import Any
 from kbpg.engine.facts import SqlFact
 from kbpg.hosts.sql import Login
 from kbpg.inventory.model import Inventory
-from kbpg.migration.agent import UPGRADE
 
+UPGRADE_SLOT_PREFIX = "kbpg_upgrade"
+"""Reserved for the slots of `kbpg upgrade`, which builds on this package."""
 TIMELINE_KEY = "kbpg_timeline"
 """The timeline on which kbpg created the slot; also in templates/patroni/patches/logical-slots.patch."""
 NOT_CREATED_YET = 0
@@ -60,7 +61,7 @@ def permanent_slots(config: Mapping[str, Any]) -> dict[str, PermanentSlot]:
 
 def is_upgrade_slot(name: str) -> bool:
     """Return whether `kbpg upgrade` has created this slot, and will drop it."""
-    return name.startswith(UPGRADE)
+    return name.startswith(UPGRADE_SLOT_PREFIX)
 
 
 def managed_slot_names(config: Mapping[str, Any]) -> list[str]:

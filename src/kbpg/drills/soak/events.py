@@ -9,10 +9,11 @@ from psycopg.sql import SQL
 
 from kbpg.credentials import storage
 from kbpg.drills import host_faults, stalls
-from kbpg.drills.hooks import drill_hooks, with_additions
+from kbpg.drills.hooks import DrillHooks, with_additions
 from kbpg.drills.soak import cluster, inventory_changes, outdated_files, store_loss, workloads
 from kbpg.drills.soak.state import Event, Soak
 from kbpg.drills.undo import BOOT_TIMEOUT
+from kbpg.engine.capability import Capabilities
 from kbpg.errors import KbpgError, Refused
 from kbpg.inventory.model import Inventory
 
@@ -173,14 +174,18 @@ CORE_EVENTS = (
     Event.without_faults("workloads", workloads.run_one_round, workloads.skip_reason),
     Event.without_faults("ca-replacement", _replace_ca, _skip_reason_for_ca_replacement),
 )
-EVENTS = with_additions(CORE_EVENTS, lambda hooks: hooks.soak_events)
 
 
-def skipped_events(inventory: Inventory, *, lab: bool) -> dict[str, str]:
+def all_events(capabilities: Capabilities) -> tuple[Event, ...]:
+    added = [event for hooks in capabilities.hooks(DrillHooks) for event in hooks.soak_events]
+    return with_additions(CORE_EVENTS, added)
+
+
+def skipped_events(inventory: Inventory, capabilities: Capabilities, *, lab: bool) -> dict[str, str]:
     """Return why each event that cannot run is skipped, by its name."""
     return {
         event.name: reason
-        for event in EVENTS
-        for hooks in drill_hooks()
+        for event in all_events(capabilities)
+        for hooks in capabilities.hooks(DrillHooks)
         if (reason := event.unavailable(inventory, lab) or hooks.soak_skip_reason(inventory, event))
     }

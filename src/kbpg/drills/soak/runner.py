@@ -13,7 +13,7 @@ from random import Random
 from typing import Literal
 
 from kbpg.drills import undo
-from kbpg.drills.hooks import drill_hooks
+from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.run import recreate_drill_database, recreate_drill_table
 from kbpg.drills.soak import checks, cluster
 from kbpg.drills.soak.schedule import Step, schedule
@@ -73,7 +73,7 @@ class Runner:
         """Run until the first failure, which keeps the data. Raises `KbpgError` if the cluster is not suitable."""
         soak, result = self._soak, self._result
         cluster.refuse_user_data(soak.ground)
-        for hooks in drill_hooks():
+        for hooks in soak.ground.context.capabilities.hooks(DrillHooks):
             hooks.before_soak(soak.ground)
         try:
             self._set_up()

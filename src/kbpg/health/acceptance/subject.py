@@ -14,8 +14,9 @@ from kbpg.engine.facts import Fact, NotKnown, ShellFact, SqlFact
 from kbpg.errors import HostError
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.trial_table import TrialTable
+from kbpg.health.collect import take_snapshot
 from kbpg.health.diagnose import run_checks_with_logs
-from kbpg.health.snapshot import Snapshot, take_snapshot
+from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.access_rules import application_needs_pooler

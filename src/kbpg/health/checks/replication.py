@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from kbpg.capabilities import CAPABILITIES
 from kbpg.cluster.assessment import rules
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import (
@@ -23,6 +22,7 @@ from kbpg.health.checks.remedies import (
     format_psql_command,
     reinit_replica_repair,
 )
+from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
@@ -203,7 +203,9 @@ def _is_catching_up_from_archive(snapshot: Snapshot, host: str) -> bool:
 
     Its log then looks like that of a broken replica, but a re-clone or restart would only set it back.
     """
-    return any(hooks.is_catching_up(snapshot, host) for each in CAPABILITIES if (hooks := each.diagnosis()))
+    return any(
+        hooks.is_catching_up(snapshot, host) for hooks in snapshot.context.capabilities.hooks(DiagnosisHooks)
+    )
 
 
 def check_required_wal_removed(snapshot: Snapshot) -> Iterable[Observation]:

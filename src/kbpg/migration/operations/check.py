@@ -25,7 +25,7 @@ from kbpg.resources.extensions import list_extension_files, preloaded_libraries
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.steps import ALL
+from kbpg.steps import all_steps
 from kbpg.steps.images import patroni_image
 
 PROBE_TIMEOUT = 30.0
@@ -69,7 +69,7 @@ def disk_obstacles(needed: Mapping[str, int], free: Mapping[str, int]) -> Iterat
 def _differences_from_inventory(site: Site) -> list[str]:
     """Return what `plan` reports. As in `apply-all`, a probe is a condition to wait for."""
     for _ in site.poll(PROBE_TIMEOUT):
-        report = Run(site.context, site.hosts, site.controller).plan(ALL)
+        report = Run(site.context, site.hosts, site.controller).plan(all_steps(site.context.capabilities))
         differing = [each for each in report.outcomes if each.status is not Status.OK]
         if not differing or not all(each.resource.startswith("probe:") for each in differing):
             break

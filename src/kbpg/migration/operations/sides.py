@@ -25,7 +25,7 @@ from kbpg.migration.services.state import (
     united_context,
 )
 from kbpg.services.state_file import UPGRADE_STATE
-from kbpg.steps import ALL
+from kbpg.steps import all_steps
 
 PRIMARY_MARGIN = 20.0
 """Seconds, on top of the leader lock's lifetime, for a cluster to have a primary."""
@@ -52,7 +52,7 @@ def apply_step(site: Site, step: Step, hosts: Sequence[str] = ()) -> None:
 
 def apply_stages(site: Site, number: int, titles: Collection[str] = (), hosts: Sequence[str] = ()) -> None:
     """Apply the step with this number, or only its stages with these titles."""
-    step = ALL[number]
+    step = all_steps(site.context.capabilities)[number]
 
     def stages(context: Context) -> list[Stage]:
         return [each for each in step.stages(context) if not titles or each.title in titles]

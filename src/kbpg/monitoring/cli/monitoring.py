@@ -135,7 +135,7 @@ def _render_metrics(options: Options, diagnosis: Diagnosis) -> str:
     snapshot = diagnosis.snapshot
     assert snapshot is not None  # noqa: S101 (a full diagnosis always has one)
     measured = load_measurements_by_fault(
-        options.state_directory, snapshot.inventory, snapshot.system_identifier
+        options.state_directory, snapshot.inventory, snapshot.system_identifier, options.capabilities
     )
     return render_metrics(
         metrics_from_diagnosis(diagnosis, snapshot, measured, finished=time.time()), options.mask_secrets

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from kbpg.credentials import scram
 from kbpg.credentials.file import is_client_password, quote, value_problems
 from kbpg.credentials.model import NAMES, ExtraSecrets, role_password_name
+from kbpg.engine.capability import Capabilities
 from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import METRICS_ROLE
@@ -46,10 +47,10 @@ class RecoveredPasswords:
 
 
 def recover_passwords(
-    inventory: Inventory, hosts: Mapping[str, Writer], record: AppliedRecord
+    inventory: Inventory, hosts: Mapping[str, Writer], record: AppliedRecord, capabilities: Capabilities
 ) -> RecoveredPasswords:
     cluster, found = inventory.cluster, RecoveredPasswords()
-    copies = read_secrets_by_host(inventory, hosts).secrets
+    copies = read_secrets_by_host(inventory, hosts, capabilities).secrets
     for host, password in _metrics_passwords(inventory, hosts).items():
         copies.setdefault(host, {})[role_password_name(METRICS_ROLE)] = password
     verifiers = read_password_verifiers(inventory, hosts, cluster.superuser)

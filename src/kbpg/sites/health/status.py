@@ -75,5 +75,8 @@ def _section(context: Context, facts: Facts) -> StatusSection:
 
 
 STATUS = StatusHooks(
-    lambda context: [site_fact(context)] if context.inventory.site else [], _section, _problems
+    lambda context: [site_fact(context)] if context.inventory.site else [],
+    _section,
+    _problems,
+    site_role=read_role,
 )

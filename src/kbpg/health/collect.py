@@ -1,0 +1,66 @@
+"""Query the hosts for a snapshot."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from kbpg.cluster.assessment.queries import AssessmentQueries
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts, FactsByHost, merge_facts
+from kbpg.errors import HostError
+from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
+from kbpg.health.diagnosis_hooks import DiagnosisHooks
+from kbpg.health.port_timeouts import confirm_connect_timeouts
+from kbpg.health.queries import (
+    SqlQueries,
+    StepResources,
+    build_diagnosis_queries,
+    list_step_resources,
+)
+from kbpg.health.slowness import DIAGNOSIS_PATIENCE
+from kbpg.health.snapshot import Snapshot
+from kbpg.hosts.host import Reader
+from kbpg.services.serving import effective_context
+
+SECONDS_PER_DATABASE = 0.1
+"""Added to the timeout for each additional database: reading them slows down the primary's other queries."""
+
+
+def take_snapshot(
+    context: Context,
+    hosts: Mapping[str, Reader],
+    unreachable: Mapping[str, HostError] | None = None,
+    more: FactsByHost | None = None,
+) -> Snapshot:
+    """Query all hosts within `batch.QUERY_TIMEOUT` seconds plus `SECONDS_PER_DATABASE`, unless one is late.
+
+    `more` are queried in addition to those of a diagnosis.
+    """
+    items = list_step_resources(context)
+    wanted = merge_facts(snapshot_queries(context, items), more or {})
+    deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * (len(context.inventory.database_names) - 1)
+    facts = query_hosts(hosts, wanted, deadline=deadline, late=DIAGNOSIS_PATIENCE)
+    if (in_use := effective_context(context, facts)) is not context:
+        return take_snapshot(in_use, hosts, unreachable, more=more)
+    if skipped := _skipped_collation_queries(context, facts):
+        facts = facts.merged_with(query_hosts(hosts, skipped))
+    facts = confirm_connect_timeouts(context, hosts, facts)
+    return Snapshot(context, facts, items, unreachable, time.time())
+
+
+def snapshot_queries(context: Context, items: StepResources) -> FactsByHost:
+    """Return all queries by host: those of the assessment, of the capabilities' checks and of the core's."""
+    assessment = AssessmentQueries.for_cluster(context).by_host(context)
+    added = [hooks.facts(context) for hooks in context.capabilities.hooks(DiagnosisHooks)]
+    return merge_facts(assessment, *added, build_diagnosis_queries(context, items))
+
+
+def _skipped_collation_queries(context: Context, facts: Facts) -> FactsByHost:
+    """A replica's own collation versions matter only in the databases where the primary has found some in use."""
+    wanted: dict[str, list[Fact[object]]] = {}
+    for fact in SqlQueries(context).collations:
+        if any(facts.get_or_none(fact, name) for name in context.db_names):
+            for name in (each for each in context.db_names if not facts.was_queried(fact, each)):
+                wanted.setdefault(name, []).append(fact)
+    return wanted

@@ -1,0 +1,71 @@
+"""Find and finish the workflows that an earlier command has left unfinished."""
+
+from __future__ import annotations
+
+import importlib
+
+from kbpg.credentials.rotation import pending_file_path
+from kbpg.engine.capability import Capabilities
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts, FactsByHost, FactStore
+from kbpg.engine.gather import gather
+from kbpg.engine.model import CONTROLLER
+from kbpg.engine.options import Options
+from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, StateFile
+from kbpg.workflow import DRILL_STATE_FILE, OpeningSession, SessionHooks, UnfinishedWork, Workflow
+
+
+def list_workflows(capabilities: Capabilities) -> list[Workflow]:
+    """Return them in the order in which they are finished. A capability may build on those listed before it."""
+    return [
+        Workflow(
+            "kbpg.operations.password_rotation",
+            lambda context, _: pending_file_path(context.inventory.credentials_path),
+        ),
+        Workflow("kbpg.drills.undo", lambda _, options: options.state_directory / DRILL_STATE_FILE),
+        *(workflow for hooks in reversed(capabilities.hooks(SessionHooks)) for workflow in hooks.workflows),
+        Workflow("kbpg.operations.raft", RAFT_REBUILD_STATE, only_before_pause=True),
+        Workflow("kbpg.cluster.pooler_pause", PAUSE_STATE, only_before_pause=True),
+    ]
+
+
+def _load_unfinished_work(
+    workflows: list[Workflow], context: Context, options: Options
+) -> list[UnfinishedWork]:
+    found = (importlib.import_module(each.module).unfinished(context, options) for each in workflows)
+    return [work for work in found if work]
+
+
+def find_unfinished_on_controller(context: Context, options: Options) -> list[UnfinishedWork]:
+    found = [
+        each
+        for each in list_workflows(context.capabilities)
+        if not isinstance(each.state, StateFile) and each.state(context, options).exists()
+    ]
+    return _load_unfinished_work(found, context, options)
+
+
+def find_interrupted_on_hosts(
+    opening: OpeningSession, known: FactStore, also: FactsByHost, *, pauses: bool
+) -> list[Workflow]:
+    """Return the workflows that have a state file on a host. `also` is read into `known` in the same round trip."""
+    files = {
+        each: each.state
+        for each in list_workflows(opening.context.capabilities)
+        if isinstance(each.state, StateFile) and (pauses or not each.only_before_pause)
+    }
+    wanted = dict[str, list[Fact[object]]]()
+    for facts_by_host in (also, *(file.facts_by_host(opening.context) for file in files.values())):
+        for name, facts in facts_by_host.items():
+            wanted.setdefault(name, []).extend(facts)
+    gather(opening.hosts, known, wanted)
+    return [
+        each for each, file in files.items() if file.hosts_having(opening.context, Facts(known, CONTROLLER))
+    ]
+
+
+def finish_unfinished_work(
+    opening: OpeningSession, on_controller: list[UnfinishedWork], on_hosts: list[Workflow]
+) -> None:
+    for work in (*on_controller, *_load_unfinished_work(on_hosts, opening.context, opening.options)):
+        work.finish(opening)
