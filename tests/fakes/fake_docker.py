@@ -5,13 +5,11 @@ It has its own command line parser, so that tests check that kbpg recognizes the
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import itertools
 import json
+import re
 import shlex
-import subprocess
-import tempfile
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -194,7 +192,7 @@ def _file(host: FakeHost, question: FileFact) -> Output:
     found = host.files.get(question.path)
     if found is None:
         return Output(44, "")
-    digest = hashlib.sha256(SECRET_DIGEST_KEY.encode() + found.content).hexdigest()
+    digest = _secret_digest(found.content)
     shown = f"{digest}  -\n" if question.secret else found.content.decode()
     return Output(0, f"{found.owner} {found.mode:o}\n{shown}")
 
@@ -204,17 +202,16 @@ def _backup_secrets(host: FakeHost, question: SecretsFact) -> Output:
     return Output(0, found.content.decode()) if found else Output(44, "")
 
 
-@functools.lru_cache
+def _secret_digest(content: bytes) -> str:
+    return hashlib.sha256(SECRET_DIGEST_KEY.encode() + content).hexdigest()
+
+
 def listed(content: bytes) -> Userlist:
-    """Return a host's listing of a userlist.txt, by running the real script in a shell."""
-    with tempfile.NamedTemporaryFile() as file:
-        file.write(content)
-        file.flush()
-        fact = UserlistFact(file.name)
-        done = subprocess.run(["sh", "-c", fact.script], capture_output=True, text=True, check=True)
-    found = fact.parse(Output(0, done.stdout))
-    assert found is not None
-    return found
+    """Return a host's listing of a userlist.txt. test_userlist.py compares it with that of the real script."""
+    own, line_end, others = content.partition(b"\n")
+    quoted_names = re.findall(r'^"(.*)" "[^"\n]*"$', others.decode(), re.MULTILINE)
+    names = tuple(name.replace('""', '"') for name in quoted_names)
+    return Userlist(_secret_digest(own + line_end), _secret_digest(others), names)
 
 
 def _userlist(host: FakeHost, question: UserlistFact) -> Output:

@@ -110,7 +110,10 @@ def test_rows_fact_names_are_unique() -> None:
     """`RowsFact` takes its name from the caller. Each name must belong to one query in one module."""
     queries: dict[str, set[tuple[str, str]]] = {}
     for module in Path(kbpg.__path__[0]).rglob("*.py"):
-        for node in ast.walk(ast.parse(module.read_text(encoding="utf-8"))):
+        text = module.read_text(encoding="utf-8")
+        if "RowsFact(" not in text:
+            continue
+        for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "RowsFact":
                 _, name, query = map(ast.unparse, node.args)
                 queries.setdefault(name, set()).add((module.name, query))

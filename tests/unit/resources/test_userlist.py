@@ -163,3 +163,19 @@ def test_userlist_fact_returns_only_names_and_digests(tmp_path: Path) -> None:
     path.write_bytes(OWN)
     assert found() == Userlist(content_digest(OWN, secret=True), content_digest(b"", secret=True), ())
     assert "SCRAM" not in answers_of([fact])[fact.key].stdout
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "",
+        '"auth" "no line end"',
+        '"auth" "password"\n',
+        '"auth" "password"\n"app" "SCRAM-SHA-256$4096:a$b:c"\n; comment\n\n"a ""b"" ü" "x"\n"last" ""',
+    ],
+)
+def test_fake_hosts_list_the_file_as_the_real_script_does(tmp_path: Path, content: str) -> None:
+    path = tmp_path / "userlist.txt"
+    path.write_bytes(content.encode())
+    fact = UserlistFact(str(path))
+    assert fact.parse(answers_of([fact])[fact.key]) == listed(content.encode())
