@@ -1,4 +1,4 @@
-"""Remove from a database what `--check` names, and nothing else."""
+"""Remove from a database what the check for obstacles names, and nothing else."""
 
 _SET_LOGGED = """do $$ begin execute (
 with unlogged as (select oid::regclass from pg_class where relkind = 'r' and relpersistence = 'u'),

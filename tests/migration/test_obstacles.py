@@ -1,4 +1,4 @@
-"""What `--check` names."""
+"""What the check for obstacles names."""
 
 from tests.migration.fixes import remove_obstacles
 from tests.migration.servers import LiveImport

@@ -33,7 +33,7 @@ def untouched(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ([], "error: nothing to set\nhint: kbpg config set KEY=VALUE …, or --unset KEY\n"),
+        ([], "error: nothing to set\nhint: kbpg config set KEY=VALUE …, or kbpg config unset KEY\n"),
         (["work_mem"], "error: expected KEY=VALUE, got work_mem\n"),
         (["port=5433"], "error: port: cannot be set here: set ports.postgresql\n"),
         (

@@ -278,7 +278,7 @@ def test_rejected_pause_does_not_stop_a_rollout(consoles: Consoles) -> None:
     why = "could not pause PgBouncer: already suspended/paused"
     assert said == [f"could not pause the clients of px-2: {why}"]
     assert clients.problems == {
-        "px-2": f"{why}; kbpg diagnose shows whether it is already paused; --repair resumes it"
+        "px-2": f"{why}; kbpg diagnose shows whether it is already paused; kbpg diagnose repair resumes it"
     }
 
 

@@ -182,7 +182,7 @@ def test_an_interrupted_rotation_can_be_encrypted_but_not_a_running_one(kbpg, ke
     kbpg("encrypt", keys / "alice.pub")
     assert not plaintext()
     assert rotation.load_unfinished_rotation(PLAIN).text == new.text
-    assert "--resume" in kbpg("set", "POSTGRES_APP_PASS", stdin=b"long enough", code=2)
+    assert "resume-rotation" in kbpg("set", "POSTGRES_APP_PASS", stdin=b"long enough", code=2)
 
 
 def test_a_removed_member_decrypts_nothing(team, keys, monkeypatch):

@@ -1211,7 +1211,7 @@ def test_readable_keys_on_the_controller_are_reported_with_a_chmod_command() -> 
     finding = only(scenario)
     assert finding.seen == "credentials/pki: has mode 0755, expected 0700, and 1 more"
     assert finding.evidence[0] == "credentials/pki/ca.key: has mode 0640, expected 0600"
-    assert "including --repair, refuse to run" in finding.evidence[1]
+    assert "including kbpg diagnose repair, refuse to run" in finding.evidence[1]
     assert finding.remedy == "chmod go= credentials/pki credentials/pki/ca.key"
 
 

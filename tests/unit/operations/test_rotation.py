@@ -281,7 +281,7 @@ def test_old_password_that_is_still_accepted_keeps_the_old_file(
     assert caught.value.detail[0] == (
         "db-1: rewind_user in postgres, port 5432: the old password is still accepted"
     )
-    assert "--resume" in caught.value.detail[-1]
+    assert "resume-rotation" in caught.value.detail[-1]
     assert scenario.path.read_bytes() == before
     assert rotation.pending_file_path(scenario.path).exists()
 
