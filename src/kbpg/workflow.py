@@ -3,7 +3,7 @@
 A workflow writes a state file before its first change and removes it after its last. Every session checks for those
 on the controller; only one that takes the lock checks the hosts. If a file exists, the function `unfinished` of the
 workflow's module returns what is left, and the session warns about it, refuses to run, or finishes it. To add a
-workflow, write that function and list it in `unfinished.py` or in `SessionHooks`. See also `phases.py`.
+workflow, write that function and list it in `session/unfinished.py` or in `SessionHooks`. See also `phases.py`.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from kbpg.errors import KbpgError
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer
 from kbpg.hosts.settings import Recorder
+from kbpg.needs import Needs
 from kbpg.services.state_file import StateFile
 
 DRILL_STATE_FILE = "drill.json"
@@ -28,12 +29,16 @@ DRILL_STATE_FILE = "drill.json"
 
 @dataclass(frozen=True)
 class OpeningSession:
-    """A session that is being opened; it holds the lock once it has `hosts`. `say` shows a message to the user."""
+    """A session that is being opened; it holds the lock once it has `hosts`.
+
+    `say` shows a message to the user. `command` is only a name for messages and records: `Needs` decides.
+    """
 
     context: Context
     options: Options
     journal: Recorder
     say: Callable[[str], None]
+    command: str
     hosts: Mapping[str, Writer] = field(default_factory=dict)
 
     def make_site(self) -> Site:
@@ -77,5 +82,5 @@ class SessionHooks(Hooks):
 
     workflows: Sequence[Workflow] = ()
     """Its operations that must not stay half-done."""
-    before_command: Callable[[OpeningSession, str], None] = lambda opening, doing: None
+    before_command: Callable[[OpeningSession, Needs], None] = lambda opening, needs: None
     """Raises `Refused` if this command, which writes to the cluster or its hosts, must not run."""

@@ -4,6 +4,7 @@ from functools import cache
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.app import build_root_command
+from kbpg.cli.declarations import declarations_of
 from kbpg.engine.options import Options
 
 root_command = cache(build_root_command)
@@ -27,3 +28,11 @@ def required_words(command):
     """Return a value for each required argument and option of a command."""
     required = [param for param in command.params if param.required]
     return ["17" if param.param_type_name == "argument" else f"{param.opts[0]}=17" for param in required]
+
+
+def declared_needs(path):
+    """Return the needs of a command's first session."""
+    command = root_command(CAPABILITIES)
+    for name in path.split():
+        command = command.commands[name]
+    return declarations_of(command)[0].sessions[0]

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import yaml
 from tests.fakes.certificates import placeholders
-from tests.fakes.command_line import invoke
+from tests.fakes.command_line import declared_needs, invoke
 from tests.fakes.simulation import OK
 from tests.fakes.small_cluster import CREDENTIALS, HOSTS
 from tests.fakes.upgrade_simulation import UpgradeSimulation, major_of
@@ -101,7 +101,9 @@ class SiteUpgradeSimulation(UpgradeSimulation):
         site = replace(super().site(), context=context)
         context = serving_context(context, read_state_files(site))
         try:
-            HOOKS.before_command(SimpleNamespace(context=context, make_site=lambda: site), doing)
+            HOOKS.before_command(
+                SimpleNamespace(context=context, make_site=lambda: site, command=doing), declared_needs(doing)
+            )
         except Refused as error:
             return error.message
         return None

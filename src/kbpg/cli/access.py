@@ -15,6 +15,7 @@ import typer
 
 from kbpg.cli.all_sites import AllSites, open_all_sites
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
@@ -26,18 +27,27 @@ from kbpg.errors import Exit, NotConverged, UsageError, describe_os_error
 from kbpg.inventory.access_rules import certificate_roles, default_database
 from kbpg.inventory.load import load
 from kbpg.inventory.types import RESERVED_ROLES
+from kbpg.needs import ANY_SITE, NO_SESSION, READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.operations import access
 from kbpg.operations.client_certificates import publish, read_known
 from kbpg.records.outdated import guarded_parts, parts_in_effect
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import READ_REACHABLE_HOSTS, REPAIR, Session
+from kbpg.session import Session
 
 app = command_group("Explain the access rules; issue and revoke client certificates.")
 
 RoleName = Annotated[str, typer.Argument(metavar="ROLE", help="The role that logs in.")]
 
+ISSUE_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
+)
+REVOKE_NEEDS = ISSUE_NEEDS.also_despite(Situation.UNUSABLE_PEER_FILE)
+"""A fenced site's PgBouncers still admit clients, so they must learn of a revocation."""
+
 
 @app.command()
+@declares(NO_SESSION)
 def explain(
     ctx: typer.Context,
     role: RoleName,
@@ -83,6 +93,7 @@ def explain(
 
 
 @app.command()
+@declares(ISSUE_NEEDS)
 def issue(
     ctx: typer.Context,
     role: RoleName,
@@ -103,7 +114,7 @@ def issue(
     file, key_file = (directory.absolute() / f"{role}{suffix}" for suffix in (".crt", ".key"))
     for path in filter(os.path.lexists, (file, key_file)):
         raise UsageError(f"{path} already exists", hint="choose another directory")
-    with open_all_sites(options) as sites, _lock_proxies(sites, "access issue") as proxies:
+    with open_all_sites(options) as sites, _lock_proxies(sites, "access issue", ISSUE_NEEDS) as proxies:
         new, key = client_certificates.issue(role, datetime.now(UTC), timedelta(days=days))
         for session in proxies.sessions.values():
             session.learn([key])
@@ -122,6 +133,7 @@ def issue(
 
 
 @app.command("certificates")
+@declares(READ_REACHABLE_HOSTS)
 def list_certificates(ctx: typer.Context) -> None:
     """List the client certificates that were issued, here or from another checkout."""
     options: Options = ctx.obj
@@ -150,6 +162,7 @@ def list_certificates(ctx: typer.Context) -> None:
 
 
 @app.command()
+@declares(REVOKE_NEEDS)
 def revoke(
     ctx: typer.Context,
     certificate: Annotated[str, typer.Argument(metavar="ID", help="As access certificates shows it.")],
@@ -159,7 +172,7 @@ def revoke(
 ) -> None:
     """Revoke a client certificate, at both sites if there are two. This cannot be undone."""
     options: Options = ctx.obj
-    with open_all_sites(options) as sites, _lock_proxies(sites, "access revoke") as proxies:
+    with open_all_sites(options) as sites, _lock_proxies(sites, "access revoke", REVOKE_NEEDS) as proxies:
         known = proxies.read_known()
         found = next((each for each in known.issued | known.revoked if each.id == certificate), None)
         if found is None:
@@ -210,7 +223,7 @@ class _Proxies:
 
 
 @contextmanager
-def _lock_proxies(sites: AllSites, doing: str) -> Iterator[_Proxies]:
+def _lock_proxies(sites: AllSites, doing: str, needs: Needs) -> Iterator[_Proxies]:
     """A fenced site is included, because its proxies forward their clients to the source."""
     with ExitStack() as stack:
         sessions = {}
@@ -222,7 +235,7 @@ def _lock_proxies(sites: AllSites, doing: str) -> Iterator[_Proxies]:
                 replace(target.options, patience=CONNECT_DEADLINE) if target.obstacle else target.options
             )
             with sites.attempt(target):
-                opening = open_session_with_spinner(options, sites.console, doing, REPAIR)
+                opening = open_session_with_spinner(options, sites.console, doing, needs)
                 sessions[target.name] = stack.enter_context(opening)
         sites.require_any()
         connections = {name: site_for_session(each, sites.console) for name, each in sessions.items()}

@@ -9,10 +9,12 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, truncate, with_leading_blank_line
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.cluster.assessment.state import format_bytes
+from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
 from kbpg.health.activity import (
@@ -24,7 +26,7 @@ from kbpg.health.activity import (
     list_top_statements,
     reset_statement_stats,
 )
-from kbpg.session import OPERATE_NODES, READ_REACHABLE_HOSTS
+from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 
 app = command_group()
 queries_app = command_with_subcommands()
@@ -35,8 +37,15 @@ DEFAULT_ROW_LIMIT = 20
 MAX_STATEMENT_LENGTH = 60
 """Characters of a statement that are shown without -v."""
 
+RESET_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={Situation.UNREACHABLE_HOST, Situation.STANDBY_SITE, Situation.UPGRADE},
+    secrets=NODE_SECRETS,
+)
+
 
 @app.command("top")
+@declares(READ_REACHABLE_HOSTS)
 def top(ctx: typer.Context) -> None:
     """Show active queries and open transactions on the primary, and which sessions block others."""
     options: Options = ctx.obj
@@ -51,6 +60,7 @@ def top(ctx: typer.Context) -> None:
 
 
 @queries_app.callback()
+@declares(READ_REACHABLE_HOSTS)
 def queries(
     ctx: typer.Context,
     by: Annotated[
@@ -80,6 +90,7 @@ def queries(
 
 
 @queries_app.command("reset")
+@declares(RESET_NEEDS)
 def reset_queries(
     ctx: typer.Context,
     by: Annotated[str, typer.Option("--by", hidden=True, help="Only repeated in the JSON output.")] = "total",
@@ -88,7 +99,7 @@ def reset_queries(
     options: Options = ctx.obj
     _require_sort_order(by)
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "queries", OPERATE_NODES) as session:
+        with open_session_with_spinner(options, console, "queries", RESET_NEEDS) as session:
             reset_statement_stats(site_for_session(session, console))
         console.report({"by": by, "statements": []}, [Line("the statistics were reset", Style.GOOD)])
 

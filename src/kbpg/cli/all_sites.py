@@ -22,8 +22,9 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
 from kbpg.local import format_kbpg_command
+from kbpg.needs import READ_FOR_DIAGNOSIS
 from kbpg.services.site_changes import SharedChange, clear_pending, record_pending
-from kbpg.session import READ_FOR_DIAGNOSIS, UserInteraction, open_session
+from kbpg.session import UserInteraction, open_session
 
 
 @dataclass(frozen=True)

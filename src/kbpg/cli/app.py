@@ -12,6 +12,7 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg.cli.declarations import enforce_declarations
 from kbpg.cli.options import add_global_options, add_global_options_recursively
 from kbpg.engine.capability import Capabilities, CommandEntry
 from kbpg.version import kbpg_version
@@ -126,6 +127,7 @@ class _LazyCommands(Mapping[str, Any]):
             group: Any = typer.main.get_group(module.app)
             command = group.commands.get(name, group)  # a group is a module's whole `app`
             command.name = name
+            enforce_declarations(command, name)
             self._loaded[name] = add_global_options_recursively(command, name)
         return self._loaded[name]
 

@@ -18,6 +18,7 @@ from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_co
 from kbpg.cli.apply import apply_steps
 from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Console, Line, Style, print_unmasked, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_session_with_spinner
 from kbpg.cli.step_preparation import READING_HOSTS_MESSAGE
@@ -33,16 +34,21 @@ from kbpg.inventory.document import Loc, validate_identifier
 from kbpg.inventory.edit import Edit, TextChange, append_list_entry, prepare_key_edits
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
+from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.records.keeper import OutdatedFiles
 from kbpg.secret import mask_json_strings
 from kbpg.services.connection_strings import FORMATS, Endpoint
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import SessionRequirements, read_context
-from kbpg.unfinished import find_unfinished_on_controller
+from kbpg.session import read_context
+from kbpg.session.unfinished import find_unfinished_on_controller
 
 app = command_group()
 
-ADD_APP_NEEDS = SessionRequirements(lock=True, during_upgrade=False)
+ADD_APP_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={Situation.STANDBY_SITE, Situation.MISSING_CREDENTIALS},
+    effects={Effect.CREATES_ROLES},
+)
 """Does not require complete credentials: the new role's password is generated."""
 ADD_APP_STEPS = (0, 5, 3, 4)
 """In this order: generate the password, create the role and its database, reserve connections for its pool in
@@ -50,6 +56,7 @@ HAProxy's budget, then configure PgBouncer."""
 
 
 @app.command("app")
+@declares(ADD_APP_NEEDS)
 def add_app_command(
     ctx: typer.Context,
     name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the database and of its owner role.")],

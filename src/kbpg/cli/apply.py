@@ -16,13 +16,22 @@ from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
 from kbpg.engine.options import Options
 from kbpg.hosts.address_book import update_address_book
+from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.services import tls_change
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.membership import UnlistedHost, find_unlisted_hosts, membership_facts
-from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, Session
+from kbpg.session import Session
 
 LAST_SERVICE_STEP = 4
 """The last step that configures services; later steps only use them."""
+
+ALL_STEPS_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={Situation.STANDBY_SITE, Situation.UPGRADE, Situation.MISSING_CREDENTIALS},
+    effects={Effect.INSTALLS_SITE, Effect.RENEWS_CERTIFICATES, Effect.CREATES_ROLES},
+)
+APPLY_ALL_NEEDS = ALL_STEPS_NEEDS.also_despite(Situation.CONSENSUS_MIGRATION)
+"""It makes the consensus store match the inventory, which must happen before any other change."""
 
 
 def apply_steps(run: ApplyRun) -> Report:
@@ -40,13 +49,13 @@ def apply_steps(run: ApplyRun) -> Report:
     return run.execute(phases)
 
 
-def connect_and_apply(options: Options, console: Console, request: ApplyRequest, *, doing: str) -> Applied:
+def connect_and_apply(
+    options: Options, console: Console, request: ApplyRequest, needs: Needs, *, doing: str
+) -> Applied:
     """Connect to the hosts, lock them, and call `apply_steps`."""
     started = time.monotonic()
     if options.limit:
         request = replace(request, partial_name="--host")
-    needs = INSTALL if request.saves_credentials else CHANGE_ALL_HOSTS
-    needs = replace(needs, migrates=request.migrates, rebuilds=request.rebuilds)
     checked_steps = [*request.skipped_steps, *request.steps]
     preparation = StepPreparation(checked_steps, removes_hosts=request.removes_hosts)
     with open_session_with_spinner(
@@ -60,10 +69,10 @@ def connect_and_apply(options: Options, console: Console, request: ApplyRequest,
     return Applied(report, session.context, time.monotonic() - started, whole=len(request.steps) > 1)
 
 
-def apply_and_print(options: Options, request: ApplyRequest, *, doing: str) -> Applied:
+def apply_and_print(options: Options, request: ApplyRequest, needs: Needs, *, doing: str) -> Applied:
     """Call `connect_and_apply`, and print its result as that of the command."""
     with Console.from_options(options) as console:
-        applied = connect_and_apply(options, console, request, doing=doing)
+        applied = connect_and_apply(options, console, request, needs, doing=doing)
         applied.print(console, as_json=options.json)
     return applied
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from kbpg.cli import output
 from kbpg.cli.all_sites import AllSites, Target, open_all_sites
-from kbpg.cli.apply import connect_and_apply
+from kbpg.cli.apply import ALL_STEPS_NEEDS, APPLY_ALL_NEEDS, connect_and_apply
 from kbpg.cli.apply_run import Applied, ApplyRequest
 from kbpg.cli.console import Line, Style
 from kbpg.cli.plan import plan_site
@@ -49,10 +49,12 @@ def apply_to_all_sites(options: Options, steps: Sequence[Step]) -> int:
             prepared.print(sites.console, as_json=options.json)
             sites.console.log_line(f"site {sites.source.name} was not changed", Style.WARNING)
             return prepared.exit_code
-        request = ApplyRequest(steps, removes_hosts=True, migrates=True)
+        request = ApplyRequest(steps, removes_hosts=True)
 
         def apply(target: Target) -> Applied:
-            return connect_and_apply(target.options, sites.console, request, doing="apply-all")
+            return connect_and_apply(
+                target.options, sites.console, request, APPLY_ALL_NEEDS, doing="apply-all"
+            )
 
         return run_at_each_site(sites, WHOLE_INVENTORY, apply)
 
@@ -81,7 +83,9 @@ def _prepare_standby(sites: AllSites, steps: Sequence[Step]) -> Applied | None:
         return None
     sites.announce(standby, "what must precede the source")
     request = ApplyRequest([*first, *raising], removes_hosts=can_precede)
-    return connect_and_apply(options, sites.console, request, doing="apply-all before the source")
+    return connect_and_apply(
+        options, sites.console, request, ALL_STEPS_NEEDS, doing="apply-all before the source"
+    )
 
 
 def plan_all_sites(options: Options, steps: Sequence[Step]) -> int:

@@ -25,7 +25,7 @@ from kbpg.session import Session
 
 @dataclass(frozen=True)
 class ApplyRequest:
-    """What a command asks to be applied. For `migrates` and `rebuilds`, see `SessionRequirements`."""
+    """What a command asks to be applied."""
 
     steps: Sequence[Step]
     skipped_steps: Sequence[Step] = ()
@@ -35,8 +35,6 @@ class ApplyRequest:
     removes_hosts: bool = False
     """Whether the hosts that the inventory no longer lists are removed."""
     adopting: bool = False
-    migrates: bool = False
-    rebuilds: bool = False
     other_secrets: Sequence[Secret] = ()
     """These are masked like the cluster's own."""
 

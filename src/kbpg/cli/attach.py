@@ -6,12 +6,14 @@ import os
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
 from kbpg.cli.console import Console, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, single_host_name
 from kbpg.cli.session_setup import open_cli_session
 from kbpg.cli.status import STATUS_CONNECT_DEADLINE
@@ -21,17 +23,24 @@ from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused
 from kbpg.hosts.attached import run_attached, run_in_terminal
 from kbpg.hosts.command import STDOUT, Terminal
+from kbpg.needs import Access, Needs, Situation
 from kbpg.operations import attach as client
 from kbpg.operations import attach as log
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, primary_from_facts
-from kbpg.session import Session, SessionRequirements, read_context
+from kbpg.session import Session, read_context
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
 
-LOGS_NEEDS = SessionRequirements(secrets=frozenset())
+LOGS_NEEDS = Needs(
+    Access.READ, runs_despite={Situation.UPGRADE, Situation.MISSING_CREDENTIALS}, secrets=frozenset()
+)
 _READ_SIZE = 1 << 15
+
+PSQL_ON_HOST_NEEDS = Needs(Access.READ, runs_despite={Situation.UPGRADE}, secrets=frozenset())
+"""The superuser needs no password on its own host."""
+PSQL_NEEDS = PSQL_ON_HOST_NEEDS.also_despite(Situation.UNREACHABLE_HOST)
 
 
 @contextmanager
@@ -124,6 +133,8 @@ app = command_group()
 
 
 @app.command("psql")
+@declares(PSQL_NEEDS)
+@declares(PSQL_ON_HOST_NEEDS, when="--host HOST")
 def psql(
     ctx: typer.Context,
     host: Annotated[
@@ -149,12 +160,14 @@ def psql(
 
     words = [word for text in command or () for word in ("--command", text)]
     options: Options = ctx.obj
-    secrets = frozenset({"POSTGRES_APP_PASS"} if pooled else ())  # the superuser needs none on its own host
-    context, _ = read_context(options, credentials_exist=True, secrets=secrets)
+    needs = PSQL_NEEDS if host is None else PSQL_ON_HOST_NEEDS
+    if pooled:
+        needs = replace(needs, secrets=frozenset({"POSTGRES_APP_PASS"}))
+    context, _ = read_context(options, credentials_exist=True, secrets=needs.secrets)
     if host is not None:
         context.inventory.require_db_host(context.inventory.host(host).name)
     options.patience = None if host else STATUS_CONNECT_DEADLINE
-    needs, status = SessionRequirements(partial=host is None, secrets=secrets), 0
+    status = 0
     with (
         _until_pipe_closes(),
         Console.from_options(options) as console,
@@ -168,6 +181,7 @@ def psql(
 
 
 @app.command("logs")
+@declares(LOGS_NEEDS)
 def logs(
     ctx: typer.Context,
     hosts: Annotated[

@@ -15,6 +15,7 @@ import typer
 from kbpg.cli import output
 from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_command
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import CONFIG_SET_LIMIT_HINT, command_group, secrets_in_assignments
 from kbpg.cli.output import Progress, suggested_command
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
@@ -30,6 +31,7 @@ from kbpg.errors import Exit, NotConverged, Refused
 from kbpg.inventory.edit import Edit, SettingChange, parse_assignments, prepare_settings_edit
 from kbpg.inventory.load import parse, read_inventory_bytes
 from kbpg.inventory.model import Inventory
+from kbpg.needs import READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.operations import config, standby_first
 from kbpg.operations.config import (
     ApplyResult,
@@ -41,13 +43,20 @@ from kbpg.operations.config import (
 from kbpg.secret import Secret
 from kbpg.services.patroni import max_lag_on_failover
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import CHANGE_ALL_HOSTS, READ_REACHABLE_HOSTS, Session
+from kbpg.session import Session
 from kbpg.steps import all_steps
 
 app = command_group("Show and change PostgreSQL and Patroni settings.")
 
+SET_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={Situation.STANDBY_SITE, Situation.UPGRADE},
+    effects={Effect.EDITS_INVENTORY},
+)
+
 
 @app.command()
+@declares(READ_REACHABLE_HOSTS)
 def show(ctx: typer.Context) -> None:
     """Compare the cluster's settings with the inventory, and show pending restarts.
 
@@ -64,6 +73,7 @@ def show(ctx: typer.Context) -> None:
 
 
 @app.command("set")
+@declares(SET_NEEDS)
 def set_(
     ctx: typer.Context,
     settings: Annotated[
@@ -91,6 +101,7 @@ def set_(
 
 
 @app.command("unset")
+@declares(SET_NEEDS)
 def unset_settings(
     ctx: typer.Context,
     keys: Annotated[list[str], typer.Argument(metavar="KEY", help="The settings, as for kbpg config set.")],
@@ -132,7 +143,7 @@ def _prepare_updates(
             target.options,
             sites.console,
             "config set",
-            CHANGE_ALL_HOSTS,
+            SET_NEEDS,
             preparation=ExplainUnreachable(
                 f"config set needs all hosts to be reachable; {CONFIG_SET_LIMIT_HINT}"
             ),

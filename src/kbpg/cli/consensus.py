@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Annotated
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
@@ -20,18 +20,26 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.load import load
+from kbpg.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.operations import store_rebuild
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.raft import BeforeRebuild, Rebuild, why_not_rebuild
 from kbpg.operations.store_rebuild import RebuildPlan
 from kbpg.services.layout import host_paths
 from kbpg.services.quorum import Consensus
-from kbpg.session import READ_REACHABLE_HOSTS, REPAIR, Session
+from kbpg.session import Session
 
 app = command_group("Inspect and repair Patroni's consensus store: Raft or etcd.")
 
+CHANGE_STORE_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.PASSWORD_ROTATION},
+    secrets=SERVICE_SECRETS | {"POSTGRES_REPLICATION_PASS", "POSTGRES_REWIND_PASS"},
+)
+
 
 @app.command()
+@declares(READ_REACHABLE_HOSTS)
 def status(ctx: typer.Context) -> None:
     """Show the state of every member.
 
@@ -46,6 +54,7 @@ def status(ctx: typer.Context) -> None:
 
 
 @app.command("remove-member")
+@declares(CHANGE_STORE_NEEDS)
 def remove_member(
     ctx: typer.Context,
     address: Annotated[
@@ -57,7 +66,9 @@ def remove_member(
     if not re.fullmatch(r"\S+:\d{1,5}", address):
         raise UsageError(f"expected ADDRESS:PORT, got {address}", hint="such as 10.0.0.123:7000")
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "consensus remove-member", CHANGE_STORE) as session:
+        with open_session_with_spinner(
+            options, console, "consensus remove-member", CHANGE_STORE_NEEDS
+        ) as session:
             question = (
                 f"remove {address} from the consensus store? if that host comes back, it has to join again"
             )
@@ -68,6 +79,7 @@ def remove_member(
 
 
 @app.command()
+@declares(CHANGE_STORE_NEEDS)
 def rebuild(
     ctx: typer.Context,
     without: Annotated[
@@ -93,11 +105,6 @@ def rebuild(
 # --- Implementation ---
 
 
-CHANGE_STORE = replace(
-    REPAIR,
-    during_upgrade=False,
-    secrets=SERVICE_SECRETS | {"POSTGRES_REPLICATION_PASS", "POSTGRES_REWIND_PASS"},
-)
 CONFIRMATION_WORD = "rebuild"
 """The word to type. A plain y is not enough, because PostgreSQL is stopped on all nodes."""
 
@@ -108,7 +115,7 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
     for name in without:
         inventory.require_db_host(inventory.host(name).name)
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "consensus rebuild", CHANGE_STORE) as session:
+        with open_session_with_spinner(options, console, "consensus rebuild", CHANGE_STORE_NEEDS) as session:
             site = site_for_session(session, console)
             work = store_operations(site).plan_rebuild(without)
             if isinstance(work, RebuildPlan):

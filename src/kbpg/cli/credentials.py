@@ -20,6 +20,7 @@ from kbpg.cli.apply import connect_and_apply
 from kbpg.cli.apply_all_sites import run_at_each_site
 from kbpg.cli.apply_run import Applied, ApplyRequest
 from kbpg.cli.console import Console, Line, Style, print_unmasked
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, command_group
 from kbpg.cli.output import Progress, format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
@@ -44,27 +45,33 @@ from kbpg.engine.run import Run
 from kbpg.errors import CredentialsError, Exit, KbpgError, NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
+from kbpg.needs import NO_SESSION, READ_LOST_FILES, Access, Effect, Needs, Situation
 from kbpg.operations import credential_recovery, password_rotation
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
 from kbpg.operations.password_rotation import PasswordRotationPhase, RotatingSite
 from kbpg.operations.raft_password import raft_rotation_blockers
 from kbpg.secret import MASK, Secret
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import (
-    RECOVER_CREDENTIALS,
-    ROTATE_PASSWORDS,
-    Session,
-    UserInteraction,
-    open_session,
-    read_context,
-)
+from kbpg.session import Session, UserInteraction, open_session, read_context
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, certificate_steps
 
 app = command_group("Show, set, rotate, recover and encrypt passwords, and renew certificates.")
 app.add_typer(credentials_files.app)
 
+RENEW_TLS_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={Situation.STANDBY_SITE, Situation.UPGRADE, Situation.MISSING_CREDENTIALS},
+    effects={Effect.RENEWS_CERTIFICATES},
+)
+ROTATE_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={Situation.STANDBY_SITE, Situation.PASSWORD_ROTATION},
+    effects={Effect.PAUSES_CLIENTS, Effect.ROTATES_PASSWORDS},
+)
+
 
 @app.command()
+@declares(NO_SESSION)
 def show(
     ctx: typer.Context,
     show_passwords: Annotated[
@@ -90,6 +97,7 @@ def show(
 
 
 @app.command()
+@declares(NO_SESSION)
 def path(ctx: typer.Context) -> None:
     """Print the path of the credentials file, whether it exists or not."""
     place = storage.locate(load(ctx.obj.inventory_path).credentials_path)
@@ -99,6 +107,7 @@ def path(ctx: typer.Context) -> None:
 
 
 @app.command()
+@declares(READ_LOST_FILES)
 def recover(
     ctx: typer.Context,
     ask_app_password: Annotated[
@@ -136,6 +145,7 @@ def recover(
 
 
 @app.command("renew-tls")
+@declares(RENEW_TLS_NEEDS)
 def renew_tls(ctx: typer.Context) -> None:
     """Replace all certificates and keys, one host at a time; also recovers from expired certificates.
 
@@ -153,7 +163,11 @@ def renew_tls(ctx: typer.Context) -> None:
         def renew(target: Target) -> Applied:
             steps = certificate_steps(read_context(target.options)[0])
             return connect_and_apply(
-                target.options, sites.console, ApplyRequest(steps), doing="credentials renew-tls"
+                target.options,
+                sites.console,
+                ApplyRequest(steps),
+                RENEW_TLS_NEEDS,
+                doing="credentials renew-tls",
             )
 
         code = run_at_each_site(sites, SharedChange("new certificates", ("credentials", "renew-tls")), renew)
@@ -169,6 +183,7 @@ CutTransactionsOption = Annotated[
 
 
 @app.command()
+@declares(ROTATE_NEEDS)
 def rotate(
     ctx: typer.Context,
     what: Annotated[
@@ -191,6 +206,7 @@ def rotate(
 
 
 @app.command("resume-rotation")
+@declares(ROTATE_NEEDS)
 def resume_rotation(ctx: typer.Context, cut_transactions: CutTransactionsOption = False) -> None:
     """Finish an interrupted rotation."""
     raise typer.Exit(rotate_passwords(ctx.obj, [], resume=True, cut=cut_transactions))
@@ -236,7 +252,7 @@ def _read_credentials_from_hosts(console: Console, options: Options, context: Co
     options.patience = CONNECT_DEADLINE
     console.show_spinner("reading the hosts")
     with open_session(
-        options, "credentials recover", RECOVER_CREDENTIALS, UserInteraction(console.prompter)
+        options, "credentials recover", READ_LOST_FILES, UserInteraction(console.prompter)
     ) as session:
         site = make_cluster_site(context, session.hosts, session.controller)
         seen = credential_recovery.read_secrets_from_hosts(site)
@@ -340,7 +356,7 @@ def rotate_passwords(options: Options, words: Sequence[str], *, resume: bool, cu
                 target.options,
                 sites.console,
                 "credentials rotate",
-                ROTATE_PASSWORDS,
+                ROTATE_NEEDS,
                 preparation=ExplainUnreachable(ROTATION_NEEDS_ALL_HOSTS),
             )
             sessions[target.name] = stack.enter_context(opening)

@@ -11,13 +11,16 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, command_with_subcommands, defers_to_subcommand
+from kbpg.cli.replace_ca import REPLACE_CA_NEEDS, replace_ca
 from kbpg.credentials import edit, storage
 from kbpg.credentials.model import BACKUP_KEY, EXTERNAL_SECRET_NAMES, NAMES, REQUIRED, ROLE_PASSWORD_PATTERN
 from kbpg.engine.options import Options
 from kbpg.errors import UsageError
 from kbpg.inventory.load import load
 from kbpg.local import EncodingError, decode_text
+from kbpg.needs import NO_SESSION
 from kbpg.secret import Secret
 
 if TYPE_CHECKING:
@@ -42,7 +45,8 @@ AFTER_REMOVAL = (
 
 
 @replace_ca_app.callback()
-def replace_ca(ctx: typer.Context) -> None:
+@declares(REPLACE_CA_NEEDS)
+def begin_ca_replacement(ctx: typer.Context) -> None:
     """Replace a lost, leaked or expiring CA, at both sites, while the cluster keeps serving.
 
     This adds a new CA to ca.crt, and every service trusts both. Give that file to the clients, then run
@@ -50,26 +54,24 @@ def replace_ca(ctx: typer.Context) -> None:
     """
     if defers_to_subcommand(ctx):
         return
-    from kbpg.cli import replace_ca  # imports the steps
-
-    replace_ca.replace_ca(ctx.obj, finish=False)
+    replace_ca(ctx.obj, finish=False)
 
 
 @replace_ca_app.command("finish")
+@declares(REPLACE_CA_NEEDS)
 def finish_ca_replacement(ctx: typer.Context) -> None:
     """Switch to the new CA, once the clients have the new ca.crt.
 
     All certificates and keys are replaced, and the old CA is removed.
     """
-    from kbpg.cli import replace_ca  # imports the steps
-
-    replace_ca.replace_ca(ctx.obj, finish=True)
+    replace_ca(ctx.obj, finish=True)
 
 
 # --- set and unset ---
 
 
 @app.command("set", context_settings={"allow_extra_args": True})  # a usage error would quote the secret
+@declares(NO_SESSION)
 def set_(ctx: typer.Context, name: _Variable) -> None:
     """Set a password or key in the credentials file, from a prompt or standard input."""
     known = (*NAMES, *sorted(EXTERNAL_SECRET_NAMES))
@@ -87,6 +89,7 @@ def set_(ctx: typer.Context, name: _Variable) -> None:
 
 
 @app.command()
+@declares(NO_SESSION)
 def unset(ctx: typer.Context, name: _Variable) -> None:
     """Remove a variable from the credentials file."""
     path = load(ctx.obj.inventory_path).credentials_path
@@ -129,6 +132,7 @@ def _confirm(options: Options, action: str) -> None:
 
 
 @app.command()
+@declares(NO_SESSION)
 def encrypt(
     ctx: typer.Context,
     keys: Annotated[list[str] | None, typer.Argument(metavar="KEY", help=_KEY_HELP)] = None,
@@ -152,6 +156,7 @@ def encrypt(
 
 
 @app.command()
+@declares(NO_SESSION)
 def decrypt(ctx: typer.Context) -> None:
     """Stop using encryption, and store plain files again. No other command needs this."""
     directory = _open_directory(ctx.obj)
@@ -160,12 +165,14 @@ def decrypt(ctx: typer.Context) -> None:
 
 
 @members_app.command("list")
+@declares(NO_SESSION)
 def list_(ctx: typer.Context) -> None:
     """List the members' names and public keys."""
     _report(ctx.obj, _open_directory(ctx.obj), [])
 
 
 @members_app.command()
+@declares(NO_SESSION)
 def add(
     ctx: typer.Context,
     keys: Annotated[list[str], typer.Argument(metavar="KEY", help=_KEY_HELP)],
@@ -183,6 +190,7 @@ def add(
 
 
 @members_app.command()
+@declares(NO_SESSION)
 def remove(
     ctx: typer.Context,
     who: Annotated[list[str], typer.Argument(metavar="MEMBER", help="A name, a public key, or its file.")],

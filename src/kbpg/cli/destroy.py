@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Annotated, Any
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, site_for_session
 from kbpg.engine.model import Site
@@ -17,16 +18,30 @@ from kbpg.errors import Refused, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
 from kbpg.local import format_kbpg_command
+from kbpg.needs import ANY_SITE, Access, Needs, Situation
 from kbpg.operations import uninstall
 from kbpg.operations.hooks import OperationHooks, SiteIdentity
 from kbpg.operations.uninstall import BeforeRemoval, RemovalOptions, RemovedItems, why_not_destroy
 from kbpg.services.layout import host_paths
-from kbpg.session import CHANGE_REACHABLE_HOSTS, Session, read_context
+from kbpg.session import Session, read_context
 
 app = command_group()
 
+DESTROY_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={
+        *ANY_SITE,
+        Situation.UNREACHABLE_HOST,
+        Situation.MISSED_CA_REPLACEMENT,
+        Situation.UNCONFIRMED_CHANGE,
+        Situation.UNUSABLE_PEER_FILE,
+    },
+)
+"""It refuses an outdated inventory, but installs nothing from it."""
+
 
 @app.command("destroy")
+@declares(DESTROY_NEEDS)
 def destroy(
     ctx: typer.Context,
     with_data: Annotated[
@@ -62,9 +77,7 @@ def destroy(
     options.patience = CONNECT_DEADLINE
     with Console.from_options(options) as console:
         console.show_spinner("connecting to the hosts")
-        with open_cli_session(
-            options, console, "destroy", replace(CHANGE_REACHABLE_HOSTS, during_upgrade=False)
-        ) as session:
+        with open_cli_session(options, console, "destroy", DESTROY_NEEDS) as session:
             target, removed = _confirm_and_destroy(session, console, options, wanted, confirm)
         document = _result_to_json(session, wanted, removed, target.site)
         console.report(document, _format_removal_result(session, wanted, removed))

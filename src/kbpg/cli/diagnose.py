@@ -11,6 +11,7 @@ from typing import Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import Progress, format_count
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session
@@ -23,13 +24,19 @@ from kbpg.health.diagnose import Diagnosis, diagnose_cluster
 from kbpg.health.finding import Finding, Repair, Severity
 from kbpg.health.repair import RepairAttempt, RepairContext, RepairLoop, RepairVerdict, perform_repair
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
-from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_FOR_DIAGNOSIS, Session
+from kbpg.needs import READ_FOR_DIAGNOSIS, Access, Needs, Situation
+from kbpg.session import Session
 from kbpg.steps import all_steps
 
 app = command_with_subcommands()
 
+REPAIR_NEEDS = Needs(
+    Access.CONFIGURE, runs_despite={Situation.UNREACHABLE_HOST, Situation.STANDBY_SITE, Situation.UPGRADE}
+)
+
 
 @app.callback()
+@declares(READ_FOR_DIAGNOSIS)
 def diagnose(ctx: typer.Context) -> None:
     """Run health checks, and report each problem with its cause and the command that fixes it.
 
@@ -41,6 +48,7 @@ def diagnose(ctx: typer.Context) -> None:
 
 
 @app.command("repair")
+@declares(REPAIR_NEEDS)
 def repair(ctx: typer.Context) -> None:
     """Apply the safe repairs, asking before each.
 
@@ -203,7 +211,7 @@ def repair_findings(options: Options) -> int:
     with Console.from_options(options) as console:
         progress = Progress(console)
         console.show_spinner("connecting to the hosts")
-        with open_cli_session(options, console, "diagnose --repair", CHANGE_REACHABLE_HOSTS) as session:
+        with open_cli_session(options, console, "diagnose --repair", REPAIR_NEEDS) as session:
             console.show_spinner("reading the hosts")
             guide = ConsoleRepairPrompter(console, options, terminal=terminal)
             diagnosis, attempts = _create_repair_loop(session, options, progress, guide).run()

@@ -13,11 +13,12 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner
-from kbpg.cli.soak import DEFAULT_RESTORE_COUNT, run_soak
-from kbpg.cli.workloads import run_workloads
+from kbpg.cli.soak import DEFAULT_RESTORE_COUNT, SOAK_NEEDS, run_soak
+from kbpg.cli.workloads import WORKLOADS_NEEDS, run_workloads
 from kbpg.drills import measurements, undo
 from kbpg.drills import run as running
 from kbpg.drills.catalogue import all_drills
@@ -31,13 +32,18 @@ from kbpg.errors import Exit, KbpgError, Refused, UsageError, describe_os_error
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import format_prediction
+from kbpg.needs import READ_ALL_HOSTS, Access, Needs
 from kbpg.report.files import DRILL_FILES, prepare_report_directory, write_report_files
-from kbpg.session import CHANGE_EVERY_NODE
 
 app = command_group()
 
+DRILL_NEEDS = Needs(Access.CONFIGURE)
+
 
 @app.command("drill")
+@declares(DRILL_NEEDS)
+@declares(SOAK_NEEDS, READ_ALL_HOSTS, when="soak")
+@declares(WORKLOADS_NEEDS, when="workloads")
 def drill(
     ctx: typer.Context,
     names: Annotated[
@@ -186,7 +192,7 @@ def run_drill_series(
     """Run the drills in sequence, stopping if one leaves the cluster unhealthy."""
     started, began, done, problem = datetime.now(UTC), time.monotonic(), list[running.DrillResult](), ""
     with (
-        open_session_with_spinner(options, console, "drill", CHANGE_EVERY_NODE) as session,
+        open_session_with_spinner(options, console, "drill", DRILL_NEEDS) as session,
         undo.hold_drill_lock(options.state_directory),
         reconnecting_host_links(session.context.inventory, options, session.journal, session.hosts) as links,
     ):

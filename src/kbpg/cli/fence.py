@@ -7,22 +7,29 @@ from dataclasses import replace
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
 from kbpg.cluster.switchover import switchover
-from kbpg.credentials.model import SERVICE_SECRETS
+from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, Refused, UsageError
 from kbpg.health.batch import query_hosts
 from kbpg.inventory.load import load
+from kbpg.needs import READ_FOR_DIAGNOSIS, Access, Needs, Situation
 from kbpg.operations import fence
 from kbpg.services.serving import effective_context, effective_context_facts
-from kbpg.session import READ_FOR_DIAGNOSIS, REPAIR_NODES
+
+FENCE_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
+    secrets=NODE_SECRETS,
+)
+FENCE_AND_SWITCH_NEEDS = replace(FENCE_NEEDS, secrets=SERVICE_SECRETS)
+"""With `--to`, a switchover may follow."""
 
 
 def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
     inventory, options.patience = load(options.inventory_path), CONNECT_DEADLINE
     if to:
         inventory.require_db_host(to)
-    # With `to`, a switchover may follow
-    needs = replace(REPAIR_NODES, secrets=SERVICE_SECRETS) if to else REPAIR_NODES
+    needs = FENCE_AND_SWITCH_NEEDS if to else FENCE_NEEDS
     with Console.from_options(options) as console:
         plan = _plan(options, console, [host.name for host in inventory.db])
         _confirm(options, console, plan, to, accept_loss=accept_loss)
@@ -72,7 +79,7 @@ def _confirm(
 def _kill_over_ssh(options: Options, console: Console, primary: str) -> None:
     console.log_line(f"Patroni on {primary} did not fence it; killing its container", Style.WARNING)
     try:
-        with open_session_with_spinner(options, console, "failover", REPAIR_NODES, only=[primary]) as session:
+        with open_session_with_spinner(options, console, "failover", FENCE_NEEDS, only=[primary]) as session:
             if primary in session.unreachable:
                 raise session.unreachable[primary]
             fence.kill_container(session.hosts[primary])

@@ -12,15 +12,17 @@ import typer
 from kbpg.cli.apply import apply_and_print
 from kbpg.cli.apply_run import ApplyRequest
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
 from kbpg.inventory.edit import prepare_key_edits, set_string_value
+from kbpg.needs import ANY_SITE, NO_SESSION, Access, Effect, Needs, Situation
 from kbpg.operations import image_bundle, images
 from kbpg.operations.images import PackageChange
-from kbpg.session import CHANGE_EVERY_NODE, SessionRequirements, read_context
+from kbpg.session import read_context
 from kbpg.steps import all_steps
 
 app = command_group(
@@ -29,8 +31,22 @@ app = command_group(
 ROLLOUT_NOTICE = "containers restart one at a time, the primary's after a switchover"
 File = Annotated[Path, typer.Argument(metavar="FILE", dir_okay=False)]
 
+SET_REVISION_NEEDS = Needs(
+    Access.CONFIGURE, runs_despite={Situation.STANDBY_SITE}, effects={Effect.CREATES_ROLES}
+)
+"""It has the rollout's effect, so that a refusal comes before the inventory is edited."""
+ROLLOUT_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={Situation.STANDBY_SITE, Situation.UPGRADE, Situation.MISSING_CREDENTIALS},
+    effects={Effect.RENEWS_CERTIFICATES, Effect.CREATES_ROLES},
+)
+LOAD_NEEDS = Needs(
+    Access.CONFIGURE, runs_despite={*ANY_SITE, Situation.UPGRADE, Situation.MISSING_CREDENTIALS}
+)
+
 
 @app.command()
+@declares(SET_REVISION_NEEDS, ROLLOUT_NEEDS)
 def update(
     ctx: typer.Context,
     no_pull: Annotated[
@@ -44,14 +60,16 @@ def update(
     options, revision = ctx.obj, f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
     with (
         Console.from_options(options) as console,
-        open_session_with_spinner(options, console, "images update", CHANGE_EVERY_NODE) as session,
+        open_session_with_spinner(options, console, "images update", SET_REVISION_NEEDS) as session,
     ):
         changes = images.build_revision(site_for_session(session, console), revision, pull=not no_pull)
         console.stop_spinner()
         console.log(format_package_changes(changes))
         require_confirmation(options, console, f"roll the new images out? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
-    applied = apply_and_print(options, ApplyRequest(all_steps(options.capabilities)), doing="images update")
+    applied = apply_and_print(
+        options, ApplyRequest(all_steps(options.capabilities)), ROLLOUT_NEEDS, doing="images update"
+    )
     raise typer.Exit(applied.exit_code)
 
 
@@ -68,6 +86,7 @@ def format_package_changes(changes: Sequence[PackageChange]) -> list[Line]:
 
 
 @app.command()
+@declares(SET_REVISION_NEEDS, ROLLOUT_NEEDS)
 def rollback(ctx: typer.Context) -> None:
     """Return to the images from before the last update; a second rollback returns to the newer ones.
 
@@ -76,12 +95,14 @@ def rollback(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        open_session_with_spinner(options, console, "images rollback", CHANGE_EVERY_NODE) as session,
+        open_session_with_spinner(options, console, "images rollback", SET_REVISION_NEEDS) as session,
     ):
         revision = images.previous_revision(site_for_session(session, console))
         require_confirmation(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
-    applied = apply_and_print(options, ApplyRequest(all_steps(options.capabilities)), doing="images rollback")
+    applied = apply_and_print(
+        options, ApplyRequest(all_steps(options.capabilities)), ROLLOUT_NEEDS, doing="images rollback"
+    )
     raise typer.Exit(applied.exit_code)
 
 
@@ -93,6 +114,7 @@ def _set_revision(options: Options, revision: str) -> None:
 
 
 @app.command()
+@declares(NO_SESSION)
 def save(ctx: typer.Context, file: File) -> None:
     """Build the inventory's images on this machine and write them to FILE. No host is contacted."""
     options: Options = ctx.obj
@@ -113,12 +135,13 @@ def save(ctx: typer.Context, file: File) -> None:
 
 
 @app.command()
+@declares(LOAD_NEEDS)
 def load(ctx: typer.Context, file: File) -> None:
     """Send the images in FILE to the hosts, so that apply-all builds nothing. No container is restarted."""
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        open_session_with_spinner(options, console, "images load", SessionRequirements(lock=True)) as session,
+        open_session_with_spinner(options, console, "images load", LOAD_NEEDS) as session,
     ):
         loaded = image_bundle.load(site_for_session(session, console), file)
         console.stop_spinner()

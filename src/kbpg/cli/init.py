@@ -14,6 +14,7 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.inventory import print_inventory_summary
 from kbpg.cli.options import command_group
 from kbpg.engine.options import Options
@@ -22,6 +23,7 @@ from kbpg.inventory.edit import raise_if_problems
 from kbpg.inventory.load import parse
 from kbpg.inventory.template import Answers, NamedAddress, parse_hosts, render_inventory, validate_answers
 from kbpg.local import create_file, format_kbpg_command
+from kbpg.needs import NO_SESSION
 
 app = command_group()
 
@@ -31,6 +33,7 @@ _HOST_NAME_PREFIXES = {"db": "db", "proxies": "proxy"}
 
 
 @app.command("init")
+@declares(NO_SESSION)
 def init(
     ctx: typer.Context,
     db: Annotated[

@@ -11,16 +11,27 @@ from typing import Annotated, Any
 import typer
 
 from kbpg import steps as catalogue
-from kbpg.cli.apply import apply_and_print
+from kbpg.cli.apply import ALL_STEPS_NEEDS, APPLY_ALL_NEEDS, apply_and_print
 from kbpg.cli.apply_all_sites import apply_to_all_sites, plan_all_sites, report_other_site
 from kbpg.cli.apply_run import ApplyRequest
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
-from kbpg.cli.plan import show_plan
+from kbpg.cli.plan import PLAN_NEEDS, show_plan
 from kbpg.engine.model import Step
 from kbpg.engine.options import Options
 from kbpg.errors import UsageError
+from kbpg.needs import Access, Effect, Needs, Situation
 
 app = command_group()
+
+STEP_NEEDS = Needs(
+    Access.CONFIGURE, runs_despite={Situation.STANDBY_SITE, Situation.UPGRADE}, effects={Effect.INSTALLS_SITE}
+)
+NEEDS_BY_STEP = {
+    # Only step 00 saves new passwords and certificates
+    0: STEP_NEEDS.also_despite(Situation.MISSING_CREDENTIALS).with_effects(Effect.RENEWS_CERTIFICATES),
+    5: STEP_NEEDS.with_effects(Effect.CREATES_ROLES),
+}
 
 
 class _CommandWithStepList(typer.core.TyperCommand):
@@ -50,6 +61,8 @@ AllSitesOption = Annotated[
 
 
 @app.command("apply-all", cls=_CommandWithStepList)
+@declares(APPLY_ALL_NEEDS)
+@declares(ALL_STEPS_NEEDS, when="--adopt")  # and for what a standby site needs before its source changes
 def apply_all(
     ctx: typer.Context,
     adopt: Adopt = False,
@@ -79,8 +92,9 @@ def apply_all(
         _require_whole_sites(ctx.obj, adopting=adopt)
         raise typer.Exit(apply_to_all_sites(ctx.obj, steps))
     removes_hosts = not (adopt or ctx.obj.limit)
-    request = ApplyRequest(steps, removes_hosts=removes_hosts, migrates=not adopt, adopting=adopt)
-    applied = apply_and_print(ctx.obj, request, doing="apply-all")
+    request = ApplyRequest(steps, removes_hosts=removes_hosts, adopting=adopt)
+    needs = ALL_STEPS_NEEDS if adopt else APPLY_ALL_NEEDS
+    applied = apply_and_print(ctx.obj, request, needs, doing="apply-all")
     if applied.context.inventory.peer and not (applied.context.sibling or applied.report.has_failures):
         report_other_site(ctx.obj, steps)
     raise typer.Exit(applied.exit_code)
@@ -113,6 +127,9 @@ def _all_steps(options: Options, *, adopting: bool, allow_collation_change: bool
 
 
 @app.command("step", cls=_CommandWithStepList)
+@declares(STEP_NEEDS)
+@declares(NEEDS_BY_STEP[0], when="00")
+@declares(NEEDS_BY_STEP[5], when="05")
 def step(
     ctx: typer.Context,
     which: Annotated[
@@ -129,11 +146,13 @@ def step(
     chosen = find_step(which, steps)
     before = [each for each in steps if each.number < chosen.number]
     request = ApplyRequest([chosen], skipped_steps=before, partial_name="a single step" if before else None)
-    applied = apply_and_print(ctx.obj, request, doing=f"step {chosen.label}")
+    needs = NEEDS_BY_STEP.get(chosen.number, STEP_NEEDS)
+    applied = apply_and_print(ctx.obj, request, needs, doing=f"step {chosen.label}")
     raise typer.Exit(applied.exit_code)
 
 
 @app.command("plan")
+@declares(PLAN_NEEDS)
 def plan(ctx: typer.Context, adopt: Adopt = False, all_sites: AllSitesOption = False) -> None:
     """Show what apply-all would change, and the impact on clients. Changes nothing.
 

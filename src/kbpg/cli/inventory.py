@@ -6,7 +6,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.needs import NO_SESSION, READ_LOST_FILES
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
@@ -20,6 +22,7 @@ RevisionArgument = Annotated[
 
 
 @app.command()
+@declares(NO_SESSION)
 def check(ctx: typer.Context) -> None:
     """Validate the inventory file. No host is contacted."""
     from kbpg.inventory.load import load
@@ -34,6 +37,7 @@ def check(ctx: typer.Context) -> None:
 
 
 @app.command()
+@declares(NO_SESSION)
 def schema() -> None:
     """Print the JSON Schema of the inventory, for editors."""
     import json
@@ -44,6 +48,7 @@ def schema() -> None:
 
 
 @app.command()
+@declares(READ_LOST_FILES)
 def history(ctx: typer.Context) -> None:
     """List the inventories that were applied to the cluster: by whom, when, and what they changed."""
     from kbpg.cli.records import show_history
@@ -52,6 +57,7 @@ def history(ctx: typer.Context) -> None:
 
 
 @app.command()
+@declares(READ_LOST_FILES)
 def diff(ctx: typer.Context, revision: RevisionArgument = None) -> None:
     """Compare the applied inventory with the file.
 
@@ -63,6 +69,7 @@ def diff(ctx: typer.Context, revision: RevisionArgument = None) -> None:
 
 
 @app.command()
+@declares(READ_LOST_FILES)
 def pull(ctx: typer.Context, revision: RevisionArgument = None) -> None:
     """Replace the file with the applied inventory. Asks first if the file has edits that were never applied."""
     from kbpg.cli.records import pull_inventory

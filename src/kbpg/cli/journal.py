@@ -10,12 +10,14 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.output import format_count, format_table
 from kbpg.engine import journal
 from kbpg.engine.journal import JournalEntry, RunRecord, matching_runs
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, UsageError
+from kbpg.needs import NO_SESSION
 
 MAX_COMMAND_LENGTH = 160
 """Characters of a command that are shown without -v."""
@@ -231,6 +233,7 @@ Changes = Annotated[bool, typer.Option("--changes", help="Only commands that may
 
 
 @app.callback(invoke_without_command=True)
+@declares(NO_SESSION)
 def list_runs(
     ctx: typer.Context,
     last: Annotated[
@@ -253,6 +256,7 @@ def list_runs(
 
 
 @app.command()
+@declares(NO_SESSION)
 def show(
     ctx: typer.Context,
     which: Annotated[

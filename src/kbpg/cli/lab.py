@@ -7,8 +7,10 @@ from typing import Annotated
 
 import typer
 
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.errors import KbpgError
+from kbpg.needs import NO_SESSION
 
 app = command_group("Disposable hosts in containers on this machine, for trying kbpg.")
 
@@ -21,6 +23,7 @@ def _print_progress(line: str) -> None:
 
 
 @app.command()
+@declares(NO_SESSION)
 def up(
     directory: Directory = DEFAULT_DIRECTORY,
     subnet: Annotated[
@@ -49,6 +52,7 @@ def up(
 
 
 @app.command()
+@declares(NO_SESSION)
 def down(directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Remove the hosts with all their data, and the inventory."""
     from kbpg.lab import lab
@@ -58,6 +62,7 @@ def down(directory: Directory = DEFAULT_DIRECTORY) -> None:
 
 
 @app.command()
+@declares(NO_SESSION)
 def status(ctx: typer.Context, directory: Directory = DEFAULT_DIRECTORY) -> None:
     """Show which hosts are running, and which base images are stand-ins."""
     import json
@@ -84,6 +89,7 @@ def status(ctx: typer.Context, directory: Directory = DEFAULT_DIRECTORY) -> None
 
 
 @app.command()
+@declares(NO_SESSION)
 def ssh(
     host: Annotated[str, typer.Argument(help="Name of a lab host.", metavar="HOST")],
     command: Annotated[

@@ -5,14 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from functools import partial
 from typing import Annotated, Any
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.fence import fence_primary
+from kbpg.cli.declarations import declares
+from kbpg.cli.fence import FENCE_AND_SWITCH_NEEDS, FENCE_NEEDS, fence_primary
 from kbpg.cli.options import (
     command_group,
     command_with_subcommands,
@@ -31,11 +32,13 @@ from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.cluster.switchover import switchover as hand_over
+from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
+from kbpg.needs import ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
 from kbpg.operations import patroni_pause, split_brain
 from kbpg.operations.failover import (
     FailoverState,
@@ -51,17 +54,32 @@ from kbpg.operations.restart import RestartResult, restart_nodes
 from kbpg.resources.wal_position import most_advanced_host
 from kbpg.services.divergence import describe_divergence
 from kbpg.services.patroni import NodeStatus
-from kbpg.session import (
-    OPERATE_NODES,
-    OPERATE_WITH_CLIENT_PAUSE,
-    REPAIR_NODES,
-    Session,
-    SessionRequirements,
-    UnfinishedRotation,
+from kbpg.session import Session
+
+SWITCHOVER_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={Situation.UNREACHABLE_HOST, Situation.STANDBY_SITE, Situation.UPGRADE},
+    effects={Effect.PAUSES_CLIENTS},
+    secrets=SERVICE_SECRETS,
+)
+RECONNECT_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE},
+    secrets=frozenset({"PGBOUNCER_AUTH_PASS"}),
 )
 
-RECONNECT_NEEDS = replace(OPERATE_NODES, secrets=frozenset({"PGBOUNCER_AUTH_PASS"}))
-REINIT_NEEDS = replace(OPERATE_WITH_CLIENT_PAUSE, unfinished_rotation=UnfinishedRotation.MEND)
+# These repairs may be needed before an interrupted rotation can finish
+FAILOVER_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
+    secrets=NODE_SECRETS,
+)
+MAINTENANCE_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
+    secrets=NODE_SECRETS,
+)
+REINIT_NEEDS = SWITCHOVER_NEEDS.also_despite(Situation.PASSWORD_ROTATION)
 
 
 def _format_switchover_result(done: SwitchoverResult) -> list[Line]:
@@ -80,7 +98,7 @@ def restart_postgresql(
     _require_known_proxies(inventory, without)
     with (
         Console.from_options(options) as console,
-        _open_session_and_site(options, console, "restart", OPERATE_WITH_CLIENT_PAUSE) as (session, site),
+        _open_session_and_site(options, console, "restart", SWITCHOVER_NEEDS) as (session, site),
     ):
         _require_proxies_reachable(session, without)
         started = time.monotonic()
@@ -123,7 +141,7 @@ def _format_proxy_problems(problems: Mapping[str, str]) -> list[Line]:
 
 @contextmanager
 def _open_session_and_site(
-    options: Options, console: Console, doing: str, needs: SessionRequirements
+    options: Options, console: Console, doing: str, needs: Needs
 ) -> Iterator[tuple[Session, Site]]:
     with open_session_with_spinner(options, console, doing, needs) as session:
         yield session, site_for_session(session, console)
@@ -145,7 +163,9 @@ def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None
 def set_maintenance_mode(options: Options, *, paused: bool) -> int:
     """Turn Patroni's maintenance mode on or off, print which nodes confirm it and return the exit code."""
     with Console.from_options(options) as console:
-        with _connect_and_lock_db_hosts(options, console, "pause" if paused else "resume") as site:
+        with _connect_and_lock_db_hosts(
+            options, console, "pause" if paused else "resume", MAINTENANCE_NEEDS
+        ) as site:
             if not paused and len(primaries := split_brain.read_branches(site)) > 1:
                 raise Refused(
                     f"cannot resume: {' and '.join(primaries)} are primaries, and Patroni would discard writes",
@@ -176,7 +196,7 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
     inventory.require_db_host(inventory.host(to).name)
     inventory.topology.require_promotable(to)
     with Console.from_options(options) as console:
-        with _connect_and_lock_db_hosts(options, console, "failover") as site:
+        with _connect_and_lock_db_hosts(options, console, "failover", FAILOVER_NEEDS) as site:
             seen = read_failover_state(site, to)
             console.stop_spinner()
             console.log(format_wal_positions(seen))
@@ -197,7 +217,7 @@ def resolve_split_brain(options: Options, to: str) -> int:
     """Show how the primaries differ, keep only `to` after confirmation, and return the exit code."""
     load(options.inventory_path).require_db_host(to)
     with Console.from_options(options) as console:
-        with _connect_and_lock_db_hosts(options, console, "failover") as site:
+        with _connect_and_lock_db_hosts(options, console, "failover", FAILOVER_NEEDS) as site:
             plan = split_brain.plan_resolution(site, to)
             lines = describe_divergence(plan.branches)
             lines += [f"{name}: rename its data directory, and clone {to}" for name in plan.replaced]
@@ -262,10 +282,12 @@ def _failover_result_to_json(seen: FailoverState, timeline: int) -> dict[str, An
 
 
 @contextmanager
-def _connect_and_lock_db_hosts(options: Options, console: Console, doing: str) -> Iterator[Site]:
+def _connect_and_lock_db_hosts(
+    options: Options, console: Console, doing: str, needs: Needs
+) -> Iterator[Site]:
     options.patience = CONNECT_DEADLINE
     names = [host.name for host in load(options.inventory_path).db]
-    with open_session_with_spinner(options, console, doing, REPAIR_NODES, only=names) as session:
+    with open_session_with_spinner(options, console, doing, needs, only=names) as session:
         yield site_for_session(session, console)
 
 
@@ -282,6 +304,7 @@ AcceptLossOption = Annotated[
 
 
 @failover_app.callback()
+@declares(FAILOVER_NEEDS)
 def failover(
     ctx: typer.Context,
     to: Annotated[str | None, typer.Option("--to", metavar="HOST", help="The db host to promote.")] = None,
@@ -303,6 +326,8 @@ def failover(
 
 
 @failover_app.command("fence")
+@declares(READ_FOR_DIAGNOSIS, FENCE_NEEDS)
+@declares(READ_FOR_DIAGNOSIS, FENCE_AND_SWITCH_NEEDS, FENCE_NEEDS, when="--to HOST")
 def fence(
     ctx: typer.Context,
     to: Annotated[
@@ -316,6 +341,7 @@ def fence(
 
 
 @failover_app.command("demote-others")
+@declares(FAILOVER_NEEDS)
 def demote_others(
     ctx: typer.Context,
     to: Annotated[str, typer.Option("--to", metavar="HOST", help="The db host that stays the primary.")],
@@ -328,6 +354,7 @@ def demote_others(
 
 
 @app.command("pause")
+@declares(MAINTENANCE_NEEDS)
 def pause(ctx: typer.Context) -> None:
     """Disable automatic failover, for manual maintenance.
 
@@ -338,6 +365,7 @@ def pause(ctx: typer.Context) -> None:
 
 
 @app.command("resume")
+@declares(MAINTENANCE_NEEDS)
 def resume(ctx: typer.Context) -> None:
     """Enable automatic failover again."""
 
@@ -359,6 +387,7 @@ CutTransactionsOption = Annotated[
 
 
 @app.command("switchover")
+@declares(SWITCHOVER_NEEDS)
 def switchover(
     ctx: typer.Context,
     to: Annotated[
@@ -376,7 +405,7 @@ def switchover(
     _require_known_proxies(load(options.inventory_path), without)
     with (
         Console.from_options(options) as console,
-        _open_session_and_site(options, console, "switchover", OPERATE_WITH_CLIENT_PAUSE) as (session, site),
+        _open_session_and_site(options, console, "switchover", SWITCHOVER_NEEDS) as (session, site),
     ):
         _require_proxies_reachable(session, without)
         leaving = find_primary(site)
@@ -393,6 +422,7 @@ def switchover(
 
 
 @app.command("reconnect")
+@declares(RECONNECT_NEEDS)
 def reconnect(ctx: typer.Context) -> None:
     """Replace PgBouncer's server connections without disconnecting its clients.
 
@@ -425,6 +455,7 @@ def reconnect(ctx: typer.Context) -> None:
 
 
 @app.command("restart")
+@declares(SWITCHOVER_NEEDS)
 def restart(
     ctx: typer.Context,
     host: Annotated[
@@ -445,6 +476,7 @@ def restart(
 
 
 @app.command("reinit")
+@declares(REINIT_NEEDS)
 def reinit(
     ctx: typer.Context,
     hosts: Annotated[list[str], typer.Option("--host", metavar="HOST", help="The replica.")],

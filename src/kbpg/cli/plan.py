@@ -19,9 +19,16 @@ from kbpg.engine.model import CONTROLLER, Impact, Site, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit
+from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.layout import PATRONI
-from kbpg.session import PLAN, Session
+from kbpg.session import Session
+
+PLAN_NEEDS = Needs(
+    Access.PLAN,
+    runs_despite={Situation.UPGRADE, Situation.MISSING_CREDENTIALS},
+    effects={Effect.RENEWS_CERTIFICATES},
+)
 
 
 @dataclass(frozen=True)
@@ -61,7 +68,7 @@ def show_plan(options: Options, steps: Sequence[Step], *, removes_hosts: bool = 
 def plan_site(options: Options, console: Console, steps: Sequence[Step], *, removes_hosts: bool) -> Planned:
     preparation = StepPreparation(steps)
     with open_session_with_spinner(
-        options, console, "plan", PLAN, then=READING_HOSTS_MESSAGE, preparation=preparation
+        options, console, "plan", PLAN_NEEDS, then=READING_HOSTS_MESSAGE, preparation=preparation
     ) as session:
         report = _plan_steps_and_migration(session, steps, preparation)
         if removes_hosts and (unlisted_hosts := read_unlisted_hosts(session)):

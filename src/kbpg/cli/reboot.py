@@ -3,28 +3,35 @@
 from __future__ import annotations
 
 import time
-from dataclasses import replace
 from functools import partial
 from typing import Annotated
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, split_host_names
 from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
 from kbpg.cluster.replicas import find_primary
+from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.inventory.load import load
+from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.operations import reboot as operation
-from kbpg.session import OPERATE_WITH_CLIENT_PAUSE
 
 app = command_group()
-REBOOT_NEEDS = replace(OPERATE_WITH_CLIENT_PAUSE, partial=False, during_upgrade=False)
+REBOOT_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={Situation.STANDBY_SITE},
+    effects={Effect.PAUSES_CLIENTS},
+    secrets=SERVICE_SECRETS,
+)
 
 
 @app.command("reboot")
+@declares(REBOOT_NEEDS)
 def reboot(
     ctx: typer.Context,
     host: Annotated[

@@ -22,13 +22,14 @@ from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.site_rules import differences_warning
 from kbpg.local import replace_file, sync_directory
+from kbpg.needs import READ_LOST_FILES
 from kbpg.operations.recover.directory import NewFiles
 from kbpg.operations.recover.peer import reconstruct_peer
 from kbpg.records.applied import Revision
 from kbpg.records.keeper import Records
 from kbpg.records.pull import pulled_files, pulled_peer_files
 from kbpg.records.snapshot import Settings, Snapshot, changed_keys, snapshot_of_contents
-from kbpg.session import RECOVER_CREDENTIALS, Session
+from kbpg.session import Session
 
 ROLES_STEP = 5
 """The step that sets passwords in PostgreSQL."""
@@ -75,7 +76,7 @@ def plan_outcomes(session: Session) -> list[ResourceOutcome]:
 def _open_records(options: Options, console: Console, doing: str) -> Iterator[tuple[Session, Records]]:
     """Read the record from the reachable hosts; no credentials are needed."""
     options.patience = CONNECT_DEADLINE
-    with open_session_with_spinner(options, console, doing, RECOVER_CREDENTIALS) as session:
+    with open_session_with_spinner(options, console, doing, READ_LOST_FILES) as session:
         if not session.hosts or session.records is None:
             raise KbpgError("no host is reachable")
         yield session, session.records

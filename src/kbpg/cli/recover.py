@@ -14,6 +14,7 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE
@@ -30,6 +31,7 @@ from kbpg.inventory.load import load, parse_site, read_inventory_bytes
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.services import Cluster
 from kbpg.local import format_kbpg_command
+from kbpg.needs import NO_SESSION
 from kbpg.operations.credential_recovery import APP_PASSWORD
 from kbpg.operations.recover.credentials import CredentialsWriter
 from kbpg.operations.recover.directory import NewFiles
@@ -49,6 +51,7 @@ app = command_group()
 
 
 @app.command("recover")
+@declares(NO_SESSION)
 def recover(
     ctx: typer.Context,
     *,

@@ -27,18 +27,23 @@ from kbpg.engine.options import Options
 from kbpg.errors import NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
+from kbpg.needs import ANY_SITE, Access, Effect, Needs, Situation
 from kbpg.operations import ca_replacement as operation
 from kbpg.phases import Begins, Phase
 from kbpg.services import installed_certificates as installed
 from kbpg.services.site_changes import SharedChange
-from kbpg.session import CHANGE_EVERY_NODE, Session
+from kbpg.session import Session
 from kbpg.steps.rotation import certificate_steps
 
 COMMAND = ("credentials", "replace-ca")
 FINISH = (*COMMAND, "--finish")
 NEW_CA = SharedChange("the new CA", FINISH)
-NEEDS = replace(CHANGE_EVERY_NODE, replaces_ca=True)
 ROLE_TIMEOUT = 60.0
+
+REPLACE_CA_NEEDS = Needs(
+    Access.CONFIGURE, runs_despite={*ANY_SITE, Situation.MISSED_CA_REPLACEMENT}, effects={Effect.REPLACES_CA}
+)
+"""It brings hosts with any certificates up to date, at a site in any role."""
 
 
 class ReplaceCaPhase(Phase):
@@ -305,7 +310,7 @@ def _lock_sites(sites: AllSites, stack: ExitStack) -> _Replacement:
             down = target
             continue
         session = stack.enter_context(
-            open_session_with_spinner(target.options, sites.console, " ".join(COMMAND), NEEDS)
+            open_session_with_spinner(target.options, sites.console, " ".join(COMMAND), REPLACE_CA_NEEDS)
         )
         site = _LockedSite(target, session, sites)
         if installed.host_certificates(session.context, site.read_installed()):

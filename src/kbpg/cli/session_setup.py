@@ -18,7 +18,8 @@ from kbpg.engine.preparation import Preparation
 from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
-from kbpg.session import Session, SessionRequirements, UserInteraction, open_session
+from kbpg.needs import Needs
+from kbpg.session import Session, UserInteraction, open_session
 
 CONNECT_DEADLINE = 4.0
 """Seconds for each stage of an SSH login, unless the inventory sets a timeout, so that a host that is down does not
@@ -45,7 +46,7 @@ def warning_printer(console: Console) -> Callable[[str], None]:
 
 @contextmanager
 def open_cli_session(
-    options: Options, console: Console, doing: str, needs: SessionRequirements, **more: Unpack[SessionKwargs]
+    options: Options, console: Console, doing: str, needs: Needs, **more: Unpack[SessionKwargs]
 ) -> Iterator[Session]:
     """Call `open_session` with this console; on a terminal it prompts about unknown host keys."""
     talk = UserInteraction(
@@ -60,7 +61,7 @@ def open_session_with_spinner(
     options: Options,
     console: Console,
     doing: str,
-    needs: SessionRequirements,
+    needs: Needs,
     then: str = "",
     **more: Unpack[SessionKwargs],
 ) -> Iterator[Session]:

@@ -25,11 +25,14 @@ from kbpg.errors import Exit, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
-from kbpg.session import CHANGE_EVERY_NODE, READ_ALL_HOSTS, read_context
+from kbpg.needs import READ_ALL_HOSTS, Access, Needs
+from kbpg.session import read_context
 from kbpg.version import kbpg_version
 
 DEFAULT_RESTORE_COUNT = 5
 _OUTCOME_STYLES = {"ok": Style.PLAIN, "refused": Style.WARNING, "failed": Style.BAD}
+
+SOAK_NEEDS = Needs(Access.CONFIGURE)
 
 
 def run_soak(
@@ -68,7 +71,7 @@ def run_soak(
 
 def _connect_and_run_soak(options: Options, console: Console, plan: Plan, *, lab: bool) -> Result:
     # Taking the host lock finishes interrupted work. It is then released, because the commands under test need it.
-    with open_session_with_spinner(options, console, "drill soak", CHANGE_EVERY_NODE):
+    with open_session_with_spinner(options, console, "drill soak", SOAK_NEEDS):
         pass
     with (
         undo.hold_drill_lock(options.state_directory),

@@ -17,11 +17,8 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg.cli.console import (
-    Console,
-    Line,
-    live_screen,
-)
+from kbpg.cli.console import Console, Line, live_screen
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import warning_printer
 from kbpg.cli.status_screen import format_status_screen, labelled_summary_lines, status_to_json
@@ -35,8 +32,9 @@ from kbpg.health.status import ClusterStatus, collect_status
 from kbpg.hosts.host import Reader
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.local import parallel_map
+from kbpg.needs import READ_FOR_DIAGNOSIS
 from kbpg.secret import mask_json_strings
-from kbpg.session import READ_FOR_DIAGNOSIS, Session, UserInteraction, open_session
+from kbpg.session import Session, UserInteraction, open_session
 from kbpg.wait import periodically
 
 WATCH_SECONDS = 2
@@ -67,6 +65,7 @@ app = command_group()
 
 
 @app.command("status", cls=_CommandWithOptionalValues)
+@declares(READ_FOR_DIAGNOSIS)
 def status(
     ctx: typer.Context,
     watch: Annotated[

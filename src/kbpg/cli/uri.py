@@ -8,8 +8,10 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import print_unmasked
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.errors import UsageError
+from kbpg.needs import NO_SESSION
 
 app = command_group()
 
@@ -37,6 +39,7 @@ FastDetectionOption = Annotated[
 
 
 @app.command("uri")
+@declares(NO_SESSION)
 def uri(
     ctx: typer.Context,
     direct: Annotated[bool, typer.Option("--direct", help="To the primary, through HAProxy.")] = False,

@@ -11,7 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
+from kbpg.credentials.model import SERVICE_SECRETS
+from kbpg.needs import Access, Needs, Situation
 
 if TYPE_CHECKING:
     from kbpg.engine.options import Options
@@ -22,8 +25,11 @@ Document = dict[str, Any]
 
 app = command_group()
 
+VALIDATE_NEEDS = Needs(Access.TEST, runs_despite={Situation.UNREACHABLE_HOST}, secrets=SERVICE_SECRETS)
+
 
 @app.command("validate")
+@declares(VALIDATE_NEEDS)
 def validate(
     ctx: typer.Context,
     report: Annotated[
@@ -47,7 +53,7 @@ def run_acceptance_tests(options: Options, directory: Path | None) -> int:
     from kbpg.health.acceptance.run import validate
     from kbpg.report.acceptance import build_report
     from kbpg.report.files import prepare_report_directory, write_report_files
-    from kbpg.session import READ_FOR_DIAGNOSIS, UserInteraction, open_session
+    from kbpg.session import UserInteraction, open_session
 
     if directory is not None:
         prepare_report_directory(directory)
@@ -57,7 +63,7 @@ def run_acceptance_tests(options: Options, directory: Path | None) -> int:
             open_session(
                 options,
                 "validate",
-                READ_FOR_DIAGNOSIS,
+                VALIDATE_NEEDS,
                 UserInteraction(console.prompter, warning_printer(console)),
             ) as session,
             _keep_connections_on_interrupt(),

@@ -21,11 +21,13 @@ from kbpg.drills.workloads.runner import Result, run_jobs_with_writers
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
 from kbpg.inventory.load import load
-from kbpg.session import CHANGE_EVERY_NODE
+from kbpg.needs import Access, Needs
 from kbpg.version import kbpg_version
 
 DEFAULT_MINUTES = 10.0
 COLUMNS = ("workload", "route", "runs", "recovery conflicts", "disconnections", "errors", "longest")
+
+WORKLOADS_NEEDS = Needs(Access.CONFIGURE)
 
 
 def run_workloads(options: Options, minutes: float | None, confirmation: str, *, control: bool) -> int:
@@ -38,7 +40,7 @@ def run_workloads(options: Options, minutes: float | None, confirmation: str, *,
     began = time.monotonic()
     with Console.from_options(options) as console:
         with (
-            open_session_with_spinner(options, console, "drill workloads", CHANGE_EVERY_NODE) as session,
+            open_session_with_spinner(options, console, "drill workloads", WORKLOADS_NEEDS) as session,
             undo.hold_drill_lock(options.state_directory),
             reconnecting_host_links(
                 session.context.inventory, options, session.journal, session.hosts

@@ -14,6 +14,7 @@ from kbpg.local import DEFAULT_INVENTORY, INVENTORY_VARIABLE, STATE_DIRECTORY
 
 if TYPE_CHECKING:
     from kbpg.engine.journal import Journal
+    from kbpg.needs import Needs
 
 
 def _mask_nothing(text: str) -> str:
@@ -45,6 +46,8 @@ class Options(ConnectOptions):
     words: tuple[str, ...] = ()
     journals: list[Journal] = field(default_factory=list, repr=False)
     ending: str = ""
+    declared_needs: tuple[Needs, ...] | None = None
+    """Those of the running command; None outside the command line."""
 
     def mask_secrets(self, text: str) -> str:
         """Redact the secrets known at the time of the call. `mask` is replaced when a session is opened."""

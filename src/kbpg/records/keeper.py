@@ -64,19 +64,24 @@ class Records:
     def __init__(
         self,
         opening: OpeningSession,
-        doing: str,
         source: bytes,
         facts: Facts,
         ask: YesNoPrompt | None = None,
         *,
         rebuilds: bool = False,
     ) -> None:
-        self._opening, self._doing, self._source, self._facts, self._ask = opening, doing, source, facts, ask
-        self._context, self._options, self._say = opening.context, opening.options, opening.say
+        self._opening = opening
+        self._source = source
+        self._facts = facts
+        self._ask = ask
+        self._context = opening.context
+        self._options = opening.options
+        self._say = opening.say
         self._inventory = opening.context.inventory
         self._rebuilds = rebuilds
         self._confirmed = False
-        copies, name = read_copies(self._context, facts), self._inventory.cluster.name
+        copies = read_copies(self._context, facts)
+        name = self._inventory.cluster.name
         self._serials = {host: each.serial if each else -1 for host, each in copies.items()}
         self.record = max(
             filter(None, copies.values()), key=lambda each: each.serial, default=AppliedRecord(cluster=name)
@@ -290,7 +295,7 @@ class Records:
         return Origin(
             who=f"{about['who']}" + (f" ({about['sudo_user']})" if "sudo_user" in about else ""),
             at=f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}",
-            command=self._doing,
+            command=self._opening.command,
             kbpg=kbpg_version(),
             checkout=self.checkout.id,
             commit=self.checkout.commit,

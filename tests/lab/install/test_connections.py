@@ -10,9 +10,10 @@ from tests.lab.harness import DB, PROXIES, REST
 from tests.lab.load import no_client_errors
 
 from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.diagnose import REPAIR_NEEDS
 from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.engine.options import Options
-from kbpg.session import CHANGE_REACHABLE_HOSTS, open_session
+from kbpg.session import open_session
 
 pytestmark = pytest.mark.keeps_cluster
 
@@ -70,7 +71,7 @@ def test_reconnect_causes_no_errors_while_the_pool_refills_after_another(cluster
     options = Options(chosen=cluster.inventory, capabilities=CAPABILITIES)
     with (
         no_client_errors(cluster, [PROXY], 8),
-        open_session(options, "test", CHANGE_REACHABLE_HOSTS) as session,
+        open_session(options, "test", REPAIR_NEEDS) as session,
     ):
         for _ in range(10):
             reconnect_servers(session.context, session.hosts[PROXY])

@@ -34,7 +34,9 @@ from kbpg.hosts.connect import raise_if_unreachable
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.session import Session, SessionRequirements, UserInteraction, read_context
+from kbpg.needs import Needs, Situation
+from kbpg.session import Session, UserInteraction, read_context
+from kbpg.session.checks import check_declared
 
 INVENTORY = """\
 cluster: {name: test}
@@ -74,7 +76,7 @@ class Scenario:
     states: dict[tuple[str, str], State | NotKnown] = field(default_factory=dict)
     broken: dict[tuple[str, str], Fix] = field(default_factory=dict)
     unreachable: dict[str, HostError] = field(default_factory=dict)
-    opened: list[tuple[str, SessionRequirements]] = field(default_factory=list)
+    opened: list[tuple[str, Needs]] = field(default_factory=list)
 
     def fails(self, place: str, resource: str) -> None:
         """Make a resource's fix fail, by running a real command that fails."""
@@ -184,14 +186,17 @@ def scenario(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Scenario:
     def opened(
         options: Any,
         doing: str,
-        needs: SessionRequirements,
+        needs: Needs,
         talk: UserInteraction,
         *,
         preparation: Any = None,
         **more: Any,
     ) -> Iterator[Session]:
+        check_declared(options, needs)
         scenario.opened.append((doing, needs))
-        context, found = read_context(options, credentials_exist=needs.credentials_exist)
+        context, found = read_context(
+            options, credentials_exist=needs.is_refused_by(Situation.MISSING_CREDENTIALS)
+        )
         options.mask = Redactor.from_context(context).mask
         hosts = {
             name: LocalHost(name=name) for name in DATABASES + PROXIES if name not in scenario.unreachable

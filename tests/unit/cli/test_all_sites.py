@@ -30,9 +30,11 @@ from kbpg.hosts.host import Output
 from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
+from kbpg.needs import Situation
 from kbpg.operations import config, standby_first
 from kbpg.services.site_changes import read_pending_changes
 from kbpg.session import Session, read_context
+from kbpg.session.checks import check_declared
 from kbpg.sites.health.status import STATUS
 from kbpg.steps.s00_credentials import CredentialsFile
 
@@ -71,10 +73,11 @@ class Pair:
 
     @contextmanager
     def open_session(self, options, doing, needs, *_, **more):
+        check_declared(options, needs)
         context, found = read_context(options)
         names = context.host_names
         unreachable = {name: Unreachable(name, "timed out") for name in names if name in self.down}
-        if unreachable and not needs.partial:
+        if unreachable and needs.is_refused_by(Situation.UNREACHABLE_HOST):
             raise next(iter(unreachable.values()))
         hosts = {name: self.hosts[name] for name in names if name not in unreachable}
         yield Session(context, found, hosts, LocalHost(), NullRecorder(), unreachable, records=self.records)

@@ -17,11 +17,13 @@ from tests.unit.cli.conftest import PASSWORD, Thing
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.apply import APPLY_ALL_NEEDS
+from kbpg.cli.install import STEP_NEEDS
+from kbpg.cli.plan import PLAN_NEEDS
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import AccessDenied, InputError, Unreachable
 from kbpg.services.consensus_record import ConsensusRecord
-from kbpg.session import CHANGE_ALL_HOSTS, INSTALL, PLAN
 from kbpg.steps import all_steps
 
 CONFIGURATION = "file:/opt/keybuzz/haproxy/haproxy.cfg"
@@ -40,7 +42,7 @@ def test_first_apply_creates_everything(scenario: Any, capsys: Capture, snapshot
     assert run_command_line(["apply-all"]) == 0
     assert said(capsys) == snapshot
     assert scenario.states["db-3", "container:patroni"] == {"state": "running"}
-    assert scenario.opened == [("apply-all", replace(INSTALL, migrates=True))]
+    assert scenario.opened == [("apply-all", APPLY_ALL_NEEDS)]
 
 
 def test_a_second_apply_changes_nothing(whole: Any, capsys: Capture, snapshot: SnapshotAssertion) -> None:
@@ -155,7 +157,7 @@ def test_single_step_changes_only_its_own_resources(whole: Any, capsys: Capture)
     assert run_command_line(["step", "03"]) == 0
     assert ("proxy-1", CONFIGURATION) in whole.states
     assert ("db-1", "container:patroni") not in whole.states
-    assert whole.opened == [("step 03 haproxy", CHANGE_ALL_HOSTS)]
+    assert whole.opened == [("step 03 haproxy", STEP_NEEDS)]
 
 
 @pytest.mark.parametrize("which", ["3", "03", "haproxy"])
@@ -210,7 +212,7 @@ def test_plan_lists_everything_and_touches_nothing(
     assert captured.out == snapshot
     assert captured.err == ""
     assert scenario.states == before
-    assert scenario.opened == [("plan", PLAN)]
+    assert scenario.opened == [("plan", PLAN_NEEDS)]
 
 
 def test_plan_of_an_up_to_date_cluster_has_no_changes(whole: Any, capsys: Capture) -> None:

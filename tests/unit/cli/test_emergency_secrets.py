@@ -20,6 +20,7 @@ from kbpg.errors import CredentialsError, KbpgError
 from kbpg.hosts.host import Output
 from kbpg.hosts.trust import Trust
 from kbpg.inventory.load import load
+from kbpg.needs import Access, Needs
 
 pytestmark = pytest.mark.usefixtures("hosts")
 OPENED = "the session was opened"
@@ -163,11 +164,11 @@ def test_placeholders_never_reach_a_host(member, request):
     )
     with (
         pytest.raises(CredentialsError, match="cannot issue a certificate for db-1"),
-        session.open_session(options, "step", session.CHANGE_ALL_HOSTS),
+        session.open_session(options, "step", Needs(Access.CONFIGURE)),
     ):
         pass
     installed.update(
         {f"/opt/keybuzz/patroni/tls/{name}": content.decode() for name, content in files.items()}
     )
-    with session.open_session(options, "step", session.CHANGE_ALL_HOSTS) as opened:
+    with session.open_session(options, "step", Needs(Access.CONFIGURE)) as opened:
         assert opened.context.pki.hosts["db-1"].certificate == expected

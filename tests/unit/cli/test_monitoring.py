@@ -28,7 +28,8 @@ from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
 from kbpg.monitoring.cli import monitoring
-from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, read_context
+from kbpg.needs import READ_FOR_DIAGNOSIS, Needs
+from kbpg.session import Session, read_context
 
 Capture = pytest.CaptureFixture[str]
 METRICS = "/opt/keybuzz/monitoring/metrics"
@@ -69,9 +70,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cluster:
     found = Cluster()
 
     @contextlib.contextmanager
-    def opened(
-        options: Options, doing: str, needs: SessionRequirements, talk: object, **more: object
-    ) -> Iterator[Session]:
+    def opened(options: Options, doing: str, needs: Needs, talk: object, **more: object) -> Iterator[Session]:
         assert needs == READ_FOR_DIAGNOSIS  # it takes no lock, so it does not wait for another kbpg
         context, file = read_context(options, credentials_exist=True)
         away = found.scenario.unreachable

@@ -19,7 +19,10 @@ from tests.unit.cli.conftest import CREDENTIALS, DATABASES, INVENTORY, PASSWORD,
 from kbpg import session
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.config import SET_NEEDS
 from kbpg.cli.console import Console
+from kbpg.cli.credentials import ROTATE_NEEDS
+from kbpg.cli.operate import FAILOVER_NEEDS
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
 from kbpg.engine.model import Step
@@ -59,7 +62,7 @@ def hosts(scenario, monkeypatch):
         return up, scenario.unreachable
 
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", session.open_session)
-    monkeypatch.setattr(session, "connect_all", connect)
+    monkeypatch.setattr("kbpg.session.opening.connect_all", connect)
     use_steps(monkeypatch, (*all_steps(CAPABILITIES), Step(5, "roles", "", lambda context: [])))
     return found
 
@@ -183,7 +186,7 @@ def test_only_its_own_checkout_aborts_a_rotation(alice, bob):
     pending = alice.credentials.with_suffix(".env.new")
     pending.write_text(EDITED)
     with session.open_session(
-        Options(chosen=alice.inventory, capabilities=CAPABILITIES), "rotate", session.ROTATE_PASSWORDS
+        Options(chosen=alice.inventory, capabilities=CAPABILITIES), "rotate", ROTATE_NEEDS
     ) as opened:
         opened.records.record_rotation(opened.context)
     assert "resume-rotation" in bob.kbpg("apply-all --yes", 1)
@@ -272,7 +275,7 @@ def test_outdated_inventory_is_refused_until_it_is_pulled(alice, bob, git):
     for command in ("apply-all", "config set work_mem=9MB", "destroy"):
         assert "inventory pull" in bob.kbpg(f"{command} --yes", 1)
     with session.open_session(
-        Options(chosen=bob.inventory, capabilities=CAPABILITIES), "failover", session.REPAIR_NODES
+        Options(chosen=bob.inventory, capabilities=CAPABILITIES), "failover", FAILOVER_NEEDS
     ):
         pass
     assert "never applied" in bob.kbpg("inventory pull", 1)
@@ -324,7 +327,7 @@ def test_inventory_from_before_the_record_is_outdated(alice, hosts):
 
 def test_edit_by_a_command_is_recorded(alice, bob):
     with session.open_session(
-        Options(chosen=alice.inventory, capabilities=CAPABILITIES), "config set", session.CHANGE_ALL_HOSTS
+        Options(chosen=alice.inventory, capabilities=CAPABILITIES), "config set", SET_NEEDS
     ):
         alice.edit(failover="tolerant")
     assert alice.history()[-1]["command"] == "config set"

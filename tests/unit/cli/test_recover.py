@@ -165,7 +165,7 @@ class Disaster:
 def disaster(scenario, tmp_path, monkeypatch, capsys):
     found = Disaster(tmp_path, capsys)
     monkeypatch.setattr("kbpg.cli.session_setup.open_session", session.open_session)
-    monkeypatch.setattr(session, "connect_all", found.connect)
+    monkeypatch.setattr("kbpg.session.opening.connect_all", found.connect)
     monkeypatch.setattr("kbpg.cli.recover.connect_all", found.connect)
     monkeypatch.setattr("kbpg.hosts.ssh.connect", lambda *args, **more: next(iter(found.hosts.values())))
     monkeypatch.setattr("kbpg.sites.cli.restrictions.check_command", lambda *args: None)

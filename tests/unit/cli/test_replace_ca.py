@@ -18,7 +18,6 @@ from tests.fakes.fake_host import FakeDirectory, FakeHost
 from tests.fakes.steps import use_steps
 from tests.unit.cli.conftest import CREDENTIALS
 
-from kbpg import session
 from kbpg.__main__ import run_command_line
 from kbpg.cli.console import EXIT_INTERRUPTED
 from kbpg.cli.replace_ca import ReplaceCaPhase
@@ -74,8 +73,7 @@ class Hosts:
             Step(5, "roles", "", lambda context: []),
         )
         use_steps(monkeypatch, fake_steps)
-        monkeypatch.setattr(session, "connect_all", self._connect)
-        monkeypatch.setattr("kbpg.sites.cli.restrictions.check_command", lambda *arguments: None)
+        monkeypatch.setattr("kbpg.session.opening.connect_all", self._connect)
         monkeypatch.setattr("kbpg.sites.health.status.STATUS", replace(STATUS, site_role=self._role))
         monkeypatch.setattr("kbpg.engine.run.WriteOutageGuard.can_start_changes", lambda *arguments: True)
         for name in (

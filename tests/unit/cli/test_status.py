@@ -28,8 +28,9 @@ from kbpg.errors import ConnectionLost, HostError, Unreachable
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Output
 from kbpg.hosts.settings import NullRecorder
+from kbpg.needs import READ_FOR_DIAGNOSIS, Needs
 from kbpg.services.files import NOT_FOUND_STATUS
-from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, open_session, read_context
+from kbpg.session import Session, open_session, read_context
 
 Capture = pytest.CaptureFixture[str]
 Answers = dict[str, dict[str, Any]]
@@ -151,7 +152,7 @@ def cluster(
         }
 
         @contextlib.contextmanager
-        def opened(options: Any, doing: str, needs: SessionRequirements, talk: object) -> Iterator[Session]:
+        def opened(options: Any, doing: str, needs: Needs, talk: object) -> Iterator[Session]:
             assert needs == READ_FOR_DIAGNOSIS
             context, found = read_context(options)
             context = replace(context, pki=replace(context.pki, exposed=exposed or {}))

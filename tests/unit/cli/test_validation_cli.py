@@ -14,14 +14,15 @@ from tests.fakes.validation_scenario import document, pretended, scenario
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.console import Style, to_plain_text
-from kbpg.cli.validate import format_results
+from kbpg.cli.validate import VALIDATE_NEEDS, format_results
 from kbpg.drills.measurements import DrillMeasurement, save_measurements
 from kbpg.errors import Unreachable
 from kbpg.health.acceptance.run import ALL_CHECKS
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import NullRecorder
 from kbpg.inventory.load import load
-from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, UserInteraction, read_context
+from kbpg.needs import Needs, Situation
+from kbpg.session import Session, UserInteraction, read_context
 
 Capture = pytest.CaptureFixture[str]
 PASSWORD = "wonderful-secret-0123456789"
@@ -45,11 +46,11 @@ def away(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[Any]:
     opened: list[Any] = []
 
     @contextlib.contextmanager
-    def open_session(
-        options: Any, doing: str, needs: SessionRequirements, talk: UserInteraction
-    ) -> Iterator[Session]:
+    def open_session(options: Any, doing: str, needs: Needs, talk: UserInteraction) -> Iterator[Session]:
         opened.append((doing, needs, talk.ask))
-        context, found = read_context(options, credentials_exist=needs.credentials_exist)
+        context, found = read_context(
+            options, credentials_exist=needs.is_refused_by(Situation.MISSING_CREDENTIALS)
+        )
         lost = {
             h.name: Unreachable(h.name, f"no answer, {PASSWORD}-RAFT_PASS") for h in context.inventory.hosts
         }
@@ -72,7 +73,7 @@ def test_unreachable_cluster_fails_with_a_report(away: list[Any], capsys: Captur
         assert PASSWORD not in path.read_text()
         assert f"wrote out/today/{path.name}" in captured.out
     assert PASSWORD not in captured.out + captured.err
-    assert away == [("validate", READ_FOR_DIAGNOSIS, None)]
+    assert away == [("validate", VALIDATE_NEEDS, None)]
 
 
 def test_json_document_is_the_only_standard_output(away: list[Any], capsys: Capture) -> None:

@@ -22,7 +22,8 @@ from kbpg.health.batch import LOG_READ_TIMEOUT
 from kbpg.health.diagnose import Diagnosis, diagnose_cluster
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.settings import NullRecorder
-from kbpg.session import READ_FOR_DIAGNOSIS, Session, SessionRequirements, read_context
+from kbpg.needs import READ_FOR_DIAGNOSIS, Needs
+from kbpg.session import Session, read_context
 
 Capture = pytest.CaptureFixture[str]
 Show = Callable[[Scenario], None]
@@ -41,7 +42,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Show:
     def show(scenario: Scenario) -> None:
         @contextlib.contextmanager
         def opened(
-            options: Options, doing: str, needs: SessionRequirements, talk: object, **more: object
+            options: Options, doing: str, needs: Needs, talk: object, **more: object
         ) -> Iterator[Session]:
             assert needs == READ_FOR_DIAGNOSIS
             assert options.patience == CONNECT_DEADLINE

@@ -6,7 +6,6 @@ import fcntl
 import os
 import stat
 from collections.abc import Sequence
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,15 +17,9 @@ from kbpg.credentials.file import ParsedCredentialsFile, load, parse, render, wr
 from kbpg.credentials.model import ExtraSecrets, generate
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, KbpgError, LockHeld, UsageError
+from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 from kbpg.secret import Secret
-from kbpg.session import (
-    CHANGE_ALL_HOSTS,
-    READ_REACHABLE_HOSTS,
-    REPAIR,
-    UserInteraction,
-    open_session,
-    read_context,
-)
+from kbpg.session import UserInteraction, open_session, read_context
 
 ROLES = ("reporting", "a_b")
 
@@ -204,7 +197,7 @@ def test_changing_command_is_refused_and_suggests_resume(
     options, new = broken_off
     with (
         pytest.raises(CredentialsError) as caught,
-        open_session(options, "apply-all", CHANGE_ALL_HOSTS),
+        open_session(options, "apply-all", Needs(Access.CONFIGURE)),
     ):
         pytest.fail("it opened")
     assert caught.value.lines() == [
@@ -221,7 +214,7 @@ def test_changing_command_is_refused_during_a_running_rotation(
     try:
         with (
             pytest.raises(LockHeld, match="being rotated"),
-            open_session(options, "x", CHANGE_ALL_HOSTS),
+            open_session(options, "x", Needs(Access.CONFIGURE)),
         ):
             pytest.fail("it opened")
     finally:
@@ -250,7 +243,9 @@ def test_read_only_command_uses_both_passwords_and_warns(tmp_path: Path) -> None
         ]
         with (  # hosts are contacted: repair commands are not blocked
             pytest.raises(KbpgError, match="could not connect to 4 hosts"),
-            open_session(options, "failover", replace(REPAIR, partial=False)),
+            open_session(
+                options, "failover", Needs(Access.CONFIGURE, runs_despite={Situation.PASSWORD_ROTATION})
+            ),
         ):
             pytest.fail("it opened")
 

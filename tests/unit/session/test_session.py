@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, load_pem_priv
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg import session as session_module
 from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.plan import PLAN_NEEDS
 from kbpg.credentials import certificate_store
 from kbpg.credentials.certificate_store import StoredCertificates, write
 from kbpg.credentials.certificates import pki_for_inventory
@@ -42,20 +42,14 @@ from kbpg.errors import (
 )
 from kbpg.hosts.host import Output, Writer
 from kbpg.inventory.load import load
+from kbpg.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, READ_LOST_FILES, Access, Needs, Situation
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
-from kbpg.session import (
-    READ_ALL_HOSTS,
-    RECOVER_CREDENTIALS,
-    SessionRequirements,
-    UserInteraction,
-    close_on_interrupt,
-    open_session,
-    read_context,
-)
+from kbpg.session import UserInteraction, open_session, read_context
+from kbpg.session.threads import close_on_interrupt
 from kbpg.steps.s00_credentials import StoredFact
 
 NAMES = ("db-1", "db-2", "db-3", "proxy-1")
-CHANGES = SessionRequirements(lock=True)
+CHANGES = Needs(Access.CONFIGURE, runs_despite={Situation.MISSING_CREDENTIALS})
 UNUSED = {name: 1024 + index for index, name in enumerate(NAMES)}
 """Ports for tests that never dial."""
 
@@ -113,7 +107,7 @@ def test_single_unreachable_host_raises_its_own_error(tmp_path: Path) -> None:
 def test_partial_session_opens_without_unreachable_hosts(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
-        with open_session(options, "status", RECOVER_CREDENTIALS) as session:
+        with open_session(options, "status", READ_LOST_FILES) as session:
             assert dict(session.hosts) == {}
             assert sorted(session.unreachable) == sorted(NAMES)
 
@@ -130,7 +124,7 @@ def test_background_preparation_finishes_before_the_session_opens(tmp_path: Path
     with (
         closed_ports() as ports,
         open_session(
-            write_inventory(tmp_path, ports), "status", RECOVER_CREDENTIALS, preparation=Slow()
+            write_inventory(tmp_path, ports), "status", READ_LOST_FILES, preparation=Slow()
         ) as session,
     ):
         assert done == [session.context]
@@ -145,7 +139,7 @@ def test_hosts_are_connected_in_parallel(tmp_path: Path, monkeypatch: pytest.Mon
         raise TimeoutError
 
     monkeypatch.setattr(socket, "create_connection", time_out)
-    with open_session(write_inventory(tmp_path, UNUSED), "status", RECOVER_CREDENTIALS) as session:
+    with open_session(write_inventory(tmp_path, UNUSED), "status", READ_LOST_FILES) as session:
         assert len(session.unreachable) == 4
     assert not together.broken
 
@@ -198,7 +192,7 @@ def test_new_credentials_stay_in_memory(tmp_path: Path) -> None:
 def test_secrets_are_masked_before_the_first_connection(tmp_path: Path) -> None:
     with closed_ports() as ports:
         options = write_inventory(tmp_path, ports)
-        with open_session(options, "plan", RECOVER_CREDENTIALS) as session:
+        with open_session(options, "plan", READ_LOST_FILES) as session:
             secret = session.context.credentials.raft_password.reveal()
             assert options.mask(f"a {secret} b") == session.journal.mask(f"a {secret} b") == "a *** b"
 
@@ -207,12 +201,12 @@ def test_error_caused_by_a_lost_connection_is_reported_as_connection_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host = FakeHost("db-1", answers={FileFact: lambda host, fact: Output(NOT_FOUND_STATUS, "")})
-    monkeypatch.setattr(session_module, "connect_all", lambda *args: ({"db-1": host}, {}))
+    monkeypatch.setattr("kbpg.session.opening.connect_all", lambda *args: ({"db-1": host}, {}))
     for host.ended in (None, ConnectionLost("db-1", "the SSH connection was lost")):
         error = HostError("db-1", "could not pause PgBouncer")
         with (
             pytest.raises(HostError) as told,
-            open_session(write_inventory(tmp_path, UNUSED), "switchover", RECOVER_CREDENTIALS),
+            open_session(write_inventory(tmp_path, UNUSED), "switchover", READ_LOST_FILES),
         ):
             raise error
         assert told.value is (host.ended or error)
@@ -340,15 +334,17 @@ def test_exposed_private_key_blocks_all_but_lenient_sessions(tmp_path: Path, own
         )
     key = tmp_path / "credentials" / "pki" / "db-1.key"
     key.chmod(0o644)
-    for lock in (True, False):
+    for access in (Access.CONFIGURE, Access.READ):
         with (
             pytest.raises(CredentialsError, match=r"pki/db-1\.key: has mode 0644, expected 0600"),
-            open_session(options, "x", SessionRequirements(lock=lock, partial=True)),
+            open_session(options, "x", Needs(access)),
         ):
             pytest.fail("it opened")
     with pytest.raises(CredentialsError, match="0644"):
         read_context(options)
-    with open_session(options, "status", SessionRequirements(partial=True, lenient=True)) as session:
+    with open_session(
+        options, "status", READ_FOR_DIAGNOSIS.also_despite(Situation.MISSING_CREDENTIALS)
+    ) as session:
         assert session.context.pki.exposed == {key: 0o644}
         if not own:
             assert StoredFact.from_context(session.context).read().exposed == {key: 0o644}
@@ -361,7 +357,7 @@ def test_expired_user_certificates_block_only_renewing_commands(tmp_path: Path, 
     path.write_text(f"{path.read_text()}tls: {{certificates: credentials/pki}}\n")
     with (
         pytest.raises(CredentialsError if renewing else KbpgError) as caught,
-        open_session(options, "logs", SessionRequirements(renewing=renewing), only=()),
+        open_session(options, "logs", PLAN_NEEDS if renewing else READ_ALL_HOSTS, only=()),
     ):
         pytest.fail("it opened")
     assert ("expired on" in str(caught.value)) is renewing
@@ -410,7 +406,7 @@ def test_missing_key_usage_is_reported_only_by_renewing_commands(tmp_path: Path)
             file.write("tls: {certificates: own}\n")
         told: dict[bool, list[str]] = {True: [], False: []}
         for renewing, texts in told.items():
-            needs = SessionRequirements(partial=True, renewing=renewing)
+            needs = (PLAN_NEEDS if renewing else READ_ALL_HOSTS).also_despite(Situation.UNREACHABLE_HOST)
             with open_session(options, "plan", needs, UserInteraction(tell=texts.append)):
                 pass
     assert [text.partition(": ")[0] for text in told[True]] == [str(own / "ca.crt")]

@@ -15,18 +15,25 @@ from kbpg.backup.operations import backups
 from kbpg.backup.operations.backups import RepositoryContents
 from kbpg.backup.services.agent import OnProgress
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.cluster.assessment.state import format_bytes
+from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import Exit
-from kbpg.session import OPERATE_NODES, READ_REACHABLE_HOSTS
+from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 
 app = command_group("Take, list, check and expire backups.", no_args_is_help=False)
 
+BACKUP_NEEDS = Needs(
+    Access.OPERATE, runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE}, secrets=NODE_SECRETS
+)
+
 
 @app.callback(invoke_without_command=True)
+@declares(BACKUP_NEEDS)
 def backup(
     ctx: typer.Context,
     full: Annotated[
@@ -39,17 +46,19 @@ def backup(
 
 
 @app.command("list")
+@declares(READ_REACHABLE_HOSTS)
 def list_backups(ctx: typer.Context) -> None:
     """List the backups, the recovery window, and any gaps in the WAL archive."""
     raise typer.Exit(show_backup_list(ctx.obj))
 
 
 @app.command("check")
+@declares(BACKUP_NEEDS)
 def check(ctx: typer.Context) -> None:
     """Verify that a WAL segment reaches every repository."""
     options: Options = ctx.obj
     with Console.from_options(options) as console:
-        with open_session_with_spinner(options, console, "backup check", OPERATE_NODES) as session:
+        with open_session_with_spinner(options, console, "backup check", BACKUP_NEEDS) as session:
             backups.check_wal_archiving(site_for_session(session, console))
         if options.json:
             console.print_json({"archived": True})
@@ -58,6 +67,7 @@ def check(ctx: typer.Context) -> None:
 
 
 @app.command("expire")
+@declares(BACKUP_NEEDS)
 def expire(
     ctx: typer.Context,
     keep_full: Annotated[
@@ -77,7 +87,7 @@ def expire(
             require_confirmation(
                 options, console, f"delete all but the newest {format_count(keep_full, 'full backup')}?"
             )
-        with open_session_with_spinner(options, console, "backup expire", OPERATE_NODES) as session:
+        with open_session_with_spinner(options, console, "backup expire", BACKUP_NEEDS) as session:
             expired = backups.expire(site_for_session(session, console), keep_full or 0)
         if options.json:
             console.print_json({"expired": expired})
@@ -89,6 +99,7 @@ def expire(
 
 
 @app.command("repair")
+@declares(BACKUP_NEEDS)
 def repair(ctx: typer.Context) -> None:
     """Replace archived WAL segments that differ from the primary's.
 
@@ -99,7 +110,7 @@ def repair(ctx: typer.Context) -> None:
         require_confirmation(
             options, console, "replace conflicting WAL segments in the archive with the primary's?"
         )
-        with open_session_with_spinner(options, console, "backup repair", OPERATE_NODES) as session:
+        with open_session_with_spinner(options, console, "backup repair", BACKUP_NEEDS) as session:
             replaced = backups.repair_wal_archive(site_for_session(session, console))
         if options.json:
             console.print_json({"replaced": replaced})
@@ -114,7 +125,7 @@ def take_backup(options: Options, *, full: bool) -> int:
     """Take a backup, print its size and return the exit code."""
     with Console.from_options(options) as console:
         began = time.monotonic()
-        with open_session_with_spinner(options, console, "backup", OPERATE_NODES) as session:
+        with open_session_with_spinner(options, console, "backup", BACKUP_NEEDS) as session:
             site = site_for_session(session, console)
             made, corrupt = backups.back_up(site, progress_callback(console, "backup"), full=full)
         seconds = time.monotonic() - began

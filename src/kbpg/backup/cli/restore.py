@@ -24,6 +24,7 @@ from kbpg.backup.steps.s07_backup import steps_with_initial_data
 from kbpg.cli.apply import apply_and_print
 from kbpg.cli.apply_run import ApplyRequest
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_count
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
@@ -33,17 +34,39 @@ from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
+from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.resources.ownership import repair_service_file_owners
 from kbpg.services.layout import repository_path
-from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, read_context
+from kbpg.session import read_context
 
 app = command_with_subcommands()
 COPY_KEPT = (
     "the restored copy is kept: a restore with the same --to reuses it, kbpg restore --discard removes it"
 )
 
+RESTORE_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE},
+    effects={Effect.PAUSES_CLIENTS, Effect.REWINDS_DATA},
+)
+NEW_CLUSTER_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={
+        Situation.UPGRADE,
+        Situation.SUPERSEDED_SECRETS,
+        Situation.OUTDATED_INVENTORY,
+        Situation.UNCONFIRMED_CHANGE,
+    },
+    effects={Effect.RENEWS_CERTIFICATES, Effect.REBUILDS_CLUSTER},
+)
+"""It requires empty db hosts, and outdated files may be the only ones left."""
+CLONE_NEEDS = NEW_CLUSTER_NEEDS.also_despite(Situation.MISSING_CREDENTIALS)
+
 
 @app.callback()
+@declares(RESTORE_NEEDS)
+@declares(NEW_CLUSTER_NEEDS, when="--from-nothing")
+@declares(CLONE_NEEDS, when="--from INVENTORY")
 def restore_cluster(
     ctx: typer.Context,
     to: Annotated[
@@ -152,6 +175,7 @@ def restore_cluster(
 
 
 @app.command("undo")
+@declares(RESTORE_NEEDS)
 def undo_restore(ctx: typer.Context) -> None:
     """Return to the data that the last restore replaced."""
     options: Options = ctx.obj
@@ -165,6 +189,7 @@ def undo_restore(ctx: typer.Context) -> None:
 
 
 @app.command("discard")
+@declares(RESTORE_NEEDS)
 def discard_kept_data(ctx: typer.Context) -> None:
     """Remove the data kept for an undo, and any unused copy."""
     options: Options = ctx.obj
@@ -178,7 +203,7 @@ def discard_kept_data(ctx: typer.Context) -> None:
 @contextmanager
 def _open_live_cluster(options: Options, console: Console, *, cuts_over: bool) -> Iterator[Site]:
     """Raises `Refused` if the command `cuts_over` and a host is unreachable."""
-    with open_session_with_spinner(options, console, "restore", CHANGE_WITH_CLIENT_PAUSE) as session:
+    with open_session_with_spinner(options, console, "restore", RESTORE_NEEDS) as session:
         site = site_for_session(session, console)
         backups.require_backups(site)
         missing = [host.name for host in site.context.inventory.hosts if host.name not in site.hosts]
@@ -222,11 +247,11 @@ def _build_cluster_from_backup(options: Options, initial: InitialData, source: P
         initial = replace(initial, source=other)
     request = ApplyRequest(
         steps_with_initial_data(initial, options.capabilities),
-        rebuilds=True,
         other_secrets=all_secrets(initial.source.credentials) if initial.source else (),
     )
     doing = "restore --from" if source else "restore --from-nothing"
-    return apply_and_print(options, request, doing=doing).exit_code
+    needs = CLONE_NEEDS if source else NEW_CLUSTER_NEEDS
+    return apply_and_print(options, request, needs, doing=doing).exit_code
 
 
 def _validate_clone_inventory(clone: Context, source: Context, path: Path) -> None:

@@ -8,19 +8,26 @@ import typer
 
 from kbpg.cdc.cluster.slots import ClusterSlots, drop_slot, read_slots, reset_slot
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.cluster.assessment.state import format_bytes
 from kbpg.engine.options import Options
-from kbpg.session import CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS
+from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 
 app = command_group("List, reset and drop logical replication slots.")
 
 SlotName = Annotated[str, typer.Argument(metavar="NAME", help="The slot, as slots list shows it.")]
 
+CHANGE_SLOT_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.UNUSABLE_PEER_FILE},
+)
+
 
 @app.command("list")
+@declares(READ_REACHABLE_HOSTS)
 def list_slots(ctx: typer.Context) -> None:
     """Show each slot's consumer lag, how much more WAL it can retain, and the replicas that have it."""
     options: Options = ctx.obj
@@ -37,6 +44,7 @@ def list_slots(ctx: typer.Context) -> None:
 
 
 @app.command()
+@declares(CHANGE_SLOT_NEEDS)
 def reset(ctx: typer.Context, name: SlotName) -> None:
     """Recreate a slot at the current WAL position. Its consumer must then copy the data again."""
     options: Options = ctx.obj
@@ -44,7 +52,7 @@ def reset(ctx: typer.Context, name: SlotName) -> None:
         require_confirmation(
             options, console, f"reset slot {name}? its consumer will not receive earlier changes"
         )
-        with open_session_with_spinner(options, console, "slots reset", CHANGE_REACHABLE_HOSTS) as session:
+        with open_session_with_spinner(options, console, "slots reset", CHANGE_SLOT_NEEDS) as session:
             reset_slot(site_for_session(session, console), name)
         if options.json:
             console.print_json({"reset": name})
@@ -55,12 +63,13 @@ def reset(ctx: typer.Context, name: SlotName) -> None:
 
 
 @app.command()
+@declares(CHANGE_SLOT_NEEDS)
 def drop(ctx: typer.Context, name: SlotName) -> None:
     """Drop a slot on all nodes. Changes that its consumer has not received are lost to it."""
     options: Options = ctx.obj
     with Console.from_options(options) as console:
         require_confirmation(options, console, f"drop slot {name}? its consumer loses its position")
-        with open_session_with_spinner(options, console, "slots drop", CHANGE_REACHABLE_HOSTS) as session:
+        with open_session_with_spinner(options, console, "slots drop", CHANGE_SLOT_NEEDS) as session:
             drop_slot(site_for_session(session, console), name)
             listed = name in session.context.inventory.slot_names
         if options.json:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from kbpg.needs import Needs
 from kbpg.services.state_file import UPGRADE_STATE
 from kbpg.workflow import OpeningSession, SessionHooks, Workflow
 
 
-def _before_command(opening: OpeningSession, doing: str) -> None:
-    if opening.context.inventory.site and (opening.context.sibling or doing == "site switchover"):
+def _before_command(opening: OpeningSession, needs: Needs) -> None:
+    if opening.context.inventory.site:
         from kbpg.migration.cli.restrictions import check_command
 
-        check_command(opening, doing)
+        check_command(opening, needs)
 
 
 HOOKS = SessionHooks(

@@ -5,16 +5,17 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.credentials.certificate_store import normalize_pem
+from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
@@ -24,8 +25,8 @@ from kbpg.migration.cli.obstacles import report_check, require_no_obstacles
 from kbpg.migration.operations.importing import Importer, Source, check_import
 from kbpg.migration.services.agent import password_file
 from kbpg.migration.services.state import COPYING, FOLLOWING, Import, find_import, read_state_files
+from kbpg.needs import Access, Needs, Situation
 from kbpg.secret import Secret
-from kbpg.session import CHANGE_ALL_HOSTS, CHANGE_REACHABLE_HOSTS, READ_REACHABLE_HOSTS, SessionRequirements
 
 app = command_group("Import a database from another server with PostgreSQL 13 or newer.")
 
@@ -52,8 +53,13 @@ SourceGoneOption = Annotated[
     bool, typer.Option("--source-gone", help="End the import even if the source cannot be cleaned up.")
 ]
 
+CHECK_NEEDS = Needs(Access.READ, runs_despite={Situation.UNREACHABLE_HOST}, secrets=SERVICE_SECRETS)
+START_NEEDS = Needs(Access.CONFIGURE)
+END_NEEDS = Needs(Access.CONFIGURE, runs_despite={Situation.UNREACHABLE_HOST})
+
 
 @app.command("check")
+@declares(CHECK_NEEDS)
 def check_source(
     ctx: typer.Context,
     uri: UriArgument,
@@ -70,7 +76,7 @@ def check_source(
     with Console.from_options(options) as console:
         password = _read_password(console)
         source = _make_source(parameters, password)
-        with _open_cluster(options, console, READ_REACHABLE_HOSTS, password) as site:
+        with _open_cluster(options, console, CHECK_NEEDS, password) as site:
             name = _target_database(site, database)
             if state := _read_import(site):
                 raise _in_progress_error(state)
@@ -79,6 +85,7 @@ def check_source(
 
 
 @app.command("start")
+@declares(START_NEEDS)
 def start_import(
     ctx: typer.Context,
     uri: UriArgument,
@@ -100,7 +107,7 @@ def start_import(
     with Console.from_options(options) as console:
         password = _read_password(console)
         source = _make_source(parameters, password)
-        with _open_cluster(options, console, CHANGE_ALL_HOSTS, password) as site:
+        with _open_cluster(options, console, START_NEEDS, password) as site:
             name = _target_database(site, database)
             state = _read_import(site)
             if state is None:
@@ -115,6 +122,7 @@ def start_import(
 
 
 @app.command("cutover")
+@declares(END_NEEDS)
 def cut_over_import(
     ctx: typer.Context, source_gone: SourceGoneOption = False, skip_checksums: SkipChecksums = False
 ) -> None:
@@ -122,7 +130,7 @@ def cut_over_import(
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        _open_cluster(options, console, CHANGE_REACHABLE_HOSTS) as site,
+        _open_cluster(options, console, END_NEEDS) as site,
     ):
         state = _require_import(site)
         importer = Importer(site, state, source_gone=source_gone, skip_checksums=skip_checksums)
@@ -135,12 +143,13 @@ def cut_over_import(
 
 
 @app.command("abort")
+@declares(END_NEEDS)
 def abort_import(ctx: typer.Context, source_gone: SourceGoneOption = False) -> None:
     """Drop the copy, and the slot and publication on the source."""
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        _open_cluster(options, console, CHANGE_REACHABLE_HOSTS) as site,
+        _open_cluster(options, console, END_NEEDS) as site,
     ):
         state = _require_import(site)
         importer = Importer(site, state, source_gone=source_gone)
@@ -152,12 +161,10 @@ def abort_import(ctx: typer.Context, source_gone: SourceGoneOption = False) -> N
 
 @contextmanager
 def _open_cluster(
-    options: Options, console: Console, needs: SessionRequirements, password: Secret | None = None
+    options: Options, console: Console, needs: Needs, password: Secret | None = None
 ) -> Iterator[Site]:
     """The source's `password` is masked in all output."""
-    with open_session_with_spinner(
-        options, console, "import", replace(needs, during_upgrade=False)
-    ) as session:
+    with open_session_with_spinner(options, console, "import", needs) as session:
         session.learn([password] if password else [])
         yield site_for_session(session, console)
 

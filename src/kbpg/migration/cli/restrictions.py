@@ -11,13 +11,19 @@ from kbpg.migration.services.state import (
     find_upgrade,
     read_state_files,
 )
+from kbpg.needs import Effect, Needs, Situation
+from kbpg.session.checks import upgrade_refusal
 from kbpg.sites.services.state import site_name
 from kbpg.workflow import OpeningSession
 
 SOURCE_LOST = "if the source is lost, see docs/major-upgrade.md#if-a-site-is-lost"
 
 
-def check_command(opening: OpeningSession, doing: str) -> None:
+def check_command(opening: OpeningSession, needs: Needs) -> None:
+    # A source that only awaits its standby has one cluster again. Then only a swap of the sites is unsafe.
+    swaps_sites = Effect.CHANGES_SITE_ROLE in needs.effects and needs.is_refused_by(Situation.UPGRADE)
+    if not (opening.context.sibling or swaps_sites):
+        return
     state = find_upgrade(opening.context, read_state_files(opening.make_site()))
     if state is None:
         return
@@ -25,24 +31,22 @@ def check_command(opening: OpeningSession, doing: str) -> None:
         raise Refused(
             "a second site cannot be added during an upgrade", hint="remove `site:` until it has finished"
         )
-    if doing == "site switchover":
-        raise Refused(
-            "kbpg site switchover cannot run during a major version upgrade",
-            hint="end it with kbpg upgrade finish or kbpg upgrade undo",
-        )
-    if state.role == STANDBY and doing != "upgrade":
-        _check_at_standby(state, site_name(opening.context.inventory), doing)
+    if needs.is_refused_by(Situation.UPGRADE):
+        raise upgrade_refusal(opening.command)
+    if state.role == STANDBY:
+        _check_at_standby(state, site_name(opening.context.inventory), needs)
 
 
-def _check_at_standby(state: Upgrade, name: str, doing: str) -> None:
+def _check_at_standby(state: Upgrade, name: str, needs: Needs) -> None:
     """The nodes of the new version ignore this site, so they would not stop accepting writes after its promotion."""
-    if state.may_have_cut_over and doing in ("site promote", "site rejoin"):
+    if state.may_have_cut_over and Effect.CHANGES_SITE_ROLE in needs.effects:
         raise Refused(
             f"site {name} has PostgreSQL {state.old.major}, and may lack the commits of {state.new.major}; "
             "nothing was changed",
             hint=f"run kbpg upgrade finish or kbpg upgrade undo; {SOURCE_LOST}",
         )
-    if state.phase in (CUTTING_OVER, FINISHING):  # the state here may be outdated, or the data half removed
+    # The state here may be outdated, or the data half removed
+    if state.phase in (CUTTING_OVER, FINISHING) and needs.is_refused_by(Situation.INTERRUPTED_UPGRADE):
         option = "finish" if state.phase == FINISHING else f"--to {state.new.major}"
         raise Refused(
             f"the upgrade was interrupted while {state.phase}",

@@ -14,7 +14,7 @@ from kbpg.errors import Refused
 from kbpg.migration.cli.restrictions import SOURCE_LOST
 from kbpg.migration.operations.standby_state import Standby
 from kbpg.migration.services.state import STANDBY, Upgrade, find_upgrade, read_state_files
-from kbpg.session import SessionRequirements
+from kbpg.needs import Needs
 from kbpg.sites.operations.cluster import SiteCluster
 
 
@@ -53,9 +53,7 @@ def order_sites(own: Site, other: Site) -> UpgradeSites:
 
 
 @contextmanager
-def open_upgrade_sites(
-    options: Options, console: Console, needs: SessionRequirements
-) -> Iterator[UpgradeSites]:
+def open_upgrade_sites(options: Options, console: Console, needs: Needs) -> Iterator[UpgradeSites]:
     with open_session_with_spinner(options, console, "upgrade", needs) as session:
         own = site_for_session(session, console)
         peer = own.context.inventory.peer

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
@@ -25,13 +26,8 @@ from kbpg.migration.operations import standby as standby_site
 from kbpg.migration.operations.cutover import Waits
 from kbpg.migration.operations.sides import Sides
 from kbpg.migration.services.protection import current_gaps
-from kbpg.migration.services.state import (
-    CUTTING_OVER,
-    RUNNING,
-    Upgrade,
-    united_context,
-)
-from kbpg.session import CHANGE_WITH_CLIENT_PAUSE, READ_REACHABLE_HOSTS
+from kbpg.migration.services.state import CUTTING_OVER, RUNNING, Upgrade, united_context
+from kbpg.needs import ANY_SITE, READ_REACHABLE_HOSTS, Access, Effect, Needs, Situation
 from kbpg.sites.operations.cluster import SiteCluster
 
 app = command_with_subcommands()
@@ -49,8 +45,15 @@ InPlaceOption = Annotated[
     ),
 ]
 
+UPGRADE_NEEDS = Needs(
+    Access.CONFIGURE,
+    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.INTERRUPTED_UPGRADE},
+    effects={Effect.PAUSES_CLIENTS, Effect.EDITS_INVENTORY},
+)
+
 
 @app.callback()
+@declares(UPGRADE_NEEDS)
 def upgrade_cluster(
     ctx: typer.Context,
     to: Annotated[int | None, VERSION_OPTION] = None,
@@ -78,6 +81,7 @@ def upgrade_cluster(
 
 
 @app.command("check")
+@declares(READ_REACHABLE_HOSTS)
 def check_upgrade(
     ctx: typer.Context, to: Annotated[int, VERSION_OPTION], in_place: InPlaceOption = False
 ) -> None:
@@ -98,6 +102,7 @@ def check_upgrade(
 
 
 @app.command("prepare")
+@declares(UPGRADE_NEEDS)
 def prepare_upgrade(
     ctx: typer.Context, to: Annotated[int, VERSION_OPTION], skip_checksums: SkipChecksums = False
 ) -> None:
@@ -115,6 +120,7 @@ def prepare_upgrade(
 
 
 @app.command("finish")
+@declares(UPGRADE_NEEDS)
 def finish_upgrade(ctx: typer.Context) -> None:
     """Convert the last host, and update the inventory.
 
@@ -126,6 +132,7 @@ def finish_upgrade(ctx: typer.Context) -> None:
 
 
 @app.command("undo")
+@declares(UPGRADE_NEEDS)
 def undo_upgrade(
     ctx: typer.Context,
     force: Annotated[
@@ -144,6 +151,7 @@ def undo_upgrade(
 
 
 @app.command("resync")
+@declares(UPGRADE_NEEDS)
 def resync_upgrade(ctx: typer.Context, skip_checksums: SkipChecksums = False) -> None:
     """Repair the version that follows the other.
 
@@ -165,7 +173,7 @@ def _require_supported(to: int) -> None:
 @contextmanager
 def _open_for_upgrade(options: Options, console: Console, *, skip_checksums: bool) -> Iterator[UpgradeSites]:
     """Open the sites, and roll back an upgrade that was interrupted before it could cut over."""
-    with open_upgrade_sites(options, console, CHANGE_WITH_CLIENT_PAUSE) as sites:
+    with open_upgrade_sites(options, console, UPGRADE_NEEDS) as sites:
         _require_all_hosts(sites.site)
         state = sites.state
         if state and state.phase not in (RUNNING, CUTTING_OVER) and state.serving == state.old.major:
@@ -179,7 +187,7 @@ def _open_for_upgrade(options: Options, console: Console, *, skip_checksums: boo
 def _open_upgrade_in_progress(
     options: Options, console: Console, *, skip_checksums: bool = False
 ) -> Iterator[Sides]:
-    with open_upgrade_sites(options, console, CHANGE_WITH_CLIENT_PAUSE) as sites:
+    with open_upgrade_sites(options, console, UPGRADE_NEEDS) as sites:
         if sites.state is None:
             raise Refused(
                 "no upgrade is in progress",

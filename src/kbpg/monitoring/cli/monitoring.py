@@ -18,6 +18,7 @@ from typing import Annotated, Any
 import typer
 
 from kbpg.cli.console import Console, Line, Style, print_stderr
+from kbpg.cli.declarations import declares
 from kbpg.cli.diagnose import format_diagnosis_summary, open_session_and_diagnose
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count
@@ -34,6 +35,7 @@ from kbpg.inventory.types import CA
 from kbpg.local import format_kbpg_command, parallel_map, replace_file
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis, render_metrics
 from kbpg.monitoring.services import dashboards, prometheus
+from kbpg.needs import NO_SESSION, READ_FOR_DIAGNOSIS
 from kbpg.prompts import SUDO_PASSWORD_VARIABLE, subprocess_environment
 from kbpg.report.files import prepare_report_directory
 from kbpg.secret import mask_json_strings
@@ -45,6 +47,7 @@ app = command_group("Export health checks as metrics, and write Prometheus and G
 
 
 @app.command("watch")
+@declares(READ_FOR_DIAGNOSIS)
 def watch(
     ctx: typer.Context,
     once: Annotated[
@@ -59,6 +62,7 @@ def watch(
 
 
 @app.command("config")
+@declares(NO_SESSION)
 def config(
     ctx: typer.Context,
     directory: Annotated[

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from kbpg.needs import Needs
 from kbpg.workflow import OpeningSession, SessionHooks
 
 
-def _before_command(opening: OpeningSession, doing: str) -> None:
+def _before_command(opening: OpeningSession, needs: Needs) -> None:
     if opening.context.inventory.site:
         from kbpg.sites.cli.restrictions import check_command
 
-        check_command(opening, doing)
+        check_command(opening, needs)
 
 
 HOOKS = SessionHooks(before_command=_before_command)

@@ -11,15 +11,14 @@ from kbpg.inventory import access_rules
 from kbpg.inventory.hba import SCRAM, HbaRecord, read_records
 from kbpg.inventory.model import Inventory
 from kbpg.local import format_kbpg_command
+from kbpg.needs import READ_FOR_DIAGNOSIS
 from kbpg.resources.access import PgHbaFact
 from kbpg.services.layout import host_paths
 from kbpg.services.site_changes import APPLY_TO_ALL_SITES
 from kbpg.services.sql_facts import RolesFact
-from kbpg.session import READ_FOR_DIAGNOSIS, open_session
+from kbpg.session import open_session
 from kbpg.sites.services.state import peer_of, site_fact, site_name, site_report
 from kbpg.workflow import OpeningSession
-
-COMMANDS_THAT_CREATE_ROLES = ("apply-all", "step 05", "app", "images update", "images rollback")
 
 
 def require_rules_at_standby(opening: OpeningSession) -> None:

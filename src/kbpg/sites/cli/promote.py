@@ -8,19 +8,26 @@ import typer
 
 from kbpg.cdc.cluster.site_change import describe_slot_loss, describe_slot_resets, mark_slots_lost
 from kbpg.cli.console import Console, Line, Style, require_confirmation
+from kbpg.cli.declarations import declares
+from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.inventory.topology import SiteRole
-from kbpg.session import (
-    READ_FOR_DIAGNOSIS,
-    REPAIR_NODES,
-)
+from kbpg.needs import ANY_SITE, READ_FOR_DIAGNOSIS, Access, Effect, Needs, Situation
 from kbpg.sites.cli.sessions import open_sites
 from kbpg.sites.operations import promotion, replay
 from kbpg.sites.operations.cluster import SiteCluster
 from kbpg.wal import format_lsn
 
+PROMOTE_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST, Situation.UPGRADE, Situation.PASSWORD_ROTATION},
+    effects={Effect.CHANGES_SITE_ROLE},
+    secrets=NODE_SECRETS,
+)
 
+
+@declares(PROMOTE_NEEDS)
 def promote(
     ctx: typer.Context,
     force: Annotated[
@@ -32,7 +39,7 @@ def promote(
 ) -> None:
     """Make this site the source, because the other is lost. Shows first which commits may be lost."""
     options: Options = ctx.obj
-    with open_sites(options, "site promote", REPAIR_NODES, READ_FOR_DIAGNOSIS) as (console, own, other):
+    with open_sites(options, "site promote", PROMOTE_NEEDS, READ_FOR_DIAGNOSIS) as (console, own, other):
         promotion.require_no_writes(other, own)
         if own.read_state().role == SiteRole.SOURCE:
             leader = own.await_writable()

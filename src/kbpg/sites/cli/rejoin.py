@@ -5,32 +5,37 @@ from __future__ import annotations
 import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.session_setup import (
-    open_session_with_spinner,
-    site_for_session,
-)
+from kbpg.cli.declarations import declares
+from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
-from kbpg.session import (
-    CHANGE_ALL_HOSTS,
-    REPAIR,
-)
+from kbpg.needs import ANY_SITE, Access, Effect, Needs, Situation
 from kbpg.sites.cli.sessions import load_paired, open_sites
 from kbpg.sites.operations import rejoin as rejoining
 from kbpg.sites.operations.cluster import SiteCluster
+
+REJOIN_NEEDS = Needs(
+    Access.CONFIGURE, runs_despite={*ANY_SITE, Situation.UPGRADE}, effects={Effect.CHANGES_SITE_ROLE}
+)
+SOURCE_NEEDS = REJOIN_NEEDS.also_despite(Situation.UNREACHABLE_HOST, Situation.PASSWORD_ROTATION)
+"""What a rejoin needs of the other site."""
+DISCARD_NEEDS = Needs(
+    Access.CONFIGURE, runs_despite={*ANY_SITE, Situation.UPGRADE, Situation.UNUSABLE_PEER_FILE}
+)
 
 
 def _format_kept(kept: dict[str, list[str]]) -> list[Line]:
     return [Line(f"  {host}: {path}") for host, paths in kept.items() for path in paths]
 
 
+@declares(REJOIN_NEEDS, SOURCE_NEEDS)
 def rejoin(ctx: typer.Context) -> None:
     """Make this site the standby with a new clone. Its present data is kept until kbpg site discard.
 
     If interrupted, run it again.
     """
     options: Options = ctx.obj
-    with open_sites(options, "site rejoin", CHANGE_ALL_HOSTS, REPAIR) as (console, own, source):
+    with open_sites(options, "site rejoin", REJOIN_NEEDS, SOURCE_NEEDS) as (console, own, source):
         if clone := rejoining.needs_clone(own):
             require_confirmation(
                 options, console, f"set the data of site {own.name} aside, and clone site {source.name}?"
@@ -46,13 +51,14 @@ def rejoin(ctx: typer.Context) -> None:
         console.report({"standby": own.name, "leader": leader, "kept": kept}, lines)
 
 
+@declares(DISCARD_NEEDS)
 def discard(ctx: typer.Context) -> None:
     """Delete the diverged data that this site has kept."""
     options: Options = ctx.obj
     load_paired(options)
     with (
         Console.from_options(options) as console,
-        open_session_with_spinner(options, console, "site discard", CHANGE_ALL_HOSTS) as session,
+        open_session_with_spinner(options, console, "site discard", DISCARD_NEEDS) as session,
     ):
         own = SiteCluster(site_for_session(session, console))
         state, kept = own.read_state(), rejoining.list_kept_data(own.site)

@@ -7,18 +7,14 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from kbpg.cli.console import Console
-from kbpg.cli.session_setup import (
-    open_session_with_spinner,
-    peer_options,
-    site_for_session,
-    warning_printer,
-)
+from kbpg.cli.session_setup import open_session_with_spinner, peer_options, site_for_session, warning_printer
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import InputError, UsageError
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
-from kbpg.session import Session, SessionRequirements
+from kbpg.needs import Needs, Situation
+from kbpg.session import Session
 from kbpg.sites.operations.cluster import SiteCluster
 from kbpg.sites.services.state import peer_of, site_name
 
@@ -34,7 +30,7 @@ def load_paired(options: Options) -> Inventory:
 
 @contextmanager
 def open_sites(
-    options: Options, doing: str, needs: SessionRequirements, peer_needs: SessionRequirements
+    options: Options, doing: str, needs: Needs, peer_needs: Needs
 ) -> Iterator[tuple[Console, SiteCluster, SiteCluster]]:
     """Yield the console, the inventory's site and the other.
 
@@ -51,14 +47,12 @@ def open_sites(
         yield console, SiteCluster(site_for_session(own, console)), SiteCluster(other)
 
 
-def _tolerates_loss(needs: SessionRequirements) -> bool:
-    return needs.partial and not needs.lock
+def _tolerates_loss(needs: Needs) -> bool:
+    return not needs.takes_lock and not needs.is_refused_by(Situation.UNREACHABLE_HOST)
 
 
 @contextmanager
-def _open_peer(
-    options: Options, console: Console, doing: str, needs: SessionRequirements, own: Session
-) -> Iterator[Site]:
+def _open_peer(options: Options, console: Console, doing: str, needs: Needs, own: Session) -> Iterator[Site]:
     inventory = own.context.inventory
     peer = peer_of(inventory)
     with ExitStack() as stack:

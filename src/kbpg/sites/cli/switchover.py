@@ -11,22 +11,28 @@ import typer
 
 from kbpg.cdc.cluster.site_change import describe_slot_loss, describe_slot_resets, intact_slot_names
 from kbpg.cli.console import Console, Line, Style
+from kbpg.cli.declarations import declares
 from kbpg.cli.operate import CutTransactionsOption
-from kbpg.cli.session_setup import (
-    confirm_switchover,
-)
+from kbpg.cli.session_setup import confirm_switchover
 from kbpg.cluster.pooler_pause import PauseOptions
+from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.site_rules import describe_differences
-from kbpg.session import (
-    OPERATE_WITH_CLIENT_PAUSE,
-)
+from kbpg.needs import ANY_SITE, Access, Effect, Needs, Situation
 from kbpg.sites.cli.sessions import load_paired, open_sites
 from kbpg.sites.operations.switchover import switch_sites
 from kbpg.sites.services.state import site_name
 
+SWITCHOVER_NEEDS = Needs(
+    Access.OPERATE,
+    runs_despite={*ANY_SITE, Situation.UNREACHABLE_HOST},
+    effects={Effect.PAUSES_CLIENTS, Effect.CHANGES_SITE_ROLE},
+    secrets=SERVICE_SECRETS,
+)
 
+
+@declares(SWITCHOVER_NEEDS)
 def switchover(
     ctx: typer.Context,
     to: Annotated[str, typer.Option("--to", metavar="SITE", help="The site that is to accept writes.")],
@@ -46,8 +52,7 @@ def switchover(
     names = list(map(site_name, load_paired(options).sites))
     if to not in names:
         raise UsageError(f"there is no site {to}", hint=f"sites: {', '.join(names)}")
-    needs = OPERATE_WITH_CLIENT_PAUSE
-    with open_sites(options, "site switchover", needs, needs) as (console, own, other):
+    with open_sites(options, "site switchover", SWITCHOVER_NEEDS, SWITCHOVER_NEEDS) as (console, own, other):
         old, new = (other, own) if own.name == to else (own, other)
         slots = list[str]()
         if old.read_state().writable:
