@@ -51,6 +51,7 @@ nav:
       - containers.md
   - Reference:
       - commands.md
+      - command-restrictions.md
       - inventory.md
       - findings.md
       - json.md
