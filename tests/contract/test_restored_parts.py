@@ -15,6 +15,7 @@ from tests.contract.postgresql import Servers
 from tests.fakes.agent_host import SETTINGS
 
 from kbpg.backup.agent import cluster, host, instance, partial
+from kbpg.backup.agent.messages import Loaded, Selection
 
 TARGET = "restored_20261224t083000"
 
@@ -28,7 +29,7 @@ def bring(app: Servers, monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[s
     monkeypatch.setattr(cluster, "libpq_environment", lambda: dict(os.environ))
 
     def restore(part: str) -> dict[str, Any]:
-        copy, selection = instance.Instance(app.copy), partial.Selection("app", part, TARGET)
+        copy, selection = instance.Instance(app.copy), Selection("app", part, TARGET)
         partial.check_selection_can_be_loaded(copy, selection, str(app.living))
         partial.rename_selection_in_copy(copy, selection)
         return partial.load_selection_into_primary(copy, selection, str(app.living))
@@ -43,7 +44,7 @@ def test_a_mistyped_name_leaves_the_copy_usable(
     app.ask(app.copy, "create table numbers as select generate_series(1, 9) as n")
     with pytest.raises(Exception, match="does not exist"):
         bring(typo)
-    assert bring("public.numbers") == {"tables": 1, "rows": 9}
+    assert bring("public.numbers") == Loaded(TARGET, tables=1, rows=9)
 
 
 @pytest.mark.parametrize("part", ["public.numbers", "public", ""])
@@ -92,7 +93,7 @@ def test_child_table_is_restored_without_affecting_its_live_parent(
     if dropped:
         app.ask(app.living, f"drop table {table} cascade")
     before = app.living_data(), app.rows("events"), app.rows("places")
-    assert bring(f"public.{table}") == {"tables": 1, "rows": 1}
+    assert bring(f"public.{table}") == Loaded(TARGET, tables=1, rows=1)
     assert (app.living_data(), app.rows("events"), app.rows("places")) == before
     assert app.rows(f"{TARGET}.{table}") == 1
 
@@ -101,7 +102,7 @@ def test_partitioned_table_is_restored_with_all_partitions(
     app: Servers, bring: Callable[..., dict[str, Any]]
 ) -> None:
     app.both(PARTITIONED)
-    assert bring("public.events") == {"tables": 2, "rows": 2}
+    assert bring("public.events") == Loaded(TARGET, tables=2, rows=2)
     assert app.rows(f"{TARGET}.events") == 2
 
 
@@ -116,7 +117,7 @@ create index on items using gin (tags);
 insert into items values ('colour => red', '<a>b</a>');
 """)
     before = app.living_data()
-    assert bring("public") == {"tables": 1, "rows": 1}
+    assert bring("public") == Loaded(TARGET, tables=1, rows=1)
     assert app.ask(app.living, f"select tags -> 'colour', title from {TARGET}.items") == "red|b"  # noqa: S608
     assert app.living_data() == before
 
@@ -129,7 +130,7 @@ def test_table_restore_is_refused_if_a_publication_covers_all_tables(
     try:
         with pytest.raises(Exception, match=r"everything is for all tables.* --database app"):
             bring("public.orders")
-        assert bring("") == {"tables": 1, "rows": 0}
+        assert bring("") == Loaded(TARGET, tables=1, rows=0)
     finally:
         app.ask(app.living, "select pg_drop_replication_slot('subscriber')")
 
@@ -173,7 +174,7 @@ grant select on "données" to reader;
 """,
     )
     before = app.ask(app.copy, LIKE % "app")
-    assert bring("") == {"tables": 1, "rows": 1}
+    assert bring("") == Loaded(TARGET, tables=1, rows=1)
     assert app.ask(app.living, LIKE % TARGET) == before
     seen = """set client_encoding = utf8; set role reader; select * from "données";"""
     assert app.ask(app.living, seen, TARGET) == "été"
@@ -216,7 +217,7 @@ def test_restored_objects_do_not_modify_live_data(
 ) -> None:
     app.both(REACHING)
     before = app.living_data()
-    assert bring(part) == {"tables": 1, "rows": 2}
+    assert bring(part) == Loaded(TARGET, tables=1, rows=2)
     assert app.living_data() == before
     app.ask(app.living, f"insert into {TARGET}.orders (customer, number) values (7, 8)")  # noqa: S608
     assert app.living_data() == before

@@ -9,12 +9,14 @@ from itertools import count
 from types import SimpleNamespace
 
 from tests.fakes.agent_host import SETTINGS, STAMP
+from tests.fakes.agent_replies import COMMIT, LOADED, PLANNED, RESTORED
 from tests.fakes.restore_modules import patch_restore
 from tests.fakes.simulation import OK, Simulation, node_status, resume_at_once
 from tests.fakes.small_cluster import DATABASES
 
-from kbpg.backup.agent import datadirs
+from kbpg.backup.agent import datadirs, messages
 from kbpg.backup.agent import host as agent_host
+from kbpg.backup.agent.commands import HANDLERS
 from kbpg.backup.operations import restore, restore_copy, restore_stop
 from kbpg.backup.operations.restore_placement import DiskSpace
 from kbpg.errors import HostError
@@ -22,12 +24,6 @@ from kbpg.hosts.host import Output
 from kbpg.operations import patroni_pause
 from kbpg.services.patroni import ClusterFact, Member
 from kbpg.services.sql_facts import RowsFact
-
-MOVES = {
-    "take-place": datadirs.swap_copy_into_pgdata,
-    "give-back": datadirs.revert_copy_swap,
-    "bring-back": datadirs.reinstate_old_primary_data,
-}
 
 
 def read_data(directory):
@@ -55,13 +51,13 @@ class RestoreSimulation(Simulation):
         self.root, self.leader, self.paused = root, "db-1", False
         self.running, self.writable, self.patronis = set(DATABASES), {"db-1"}, set(DATABASES)
         self.acknowledged, self.served = {}, ["original"]
-        self.job, self.jobs, self.failing = {}, [], set()
+        self.job, self.jobs, self.failing = None, [], set()
         for name in DATABASES:
             write_data(self.pgdata(name), "original", 0)
         stamps = (STAMP.replace("00Z", f"{second:02}Z") for second in count())
         functions = {
-            "call_agent": lambda host, *words, data=None, **_: self.agent(host.name, *words, data=data),
-            "run_agent_with_patroni_stopped": lambda site, *words: self.agent(*words),
+            "call_agent": lambda host, request, *_: self.agent(host.name, request),
+            "run_agent_with_patroni_stopped": lambda site, host, request: self.agent(host, request),
             "request_restart": lambda site, seconds: self.start_as_primary(site.place),
             "await_replicas": lambda site: self.assert_replicas_stream(),
             "directory_timestamp": lambda: next(stamps),
@@ -85,7 +81,7 @@ class RestoreSimulation(Simulation):
         self.simulate(
             restore_copy,
             "_await_wal_received",
-            commit_and_switch_wal=lambda *_: {"switched": 0},
+            commit_and_switch_wal=lambda *_: COMMIT,
             read_primary_and_replica_disk_space=lambda *_: dict.fromkeys(DATABASES, DiskSpace(1, 1 << 40)),
         )
 
@@ -160,42 +156,45 @@ class RestoreSimulation(Simulation):
         done = subprocess.run(local, capture_output=True, text=True, check=False)
         return Output(done.returncode, done.stdout, done.stderr)
 
-    def agent(self, host, command, *words, data=None):
-        if command in self.failing:
-            raise HostError(host, f"{command} failed")
+    def agent(self, host, request):
+        if request.command in self.failing:
+            raise HostError(host, f"{request.command} failed")
         self.monkeypatch.setattr(agent_host, "DATA", self.pgdata(host))
-        if command in MOVES:
-            before = read_data(self.pgdata(host))
-            MOVES[command](*words)
-            assert host not in self.running or read_data(self.pgdata(host)) == before
-        elif command in ("remove", "discard"):
-            assert self.leader, "data was removed while there was no primary"
-            for path in (self.root / host).glob(f"*{words[0]}*"):
-                shutil.rmtree(path)
-            self.job = {}
-        elif command == "keep-for-undo":
-            datadirs.keep_replaced_data_for_undo(words[0])
-        elif command == "let-archive":
-            (self.pgdata(host) / agent_host.ARCHIVE_HOLD_FILE).unlink(missing_ok=True)
-        else:
-            if command == "start-job":
-                self.jobs.append(words[0])
-            if (command, *words) == ("start-job", "restore"):
-                write_data(datadirs.copy_path("restored"), "restored", 0)
-                self.job = {"request": data, "seconds": 1, "idle": 0}
-            return {
-                "holds-lock": host == self.leader,
-                "prepare-cutover": 2,
-                "plan": {"size": 1, "skipped": [], "plan": {"backup": "b1"}},
-                "copy-state": self.job,
-                **{name: {"status": "done", "result": {}} for name in ("start-job", "wait-job")},
-            }[command]
+        match request:
+            case messages.SwapInCopy() | messages.RevertSwap() | messages.ReinstateOldData():
+                before = read_data(self.pgdata(host))
+                HANDLERS[request.command].function(request)
+                assert host not in self.running or read_data(self.pgdata(host)) == before
+            case messages.RemoveCopy(name) | messages.DiscardData(name):
+                assert self.leader, "data was removed while there was no primary"
+                for path in (self.root / host).glob(f"*{name}*"):
+                    shutil.rmtree(path)
+                self.job = None
+            case messages.KeepForUndo(stamp):
+                datadirs.keep_replaced_data_for_undo(stamp)
+            case messages.ResumeArchiving():
+                (self.pgdata(host) / agent_host.ARCHIVE_HOLD_FILE).unlink(missing_ok=True)
+            case messages.StartJob(name, job):
+                self.jobs.append(name)
+                if isinstance(job, messages.RestoreCopy):
+                    write_data(datadirs.copy_path("restored"), "restored", 0)
+                    self.job = messages.ExistingCopy(job, seconds=1, idle=0, load=messages.JobState())
+                return self.agent(host, messages.WaitForJob(name))
+            case messages.WaitForJob(name):
+                return RESTORED if name == "restore" else LOADED
+            case _:
+                return {
+                    messages.HoldsLeaderLock: host == self.leader,
+                    messages.PrepareCutover: 2,
+                    messages.PlanRestore: PLANNED,
+                    messages.FindCopy: self.job,
+                }[type(request)]
         return None
 
     def run_cutover_guard(self):
         """Do what cutover-guard.sh does when its heartbeats stop."""
         if self.hosts["db-3"].watches and self.leader != "db-3":
             self.stop("db-3")
-            self.agent("db-3", "give-back", "restored", STAMP)
+            self.agent("db-3", messages.RevertSwap("restored", STAMP))
             self.paused = False
             self.advance()

@@ -3,8 +3,10 @@
 import pytest
 from tests.fakes.agent_host import SIZE, data, segment, write_wal
 
-from kbpg.backup.agent import AgentError, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import host
 from kbpg.backup.agent.archive_end import compare_with_archive
+from kbpg.backup.agent.messages import ArchiveComparison
 from kbpg.backup.agent.repository import Repo
 
 
@@ -26,7 +28,7 @@ def test_the_last_segment(archive, monkeypatch, archived, local, replayed, missi
     for name, records in local.items():
         write_wal(host.DATA / "pg_wal" / name, records)
     monkeypatch.setattr(Repo, "info", lambda repo: [{"archive": [{"max": archived}]}])
-    assert compare_with_archive(str(replayed)) == {"missing": archived if missing else None, "errors": []}
+    assert compare_with_archive(replayed) == ArchiveComparison(archived if missing else None, [])
 
 
 def test_an_unreadable_repository_is_not_an_empty_one(archive, monkeypatch):
@@ -34,4 +36,4 @@ def test_an_unreadable_repository_is_not_an_empty_one(archive, monkeypatch):
         raise AgentError("no route")
 
     monkeypatch.setattr(Repo, "info", fail)
-    assert compare_with_archive("1") == {"missing": None, "errors": ["repository 1: no route"]}
+    assert compare_with_archive(1) == ArchiveComparison(None, ["repository 1: no route"])

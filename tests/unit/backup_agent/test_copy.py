@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 from tests.fakes.agent_host import SIZE, STAMP, STANZA, backup, data, history, records_in, segment, write_wal
 
-from kbpg.backup.agent import AgentError, datadirs, recovery
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import datadirs, recovery
 from kbpg.backup.agent.catalog import Catalog
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.planner import RecoveryPlan
@@ -73,7 +74,7 @@ def test_recovery_that_stops_early_fails(monkeypatch, exclusive):
 
 
 def test_an_exclusive_target_may_be_the_first_record_after_a_page_header(monkeypatch):
-    assert recover(monkeypatch, SIZE, lsn=SIZE + 40, exclusive=True)["lsn"] == "0/1000000"
+    assert recover(monkeypatch, SIZE, lsn=SIZE + 40, exclusive=True).lsn == "0/1000000"
 
 
 def test_the_restore_command_serves_only_the_planned_history(disk):

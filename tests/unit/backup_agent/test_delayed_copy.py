@@ -2,10 +2,13 @@
 
 import pytest
 from tests.fakes.agent_host import at, backup, configure, data
+from tests.fakes.agent_replies import PLANNED
 
-from kbpg.backup.agent import AgentError, cluster, datadirs, host, tablespaces
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, datadirs, host, tablespaces
 from kbpg.backup.agent.delayed import PausedReplica
 from kbpg.backup.agent.instance import Instance
+from kbpg.backup.agent.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
 
@@ -52,6 +55,8 @@ def test_a_target_that_it_has_passed_is_refused(wal, kind, passed, ahead):
 
 
 def test_its_copy_is_never_reused_for_a_cutover():
-    target, job = Target("xid", "7"), {"request": {"replica": "h5", "target": {"kind": "xid", "value": "7"}}}
-    assert is_reusable(job, CopyRequest("", target, "shop", "public.a", "h5"))
-    assert not is_reusable(job, CopyRequest("", target))
+    target = Target("xid", "7")
+    goal = RestoreGoal(text="", target=target, replica="h5")
+    copy = ExistingCopy(RestoreCopy.as_planned(goal, PLANNED), seconds=1, idle=0, load=JobState())
+    assert is_reusable(copy, CopyRequest("", target, "shop", "public.a", "h5"))
+    assert not is_reusable(copy, CopyRequest("", target))

@@ -4,19 +4,27 @@ import sys
 import time
 
 import pytest
+from tests.fakes.agent_replies import PLANNED
 
+from kbpg.agent.codec import to_json
 from kbpg.backup.agent import host, restoring
-from kbpg.backup.agent.jobs import DONE, FAILED, INTERRUPTED, RUNNING, Job
+from kbpg.backup.agent.jobs import Job
+from kbpg.backup.agent.messages import DONE, FAILED, INTERRUPTED, RUNNING, JobState, RestoreCopy, RestoreGoal
+from kbpg.backup.agent.planner import Target
 
 PROGRAM = """
 import os, signal, sys
 from pathlib import Path
-from kbpg.backup.agent import host, jobs
+from kbpg.backup.agent import host, jobs, messages
 
 host.STATE, host.TEMPORARY = (Path(__file__).with_name(name) for name in ("state", "temporary"))
 actions = {"finish": lambda: 42, "fail": lambda: 1 / 0, "die": lambda: os._exit(9), "hang": signal.pause}
-jobs.Job(sys.argv[2]).run(lambda job, request: actions[request["action"]]())
+jobs.Job(sys.argv[2]).run(messages.RestoreCopy.handled_by(lambda request: actions[request.text]()))
 """
+
+
+def request(action):
+    return RestoreCopy.as_planned(RestoreGoal(text=action, target=Target()), PLANNED)
 
 
 @pytest.fixture
@@ -39,27 +47,28 @@ pytestmark = pytest.mark.filterwarnings("ignore:subprocess .* is still running:R
     ],
 )
 def test_a_later_command_finds_the_outcome(job, action, expected):
-    job.start({"action": action})
+    job.start(request(action))
     state = Job("restore").wait(float("inf"))
-    assert {key: state[key] for key in expected} == expected
+    assert {key: getattr(state, key) for key in expected} == expected
 
 
 def test_a_cancelled_job_is_killed_and_forgotten(job):
-    job.start({"action": "hang"})
-    assert job.wait(0)["status"] == restoring.copy_state()["status"] == RUNNING
+    job.start(request("hang"))
+    assert job.wait(0).status == RUNNING
+    assert restoring.find_copy().request.text == "hang"
     job.cancel()
-    assert (job.is_running(), job.state()) == (False, {})
+    assert (job.is_running(), job.state()) == (False, JobState())
 
 
 def test_a_new_job_replaces_a_running_one(job):
-    job.start({"action": "hang"})
-    job.start({"action": "finish"})
-    assert job.wait(float("inf"))["result"] == 42
+    job.start(request("hang"))
+    job.start(request("finish"))
+    assert job.wait(float("inf")).result == 42
 
 
 def test_a_truncated_state_file_is_no_job(job):
     (host.STATE / "job-restore.json").write_text('{"status": "do')
-    assert job.state() == {}
+    assert job.state() == JobState()
 
 
 @pytest.mark.parametrize(("status", "exists"), [(DONE, False), (FAILED, True), (RUNNING, True)])
@@ -67,13 +76,13 @@ def test_a_missing_failed_or_killed_copy_is_not_offered(job, disk, status, exist
     if exists:
         (disk / "copy-restored").mkdir()
     job.update(status=status, started=0)
-    assert restoring.copy_state() == {}
+    assert restoring.find_copy() is None
 
 
 def test_a_copy_ages_after_its_load_was_killed(job, disk):
     (disk / "copy-restored").mkdir()
     yesterday = time.time() - 86400
-    job.update(status=DONE, started=yesterday, finished=yesterday + 60)
+    job.update(status=DONE, request=to_json(request("finish")), started=yesterday, finished=yesterday + 60)
     Job("load").update(status=RUNNING, started=yesterday + 60)
-    state = restoring.copy_state()
-    assert state["idle"] > state["seconds"]
+    state = restoring.find_copy()
+    assert state.idle > state.seconds

@@ -6,7 +6,8 @@ import subprocess
 import pytest
 from tests.fakes.agent_host import STANZA, configure
 
-from kbpg.backup.agent import AgentError, host, repository
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import host, repository
 from kbpg.backup.agent.catalog import OTHER_KEY
 from kbpg.backup.agent.cluster import LocalStatus
 from kbpg.backup.agent.repository import Repo

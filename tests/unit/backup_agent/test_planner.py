@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 from tests.fakes.agent_host import SIZE, at, backup, history, segment
 
-from kbpg.backup.agent import AgentError
+from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent.catalog import Catalog, Cutover, Position
 from kbpg.backup.agent.planner import Planner, Target, WalRecord
 from kbpg.wal import History, format_lsn

@@ -4,7 +4,7 @@ import pytest
 from tests.fakes.agent_host import at
 from tests.fakes.wal_history import SimulatedCluster
 
-from kbpg.backup.agent import AgentError
+from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent.planner import Target
 from kbpg.wal import format_lsn
 

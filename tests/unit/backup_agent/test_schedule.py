@@ -5,7 +5,8 @@ from dataclasses import replace
 import pytest
 from tests.fakes.agent_host import NOON, SETTINGS, STANZA, at, backup, history
 
-from kbpg.backup.agent import AgentError, backups
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import backups
 from kbpg.backup.agent.repository import Repo
 from kbpg.backup.agent.schedule import backup_due, full_backups_to_keep, last_scheduled_time, restore_test_due
 from kbpg.backup.agent.scheduler import RepoSchedule

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from tests.fakes.agent_host import STAMP, configure, data
 
-from kbpg.backup.agent import AgentError, datadirs, host, tablespaces
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import datadirs, host, tablespaces
 
 VERSION, LINK = "PG_16_0", "pg_tblspc/16400"
 

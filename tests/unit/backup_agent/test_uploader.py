@@ -88,7 +88,7 @@ def test_a_conflict_is_a_gap_until_it_is_repaired(spool, archive, monkeypatch, o
     assert sync(primary=True).conflicts == {NAME}
     assert archived() == set()
     result = uploader.repair_conflicts()
-    assert (result["segments"], len(result["on_server"])) == ([NAME], on_server)
+    assert (result.segments, len(result.on_server)) == ([NAME], on_server)
     if on_server:
         (archive / NAME).unlink()
     assert not sync(primary=True).conflicts

@@ -1,12 +1,13 @@
 """When a restored copy is made, kept and reused."""
 
-from dataclasses import asdict
 from types import SimpleNamespace
 
 import pytest
+from tests.fakes.agent_replies import COMMIT, PLANNED, RESTORED
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
+from kbpg.backup.agent.messages import ExistingCopy, JobState, RestoreCopy, RestoreGoal, Selection
 from kbpg.backup.cli.recovery_target import parse_target
 from kbpg.backup.operations import (
     restore_copy,
@@ -18,6 +19,7 @@ from kbpg.backup.services.restore_state import COPY, COPYING, Cutover
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
 from kbpg.phases import Progress
+from kbpg.services.agent_client import AgentFailed
 
 GB, DAY = 1 << 30, 86400
 PENDING = Cutover("db-1", "db-3", COPY, "20261224T000000Z", 1, COPYING)
@@ -29,12 +31,8 @@ def request(text, database="", part="", **options):
 
 def job(text, idle=0, **more):
     """Return a job that took five minutes."""
-    return {
-        "request": {"text": text, "target": asdict(parse_target(text))},
-        "seconds": 300,
-        "idle": idle,
-        **more,
-    }
+    goal = RestoreGoal(text=text, target=parse_target(text))
+    return ExistingCopy(RestoreCopy.as_planned(goal, PLANNED), 300, idle, JobState(), **more)
 
 
 @pytest.mark.parametrize(
@@ -66,26 +64,25 @@ def test_other_options_need_another_copy(option):
     [("app", "a.b", True), ("app", "a.c", False), ("app", "", False), ("", "", False)],
 )
 def test_a_copy_whose_table_was_renamed_serves_only_that_table(database, part, reused):
-    earlier = job("xid:7", selection={"database": "app", "part": "a.b"})
+    earlier = job("xid:7", selection=Selection("app", "a.b", "restored"))
     assert is_reusable(earlier, request("xid:7", database, part)) is reused
 
 
 @pytest.fixture
 def cluster(monkeypatch):
     """A cluster with the primary db-1. `replies` are the agent's results or errors, `events` what was done."""
-    done = {"status": "done", "result": {}}
-    plan = {"plan": {"backup": "b"}, "size": GB, "skipped": []}
     replies = {
-        "plan": plan,
-        "copy-state": {},
-        "start-job": done,
-        "wait-job": done,
+        "plan": PLANNED,
+        "copy-state": None,
+        "start-job": RESTORED,
+        "wait-job": RESTORED,
         "remove": None,
         "flush": None,
     }
     found = SimpleNamespace(events=[], replies=replies, pending=None, free=9 * GB, timeline=1)
 
-    def call(host, command, *words, **options):
+    def call(host, request, *_):
+        command = request.command
         found.events.append(command)
         if isinstance(replies[command], BaseException):
             raise replies[command]
@@ -107,7 +104,7 @@ def cluster(monkeypatch):
             "read_primary_and_replica_disk_space",
             lambda *_: dict.fromkeys(DATABASES, DiskSpace(9 * GB, found.free)),
         ),
-        (restore_copy, "commit_and_switch_wal", lambda *_: {"switched": 0, "segment": ""}),
+        (restore_copy, "commit_and_switch_wal", lambda *_: COMMIT),
         (restore_copy, "_await_wal_received", lambda *_: None),
         (restore_copy, "await_archived", lambda *_: found.events.append("archived")),
         (restore_copy, "replace_data_with_placeholder", lambda *_: found.events.append("vacate")),
@@ -137,7 +134,7 @@ def test_a_copy_is_recorded_before_anything_changes(cluster, free, events):
     [
         (KeyboardInterrupt(), True),
         (HostError("db-3", "the SSH connection was lost"), True),
-        (agent.AgentFailed("db-3", "recovery stopped before its target"), False),
+        (AgentFailed("db-3", "recovery stopped before its target"), False),
     ],
 )
 def test_only_a_failed_job_discards_the_copy(cluster, error, kept):
@@ -158,7 +155,7 @@ def test_the_same_command_reattaches_unless_there_was_a_failover(cluster, timeli
 )
 def test_an_unreachable_target_keeps_the_existing_copy(cluster, reason, flushes):
     cluster.pending = PENDING
-    cluster.replies |= {"copy-state": job("xid:7"), "plan": agent.AgentFailed("db-3", reason)}
+    cluster.replies |= {"copy-state": job("xid:7"), "plan": AgentFailed("db-3", reason)}
     with pytest.raises(Refused, match=reason):
         make_copy(cluster, "xid:8")
     assert (cluster.events.count("flush"), cluster.events.count("remove")) == (flushes, 0)

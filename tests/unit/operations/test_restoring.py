@@ -46,9 +46,9 @@ def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.Monke
     """Otherwise it would use disk space, and this host would never run a restore test again."""
     asked: list[str] = []
 
-    def ask(host: Any, *words: str, timeout: float = 0) -> bool:
-        asked.append(words[0])
-        if words[0] == "remove" and asked.count("remove") < 3:
+    def ask(host: Any, request: Any) -> bool:
+        asked.append(request.command)
+        if request.command == "remove" and asked.count("remove") < 3:
             raise HostError(host.name, "backup: copy-restored stays: nobody leads the cluster")
         return False
 
@@ -280,7 +280,7 @@ def test_restored_data_is_started_before_patroni_is_resumed(
     status = NodeStatus("stopped", "replica", 2, "4", "7", False, True, False, ())
     key = NodeFact(context().inventory.ports.patroni).key
     site = looking(noting("db-1", "db-2"), context(), lambda name: {key: status})
-    patch_restore(monkeypatch, "call_agent", lambda host, *words, timeout: "/restart" in asked)
+    patch_restore(monkeypatch, "call_agent", lambda host, request: "/restart" in asked)
     patch_restore(monkeypatch, "request_restart", lambda site, seconds: asked.append("/restart"))
     assert restore_resume._ensure_restored_primary(site, CHANGE) == "db-2"
     assert asked == ["/restart"]
@@ -299,7 +299,7 @@ def test_every_host_records_the_serving_stage_before_patroni_is_resumed(
         int("PG_VERSION" in words[1] and not cloned), ""
     )
     hosts["db-1"].programs["docker"] = lambda host, words, stdin: Output(0, "")
-    patch_restore(monkeypatch, "call_agent", lambda host, *words, timeout=0: None)
+    patch_restore(monkeypatch, "call_agent", lambda host, request: None)
     patch_restore(monkeypatch, "add_placeholder_if_disk_full", lambda site, host, like: False)
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: known.append(stages(hosts)))
     patch_restore(monkeypatch, "await_replicas", lambda site: None)
@@ -348,10 +348,15 @@ def test_a_copy_gets_the_live_verifiers_and_needs_a_new_timeline() -> None:
 def test_a_failing_agent_does_not_leave_patroni_paused(monkeypatch, broken, set_aside, stopped, finished):
     hosts, resumed, said = noting("db-1", "db-2", "db-3"), [], []
     denied = Output(1, "", "[Errno 13] Permission denied: '/data/.archive/7'")
+    replies = {"keep-for-undo": '"marker"', "discard": "[]"}
+
+    def docker(host, words, stdin):
+        if "python3" not in words:
+            return Output(0, "")
+        return denied if host.name == broken else Output(0, replies.get(words[5], ""))
+
     for host in hosts.values():
-        host.programs["docker"] = lambda host, words, stdin: (
-            denied if host.name == broken and "python3" in words else Output(0, '"marker"')
-        )
+        host.programs["docker"] = docker
     hosts["db-1"].programs["sh"] = lambda host, words, stdin: Output(int("PG_VERSION" in words[1]), "")
     hosts["db-1"].programs["test"] = lambda *_: Output(int(not set_aside), "")
     monkeypatch.setattr(restore.patroni_pause, "resume", resumed.append)

@@ -4,6 +4,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from kbpg.backup.agent.messages import ArchiveComparison
 from kbpg.errors import HostError
 from kbpg.sites.operations import replay
 
@@ -26,9 +27,9 @@ def standby(monkeypatch):
     own.site.poll = poll
     own.site.read = lambda *_: [(own.lsn, None)]
     own.site.hosts["db-1"].run = retry_repositories
-    own.agent = lambda lsn: {"missing": SEGMENT if int(lsn) < 200 else None, "errors": []}
+    own.agent = lambda lsn: ArchiveComparison(SEGMENT if lsn < 200 else None, [])
     monkeypatch.setattr(replay, "time", MagicMock(monotonic=lambda: own.now))
-    monkeypatch.setattr(replay, "call_agent", lambda host, command, lsn: own.agent(lsn))
+    monkeypatch.setattr(replay, "call_agent", lambda host, request: own.agent(request.replayed_lsn))
     return own
 
 
@@ -56,6 +57,6 @@ def test_without_the_agent_the_archive_is_replayed_all_the_same(standby):
 
 
 def test_an_unreachable_repository_is_not_waited_for(standby):
-    standby.agent = lambda lsn: {"missing": None, "errors": ["repository 1: no route"]}
+    standby.agent = lambda lsn: ArchiveComparison(None, ["repository 1: no route"])
     assert replay.await_end_of_replay(standby).archive_errors == ("repository 1: no route",)
     assert standby.now < replay.FETCH_TIMEOUT

@@ -1,11 +1,14 @@
 """Disaster recovery and clones: which cluster is restored, and what is refused."""
 
 import json
+from dataclasses import replace
 
 import pytest
+from tests.fakes.agent_replies import PLANNED, RESTORED
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import context, knowing, site
 
+from kbpg.agent.codec import to_json
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.resources.initial_restore import (
     InitialData,
@@ -22,18 +25,17 @@ from kbpg.services.data_directory import DataFact, DataState
 from kbpg.services.files import FileFact, FileState
 
 CONTEXT, PATH, WHEN = context(), "/opt/keybuzz/kbpg/cluster.json", "2026-12-24T08:00:00+00:00"
-RECOVERED = {"lsn": "0/9", "timeline": 1, "last_commit": None, "invalid_databases": []}
 
 
 class FirstHost:
     """The first db host, whose agent gives `replies`."""
 
     def __init__(self):
-        self.host, self.commands, done = FakeHost("db-1"), [], {"status": "done", "result": RECOVERED}
+        self.host, self.commands, done = FakeHost("db-1"), [], to_json(RESTORED)
         self.host.run(["mkdir", "-p", "/opt/keybuzz/kbpg"])
         self.host.programs |= {"docker": self._docker, "rm": lambda *_: Output(0, "")}
         self.replies = {"clusters": {"7": WHEN}, "copy-state": {}, "start-job": done, "wait-job": done}
-        self.replies["plan"] = {"plan": {"backup": "b", "lsn": 9}, "timeline": 1, "skipped": []}
+        self.replies |= {"plan": to_json(PLANNED), "is-archiving": False}
         self.interrupt_at = ""
 
     def _docker(self, host, words, stdin):
@@ -42,7 +44,7 @@ class FirstHost:
             self.interrupt_at = ""
             raise KeyboardInterrupt
         if command == "start-job":
-            self.replies["copy-state"] = {"request": json.loads(stdin), "seconds": 60, "idle": 0}
+            self.replies["copy-state"] = {"request": json.loads(stdin), "seconds": 60, "idle": 0, "load": {}}
         return Output(0, json.dumps(self.replies.get(command)))
 
     def facts(self):
@@ -114,7 +116,7 @@ def test_a_running_cluster_can_be_cloned_but_not_recovered(first):
 
 
 @pytest.mark.parametrize(
-    ("since", "jobs"), [({}, 1), ({"plan": {"backup": "b", "lsn": 10}}, 2), ({"timeline": 2}, 2)]
+    ("since", "jobs"), [({}, 1), ({"plan": to_json(replace(PLANNED.plan, lsn=10))}, 2), ({"timeline": 2}, 2)]
 )
 def test_an_interrupted_recovery_resumes_unless_the_archive_has_grown(first, since, jobs):
     first.interrupt_at = "prepare-bootstrap"

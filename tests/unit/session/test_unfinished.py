@@ -18,6 +18,7 @@ from tests.fakes.restore_modules import patch_restore
 from tests.fakes.small_cluster import HOSTS
 
 import kbpg.session as session_module
+from kbpg.backup.agent.messages import HoldsLeaderLock
 from kbpg.backup.operations import (
     restore,
 )
@@ -181,7 +182,7 @@ def test_interrupted_restore_is_finished_or_rolled_back_by_a_changing_command(
     patch_restore(
         monkeypatch,
         "call_agent",
-        lambda host, *words, timeout=0: (host.name, *words) == ("db-2", "holds-lock") and leads,
+        lambda host, request: (host.name, request) == ("db-2", HoldsLeaderLock()) and leads,
     )
     monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: ended.append(("taken back", RESTORE)))
     patch_restore(monkeypatch, "discard_copy", lambda site, host: None)
@@ -226,7 +227,7 @@ def test_interrupted_restore_is_finished_after_a_failover(
 ) -> None:
     """It is enough that one host knows that the restored data has been primary."""
     ended = []
-    patch_restore(monkeypatch, "call_agent", lambda host, *words, timeout: False)
+    patch_restore(monkeypatch, "call_agent", lambda host, request: False)
     patch_restore(monkeypatch, "find_primary", lambda site: "db-3")
     patch_restore(monkeypatch, "finish_cutover", lambda site, change: ended.append(change.stage))
     cluster.hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, "")

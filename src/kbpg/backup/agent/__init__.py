@@ -1,11 +1,8 @@
 """The backup agent: runs in the `pgbackrest` container of every db host.
 
 It uploads WAL, takes and tests backups on schedule, and restores copies next to the live data directory. kbpg ships
-it in a zip file with `kbpg.wait` and `kbpg.wal`, so it imports only those, the standard library, psycopg and PyYAML.
+it in a zip file with `kbpg.agent`, `kbpg.wait` and `kbpg.wal`, so it imports only those, the standard library,
+psycopg and PyYAML.
 
-`catalog` and `planner` do no I/O; the controller shares their types.
+`messages`, `catalog` and `planner` do no I/O; the controller shares their types.
 """
-
-
-class AgentError(Exception):
-    """A failure whose message is shown to the user."""

@@ -4,21 +4,15 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import TypedDict
 
-from kbpg.backup.agent import AgentError, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import host
+from kbpg.backup.agent.messages import ArchiveComparison
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
 from kbpg.wal import is_segment, segment_number, timeline_of
 
 
-class Comparison(TypedDict):
-    """`missing` is the last archived segment, if it was not replayed. `errors` are those of the repositories."""
-
-    missing: str | None
-    errors: list[str]
-
-
-def compare_with_archive(replayed_lsn: str) -> Comparison:
+def compare_with_archive(replayed_lsn: int) -> ArchiveComparison:
     with ThreadPoolExecutor() as pool:
         results = {repo: pool.submit(_last_segment, repo) for repo in repos()}
     missing, errors = [], []
@@ -28,9 +22,9 @@ def compare_with_archive(replayed_lsn: str) -> Comparison:
         except AgentError as error:
             errors.append(f"repository {repo.number}: {error}")
             continue
-        if last and not _has_replayed(last, int(replayed_lsn)):
+        if last and not _has_replayed(last, replayed_lsn):
             missing.append(last.segment)
-    return {"missing": max(missing, default=None), "errors": errors}
+    return ArchiveComparison(max(missing, default=None), errors)
 
 
 def _last_segment(repo: Repo) -> ArchivedFile | None:

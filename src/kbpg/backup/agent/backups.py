@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 
-from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, host
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.repository import Repo, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.schedule import full_backups_to_keep

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import Any
 
-from kbpg.backup.agent import AgentError
+from kbpg.agent.protocol import AgentError
 from kbpg.wal import (
     DEFAULT_SEGMENT_SIZE,
     History,

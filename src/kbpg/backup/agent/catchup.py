@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 
-from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, host
 from kbpg.backup.agent.repository import repos
 from kbpg.backup.agent.spool import contains_named_segment
 from kbpg.wal import History, history_name, parse_lsn, segment_number, timeline_of

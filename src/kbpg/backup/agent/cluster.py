@@ -12,7 +12,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from kbpg.backup.agent import AgentError, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import host
 from kbpg.wait import Poll
 from kbpg.wal import parse_lsn
 

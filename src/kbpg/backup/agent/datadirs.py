@@ -12,7 +12,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from kbpg.backup.agent import AgentError, cluster, host, tablespaces
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, host, tablespaces
 from kbpg.backup.agent.instance import Instance
 from kbpg.wal import History, history_name
 

@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from kbpg.backup.agent import AgentError, cluster, host, tablespaces
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, host, tablespaces
 from kbpg.backup.agent.catalog import SeenBackup, format_time
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.planner import Target

@@ -13,7 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from kbpg.backup.agent import AgentError
+from kbpg.agent.protocol import AgentError
 
 DATA = Path("/var/lib/postgresql/data/pgdata")
 """The live data directory. Copies are restored next to it."""

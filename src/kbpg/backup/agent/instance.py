@@ -12,7 +12,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, host
 from kbpg.wait import Poll
 
 SOCKET = Path("/run/postgresql")

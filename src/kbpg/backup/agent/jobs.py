@@ -8,14 +8,14 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from dataclasses import replace
 
-from kbpg.backup.agent import AgentError, host
+from kbpg.agent.codec import from_json, to_json
+from kbpg.agent.protocol import Handler, describe_error
+from kbpg.backup.agent import host
+from kbpg.backup.agent.messages import DONE, FAILED, INTERRUPTED, RUNNING, JobState, RunJob
 from kbpg.wait import Poll
-
-RUNNING, DONE, FAILED, INTERRUPTED = "running", "done", "failed", "interrupted"
 
 
 class Job:
@@ -35,14 +35,14 @@ class Job:
                 return True
         return False
 
-    def state(self) -> dict[str, Any]:
-        """Return `status`, `request`, `started`, progress, and finally `result` or `error`; empty without a job."""
-        running, state = self.is_running(), host.read_state(self._state)
-        if state.get("status") == RUNNING and not running:
-            state |= {"status": INTERRUPTED, "error": f"the {self.name} job was killed"}
+    def state(self) -> JobState:
+        running = self.is_running()
+        state = from_json(JobState, host.read_state(self._state))
+        if state.status == RUNNING and not running:
+            return replace(state, status=INTERRUPTED, error=f"the {self.name} job was killed")
         return state
 
-    def update(self, **values: Any) -> None:
+    def update(self, **values: object) -> None:
         """A status must survive a power loss: it says whether a restored copy may be used."""
         host.write_state(self._state, host.read_state(self._state) | values, durable="status" in values)
 
@@ -52,14 +52,15 @@ class Job:
             self._reported = time.monotonic()
             self.update(phase=phase, percent=percent)
 
-    def start(self, request: dict[str, Any]) -> None:
-        """Start it, replacing an earlier one."""
+    def start(self, request: object) -> None:
+        """Start it with a `JobRequest` or its JSON, replacing an earlier job."""
         self.cancel()
         with self._lock.open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            host.write_state(self._state, {"status": RUNNING, "request": request, "started": time.time()})
+            state = {"status": RUNNING, "request": to_json(request), "started": time.time()}
+            host.write_state(self._state, state)
             process = subprocess.Popen(
-                [sys.executable, sys.argv[0], "run-job", self.name],
+                [sys.executable, sys.argv[0], *RunJob(self.name).argv()],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -68,30 +69,24 @@ class Job:
             )
             lock.write(str(process.pid))
 
-    def run(self, work: Callable[[Job, dict[str, Any]], Any]) -> None:
+    def run(self, handler: Handler) -> None:
         """Do the work, in the process that `start` created."""
         try:
-            outcome = {"status": DONE, "result": work(self, self.state()["request"])}
+            request = from_json(handler.request_type, self.state().request)
+            outcome = {"status": DONE, "result": to_json(handler.function(request))}
         except Exception as error:  # noqa: BLE001 (the state file is the only place to report it)
             outcome = {"status": FAILED, "error": describe_error(error)}
         self.update(**outcome, finished=time.time())
 
-    def wait(self, seconds: float) -> dict[str, Any]:
+    def wait(self, seconds: float) -> JobState:
         """Return its state once it has finished, or after `seconds`."""
         Poll(seconds, 0.05).until(lambda: not self.is_running())
         return self.state()
 
     def cancel(self) -> None:
         """Kill its processes and forget it."""
-        if self.state().get("status") in (RUNNING, INTERRUPTED):
+        if self.state().status in (RUNNING, INTERRUPTED):
             with suppress(ValueError, ProcessLookupError):
                 os.killpg(int(self._lock.read_text()), signal.SIGKILL)
         self.wait(60)
         host.remove_durably(host.STATE / f"{self._state}.json")
-
-
-def describe_error(error: Exception) -> str:
-    if isinstance(error, OSError) and error.strerror:
-        return f'could not access "{error.filename}": {error.strerror}' if error.filename else error.strerror
-    text = str(error) if isinstance(error, (AgentError, OSError)) else f"{type(error).__name__}: {error}"
-    return " ".join(text.split())

@@ -8,9 +8,9 @@ import subprocess
 import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 
-from kbpg.backup.agent import AgentError, cluster
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster
 from kbpg.backup.agent.instance import (
     SESSION_ENVIRONMENT,
     Instance,
@@ -19,6 +19,7 @@ from kbpg.backup.agent.instance import (
     quote_ident,
     quote_literal,
 )
+from kbpg.backup.agent.messages import Loaded, Selection
 
 _MOVE_TABLE = """
 declare each record;
@@ -123,18 +124,6 @@ where datname = current_database() and refclassid = 'pg_authid'::regclass
 """
 
 
-@dataclass(frozen=True)
-class Selection:
-    """What to restore: `part` is SCHEMA.TABLE, a schema, or "" for all of `database`.
-
-    `target` names the new schema, or the new database.
-    """
-
-    database: str
-    part: str
-    target: str
-
-
 def _execute_on_primary(primary: str, database: str, statements: str) -> str:
     return psql(cluster.node_conninfo(primary, database), statements, cluster.libpq_environment())
 
@@ -170,7 +159,7 @@ def rename_selection_in_copy(copy: Instance, selection: Selection) -> None:
     copy.execute(f"begin; {' '.join(statements)} commit;", database)
 
 
-def load_selection_into_primary(copy: Instance, selection: Selection, primary: str) -> dict[str, int]:
+def load_selection_into_primary(copy: Instance, selection: Selection, primary: str) -> Loaded:
     """Load the renamed selection into the primary, completely or not at all; return the tables and rows loaded."""
     target = selection.target
     if selection.part:
@@ -180,7 +169,7 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
             f"--schema={quote_ident(target)}",
             copy.conninfo(selection.database),
         ]
-        return _pipe_dump_into_primary(dump, primary, selection.database)
+        return _pipe_dump_into_primary(dump, primary, selection.database, new_name=target)
     name = f"{quote_literal(target)}::name"
     if _execute_on_primary(primary, "postgres", f"select 1 from pg_database where datname = {name}"):  # noqa: S608
         raise AgentError(f"there is a database {target} already; if an interrupted restore left it, drop it")
@@ -195,7 +184,7 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
         )
         # Dropping a restored subscription would drop the live one's slot
         return _pipe_dump_into_primary(
-            ["pg_dump", "--no-subscriptions", copy.conninfo(target)], primary, target
+            ["pg_dump", "--no-subscriptions", copy.conninfo(target)], primary, target, new_name=target
         )
     except AgentError:
         with suppress(AgentError):
@@ -205,7 +194,7 @@ def load_selection_into_primary(copy: Instance, selection: Selection, primary: s
         raise
 
 
-def _pipe_dump_into_primary(dump: Sequence[str], primary: str, database: str) -> dict[str, int]:
+def _pipe_dump_into_primary(dump: Sequence[str], primary: str, database: str, new_name: str) -> Loaded:
     """Pipe a dump into the primary in one transaction.
 
     psql cannot tell a truncated dump from a complete one, so COMMIT is sent only after pg_dump has succeeded.
@@ -228,4 +217,4 @@ def _pipe_dump_into_primary(dump: Sequence[str], primary: str, database: str) ->
     if source.returncode or target.returncode:
         raise AgentError(first_error(printed[max(printed.find("psql:"), 0) :]))
     counts = re.findall(r"^COPY (\d+)$", printed, re.MULTILINE)
-    return {"tables": len(counts), "rows": sum(map(int, counts))}
+    return Loaded(new_name, tables=len(counts), rows=sum(map(int, counts)))

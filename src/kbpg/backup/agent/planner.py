@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal
 
-from kbpg.backup.agent import AgentError
+from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent.catalog import Catalog, Period, Position, SeenBackup, format_time
 from kbpg.wal import History, format_lsn, parse_lsn, segment_name
 

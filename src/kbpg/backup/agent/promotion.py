@@ -12,9 +12,11 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 
-from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, host
 from kbpg.backup.agent.catalog import EPOCH, Cutover, Position
 from kbpg.backup.agent.instance import Instance, quote_ident, quote_literal
+from kbpg.backup.agent.messages import LoginRole
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool, contains_named_segment, ready_files
 from kbpg.wal import is_segment, timeline_of
@@ -29,7 +31,7 @@ select subname from pg_subscription
 """
 
 
-def set_passwords(copy: Instance, roles: Mapping[str, Mapping[str, str]]) -> None:
+def set_passwords(copy: Instance, roles: Mapping[str, LoginRole]) -> None:
     """Give each role its `verifier` and `attributes`, creating it if it is newer than the recovery target."""
     existing = copy.query_column("select rolname from pg_roles")
     expired = copy.query_column("select rolname from pg_roles where rolvaliduntil < now()")
@@ -39,9 +41,9 @@ def set_passwords(copy: Instance, roles: Mapping[str, Mapping[str, str]]) -> Non
             "alter" if name in existing else "create",
             "valid until 'infinity'" * (name in expired),
         )
-        password = quote_literal(role["verifier"])
+        password = quote_literal(role.verifier)
         statements.append(
-            f"{verb} role {quote_ident(name)} {role['attributes']} password {password} {validity};"
+            f"{verb} role {quote_ident(name)} {role.attributes} password {password} {validity};"
         )
     copy.execute("\n".join(statements))
 

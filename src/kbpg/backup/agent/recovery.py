@@ -12,11 +12,12 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
-from kbpg.backup.agent import AgentError, cluster, datadirs, host, tablespaces
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, datadirs, host, tablespaces
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.instance import Instance
+from kbpg.backup.agent.messages import Recovered
 from kbpg.backup.agent.planner import RecoveryPlan
 from kbpg.backup.agent.repository import Repo, repos, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.sources import WalSources
@@ -56,7 +57,7 @@ def recover(
     plan: RecoveryPlan,
     progress: Progress,
     copy_files: Callable[[Instance, SeenBackup, Progress], None] | None = None,
-) -> dict[str, Any]:
+) -> Recovered:
     """Restore into the empty directory of `copy`, leave it running on a new timeline, and return what it reached.
 
     `copy_files` provides a backup that is in no repository.
@@ -85,13 +86,13 @@ def recover(
         return recover(
             copy, sources, replace(plan, lsn=last.lsn, exclusive=False, time=""), progress, copy_files
         )
-    return {
-        "backup": backup.label,
-        "timeline": reached.timeline,
-        "lsn": format_lsn(reached.lsn),
-        "last_commit": copy.query_column("select pg_last_xact_replay_timestamp()")[0],
-        "invalid_databases": invalid,
-    }
+    return Recovered(
+        backup=backup.label,
+        timeline=reached.timeline,
+        lsn=format_lsn(reached.lsn),
+        last_commit=copy.query_column("select pg_last_xact_replay_timestamp()")[0],
+        invalid_databases=invalid,
+    )
 
 
 def _restore_files(copy: Instance, repo: Repo, backup: SeenBackup, progress: Progress) -> None:

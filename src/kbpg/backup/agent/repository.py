@@ -20,7 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, host
 from kbpg.backup.agent.catalog import OTHER_KEY, SeenBackup
 from kbpg.wait import Poll
 from kbpg.wal import is_segment

@@ -6,12 +6,13 @@ import json
 import subprocess
 import time
 from contextlib import suppress
-from typing import Any
 
-from kbpg.backup.agent import AgentError, cluster, datadirs, host, tablespaces
+from kbpg.agent.protocol import AgentError, describe_error
+from kbpg.backup.agent import cluster, datadirs, host, tablespaces
 from kbpg.backup.agent.catalog import DISK_FULL, TEST_FAILED, TEST_PASSED
 from kbpg.backup.agent.instance import Instance
-from kbpg.backup.agent.jobs import Job, describe_error
+from kbpg.backup.agent.jobs import Job
+from kbpg.backup.agent.messages import RestoreTest
 from kbpg.backup.agent.planner import RecoveryPlan, Target
 from kbpg.backup.agent.recovery import recover, with_disk_space_guard
 from kbpg.backup.agent.repository import PgBackRestError, Repo, repos
@@ -27,14 +28,14 @@ class DamagedBackup(AgentError):
     """The backup itself is at fault, not this host or the network."""
 
 
-def run_test(job: Job, request: dict[str, Any]) -> dict[str, Any]:
-    """Test the newest backup, of `request["repository"]` if given.
+def run_test(request: RestoreTest) -> dict[str, object]:
+    """Test the newest backup, of the requested repository if there is one.
 
     The verdict is stored with the backup. Any other failure goes to this host's state file only.
     """
     error = ""
     try:
-        return _test_newest_backup(job, request.get("repository"))
+        return _test_newest_backup(Job(request.command), request.repository)
     except Exception as failure:
         error = "" if isinstance(failure, DamagedBackup) else describe_error(failure)
         raise
@@ -44,7 +45,7 @@ def run_test(job: Job, request: dict[str, Any]) -> dict[str, Any]:
         host.write_state("restore-test", {"error": error})
 
 
-def _test_newest_backup(job: Job, number: int | None) -> dict[str, Any]:
+def _test_newest_backup(job: Job, number: int | None) -> dict[str, object]:
     status, copy = cluster.local_status(), Instance(datadirs.copy_path(datadirs.TESTED))
     if status is None or not status.timeline:
         raise AgentError("this replica is not streaming")
@@ -74,7 +75,9 @@ def _test_newest_backup(job: Job, number: int | None) -> dict[str, Any]:
     return {"backup": plan.backup, **result}
 
 
-def _restore_and_verify(job: Job, copy: Instance, sources: WalSources, plan: RecoveryPlan) -> dict[str, Any]:
+def _restore_and_verify(
+    job: Job, copy: Instance, sources: WalSources, plan: RecoveryPlan
+) -> dict[str, object]:
     started = time.monotonic()
     try:
         reached = recover(copy, sources, plan, with_disk_space_guard(job.report, DISK_RESERVE_PERCENT))
@@ -97,4 +100,4 @@ def _restore_and_verify(job: Job, copy: Instance, sources: WalSources, plan: Rec
     if done.returncode and "not enabled" not in message:
         raise AgentError(f"pg_checksums failed: {message}")
     counted = {"databases": len(databases), "rows": rows, "bytes": size}
-    return {"at": host.timestamp(), "seconds": round(seconds, 1), "lsn": reached["lsn"], **counted}
+    return {"at": host.timestamp(), "seconds": round(seconds, 1), "lsn": reached.lsn, **counted}

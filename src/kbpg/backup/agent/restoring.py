@@ -3,17 +3,36 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Collection, Mapping
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
-from typing import Any
 
-from kbpg.backup.agent import AgentError, cluster, datadirs, host, partial, promotion, tablespaces
+from kbpg.agent.codec import from_json
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, datadirs, host, partial, promotion, tablespaces
 from kbpg.backup.agent.catalog import EPOCH, Cutover, Position, SeenBackup
 from kbpg.backup.agent.delayed import PausedReplica
 from kbpg.backup.agent.instance import Instance
-from kbpg.backup.agent.jobs import DONE, FAILED, RUNNING, Job
-from kbpg.backup.agent.planner import RecoveryPlan, Target
+from kbpg.backup.agent.jobs import Job
+from kbpg.backup.agent.messages import (
+    DONE,
+    FAILED,
+    RUNNING,
+    BackupListing,
+    ExistingCopy,
+    Loaded,
+    LoadSelection,
+    LoginRole,
+    PlannedRestore,
+    PrepareBootstrap,
+    Recovered,
+    RestoreCopy,
+    RestoreGoal,
+    RestoreTest,
+    WalEnd,
+)
+from kbpg.backup.agent.planner import Target
 from kbpg.backup.agent.recovery import recover, start_new_timeline, with_disk_space_guard
 from kbpg.backup.agent.repository import Repo, combined_info, repos, unreachable_repositories
 from kbpg.backup.agent.sources import WalSources
@@ -24,46 +43,42 @@ from kbpg.wal import format_lsn
 
 ARCHIVE_IDLE_TIMEOUT = 2 * HEARTBEAT_INTERVAL + 5
 """Seconds without an upload after which a cluster counts as lost."""
-Request = dict[str, Any]
-"""`target`; `now`, a commit that the primary has just made, if there is one; `stanza` unless it is this
-cluster's; `down`, the repositories not to wait for again; `replica`, to start from this delayed replica, with
-`use_archive` if it lacks the latest WAL."""
 
 
 def _restored_instance() -> Instance:
     return Instance(datadirs.copy_path(datadirs.RESTORED))
 
 
-def _wal_sources_for(request: Request) -> WalSources:
-    sources = WalSources.from_all_sources(request.get("stanza") or host.own_stanza(), request.get("down", ()))
-    if not request.get("now"):
+def _wal_sources(*, has_primary: bool, stanza: str | None = None, down: Collection[int] = ()) -> WalSources:
+    sources = WalSources.from_all_sources(stanza or host.own_stanza(), down)
+    if not has_primary:
         sources.add_partial_segments()
     return sources
 
 
-def _starting_point(request: Request) -> tuple[WalSources, PausedReplica | None]:
-    if not request.get("replica"):
-        return _wal_sources_for(request), None
+def _starting_point(goal: RestoreGoal, down: Collection[int] = ()) -> tuple[WalSources, PausedReplica | None]:
+    if not goal.replica:
+        return _wal_sources(has_primary=goal.now is not None, stanza=goal.stanza, down=down), None
     replica = PausedReplica.read()
-    replica.require_before(Target(**request["target"]))
-    return replica.wal_sources(use_archive=request["use_archive"]), replica
+    replica.require_before(goal.target)
+    return replica.wal_sources(use_archive=goal.use_archive), replica
 
 
-def list_backups() -> dict[str, Any]:
+def list_backups() -> BackupListing:
     """Return the backups of all clusters of this name, and this cluster's recovery window."""
     info, status = combined_info(), cluster.local_status()
     # The last byte written: after a WAL switch, the next segment does not exist yet
     now = Position(status.timeline, status.lsn - 1, datetime.now(UTC)) if status and status.primary else None
-    sources = _wal_sources_for({"now": now, "down": unreachable_repositories(info)})
+    sources = _wal_sources(has_primary=now is not None, down=unreachable_repositories(info))
     timeline = now.timeline if now else sources.catalog.newest_timeline()
     window = sources.planner.recovery_window(timeline, now)
-    return {
-        "stanza": sources.stanza,
-        "info": info,
-        "spooled": len(Spool(sources.stanza).files()),
-        "window": [{"from": start.isoformat(), "to": end and end.isoformat()} for start, end in window],
-        "gaps": list(sources.planner.describe_gaps(timeline)),
-    }
+    return BackupListing(
+        stanza=sources.stanza,
+        info=info,
+        spooled=len(Spool(sources.stanza).files()),
+        window=[{"from": start.isoformat(), "to": end.isoformat() if end else None} for start, end in window],
+        gaps=list(sources.planner.describe_gaps(timeline)),
+    )
 
 
 def clusters_with_backups() -> dict[str, str]:
@@ -74,11 +89,11 @@ def clusters_with_backups() -> dict[str, str]:
     return {host.system_identifier_of(stanza): backup.ended.isoformat() for stanza, backup in newest.items()}
 
 
-def end_of_wal() -> tuple[int, int]:
+def end_of_wal() -> WalEnd:
     """Return the newest timeline and the last commit that a restore on this host would reach without a primary."""
-    sources = _wal_sources_for({})
+    sources = _wal_sources(has_primary=False)
     timeline = sources.catalog.newest_timeline()
-    return timeline, sources.planner.end_of_wal(sources.catalog.history(timeline)).lsn
+    return WalEnd(timeline, sources.planner.end_of_wal(sources.catalog.history(timeline)).lsn)
 
 
 def _require_same_major_version(repo: Repo) -> None:
@@ -90,28 +105,23 @@ def _require_same_major_version(repo: Repo) -> None:
         )
 
 
-def plan_restore(request: Request) -> dict[str, Any]:
+def plan_restore(goal: RestoreGoal) -> PlannedRestore:
     """Return the recovery plan, the bytes that it needs on the data disk, and the repositories it had to skip."""
-    (sources, replica), now = _starting_point(request), None
-    if request.get("stanza") and sources.repos:
+    sources, replica = _starting_point(goal)
+    if goal.stanza and sources.repos:
         _require_same_major_version(sources.repos[0])
-    if given := request.get("now"):
-        now = Position(given["timeline"], given["lsn"], datetime.fromisoformat(given["time"]))
+    now = None
+    if goal.now:
+        now = Position(goal.now.timeline, goal.now.lsn, datetime.fromisoformat(goal.now.time))
     timeline = now.timeline if now else sources.catalog.newest_timeline()
     try:
-        found = sources.planner.plan(Target(**request["target"]), timeline, now)
+        found = sources.planner.plan(goal.target, timeline, now)
     except AgentError as error:
         reason = str(error).replace("the oldest backup", "the replica's position") if replica else str(error)
         raise AgentError("; ".join([reason, *sources.errors])) from error
     size = max(found.size - tablespaces.bytes_on_mounts(), 0)
     down = [repo.number for repo in repos(sources.stanza) if repo not in sources.repos]
-    return {
-        "plan": asdict(found),
-        "down": down,
-        "size": size,
-        "timeline": timeline,
-        "skipped": sources.errors,
-    }
+    return PlannedRestore(plan=found, size=size, timeline=timeline, down=down, skipped=sources.errors)
 
 
 def is_archiving(stanza: str) -> bool:
@@ -127,76 +137,84 @@ def is_archiving(stanza: str) -> bool:
     return remaining > 0 and any(last_upload() != first for _ in Poll(remaining, 5))
 
 
-def copy_state() -> dict[str, Any]:
-    """Return the restore job, if its copy is being made or can be used; `idle` is the seconds since it finished."""
-    state, loading = Job("restore").state(), Job("load").state()
-    if state.get("status") == RUNNING or (state.get("status") == DONE and _restored_instance().path.exists()):
-        now = time.time()
-        finished = state.get("finished", now)
-        used = now if loading.get("status") == RUNNING else max(finished, loading.get("finished", 0))
+def find_copy() -> ExistingCopy | None:
+    """Return the restore job's copy, if it is being made or can be used."""
+    restore = Job(RestoreCopy.command).state()
+    load = Job(LoadSelection.command).state()
+    is_complete = restore.status == DONE and _restored_instance().path.exists()
+    if not is_complete and restore.status != RUNNING:
+        return None
+    now = time.time()
+    finished = restore.finished or now
+    used = now if load.status == RUNNING else max(finished, load.finished or 0)
+    return ExistingCopy(
+        request=from_json(RestoreCopy, restore.request),
+        seconds=finished - restore.started,
         # A load that failed at once, as for a mistyped name, does not make the copy any newer
-        idle = now - (used if state.get("selection") else finished)
-        return state | {"idle": idle, "seconds": finished - state["started"], "load": loading}
-    return {}
+        idle=now - (used if restore.selection else finished),
+        load=load,
+        selection=restore.selection,
+    )
 
 
 def remove_copy(name: str, *, force: bool = False) -> None:
     """Stop the jobs that use a copy, and remove it; with `force` even if the cluster has no primary."""
     if name == datadirs.RESTORED:
-        Job("load").cancel()
-        Job("restore").cancel()
+        Job(LoadSelection.command).cancel()
+        Job(RestoreCopy.command).cancel()
     (datadirs.force_delete_copy if force else datadirs.delete_copy_if_primary_runs)(datadirs.copy_path(name))
 
 
 def _stop_other_copies() -> None:
     """Free the socket. A restore test is cancelled, and runs again later."""
-    Job("test").cancel()
+    Job(RestoreTest.command).cancel()
     with suppress(AgentError):
         datadirs.delete_copy_if_primary_runs(datadirs.copy_path(datadirs.TESTED))
     for directory in host.DATA.parent.glob("pgdata.before-*"):
         Instance(directory).stop()
 
 
-def run_restore(job: Job, request: Request) -> dict[str, Any]:
+def run_restore(request: RestoreCopy) -> Recovered:
     """The job that makes the copy."""
     _stop_other_copies()
-    Job("load").cancel()
-    copy, progress = _restored_instance(), with_disk_space_guard(job.report, 1, 32 << 20)
+    Job(LoadSelection.command).cancel()
+    copy = _restored_instance()
+    progress = with_disk_space_guard(Job(request.command).report, 1, 32 << 20)
     datadirs.force_delete_copy(copy.path)
     try:
-        (sources, replica), plan = _starting_point(request), RecoveryPlan(**request["plan"])
+        sources, replica = _starting_point(request, request.down)
+        plan = request.plan
         if replica is None:
             return recover(copy, sources, plan, progress)
         replica.require_before(
             Target("time", plan.time) if plan.time else Target("lsn", format_lsn(plan.lsn + 1))
         )
-        return recover(copy, sources, plan, progress, replica.copy_files) | {"backup": None}
+        return replace(recover(copy, sources, plan, progress, replica.copy_files), backup=None)
     except BaseException:
         datadirs.force_delete_copy(copy.path)
         raise
 
 
-def run_partial_load_job(job: Job, request: dict[str, Any]) -> dict[str, Any]:
+def run_partial_load_job(request: LoadSelection) -> Loaded:
     """The job that loads part of the copy into the primary. Renaming that part uses the copy up for any other."""
-    copy, selection = _restored_instance(), partial.Selection(**request["selection"])
-    if not Job("restore").state().get("selection"):
+    copy = _restored_instance()
+    selection = request.selection
+    restore = Job(RestoreCopy.command)
+    if not restore.state().selection:
         copy.start()
-        partial.check_selection_can_be_loaded(copy, selection, request["primary"])
-        Job("restore").update(status=FAILED)  # if this job is killed now, the copy must not be used
+        partial.check_selection_can_be_loaded(copy, selection, request.primary)
+        restore.update(status=FAILED)  # if this job is killed now, the copy must not be used
         try:
             partial.rename_selection_in_copy(copy, selection)
         except AgentError:
-            Job("restore").update(status=DONE)
+            restore.update(status=DONE)
             raise
-        Job("restore").update(status=DONE, selection=asdict(selection))
+        restore.update(status=DONE, selection=asdict(selection))
     # A primary would write every page that it reads to the WAL to set its hint bits; a standby does not
     copy.stop()
     (copy.path / "standby.signal").touch()
     copy.start({"hot_standby": "on", "recovery_target_timeline": "current"})
-    return {
-        **partial.load_selection_into_primary(copy, selection, request["primary"]),
-        "target": selection.target,
-    }
+    return partial.load_selection_into_primary(copy, selection, request.primary)
 
 
 def start_restored_instance() -> None:
@@ -204,7 +222,7 @@ def start_restored_instance() -> None:
     _restored_instance().start()
 
 
-def prepare_cutover(name: str, roles: dict[str, dict[str, str]]) -> int:
+def prepare_cutover(name: str, roles: Mapping[str, LoginRole]) -> int:
     """Prepare a copy, or the data kept for an undo, to be started by Patroni. Return its timeline."""
     copy = Instance(datadirs.copy_path(name))
     if name == datadirs.RESTORED:
@@ -220,19 +238,22 @@ def prepare_cutover(name: str, roles: dict[str, dict[str, str]]) -> int:
     return host.control_data(copy.path).timeline
 
 
-def prepare_bootstrap(request: dict[str, Any]) -> None:
+def prepare_bootstrap(request: PrepareBootstrap) -> None:
     """Prepare the copy to be the first data of a new cluster; Patroni's bootstrap command only renames it."""
-    copy, job = _restored_instance(), Job("restore")
-    restored = job.state()["request"]
+    copy = _restored_instance()
+    job = Job(RestoreCopy.command)
+    restored = from_json(RestoreCopy, job.state().request)
     copy.start()
-    promotion.set_passwords(copy, request["roles"])
+    promotion.set_passwords(copy, request.roles)
     job.cancel()  # from here on the copy cannot be started again in this container
-    if request["clone"]:
-        promotion.detach_from_source(copy, request["roles"])
+    if request.clone:
+        promotion.detach_from_source(copy, request.roles)
     else:
         copy.stop()
-        timeline, lost = host.control_data(copy.path).timeline, Position(restored["timeline"], 0, EPOCH)
-        Spool(restored["stanza"]).add_marker(Cutover(timeline, datetime.now(UTC), lost).file_name)
+        timeline = host.control_data(copy.path).timeline
+        lost = Position(restored.timeline, 0, EPOCH)
+        spool = Spool(restored.stanza or host.own_stanza())
+        spool.add_marker(Cutover(timeline, datetime.now(UTC), lost).file_name)
     host.remove_durably(copy.path / "patroni.dynamic.json")
     copy.log.unlink()
     tablespaces.move(copy.path, host.DATA)

@@ -9,10 +9,13 @@ from datetime import UTC, datetime
 from threading import Thread
 from typing import Any
 
-from kbpg.backup.agent import AgentError, backups, cluster, datadirs, host
+from kbpg.agent.codec import from_json
+from kbpg.agent.protocol import AgentError, describe_error
+from kbpg.backup.agent import backups, cluster, datadirs, host
 from kbpg.backup.agent.catalog import SeenBackup
 from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.jobs import FAILED, INTERRUPTED, Job, describe_error
+from kbpg.backup.agent.jobs import Job
+from kbpg.backup.agent.messages import FAILED, INTERRUPTED, RestoreCopy, RestoreTest
 from kbpg.backup.agent.repository import NO_BACKUP, OK, Repo, combined_info, repos, unreachable_repositories
 from kbpg.backup.agent.schedule import backup_due, restore_test_due
 from kbpg.backup.agent.sources import WalSources
@@ -199,16 +202,16 @@ class BackupScheduler:
 
 def schedule_restore_test(status: LocalStatus | None) -> None:
     """Clean up after a killed test, and start one that is due, on the streaming replica whose name sorts first."""
-    job, state = Job("test"), host.read_state("state")
+    job, state = Job(RestoreTest.command), host.read_state("state")
     last = job.state()
     if job.is_running():
         return
-    if last.get("status") == INTERRUPTED:
+    if last.status == INTERRUPTED:
         job.cancel()
     if (leftover := datadirs.copy_path(datadirs.TESTED)).exists():
         datadirs.delete_copy_if_primary_runs(leftover)
     # The list of backups must be newer than the last test, or it lacks that test's result
-    if status is None or not status.timeline or not state.get("info") or state["at"] <= last.get("at", ""):
+    if status is None or not status.timeline or not state.get("info") or state["at"] <= (last.at or ""):
         return
     history, now = local_history(status.timeline), datetime.now(UTC)
     due = [
@@ -219,22 +222,25 @@ def schedule_restore_test(status: LocalStatus | None) -> None:
         )
     ]
     if status.primary or not due:
-        if host.settings().prove_every or time.time() - last.get("finished", 0) > RETRY_INTERVAL:
+        if host.settings().prove_every or time.time() - (last.finished or 0) > RETRY_INTERVAL:
             (host.STATE / "restore-test.json").unlink(missing_ok=True)
         return
-    if last.get("status") == FAILED:
-        if time.time() - last["finished"] < max(POLL_INTERVAL, 20 * (last["finished"] - last["started"])):
+    if last.status == FAILED and last.finished:
+        if time.time() - last.finished < max(POLL_INTERVAL, 20 * (last.finished - last.started)):
             return
-        due.sort(key=lambda number: number == last["request"].get("repository"))
+        failed = from_json(RestoreTest, last.request)
+        due.sort(key=lambda number: number == failed.repository)
     streaming = [each for each in cluster.members() if each.get("state") == "streaming"]
     # A replica-only host may be smaller, or need its disk for a restore
     voters = [each for each in streaming if not each.get("tags", {}).get("nofailover")]
     replicas = sorted(each["name"] for each in voters or streaming)
-    in_use = any(host.DATA.parent.glob("pgdata.before-*/postmaster.pid")) or Job("restore").is_running()
+    in_use = (
+        any(host.DATA.parent.glob("pgdata.before-*/postmaster.pid")) or Job(RestoreCopy.command).is_running()
+    )
     if (
         replicas[:1] == [cluster.local_node_name()]
         and not in_use
         and not datadirs.copy_path(datadirs.RESTORED).exists()
     ):
         host.log(f"starting a restore test of repository {due[0]}")
-        job.start({"repository": due[0]})
+        job.start(RestoreTest(due[0]))

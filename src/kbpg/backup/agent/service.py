@@ -9,10 +9,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from threading import Thread
 
-from kbpg.backup.agent import AgentError, cluster, datadirs, host, promotion
+from kbpg.agent.protocol import AgentError, describe_error
+from kbpg.backup.agent import cluster, datadirs, host, promotion
 from kbpg.backup.agent.catchup import fetch_removed_wal
 from kbpg.backup.agent.cluster import LocalStatus
-from kbpg.backup.agent.jobs import describe_error
 from kbpg.backup.agent.scheduler import BackupScheduler, request_poll, schedule_restore_test
 from kbpg.backup.agent.spool import Spool, file_age
 from kbpg.backup.agent.uploader import Uploader, clean_spool

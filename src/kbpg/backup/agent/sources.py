@@ -14,7 +14,8 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
-from kbpg.backup.agent import AgentError, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import host
 from kbpg.backup.agent.catalog import Catalog, Cutover, SeenBackup
 from kbpg.backup.agent.planner import MISSING_WAL, Planner, WalRecord
 from kbpg.backup.agent.repository import ArchivedFile, Repo, repos

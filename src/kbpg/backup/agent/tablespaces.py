@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from kbpg.backup.agent import AgentError, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import host
 
 PRIVATE_DIRECTORY = ".kbpg"
 

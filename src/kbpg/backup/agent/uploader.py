@@ -11,7 +11,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from kbpg.backup.agent import AgentError, cluster, host
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import cluster, host
+from kbpg.backup.agent.messages import ArchiveRepair
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
 from kbpg.backup.agent.sources import conflict_marker
 from kbpg.backup.agent.spool import Spool, contains_named_segment, file_age, ready_files
@@ -151,11 +153,8 @@ def flush() -> None:
                 upload_if_missing(repo, path, archived.get(path.name))
 
 
-def repair_conflicts() -> dict[str, list[str]]:
-    """Move archived segments that differ from the primary's to this host; the uploader then replaces them.
-
-    Return their names (`segments`), and the paths that kbpg must delete on the repository server (`on_server`).
-    """
+def repair_conflicts() -> ArchiveRepair:
+    """Move archived segments that differ from the primary's to this host; the uploader then replaces them."""
     spool, segments, on_server = Spool(host.own_stanza()), set[str](), []
     ready = {each.name: each for each in ready_files(host.DATA) if is_segment(each.name)}
     for repo in repos():
@@ -175,7 +174,7 @@ def repair_conflicts() -> dict[str, list[str]]:
             else:
                 repo.remove(theirs)
             segments.add(name)
-    return {"segments": sorted(segments), "on_server": on_server}
+    return ArchiveRepair(sorted(segments), on_server)
 
 
 def clean_spool() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -316,7 +316,7 @@ def _restore_to_target(
     if copy.earlier and copy.target.kind == "latest":
         console.log([Line("this copy was started earlier, and lacks the commits since then", Style.WARNING)])
     with _mention_kept_copy_on_error(console, KbpgError):
-        if show and not copy.earlier.get("selection"):
+        if show and not (copy.earlier and copy.earlier.selection):
             database = request.database or site.context.inventory.cluster.database
             console.log(
                 [Line(line) for line in restore_copy.query_copy(site, copy, show, database).splitlines()]
@@ -336,7 +336,7 @@ def _restore_to_target(
 
 
 def _restored_copy_to_json(copy: RestoredCopy) -> dict[str, Any]:
-    return {"reused": bool(copy.earlier), "recovered": dict(copy.recovered)}
+    return {"reused": bool(copy.earlier), "recovered": asdict(copy.recovered)}
 
 
 def _confirm_fewer_replicas(options: Options, console: Console, ground: CopyPlacement) -> None:
@@ -363,13 +363,14 @@ def _load_partial_restore(
     restore_copy.discard_copy(site, copy.change.to)
     delayed_replica.resume_replay(site)
     console.stop_spinner()
-    target, rows = loaded["target"], loaded["rows"]
+    target = loaded.target
+    rows = loaded.rows
     if options.json:
         names = {"database": database if part else target, "schema": target if part else None}
         console.print_json({**names, "rows": rows, **_restored_copy_to_json(copy)})
         return
     place = f"schema {target} of {database}" if part else f"database {target}"
-    counts = f"{format_count(loaded['tables'], 'table')}, {format_count(rows, 'row')}"
+    counts = f"{format_count(loaded.tables, 'table')}, {format_count(rows, 'row')}"
     lines = [Line(f"restored {part or database} into {place}: {counts}", Style.GOOD)]
     if "." in part:
         schema, _, name = part.partition(".")

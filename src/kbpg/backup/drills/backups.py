@@ -106,7 +106,7 @@ def wait_until_wal_archived(scene: RunningDrill) -> None:
     began = scene.clock()
     site, primary = scene.ground.site, scene.ground.current_primary()
     restore_copy.await_archived(
-        site, primary, restore_copy.commit_and_switch_wal(site, primary)["segment"], ARCHIVE_TIMEOUT
+        site, primary, restore_copy.commit_and_switch_wal(site, primary).segment, ARCHIVE_TIMEOUT
     )
     scene.happened("archived", f"all WAL was archived {scene.clock() - began:.1f} s after the outage ended")
 

@@ -8,6 +8,14 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.agent.messages import (
+    CheckArchiving,
+    Expire,
+    ListBackups,
+    RecordPredecessor,
+    RepairArchive,
+    TakeBackup,
+)
 from kbpg.backup.operations.restore_copy import await_archived
 from kbpg.backup.services import agent
 from kbpg.backup.services.pgbackrest import (
@@ -72,59 +80,46 @@ def read_repository_contents(site: Site) -> RepositoryContents:
 
 
 def _read_repository_contents_from(site: Site, name: str) -> RepositoryContents:
-    found, backup = agent.call_agent(site.hosts[name], "info", timeout=3600), site.context.inventory.backup
-    if "window" not in found:
-        raise agent.outdated_agent_error(site.hosts[name])
-    every = parse_stanzas(found["info"])
-    own = next((each for each in every if each.name == found["stanza"]), Stanza(found["stanza"]))
-    fact, reaches_now = (
-        SafeFact(site.context.superuser_login()),
-        any(not each["to"] for each in found["window"]),
-    )
+    found = agent.call_agent(site.hosts[name], ListBackups())
+    backup = site.context.inventory.backup
+    every = parse_stanzas(found.info)
+    own = next((each for each in every if each.name == found.stanza), Stanza(found.stanza))
+    fact = SafeFact(site.context.superuser_login())
+    reaches_now = any(not each["to"] for each in found.window)
     safe = site.read(fact, name) if reaches_now else None
-    if safe and found["spooled"]:  # PostgreSQL counts these segments as archived
+    if safe and found.spooled:  # PostgreSQL counts these segments as archived
         safe = replace(safe, archived=None)
     return RepositoryContents(
         own,
         [each for each in every if each is not own],
         [each.type for each in backup.repositories] if backup else [],
-        found["window"],
-        found["gaps"],
+        found.window,
+        found.gaps,
         safe.recoverable_until(datetime.now(UTC)) if safe else None,
     )
 
 
 def back_up(site: Site, progress: agent.OnProgress, *, full: bool = False) -> tuple[SeenBackup, list[str]]:
     """Take a backup in every repository. Return the last one, and the relations with corrupt pages."""
-    request = {"type": "full" if full else "incr"}
-    result = agent.run_job(
-        _primary_host(site), "backup", request, progress, backup_container_name(site.context)
-    )
-    return SeenBackup.parse(result["backup"]), result["corrupt"]
+    request = TakeBackup("full" if full else "incr")
+    result = agent.run_job(_primary_host(site), request, progress, backup_container_name(site.context))
+    return SeenBackup.parse(result.backup), result.corrupt
 
 
 def check_wal_archiving(site: Site) -> None:
     """Verify that a WAL segment reaches every repository."""
-    agent.call_agent(_primary_host(site), "check", timeout=600, container=backup_container_name(site.context))
+    agent.call_agent(_primary_host(site), CheckArchiving(), backup_container_name(site.context))
 
 
 def expire(site: Site, keep_full: int = 0) -> list[str]:
     """Apply the retention policy now, or keep only `keep_full` full backups. Return the expired backups."""
     container = backup_container_name(site.context)
-    return list(
-        agent.call_agent(
-            _primary_host(site),
-            "expire",
-            str(keep_full),
-            timeout=agent.LONG_COMMAND_TIMEOUT,
-            container=container,
-        )
-    )
+    return agent.call_agent(_primary_host(site), Expire(keep_full), container)
 
 
 def record_predecessor(site: Site, identifier: str) -> None:
     """Let the backups of the cluster with this system identifier expire, because an upgrade has replaced it."""
-    agent.call_agent(_primary_host(site), "record-predecessor", identifier, timeout=600)
+    agent.call_agent(_primary_host(site), RecordPredecessor(identifier))
 
 
 def repair_wal_archive(site: Site) -> list[str]:
@@ -132,11 +127,11 @@ def repair_wal_archive(site: Site) -> list[str]:
     primary, server = _primary_host(site), site.context.inventory.repository_host
     if server and server.name not in site.hosts:
         raise Refused(f"{server.name}, which holds the repository, is unreachable", hint="kbpg diagnose")
-    found = agent.call_agent(primary, "repair", timeout=3600)
-    if server and (paths := [f"{CONTAINER_REPOSITORY_DIR}/{path}" for path in found["on_server"]]):
+    found = agent.call_agent(primary, RepairArchive())
+    if server and (paths := [f"{CONTAINER_REPOSITORY_DIR}/{path}" for path in found.on_server]):
         site.hosts[server.name].run(
             ["docker", "exec", repository_server_name(site.context), "rm", "-f", *paths]
         )
-    if found["segments"]:
-        await_archived(site, primary.name, found["segments"][-1])
-    return list(found["segments"])
+    if found.segments:
+        await_archived(site, primary.name, found.segments[-1])
+    return found.segments

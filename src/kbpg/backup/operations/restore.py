@@ -12,6 +12,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import dataclass, field, replace
 
+from kbpg.backup.agent.messages import PrepareCutover, SwapInCopy
 from kbpg.backup.operations.restore_copy import (
     COPY_START_TIMEOUT,
     ELECTION_TIMEOUT,
@@ -34,7 +35,7 @@ from kbpg.backup.operations.restore_stop import (
     stop_postgres_command,
     stop_replica,
 )
-from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent, login_roles
+from kbpg.backup.services.agent import call_agent, login_roles
 from kbpg.backup.services.restore_state import (
     COPY,
     CUTTING_OVER,
@@ -113,9 +114,7 @@ def _prepare_copy_for_cutover(site: Site, change: Cutover) -> Cutover:
     fact = RolesFact(site.context.superuser_login())
     live = site.read(fact, change.leaving) if change.leaving else None
     roles = login_roles(site.context.credentials, live or {})
-    timeline = call_agent(
-        site.hosts[change.to], "prepare-cutover", change.name, data=roles, timeout=LONG_COMMAND_TIMEOUT
-    )
+    timeline = call_agent(site.hosts[change.to], PrepareCutover(change.name, roles))
     if timeline <= change.timeline:
         raise Refused(
             f"the restored data would reuse timeline {timeline}: a timeline history file is missing",
@@ -188,9 +187,9 @@ def _start_copy(site: Site, change: Cutover) -> None:
             stop_postgres(host, "fast", check=True)
         elif not has_placeholder(site, change.to):
             stop_replica(site, change.to)
-        call_agent(host, "take-place", change.name, change.stamp, timeout=LONG_COMMAND_TIMEOUT)
+        call_agent(host, SwapInCopy(change.name, change.stamp))
     else:  # even a paused Patroni keeps trying to recover data that has crashed
-        run_agent_with_patroni_stopped(site, change.to, "take-place", change.name, change.stamp)
+        run_agent_with_patroni_stopped(site, change.to, SwapInCopy(change.name, change.stamp))
         node = NodeFact(site.context.inventory.ports.patroni)
         if not site.wait_for(node, change.to, ELECTION_TIMEOUT, lambda status: status.paused):
             raise NotConverged(

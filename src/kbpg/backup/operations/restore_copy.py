@@ -5,13 +5,32 @@ The copy is made by a job on its host. It stays there if kbpg is interrupted, an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC
 from functools import partial
 from typing import Any
 
+from kbpg.backup.agent.messages import (
+    DONE,
+    RUNNING,
+    ExistingCopy,
+    FindCopy,
+    FindEndOfWal,
+    FlushWal,
+    LatestCommit,
+    Loaded,
+    LoadSelection,
+    PlannedRestore,
+    PlanRestore,
+    Recovered,
+    RemoveCopy,
+    RestoreCopy,
+    RestoreGoal,
+    Selection,
+    StartCopy,
+)
 from kbpg.backup.agent.planner import MISSING_WAL, Target
 from kbpg.backup.operations.delayed_replica import pause_replay
 from kbpg.backup.operations.restore_placement import (
@@ -40,6 +59,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.operations.reinit import start_container
+from kbpg.services.agent_client import AgentFailed
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
@@ -69,12 +89,12 @@ class CopyRequest:
 
 @dataclass(frozen=True)
 class RestoredCopy:
-    """A running copy on `change.to`. `recovered` is where recovery stopped; `earlier` its job, if it was reused."""
+    """A running copy on `change.to`. `recovered` is where recovery stopped; `earlier` is set if it was reused."""
 
     change: Cutover
     target: Target
-    recovered: Mapping[str, Any]
-    earlier: Mapping[str, Any]
+    recovered: Recovered
+    earlier: ExistingCopy | None
 
 
 def restore_or_reuse_copy(
@@ -86,36 +106,34 @@ def restore_or_reuse_copy(
     primary, timeline = _await_primary(site, required=bool(request.database))
     change = pending_restore(site)
     earlier = (
-        agent.call_agent(site.hosts[change.to], "copy-state") if change and change.to in site.hosts else {}
+        agent.call_agent(site.hosts[change.to], FindCopy()) if change and change.to in site.hosts else None
     )
     # After a failover the copy and the new primary may have the same timeline number
     valid = change and (request.database or (change.leaving, change.timeline) == (primary, timeline))
     valid = valid and change and (request.database or change.to in site.context.topology.promotable)
-    if change and valid and is_reusable(earlier, request):
+    if change and valid and earlier and is_reusable(earlier, request):
         site.say(f"{change.to}: reusing the copy of the restore that began at {change.stamp}")
-        target, job = Target(**earlier["request"]["target"]), None
+        job = earlier.request
     else:
-        target, earlier = request.target, {}
+        earlier = None
         change, job = _plan_and_reserve_host(site, request, primary, timeline, confirm)
     try:
-        recovered = agent.run_job(site.hosts[change.to], "restore", job, progress)
-    except agent.AgentFailed:
-        if not agent.call_agent(site.hosts[change.to], "copy-state"):
+        recovered = agent.run_job(site.hosts[change.to], job, progress, attach=earlier is not None)
+    except AgentFailed:
+        if not agent.call_agent(site.hosts[change.to], FindCopy()):
             discard_copy(site, change.to)
         raise
-    return RestoredCopy(change, target, recovered, earlier)
+    return RestoredCopy(change, job.target, recovered, earlier)
 
 
-def is_reusable(job: Mapping[str, Any], request: CopyRequest) -> bool:
-    """Return whether the copy of an earlier `job` answers this request."""
-    if not job or job["request"].get("replica", "") != request.replica:
+def is_reusable(copy: ExistingCopy, request: CopyRequest) -> bool:
+    """Return whether the copy of an earlier restore answers this request."""
+    if (copy.request.replica or "") != request.replica:
         return False
-    if (used := job.get("selection")) and (used["database"], used["part"]) != (
-        request.database,
-        request.part,
-    ):
+    renamed = copy.selection
+    if renamed and (renamed.database, renamed.part) != (request.database, request.part):
         return False
-    return agent.is_job_reusable_for_target(job, request.text, request.target)
+    return agent.is_copy_reusable_for_target(copy, request.text, request.target)
 
 
 def current_primary(site: Site) -> tuple[str, int]:
@@ -156,77 +174,78 @@ def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
 
 def _plan_and_reserve_host(
     site: Site, request: CopyRequest, primary: str, timeline: int, confirm: Callable[[CopyPlacement], None]
-) -> tuple[Cutover, dict[str, Any]]:
+) -> tuple[Cutover, RestoreCopy]:
     """Plan the recovery and reserve a host for it. Return its state file and the job's request."""
-    job: dict[str, Any] = {"text": request.text, "target": asdict(request.target)}
+    goal = RestoreGoal(text=request.text, target=request.target)
     has_replica = bool(primary) and site.context.inventory.has_failover and not request.replica
     if request.replica:
-        host, job["now"] = request.replica, commit_and_switch_wal(site, primary)
-        job |= {
-            "replica": host,
-            "use_archive": not _await_wal_for_delayed_replica(site, host, primary, job["now"]),
-        }
+        host = request.replica
+        now = commit_and_switch_wal(site, primary)
+        has_all_wal = _await_wal_for_delayed_replica(site, host, primary, now)
+        goal = replace(goal, now=now, replica=host, use_archive=not has_all_wal)
     elif has_replica:
         rooms = read_primary_and_replica_disk_space(site, primary)
         host = max(rooms.keys() - {primary}, key=lambda name: (rooms[name].free, name))
-        job["now"] = commit_and_switch_wal(site, primary)
-        _await_wal_received(site, host, job["now"]["switched"])
+        now = commit_and_switch_wal(site, primary)
+        _await_wal_received(site, host, now.switched)
+        goal = replace(goal, now=now)
     elif primary:
-        host, job["now"] = primary, commit_and_switch_wal(site, primary)
+        host = primary
+        goal = replace(goal, now=commit_and_switch_wal(site, primary))
     else:
         host = _most_advanced_host(site)
-    job |= _plan_recovery(site, host, job)
+    job = RestoreCopy.as_planned(goal, _plan_recovery(site, host, goal))
     # Only now: a mistyped target must not cost an existing copy
     if discard_pending_copy(site):
         return _plan_and_reserve_host(site, request, primary, timeline, confirm)
     if has_replica:
-        ground = require_copy_placement(rooms, primary, job["size"], clients=not request.database)
+        ground = require_copy_placement(rooms, primary, job.size, clients=not request.database)
     else:
         ground, free = CopyPlacement(host), read_disk_space_by_host(site, [host])[host].free
-        if free < disk_space_for_clone(job["size"]):
+        if free < disk_space_for_clone(job.size):
             raise Refused(
-                f"not enough disk space on {host}: {disk_space_for_clone(job['size']) >> 20} MB needed, "
+                f"not enough disk space on {host}: {disk_space_for_clone(job.size) >> 20} MB needed, "
                 f"{free >> 20} free"
             )
     if ground.costs_a_replica:
         confirm(ground)
     if ground.vacated:  # the replica's own WAL goes with its data
-        await_archived(site, primary, job["now"]["segment"])
+        await_archived(site, primary, now.segment)
     change = Cutover(primary, ground.host, COPY, directory_timestamp(), timeline, COPYING)
     restore_progress(site, change).begin(RestorePhase.RESERVE_HOST)
     if ground.vacated:
         replace_data_with_placeholder(site, ground.host)
-    source = "its delayed data" if request.replica else f"backup {job['plan']['backup']}"
+    source = "its delayed data" if request.replica else f"backup {job.plan.backup}"
     RestorePhase.RECOVER.begin(site.say, host=ground.host, source=source)
     return change, job
 
 
-def _await_wal_for_delayed_replica(site: Site, replica: str, primary: str, now: Mapping[str, Any]) -> bool:
+def _await_wal_for_delayed_replica(site: Site, replica: str, primary: str, now: LatestCommit) -> bool:
     """Return whether it has received the commit `now`. If not, give that commit time to reach the archive."""
     node = NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(DELAYED_WAL_TIMEOUT, each=[replica]):
         status = site.read(node, replica)
         if not (status and status.receiving):
             break
-        if status.received_lsn >= now["switched"]:
+        if status.received_lsn >= now.switched:
             return True
     with suppress(NotConverged):  # the target may not need that WAL
-        await_archived(site, primary, now["segment"], DELAYED_WAL_TIMEOUT)
+        await_archived(site, primary, now.segment, DELAYED_WAL_TIMEOUT)
     return False
 
 
-def _plan_recovery(site: Site, host: str, job: Mapping[str, Any], *, flushed: bool = False) -> dict[str, Any]:
+def _plan_recovery(site: Site, host: str, goal: RestoreGoal, *, flushed: bool = False) -> PlannedRestore:
     try:
-        found = dict(agent.call_agent(site.hosts[host], "plan", data=job, timeout=agent.LONG_COMMAND_TIMEOUT))
-    except agent.AgentFailed as error:
+        found = agent.call_agent(site.hosts[host], PlanRestore(goal))
+    except AgentFailed as error:
         if flushed or MISSING_WAL not in error.reason:
-            other = "omit --from-replica to restore from a backup; " * ("replica" in job)
+            other = "omit --from-replica to restore from a backup; " if goal.replica else ""
             raise Refused(error.reason, hint=f"{other}kbpg backup list shows the recovery window") from error
         for name in connected_db_hosts(site):
             with suppress(HostError):
-                agent.call_agent(site.hosts[name], "flush", timeout=agent.LONG_COMMAND_TIMEOUT)
-        return _plan_recovery(site, host, job, flushed=True)
-    for problem in found["skipped"]:
+                agent.call_agent(site.hosts[name], FlushWal())
+        return _plan_recovery(site, host, goal, flushed=True)
+    for problem in found.skipped:
         site.say(f"skipping {problem}")
     return found
 
@@ -234,10 +253,7 @@ def _plan_recovery(site: Site, host: str, job: Mapping[str, Any], *, flushed: bo
 def _most_advanced_host(site: Site) -> str:
     """Return the db host whose own WAL extends the archive furthest."""
     names = site.context.topology.promotable
-    ends = {
-        name: agent.call_agent(site.hosts[name], "end-of-wal", timeout=agent.LONG_COMMAND_TIMEOUT)
-        for name in names
-    }
+    ends = {name: agent.call_agent(site.hosts[name], FindEndOfWal()) for name in names}
     rooms = read_disk_space_by_host(site, names)
     return max(names, key=lambda name: (ends[name], rooms[name].data))
 
@@ -250,20 +266,20 @@ def _fetch_first_row(site: Site, host: str, query: str) -> tuple[Any, ...]:
         raise HostError(host, f"PostgreSQL did not respond: {error.reason}", hint="kbpg status") from None
 
 
-def commit_and_switch_wal(site: Site, primary: str) -> dict[str, Any]:
+def commit_and_switch_wal(site: Site, primary: str) -> LatestCommit:
     """Commit a transaction and switch the WAL segment: recovery to any earlier time stops before that commit."""
     query = "select pg_current_xact_id()::text, clock_timestamp(), pg_current_wal_insert_lsn()::text"
     _, time, lsn = _fetch_first_row(site, primary, query)
     switched, segment = _fetch_first_row(
         site, primary, "select lsn::text, pg_walfile_name(lsn) from pg_switch_wal() as lsn"
     )
-    return {
-        "timeline": timeline_of(segment),
-        "lsn": parse_lsn(lsn),
-        "time": time.astimezone(UTC).isoformat(),
-        "switched": parse_lsn(switched),
-        "segment": segment,
-    }
+    return LatestCommit(
+        timeline=timeline_of(segment),
+        lsn=parse_lsn(lsn),
+        time=time.astimezone(UTC).isoformat(),
+        switched=parse_lsn(switched),
+        segment=segment,
+    )
 
 
 def _await_wal_received(site: Site, replica: str, lsn: int, seconds: float = 120.0) -> None:
@@ -289,7 +305,7 @@ def await_archived(site: Site, primary: str, segment: str, seconds: float = 120.
 def query_copy(site: Site, copy: RestoredCopy, statement: str, database: str) -> str:
     """Run SQL on the copy and return psql's output. Raises `HostError`."""
     host, superuser = site.hosts[copy.change.to], site.context.credentials.superuser
-    agent.call_agent(host, "start-copy", timeout=agent.LONG_COMMAND_TIMEOUT)
+    agent.call_agent(host, StartCopy())
     psql = ["psql", "-X", "-v", "ON_ERROR_STOP=1", "-h", "/run/postgresql", "-U", superuser, "-d", database]
     output = host.run(
         ["docker", "exec", "-i", PGBACKREST, *psql], stdin=statement.encode(), timeout=3600, check=False
@@ -299,20 +315,23 @@ def query_copy(site: Site, copy: RestoredCopy, statement: str, database: str) ->
     return output.stdout
 
 
-def load_partial_restore(site: Site, copy: RestoredCopy, request: CopyRequest) -> dict[str, Any]:
-    """Load the requested part into the primary; return its new name (`target`), `tables` and `rows`.
+def load_partial_restore(site: Site, copy: RestoredCopy, request: CopyRequest) -> Loaded:
+    """Load the requested part into the primary, under a new name.
 
     Raises `HostError`; nothing was loaded then, and the copy is kept.
     """
     stamp = directory_timestamp().lower()[:15]
     # PostgreSQL truncates names at 63 bytes
     prefix = "restored" if request.part else request.database.encode()[:47].decode(errors="ignore")
-    selection = {"database": request.database, "part": request.part, "target": f"{prefix}_{stamp}"}
+    selection = Selection(request.database, request.part, f"{prefix}_{stamp}")
+    started = False
+    if copy.earlier and copy.earlier.selection:
+        selection = copy.earlier.selection
+        started = copy.earlier.load.status in (RUNNING, DONE)
     address = str(site.context.inventory.host(find_primary(site)).address)
-    job = {"selection": copy.earlier.get("selection") or selection, "primary": address}
-    started = copy.earlier.get("selection") and copy.earlier["load"].get("status") in ("running", "done")
+    job = LoadSelection(selection, address)
     RestorePhase.LOAD.begin()
-    return dict(agent.run_job(site.hosts[copy.change.to], "load", None if started else job, lambda *_: None))
+    return agent.run_job(site.hosts[copy.change.to], job, lambda *_: None, attach=started)
 
 
 def discard_pending_copy(site: Site) -> str:
@@ -322,7 +341,7 @@ def discard_pending_copy(site: Site) -> str:
         return ""
     site.say(f"{change.to}: removing the copy of the restore that began at {change.stamp}")
     vacated = has_placeholder(site, change.to)
-    agent.call_agent(site.hosts[change.to], "remove", COPY, "--force", timeout=agent.LONG_COMMAND_TIMEOUT)
+    agent.call_agent(site.hosts[change.to], RemoveCopy(COPY, force=True))
     discard_copy(site, change.to)
     if vacated:
         await_replicas(site)
@@ -332,7 +351,7 @@ def discard_pending_copy(site: Site) -> str:
 def discard_copy(site: Site, host: str) -> None:
     """Remove the copy. A host whose data was removed for it becomes a replica again. Raises `HostError`."""
     removed = False
-    remove = partial(agent.call_agent, site.hosts[host], "remove", COPY, timeout=agent.LONG_COMMAND_TIMEOUT)
+    remove = partial(agent.call_agent, site.hosts[host], RemoveCopy(COPY))
     # The agent refuses until there is a primary, because the copy might be the only data left
     with suppress(HostError):
         site.poll(ELECTION_TIMEOUT, each=[host]).retry(remove, HostError)

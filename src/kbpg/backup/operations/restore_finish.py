@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 
+from kbpg.backup.agent.messages import DiscardData, KeepForUndo, RecordCutover, ResumeArchiving
 from kbpg.backup.operations.restore_placement import (
     add_placeholder_if_disk_full,
 )
@@ -19,7 +20,7 @@ from kbpg.backup.operations.restore_stop import (
     stop_patroni,
     stop_postgres,
 )
-from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent
+from kbpg.backup.services.agent import call_agent
 from kbpg.backup.services.restore_state import (
     Cutover,
     RestorePhase,
@@ -43,7 +44,7 @@ def finish_cutover(site: Site, change: Cutover, *, set_aside: bool = False) -> N
     restore_progress(site, change).begin(RestorePhase.KEEP_OLD_DATA)
     has_old_primary = change.leaving and not change.is_in_place
     try:
-        call_agent(site.hosts[change.to], "let-archive")
+        call_agent(site.hosts[change.to], ResumeArchiving())
         if has_old_primary:
             _retire_old_primary(site, change)
         else:
@@ -61,7 +62,7 @@ def finish_cutover(site: Site, change: Cutover, *, set_aside: bool = False) -> N
     with nullcontext() if set_aside else reported_only(site):
         await_replicas(site)
         clone_delayed_replicas(site)
-    call_agent(site.hosts[change.to], "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
+    call_agent(site.hosts[change.to], DiscardData("pgdata.replica"))
     RestorePhase.CLEAN_UP.begin()
     remove_state_files(site, change.to)
     restart_pending_replicas(site)
@@ -98,22 +99,17 @@ def _keep_old_data_for_undo(site: Site, change: Cutover, name: str) -> None:
     """Finish setting the replaced data on `name` aside, and record where it ended. Raises `HostError`."""
     if not change.new_timeline:  # begun by an older version, whose agent is still installed
         return
-    flags = [] if change.leaving else ["--no-primary"]
-    marker = call_agent(
-        site.hosts[name],
-        "keep-for-undo",
-        change.stamp,
-        str(change.new_timeline),
-        *flags,
-        timeout=LONG_COMMAND_TIMEOUT,
-    )
+    request = KeepForUndo(change.stamp, change.new_timeline, no_primary=not change.leaving)
+    marker = call_agent(site.hosts[name], request)
+    if marker is None:
+        return
 
     def record(host: str) -> None:
         with nullcontext() if host == change.to else reported_only(site):
-            call_agent(site.hosts[host], "record-cutover", marker)
+            call_agent(site.hosts[host], RecordCutover(marker))
 
-    if marker:  # on every host: the next restore needs it even if the repository is read-only
-        parallel_map(record, connected_db_hosts(site, first=change.to))
+    # On every host: the next restore needs it even if the repository is read-only
+    parallel_map(record, connected_db_hosts(site, first=change.to))
 
 
 def _retire_old_primary(site: Site, change: Cutover) -> None:

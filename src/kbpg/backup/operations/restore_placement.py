@@ -8,10 +8,18 @@ a Raft member but does not clone.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, agent_command_line, call_agent
+from kbpg.backup.agent.messages import (
+    AddPlaceholder,
+    BackupRequest,
+    HoldsLeaderLock,
+    RemoveCopy,
+    RemovePlaceholder,
+)
+from kbpg.backup.services.agent import BackupAgentClient, call_agent
 from kbpg.backup.services.restore_state import connected_db_hosts
 from kbpg.cluster.replicas import ReplicaInspector, RoomFact, disk_space_for_clone, list_switchover_candidates
 from kbpg.engine.facts import NotKnown
@@ -118,11 +126,11 @@ def replace_data_with_placeholder(site: Site, host: str) -> None:
         )
     require_safe_to_stop_patroni(site, watch, seen)
     site.say(f"{host}: removing the replica's data to free disk space for the copy")
-    run_agent_with_patroni_stopped(site, host, "hold-place", "--vacate")
+    run_agent_with_patroni_stopped(site, host, AddPlaceholder(vacate=True))
     # This waits until the local Patroni knows the primary, which the removal requires
-    call_agent(remote, "holds-lock", timeout=30)
+    call_agent(remote, HoldsLeaderLock())
     require_data_replaceable(site, watch, host)
-    call_agent(remote, "remove", "vacated", timeout=LONG_COMMAND_TIMEOUT)
+    call_agent(remote, RemoveCopy("vacated"))
 
 
 def add_placeholder_if_disk_full(site: Site, host: str, like: str) -> bool:
@@ -132,18 +140,18 @@ def add_placeholder_if_disk_full(site: Site, host: str, like: str) -> bool:
     """
     rooms = read_disk_space_by_host(site, [host, like])
     if rooms[host].data + rooms[host].free < disk_space_for_clone(rooms[like].data):
-        run_agent_with_patroni_stopped(site, host, "hold-place")
+        run_agent_with_patroni_stopped(site, host, AddPlaceholder())
     return has_placeholder(site, host)
 
 
-def run_agent_with_patroni_stopped(site: Site, host: str, *words: str) -> None:
+def run_agent_with_patroni_stopped(site: Site, host: str, request: BackupRequest[None]) -> None:
     """Run a backup agent command while Patroni is stopped. It completes even if kbpg dies. Raises `HostError`."""
-    command = " ".join(agent_command_line(*words))
+    command = shlex.join(BackupAgentClient(site.hosts[host]).command_line(request)) + " >/dev/null"
     script = (
         f"trap '' HUP PIPE; docker stop --time {PATRONI_STOP_TIMEOUT} {PATRONI} >/dev/null && {command}; status=$?; "
         f"docker start {PATRONI} >/dev/null && exit $status"
     )
-    site.hosts[host].run(["sh", "-c", script], timeout=LONG_COMMAND_TIMEOUT)
+    site.hosts[host].run(["sh", "-c", script], timeout=request.timeout)
 
 
 def has_placeholder(site: Site, host: str) -> bool:
@@ -167,6 +175,6 @@ def hosts_with_placeholder(site: Site, among: Sequence[str] = ()) -> list[str]:
 def remove_placeholder(site: Site, host: str) -> None:
     """Remove the placeholder, so that Patroni clones the primary. Raises `HostError`."""
     site.hosts[host].run(["docker", "start", PATRONI])
-    call_agent(site.hosts[host], "holds-lock", timeout=30)
-    call_agent(site.hosts[host], "give-place", timeout=LONG_COMMAND_TIMEOUT)
+    call_agent(site.hosts[host], HoldsLeaderLock())
+    call_agent(site.hosts[host], RemovePlaceholder())
     site.say(f"{host}: cloning the primary to become a replica again")

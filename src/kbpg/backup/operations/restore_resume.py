@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from kbpg.backup.agent.messages import DiscardData, HoldsLeaderLock, RevertSwap
 from kbpg.backup.operations.restore_copy import (
     COPY_START_TIMEOUT,
     ELECTION_TIMEOUT,
@@ -23,7 +24,7 @@ from kbpg.backup.operations.restore_rollback import (
 from kbpg.backup.operations.restore_stop import (
     is_old_data_set_aside,
 )
-from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent
+from kbpg.backup.services.agent import call_agent
 from kbpg.backup.services.restore_state import (
     ABANDONED,
     ABANDONING,
@@ -93,7 +94,7 @@ def _finish_or_roll_back(site: Site, change: Cutover) -> None:
     if rolled_back:
         remove_state_files(site, change.to)
         site.say(ROLLED_BACK)
-        call_agent(host, "holds-lock", timeout=30)  # waits until there is a primary
+        call_agent(host, HoldsLeaderLock())  # waits until there is a primary
         with reported_only(site):
             await_replicas(site)
     else:
@@ -129,7 +130,7 @@ def _ensure_restored_primary(site: Site, change: Cutover) -> str:
     """
     host, node = site.hosts[change.to], NodeFact(site.context.inventory.ports.patroni)
     for _ in site.poll(ELECTION_TIMEOUT, each=[change.to]):
-        if call_agent(host, "holds-lock", timeout=30):
+        if call_agent(host, HoldsLeaderLock()):
             return change.to
         with suppress(Refused):
             if (leading := find_primary(site)) != change.to:
@@ -145,12 +146,12 @@ def _clean_up_abandoned_copy(site: Site, change: Cutover) -> None:
     if host := site.hosts.get(change.to):
         location = read_copy_location(site, change)
         if location == "led":  # Patroni has rewound the copy, which follows the original data now
-            call_agent(host, "discard", "pgdata.replica", timeout=LONG_COMMAND_TIMEOUT)
+            call_agent(host, DiscardData("pgdata.replica"))
         elif location != "beside":
             if location == "instead" and change.name == COPY:
                 # Patroni hangs if it is stopped while it starts, and this data needs no clean shutdown
                 host.run(["docker", "stop", "--time", "5", PATRONI], check=False)
-            run_agent_with_patroni_stopped(site, change.to, "give-back", change.name, change.stamp)
+            run_agent_with_patroni_stopped(site, change.to, RevertSwap(change.name, change.stamp))
         host.run(["docker", "start", PATRONI])
         if change.name == COPY:
             discard_copy(site, change.to)

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
+from kbpg.backup.agent.messages import HoldsLeaderLock, ReinstateOldData, RevertSwap
 from kbpg.backup.operations.restore_copy import (
     discard_copy,
 )
@@ -16,7 +17,7 @@ from kbpg.backup.operations.restore_stop import (
     stop_patroni,
     stop_postgres,
 )
-from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent
+from kbpg.backup.services.agent import call_agent
 from kbpg.backup.services.restore_state import (
     ABANDONED,
     COPY,
@@ -92,11 +93,11 @@ def roll_back_cutover(site: Site, change: Cutover) -> bool:
     if change.stage == SERVING or (place := read_copy_location(site, change)) == "led":
         return False
     if place != "beside":
-        if call_agent(host, "holds-lock", timeout=30):
+        if call_agent(host, HoldsLeaderLock()):
             return False
         if not stop_postgres(host, "fast"):
             stop_postgres(host, "immediate")
-    call_agent(host, "give-back", change.name, change.stamp, timeout=LONG_COMMAND_TIMEOUT)
+    call_agent(host, RevertSwap(change.name, change.stamp))
     RestorePhase.ROLL_BACK.begin()
     with suppress(HostError):  # it may have lost power; it then gets a clone, and its old data is kept
         _put_back_old_primary_data(site, change)
@@ -115,9 +116,9 @@ def _put_back_old_primary_data(site: Site, change: Cutover) -> None:
     node = NodeFact(site.context.inventory.ports.patroni)
     found = site.read(node, change.leaving)
     if found and found.paused:
-        call_agent(leaving, "bring-back", change.stamp)
+        call_agent(leaving, ReinstateOldData(change.stamp))
     else:  # Patroni may be cloning, and removes the data directory if that fails
-        run_agent_with_patroni_stopped(site, change.leaving, "bring-back", change.stamp)
+        run_agent_with_patroni_stopped(site, change.leaving, ReinstateOldData(change.stamp))
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 
+from kbpg.backup.agent.messages import DiscardData
 from kbpg.backup.operations.delayed_replica import resume_replay
 from kbpg.backup.operations.restore_copy import (
     current_primary,
@@ -14,7 +15,7 @@ from kbpg.backup.operations.restore_placement import (
     remove_placeholder,
 )
 from kbpg.backup.operations.restore_replicas import await_replicas
-from kbpg.backup.services.agent import LONG_COMMAND_TIMEOUT, call_agent
+from kbpg.backup.services.agent import call_agent
 from kbpg.backup.services.restore_state import (
     COPY,
     Cutover,
@@ -49,9 +50,8 @@ def discard_pre_restore_data(site: Site) -> dict[str, list[str]]:
     resume_replay(site)
     for name in list_pre_restore_data(site):
         find_primary(site)
-        removed.setdefault(name, []).extend(
-            call_agent(site.hosts[name], "discard", "pgdata.before", timeout=LONG_COMMAND_TIMEOUT)
-        )
+        discarded = call_agent(site.hosts[name], DiscardData("pgdata.before"))
+        removed.setdefault(name, []).extend(discarded)
     if idle := hosts_with_placeholder(site):
         for name in idle:
             remove_placeholder(site, name)

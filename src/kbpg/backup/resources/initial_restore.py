@@ -6,11 +6,20 @@ The backup is recovered and verified on the first db host before Patroni starts.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
 
 from kbpg.backup.agent.catalog import format_time
+from kbpg.backup.agent.messages import (
+    ExistingCopy,
+    FindCopy,
+    IsArchiving,
+    ListClusters,
+    PlanRestore,
+    PrepareBootstrap,
+    RestoreCopy,
+    RestoreGoal,
+)
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.services import agent
 from kbpg.engine.context import Context
@@ -19,6 +28,7 @@ from kbpg.engine.model import ABSENT, Change, Requirement, Site, Want
 from kbpg.errors import Refused
 from kbpg.resources.container import ContainerSpec
 from kbpg.resources.identity import ClusterRecord
+from kbpg.services.agent_client import AgentFailed
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import BACKUP_CONTAINER
 from kbpg.services.layout import OWNER, PGBACKREST, host_paths
@@ -72,7 +82,7 @@ class RestoredData(ClusterRecord):
         self._start_container(site)
         try:
             identifier = self._restore(site)
-        except (Refused, agent.AgentFailed):
+        except (Refused, AgentFailed):
             self._remove_container(site)
             raise
         self._remove_container(site)
@@ -100,14 +110,12 @@ class RestoredData(ClusterRecord):
         stanza, target = f"{self._source}-{identifier}", self._initial.target
         if not clone:
             _require_source_not_archiving(site, stanza)
-        request: dict[str, Any] = {"text": self._description, "stanza": stanza, "target": asdict(target)}
-        request |= agent.call_agent(site.host, "plan", data=request, timeout=agent.LONG_COMMAND_TIMEOUT)
-        for problem in request["skipped"]:
+        goal = RestoreGoal(text=self._description, target=target, stanza=stanza)
+        request = RestoreCopy.as_planned(goal, agent.call_agent(site.host, PlanRestore(goal)))
+        for problem in request.skipped:
             site.say(f"skipping {problem}; it may hold newer WAL")
-        reuse = self._can_resume_job(agent.call_agent(site.host, "copy-state"), request)
-        site.say(
-            "continuing the earlier restore" if reuse else f"restoring backup {request['plan']['backup']}"
-        )
+        reuse = self._can_resume_job(agent.call_agent(site.host, FindCopy()), request)
+        site.say("continuing the earlier restore" if reuse else f"restoring backup {request.plan.backup}")
         self._write_record(site, "", restores=identifier)
         reported = set[tuple[str, float]]()
 
@@ -116,37 +124,31 @@ class RestoredData(ClusterRecord):
                 reported.add((phase, percent // 10))
                 site.say(f"{phase}: {percent:.0f} %")
 
-        for line in agent.describe_recovery(
-            agent.run_job(site.host, "restore", None if reuse else request, report_progress)
-        ):
+        recovered = agent.run_job(site.host, request, report_progress, attach=reuse)
+        for line in agent.describe_recovery(recovered):
             site.say(line)
         if not clone:
             _require_source_not_archiving(site, stanza)
         roles = agent.login_roles(site.context.credentials, {})
-        agent.call_agent(
-            site.host,
-            "prepare-bootstrap",
-            data={"roles": roles, "clone": clone},
-            timeout=agent.LONG_COMMAND_TIMEOUT,
-        )
+        agent.call_agent(site.host, PrepareBootstrap(roles, clone))
         return identifier
 
-    def _can_resume_job(self, job: Mapping[str, Any], request: Mapping[str, Any]) -> bool:
-        if not job or job["request"].get("stanza") != request["stanza"]:
+    def _can_resume_job(self, copy: ExistingCopy | None, request: RestoreCopy) -> bool:
+        if copy is None or copy.request.stanza != request.stanza:
             return False
         clone, target = self._initial.source is not None, self._initial.target
         # If the lost cluster has archived more since, the copy may lack commits, or reuse its timeline ID
-        if not clone and job["request"]["timeline"] != request["timeline"]:
+        if not clone and copy.request.timeline != request.timeline:
             return False
-        if job["request"]["plan"] == request["plan"]:
+        if copy.request.plan == request.plan:
             return True
-        return (clone or target.kind == "time") and agent.is_job_reusable_for_target(
-            job, self._description, target
+        return (clone or target.kind == "time") and agent.is_copy_reusable_for_target(
+            copy, self._description, target
         )
 
     def _choose_cluster(self, site: Site) -> str:
         """Return the system identifier to restore: the one given now or in an earlier run, or else the only one."""
-        found: dict[str, str] = agent.call_agent(site.host, "clusters")
+        found = agent.call_agent(site.host, ListClusters())
         earlier = self._read_record(site.facts).get("restores")
         chosen = self._initial.identifier or (earlier if earlier in found else "")
         matching = sorted((each for each in found if chosen in ("", each)), key=found.__getitem__)
@@ -166,7 +168,7 @@ class RestoredData(ClusterRecord):
 
 
 def _require_source_not_archiving(site: Site, stanza: str) -> None:
-    if agent.call_agent(site.host, "is-archiving", stanza, timeout=3600):
+    if agent.call_agent(site.host, IsArchiving(stanza)):
         raise Refused(
             f"the cluster {stanza} is still running and archives into this repository",
             hint="stop it first; or, to clone it from its backups: kbpg restore --from ITS_INVENTORY",

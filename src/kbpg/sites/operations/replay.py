@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from kbpg.backup.agent.messages import CompareWithArchive
 from kbpg.backup.services.agent import call_agent
 from kbpg.errors import HostError, Refused
 from kbpg.services.layout import PATRONI
@@ -87,9 +88,9 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
 
 def _compare_with_archive(own: SiteCluster, leader: str, replayed: Replayed) -> Replayed:
     try:
-        found = call_agent(own.site.hosts[leader], "compare-with-archive", str(replayed.lsn))
+        found = call_agent(own.site.hosts[leader], CompareWithArchive(replayed.lsn))
     except HostError as error:
         return Replayed(
             replayed.lsn, replayed.last_commit, archive_errors=(error.message,), agent_failed=True
         )
-    return Replayed(replayed.lsn, replayed.last_commit, found["missing"], tuple(found["errors"]))
+    return Replayed(replayed.lsn, replayed.last_commit, found.missing, tuple(found.errors))

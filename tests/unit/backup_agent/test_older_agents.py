@@ -1,0 +1,150 @@
+"""kbpg calls the agents of earlier releases, from Git. Only repositories, PostgreSQL and Patroni are simulated."""
+
+import functools
+import subprocess
+from pathlib import Path
+
+import pytest
+from tests.fakes.agent_host import STAMP, STANZA
+from tests.fakes.agent_replies import COMMIT
+from tests.fakes.local_agent import LocalHost
+
+import kbpg
+from kbpg.backup.agent import messages
+from kbpg.backup.agent.planner import RecoveryPlan, Target
+from kbpg.backup.services.agent import call_agent, run_job
+from kbpg.errors import HostError
+from kbpg.services.agent_client import AgentFailed
+
+SINGLE_FILE = "1d8b9d5"
+CURRENT = "current"
+PACKAGED = ("60160ab", "98a6183b", "6605ff9a", CURRENT)
+SINGLE_FILE_LAUNCHER = """
+import os, sys
+os.environ["PGDATA"] = os.path.dirname(__file__) + "/data/pgdata"
+sys.path.insert(0, SOURCE + "/../templates/backup")
+import backup
+
+backup.information = backup.timelines = lambda *_: []
+backup.stanza_of = lambda: "kb-7"
+backup.holds_lock = lambda: True
+sys.exit(backup.main())
+"""
+LAUNCHER = """
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+sys.path.insert(0, SOURCE)
+from kbpg.backup.agent import cluster, commands, host, planner, repository, restoring
+
+for name in ("CONFIG", "PATRONI", "STATE", "LIVE_MOUNTS", "TEMPORARY"):
+    setattr(host, name, Path(__file__).with_name(name.lower()))
+host.DATA = Path(__file__).with_name("data") / "pgdata"
+cluster.members = lambda: [{"name": "db-1", "role": "leader", "state": "running"}]
+cluster.local_node_name = lambda: "db-1"
+cluster.local_status = lambda: None
+repository.Repo.info = lambda _: []
+restoring.WalSources.from_all_sources = lambda stanza, down: SimpleNamespace(
+    stanza=stanza,
+    repos=[],
+    errors=["repository 1: no route"],
+    add_partial_segments=lambda: None,
+    catalog=SimpleNamespace(newest_timeline=lambda: 3, history=lambda _: None),
+    planner=SimpleNamespace(
+        plan=lambda target, timeline, now: planner.RecoveryPlan(target.value, 1, 100, timeline, now.lsn),
+        end_of_wal=lambda _: SimpleNamespace(lsn=9),
+        recovery_window=lambda *_: [],
+        describe_gaps=lambda _: [],
+    ),
+)
+
+def recover(copy, sources, plan, progress):
+    copy.path.mkdir()
+    return dict(backup=plan.backup, timeline=1, lsn="0/8", last_commit=None, invalid_databases=[])
+
+restoring.recover = recover
+sys.exit(commands.main())
+"""
+
+
+@pytest.fixture(scope="module")
+def source_of(tmp_path_factory):
+    @functools.cache
+    def extract(release):
+        if release == CURRENT:
+            return Path(kbpg.__file__).parents[1]
+        argv = ["git", "-C", Path(__file__).parents[3], "archive", release, "src", "templates/backup"]
+        archive = subprocess.run(argv, capture_output=True, check=False)
+        if archive.returncode:
+            pytest.skip("needs the Git history")
+        directory = tmp_path_factory.mktemp(release)
+        subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+        return directory / "src"
+
+    return extract
+
+
+@pytest.fixture
+def install(disk, tmp_path, source_of):
+    def install_release(release):
+        code = SINGLE_FILE_LAUNCHER if release == SINGLE_FILE else LAUNCHER
+        launcher = tmp_path / "launcher.py"
+        launcher.write_text(f"SOURCE = {str(source_of(release))!r}\n{code}")
+        return LocalHost(launcher)
+
+    return install_release
+
+
+@pytest.mark.parametrize("release", PACKAGED)
+def test_a_copy_is_restored_and_survives_the_update_of_the_agent(install, release):
+    host = install(release)
+    assert call_agent(host, messages.ListBackups()).stanza == STANZA
+    assert call_agent(host, messages.FindCopy()) is None
+    assert call_agent(host, messages.FindEndOfWal()).timeline == 3
+    goal = messages.RestoreGoal(text="b1", target=Target("backup", "b1"), now=COMMIT)
+    planned = call_agent(host, messages.PlanRestore(goal))
+    assert planned.plan == RecoveryPlan("b1", 1, 100, COMMIT.timeline, COMMIT.lsn)
+    assert planned.down == [1]
+    job = messages.RestoreCopy.as_planned(goal, planned)
+    recovered = run_job(host, job, print)
+    assert recovered.backup == "b1"
+    assert call_agent(host, messages.FindCopy()).request == job
+
+    host = install(CURRENT)
+    assert call_agent(host, messages.FindCopy()).request == job
+    assert run_job(host, job, print, attach=True) == recovered
+
+
+@pytest.mark.parametrize("release", [SINGLE_FILE, *PACKAGED])
+def test_a_cutover_is_rolled_back(install, disk, release):
+    host = install(release)
+    (disk / "pgdata/restored").mkdir(parents=True)
+    (disk / f"pgdata.replica-{STAMP}/original").mkdir(parents=True)
+    assert call_agent(host, messages.HoldsLeaderLock()) is True
+    call_agent(host, messages.RevertSwap("restored", STAMP))
+    assert (disk / "pgdata/original").exists()
+    with pytest.raises(AgentFailed, match="a b"):
+        call_agent(host, messages.RemoveCopy("a b"))
+
+
+@pytest.mark.parametrize("release", ["6605ff9a", CURRENT])
+def test_a_standby_is_compared_with_the_archive(install, release):
+    assert call_agent(install(release), messages.CompareWithArchive(9)) == messages.ArchiveComparison(
+        None, []
+    )
+
+
+@pytest.mark.parametrize(
+    ("release", "message"),
+    [
+        (SINGLE_FILE, messages.ListBackups()),
+        (SINGLE_FILE, messages.FindCopy()),
+        ("60160ab", messages.RecordPredecessor("7")),
+        ("98a6183b", messages.CompareWithArchive(9)),
+    ],
+)
+def test_a_missing_command_or_field_asks_for_apply_all(install, release, message):
+    with pytest.raises(HostError, match="from another version of kbpg") as caught:
+        call_agent(install(release), message)
+    assert caught.value.hint == "kbpg apply-all"
+    assert not isinstance(caught.value, AgentFailed)
