@@ -1,13 +1,13 @@
 """The real command tree, for tests that parse or run a command line without the entry point's error handling."""
 
-from functools import cache
+from functools import cache, partial
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cli.app import build_root_command
 from kbpg.cli.declarations import declarations_of
 from kbpg.engine.options import Options
 
-root_command = cache(build_root_command)
+root_command = cache(partial(build_root_command, CAPABILITIES))
 
 
 def invoke(line, options):
@@ -32,7 +32,7 @@ def required_words(command):
 
 def declared_needs(path):
     """Return the needs of a command's first session."""
-    command = root_command(CAPABILITIES)
+    command = root_command()
     for name in path.split():
         command = command.commands[name]
     return declarations_of(command)[0].sessions[0]

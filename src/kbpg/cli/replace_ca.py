@@ -36,7 +36,7 @@ from kbpg.session import Session
 from kbpg.steps.rotation import certificate_steps
 
 COMMAND = ("credentials", "replace-ca")
-FINISH = (*COMMAND, "--finish")
+FINISH = (*COMMAND, "finish")
 NEW_CA = SharedChange("the new CA", FINISH)
 ROLE_TIMEOUT = 60.0
 

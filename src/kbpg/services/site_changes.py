@@ -17,6 +17,11 @@ from kbpg.services.state_file import StateFile
 PENDING_STATE = StateFile("pending.json")
 """JSON: `changes` lists what this site has, and the other may lack."""
 APPLY_TO_ALL_SITES = ("apply-all", "--all-sites")
+_STORED_SPELLINGS: dict[tuple[str, ...], tuple[str, ...]] = {
+    ("credentials", "replace-ca", "finish"): ("credentials", "replace-ca", "--finish")
+}
+"""A command identifies its change, so the file keeps the spelling that every release recognizes."""
+_CURRENT_SPELLINGS = {stored: current for current, stored in _STORED_SPELLINGS.items()}
 
 
 @dataclass(frozen=True)
@@ -43,7 +48,8 @@ def pending_changes(context: Context, facts: Facts) -> list[SharedChange]:
         file = facts.get_or_none(PENDING_STATE.fact(context), name)
         with suppress(KeyError, TypeError):
             for each in parse_json_object((file and file.text) or "")["changes"]:
-                command = tuple(map(str, each["command"]))
+                stored = tuple(map(str, each["command"]))
+                command = _CURRENT_SPELLINGS.get(stored, stored)
                 found.append(SharedChange(str(each["description"]), command, bool(each["revokes_access"])))
     return list(dict.fromkeys(found))
 
@@ -65,4 +71,8 @@ def clear_pending(site: Site, finished: SharedChange) -> list[HostError]:
 
 def _save(site: Site, changes: Iterable[SharedChange]) -> list[HostError]:
     names = [name for name in site.context.db_names if name in site.hosts]
-    return PENDING_STATE.save(site, names, {"changes": [asdict(each) for each in changes]}, optional=names)
+    return PENDING_STATE.save(site, names, {"changes": [_to_json(each) for each in changes]}, optional=names)
+
+
+def _to_json(change: SharedChange) -> dict[str, object]:
+    return {**asdict(change), "command": _STORED_SPELLINGS.get(change.command, change.command)}

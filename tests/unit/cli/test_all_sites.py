@@ -17,6 +17,7 @@ from tests.unit.cli.conftest import CREDENTIALS, Scenario, Thing
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.replace_ca import NEW_CA
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.certificate_store import load as load_certificates
 from kbpg.credentials.certificate_store import write as write_certificates
@@ -32,7 +33,7 @@ from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
 from kbpg.needs import Situation
 from kbpg.operations import config, standby_first
-from kbpg.services.site_changes import read_pending_changes
+from kbpg.services.site_changes import PENDING_STATE, clear_pending, read_pending_changes, record_pending
 from kbpg.session import Session, read_context
 from kbpg.session.checks import check_declared
 from kbpg.sites.health.status import STATUS
@@ -282,3 +283,13 @@ def test_revocation_fails_if_the_inventory_lacks_an_installed_proxy(pair, revoke
     pair.records = SimpleNamespace(record=SimpleNamespace(revisions=[revision]))
     assert kbpg(A, revoke) == 1
     assert "proxy 192.0.2.99" in capsys.readouterr().err
+
+
+def test_a_pending_ca_is_stored_as_earlier_releases_spell_it(pair):
+    context, _ = read_context(Options(chosen=Path("a/inventory.yaml"), capabilities=CAPABILITIES))
+    site = make_cluster_site(context, pair.hosts, LocalHost())
+    record_pending(site, NEW_CA)
+    assert '"--finish"' in PENDING_STATE.read_all(site).get_or_none(PENDING_STATE.fact(context), "a-db").text
+    assert pair.pending() == ["credentials replace-ca finish"]
+    clear_pending(site, NEW_CA)
+    assert pair.pending() == []

@@ -104,7 +104,7 @@ def test_interrupted_rotation_with_missing_secrets_is_refused(found: ParsedCrede
         CredentialsError, match="now needs additional secrets: POSTGRES_ROLE_LATER_PASS"
     ) as caught:
         rotation.load_unfinished_rotation(found.path, ExtraSecrets((*ROLES, "later")))
-    assert "--resume" in str(caught.value.hint)
+    assert "resume-rotation" in str(caught.value.hint)
     lines = new.path.read_text().splitlines()
     new.path.write_text("\n".join(line for line in lines if "PATRONI_REST_PASS" not in line))
     with pytest.raises(CredentialsError, match="was not written by a kbpg password rotation"):

@@ -19,7 +19,7 @@ from kbpg.backup.agent.spool import local_history, ready_files
 BALLAST, BALLAST_SIZE = "reserved-space", 2 << 20
 """A file that is emptied to expire a full repository: pgBackRest rewrites its index before it frees anything."""
 PREDECESSOR = "upgraded-from-"
-"""Followed by a system identifier, the name of a file in the archive that `kbpg upgrade --finish` writes."""
+"""Followed by a system identifier, the name of a file in the archive that `kbpg upgrade finish` writes."""
 _RELATION_FILE = re.compile(r"(?:global|base/(\d+)|pg_tblspc/(\d+)/[^/]+/(\d+))/(\d+)(?:_\w+)?(?:\.\d+)?$")
 
 

@@ -41,7 +41,7 @@ from kbpg.session import read_context
 
 app = command_with_subcommands()
 COPY_KEPT = (
-    "the restored copy is kept: a restore with the same --to reuses it, kbpg restore --discard removes it"
+    "the restored copy is kept: a restore with the same --to reuses it, kbpg restore discard removes it"
 )
 
 RESTORE_NEEDS = Needs(
@@ -327,7 +327,7 @@ def _restore_to_target(
         for name in site.context.topology.delayed:
             console.log([Line(f"the delayed replica {name} will be cloned again", Style.WARNING)])
         require_confirmation(
-            options, console, "cut over to this copy? later writes are kept for --undo, but not served"
+            options, console, "cut over to this copy? later writes are kept for an undo, but not served"
         )
     done = restore.cut_over(site, copy.change)
     _report_cutover(
@@ -345,7 +345,9 @@ def _confirm_fewer_replicas(options: Options, console: Console, ground: CopyPlac
     if ground.vacated:
         lines.append(f"the replica's data on {ground.host} would be removed first")
     if ground.full:
-        lines.append(f"{ground.full} would keep the replaced data, and not be a replica until --discard")
+        lines.append(
+            f"{ground.full} would keep the replaced data, and not be a replica until kbpg restore discard"
+        )
     console.stop_spinner()
     if not options.yes and sys.stdin.isatty():
         console.log([Line(line, Style.WARNING) for line in lines])
@@ -382,7 +384,7 @@ def _discard_pre_restore_data(options: Options, console: Console, site: Site) ->
     if found := restore_undo.list_pre_restore_data(site):
         what = "; ".join(f"{len(stamps)} on {name}" for name, stamps in found.items())
         require_confirmation(
-            options, console, f"remove the data that restores replaced ({what})? --undo needs it"
+            options, console, f"remove the data that restores replaced ({what})? an undo needs it"
         )
     removed = restore_undo.discard_pre_restore_data(site)
     if options.json:
@@ -404,6 +406,8 @@ def _report_cutover(
         [
             Line(f"{what}; {done.leader} is the primary{waited}", Style.GOOD),
             *(Line(f"{name}: {text}", Style.WARNING) for name, text in done.problems.items()),
-            Line("kbpg restore --undo returns to the replaced data, --discard removes it", Style.HINT),
+            Line(
+                "kbpg restore undo returns to the replaced data, kbpg restore discard removes it", Style.HINT
+            ),
         ]
     )

@@ -128,12 +128,12 @@ def primary_if_no_restore_leftovers(ground: DrillCluster) -> str:
     if found := restore_undo.list_pre_restore_data(ground.site):
         raise Refused(
             f"data from before an earlier restore is still kept on {', '.join(found)}, and the drill would remove it",
-            hint="kbpg restore --undo returns to that data, kbpg restore --discard removes it",
+            hint="kbpg restore undo returns to that data, kbpg restore discard removes it",
         )
     if pending := pending_restore(ground.site):
         raise Refused(
             f"{pending.to} holds the copy of an unfinished restore, which the drill would remove",
-            hint="repeat that restore, or run kbpg restore --discard",
+            hint="repeat that restore, or run kbpg restore discard",
         )
     return ground.current_primary()
 

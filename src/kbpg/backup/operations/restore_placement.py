@@ -1,7 +1,7 @@
 """Choose where a restored copy goes: next to a replica's data, or in its place if no disk has space for both.
 
 Such a replica's data is removed only while the primary and another replica are running. The old primary keeps its
-data until `kbpg restore --discard`; if its disk has no space for a clone as well, it is not a replica until then. In
+data until `kbpg restore discard`; if its disk has no space for a clone as well, it is not a replica until then. In
 both cases a placeholder replaces the data directory (`backup.agent.datadirs.add_placeholder`), so that Patroni stays
 a Raft member but does not clone.
 """
@@ -97,7 +97,7 @@ def require_copy_placement(
         raise Refused(
             f"not enough disk space: {disk_space_for_clone(size) >> 20} MB are needed on a replica's host",
             detail=[f"{name}: {room.free >> 20} MB free" for name, room in rooms.items()],
-            hint="kbpg restore --discard removes what is kept of an earlier restore",
+            hint="kbpg restore discard removes what is kept of an earlier restore",
         )
     return found
 

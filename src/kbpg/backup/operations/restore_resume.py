@@ -73,7 +73,7 @@ def resolve_interrupted_restore(site: Site) -> None:
 
 
 def _finish_or_roll_back(site: Site, change: Cutover) -> None:
-    if change.stage == COPYING:  # the copy stays, for the same command or --discard
+    if change.stage == COPYING:  # the copy stays, for the same command or kbpg restore discard
         return
     # This runs before the command that would repair the hosts
     repair_service_file_owners(site)

@@ -63,7 +63,7 @@ class BackupAgentClient(AgentClient):
         message = re.sub(r"\[Errno -?\d+\] ", "", message)
         hint = failure.hint
         if "Permission denied" in message:
-            hint = "kbpg diagnose --repair restores file owners"
+            hint = "kbpg diagnose repair restores file owners"
         return super().failure_error(Failure(message, failure.detail, hint))
 
     def invalid_reply_error(self, error: FormatError) -> HostError:
