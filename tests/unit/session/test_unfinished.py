@@ -28,6 +28,7 @@ from kbpg.backup.services.restore_state import (
     Cutover,
     find_unfinished_restore,
 )
+from kbpg.capabilities import CAPABILITIES
 from kbpg.drills import host_faults, undo
 from kbpg.drills.undo import UndoKind, UndoPlan, UndoStep
 from kbpg.engine.options import Options
@@ -44,7 +45,7 @@ from kbpg.session import (
     open_session,
     read_context,
 )
-from kbpg.workflow import list_workflows
+from kbpg.session.unfinished import list_workflows
 
 NAMES = ("db-1", "db-2", "db-3", "px-1", "px-2")
 DRILL = UndoPlan("power", "db-1", (UndoStep(UndoKind.POWER_ON, "db-1"), UndoStep(UndoKind.START, "db-2")))
@@ -70,7 +71,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     from kbpg.credentials.file import render, write
     from kbpg.credentials.model import generate
 
-    options = Options(chosen=tmp_path / "inventory.yaml")
+    options = Options(chosen=tmp_path / "inventory.yaml", capabilities=CAPABILITIES)
     options.inventory_path.write_text(f"cluster: {{name: kb}}\n{HOSTS}")
     write(tmp_path / "credentials/postgres.env", render(generate("kb_admin", "kb_app")))
     hosts = {name: with_docker(FakeHost(name), "/opt/keybuzz/kbpg") for name in NAMES}
@@ -85,7 +86,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
     monkeypatch.setattr(
         host_faults, "power_on_hosts", lambda context, controller, *names: found.order.append(f"on {names}")
     )
-    monkeypatch.setattr(undo, "run_undo_step", lambda act, *_: found.order.append(act.description))
+    monkeypatch.setattr(undo, "run_undo_step", lambda act, *_: found.order.append(act.describe(CAPABILITIES)))
     return found
 
 
@@ -113,7 +114,7 @@ def test_interrupted_drill_is_undone_by_the_next_locking_command(cluster: Cluste
         "start the containers on db-2",
         "open",
     ]
-    assert undo.read_interrupted_drill(cluster.options.state_directory) is None
+    assert undo.read_interrupted_drill(cluster.options.state_directory, CAPABILITIES) is None
 
 
 def test_drill_state_file_is_kept_if_an_undo_step_fails(
@@ -126,7 +127,7 @@ def test_drill_state_file_is_kept_if_an_undo_step_fails(
     monkeypatch.setattr(undo, "run_undo_step", fail)
     cluster.open(CHANGE_ALL_HOSTS)
     assert cluster.said[-1].endswith("an undo step failed: the disk is full")
-    assert undo.read_interrupted_drill(cluster.options.state_directory) == DRILL
+    assert undo.read_interrupted_drill(cluster.options.state_directory, CAPABILITIES) == DRILL
 
 
 def test_pausing_command_clears_a_leftover_pause_first(cluster: Cluster) -> None:
@@ -259,7 +260,7 @@ def test_most_advanced_restore_stage_wins() -> None:
 
 
 def test_every_workflow_module_defines_unfinished() -> None:
-    for operation in list_workflows():
+    for operation in list_workflows(CAPABILITIES):
         assert callable(importlib.import_module(operation.module).unfinished)
 
 
