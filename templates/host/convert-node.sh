@@ -9,7 +9,7 @@ shift 5
 # A paused Patroni would leave PostgreSQL running, to be killed with the container
 docker exec patroni pg_ctl stop --mode=fast --wait --timeout=120 >/dev/null 2>&1
 docker stop patroni >/dev/null &
-case $convert in *'"replica": true'*) wait ;; esac
+case $convert in *' --replica') wait ;; esac
 result=$(sh -c "$convert" 2>&1 </dev/null)
 wait
 if [ -e "$data.upgraded" ] && [ -e "$data" ]; then

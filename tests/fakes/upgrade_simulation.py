@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import nullcontext
 from functools import partial
 from types import SimpleNamespace
@@ -10,12 +9,14 @@ from types import SimpleNamespace
 from tests.fakes.simulation import OK, Simulation, node_status, resume_at_once
 from tests.fakes.small_cluster import PROXIES
 
-from kbpg.migration.agent import MARKER
+from kbpg.agent.protocol import READY
+from kbpg.migration.agent.messages import Verified
 from kbpg.migration.cli import sites
 from kbpg.migration.operations import check, cutover, nodes, settings, upgrade
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import read_state_files, serving_context
 from kbpg.operations import patroni_pause
+from kbpg.services.agent_client import AgentClient
 from kbpg.services.haproxy import routing_map_entry
 from kbpg.services.patroni import ConfigFact
 
@@ -44,7 +45,10 @@ class UpgradeSimulation(Simulation):
         monkeypatch.setattr(cutover, "pause_clients", self.pause_clients)
         self.simulate(check, upgrade_obstacles=lambda *_, **__: [])
         self.simulate(
-            agent, call_agent=self.agent, call_with_progress=self.agent, install_agent=lambda host: []
+            agent,
+            call_agent=self.agent,
+            call_with_progress=self.agent,
+            install_agent=lambda host: AgentClient("migration agent", host, []),
         )
         self.simulate(
             patroni_pause,
@@ -151,7 +155,8 @@ class UpgradeSimulation(Simulation):
         assert major_of(site) in self.primaries
         self.data[host] = major_of(site)
 
-    def agent(self, host, command, *_, **arguments):
+    def agent(self, host, request, *_):
+        command = request.command
         major = self.data[host.name]
         changes = {
             "publish": [self.published.add],
@@ -167,7 +172,7 @@ class UpgradeSimulation(Simulation):
             "analyze": None,
             "system_identifier": "7",
             "is_open": major not in self.fenced,
-            "verify_upgrade": {"warnings": [], "tables": 1, "seal": "e"},
+            "verify_upgrade": Verified("e", tables=1, warnings=[]),
         }
         self.calls.append((command, sorted(self.data.values())))
         assert command in changes | results
@@ -183,9 +188,8 @@ class UpgradeSimulation(Simulation):
 
     def start_background(self, host, argv, **_):
         """The agent's cutover, or a proxy's change of routes. Each acts when it is sent a line."""
-        result = json.dumps({"result": True})
         if "cut_over" in argv:
-            work, last = lambda _: self.cut_over(self.data[host]), MARKER + result
+            work, last = lambda _: self.cut_over(self.data[host]), "true"
         else:
             work, last = lambda _: self.execute(host, argv), "switched"
-        return SimpleNamespace(answer=result, send=self.action(work), release=lambda *_: last)
+        return SimpleNamespace(answer=READY, send=self.action(work), release=lambda *_: last)

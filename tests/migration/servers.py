@@ -1,5 +1,6 @@
 """Local PostgreSQL servers, and the agent's commands in the order in which kbpg runs them."""
 
+import json
 import os
 import re
 import subprocess
@@ -11,8 +12,10 @@ from unittest.mock import patch
 import psycopg
 import pytest
 
-from kbpg.migration.agent import AgentError, pg_upgrade
-from kbpg.migration.agent.commands import COMMANDS
+from kbpg.agent.codec import to_json
+from kbpg.agent.protocol import AgentError
+from kbpg.migration.agent import messages, pg_upgrade
+from kbpg.migration.agent.commands import HANDLERS
 from kbpg.migration.agent.server import Server
 
 NOBODY = 65534
@@ -44,18 +47,20 @@ def give_to_server(path):
         os.chown(path, NOBODY, NOBODY)
 
 
-def call(command, **arguments):
-    """Run a command of the agent, and close the connections that it leaves to the end of its process."""
+def call(request):
+    """Answer a request as it is transmitted, and close the connections that are left to the end of the process."""
+    received = request.parse(request.argv()[1:], request.stdin)
     connect = Server.connect
     with (
         ExitStack() as stack,
         patch.object(Server, "connect", lambda *a, **k: stack.enter_context(closing(connect(*a, **k)))),
     ):
         try:
-            return COMMANDS[command](**arguments)
+            reply = HANDLERS[request.command].function(received)
         except AgentError as error:
             error.add_note("\n".join(error.detail))
             raise
+    return request.parse_reply(json.loads(json.dumps(to_json(reply))))
 
 
 class Node:
@@ -139,7 +144,7 @@ class Node:
 
 
 def by_id(obstacles, blocking):
-    return {each["id"]: list(each["objects"]) for each in obstacles if each["blocking"] == blocking}
+    return {each.id: list(each.objects) for each in obstacles if each.blocking == blocking}
 
 
 class LiveUpgrade:
@@ -149,20 +154,21 @@ class LiveUpgrade:
         self.old, self.new = self.source, self.target = old, new
 
     def check(self, mode="live", hosts=3, blocking=True):
-        image = {"major": self.new.major, "files": self.new.image_files()}
+        image = messages.Image(self.new.major, self.new.image_files())
         return by_id(
-            call("check_upgrade", server=self.old.parameters, mode=mode, hosts=hosts, **image), blocking
+            call(messages.CheckUpgrade(server=self.old.parameters, mode=mode, hosts=hosts, image=image)),
+            blocking,
         )
 
     def prepare(self):
         assert self.check() == {}
-        names = call("publish", server=self.old.parameters)
+        names = call(messages.Publish(server=self.old.parameters))
         self.slots = {name: f"kbpg_upgrade_{number}" for number, name in enumerate(names)}
         self._create_slots(self.old)
         self._subscribe(self.new, self.old, self._convert_replica())
         self._create_slots(self.new)
         self._subscribe(self.old, self.new)
-        call("analyze", server=self.new.parameters)
+        call(messages.Analyze(server=self.new.parameters))
 
     def _convert_replica(self):
         old, new, run = self.old, self.new, pg_upgrade._run
@@ -170,8 +176,8 @@ class LiveUpgrade:
         (new.data / "standby.signal").touch()
         give_to_server(new.data / "standby.signal")
         paths = {name: new.directory / name for name in ("NEW", "REPLACED", "LOG")}
-        conversion = {"old": old.major, "new": new.major, "superuser": "admin"}
-        conversion["config"] = {"postgresql": {"parameters": {"max_replication_slots": 20}}}
+        config = {"postgresql": {"parameters": {"max_replication_slots": 20}}}
+        settings = messages.ConversionSettings(old.major, new.major, "admin", config)
 
         def as_owner(argv, *logs):
             return run([*AS_OWNER, *argv, *["--no-sync"] * (argv[0].name == "pg_upgrade")], *logs)
@@ -180,8 +186,8 @@ class LiveUpgrade:
             patch.multiple(pg_upgrade, DATA=new.data, SOCKETS=new.directory, _run=as_owner, **paths),
             patch.object(pg_upgrade.Conversion, "program", lambda _, major, name="": programs(major) / name),
         ):
-            call("initialize", **conversion)
-            position = call("convert", replica=True, **conversion)
+            call(messages.Initialize(settings))
+            position = call(messages.Convert(settings, replica=True))
         new.start()
         return position
 
@@ -190,31 +196,35 @@ class LiveUpgrade:
             node.sql(f"select pg_create_logical_replication_slot('{slot}', 'pgoutput')", "admin", database)
 
     def _subscribe(self, node, source, start=""):
-        call("subscribe", server=node.parameters, source=source.parameters, databases=self.slots, start=start)
+        call(
+            messages.Subscribe(
+                server=node.parameters, source=source.parameters, slots=self.slots, start=start
+            )
+        )
 
-    def _call(self, command, **arguments):
-        sides = {"source": self.source.parameters, "target": self.target.parameters}
-        return call(command, **sides, databases=self.slots, **arguments)
+    @property
+    def _link(self):
+        return messages.UpgradeLink(self.source.parameters, self.target.parameters, list(self.slots))
 
     def verify(self, **options):
-        return self._call("verify_upgrade", **options)
+        return call(messages.VerifyUpgrade(self._link, **options))
 
     def cut_over(self, meanwhile=lambda: None, **options):
         """`meanwhile` runs after all preparations, just before the source is closed."""
         verified = self.verify(**options)
         with patch("sys.stdin", SimpleNamespace(readline=lambda: [meanwhile()])):
-            assert self._call("cut_over", verified=verified["seal"])
+            assert call(messages.CutOver(self._link, seal=verified.seal))
         self.source, self.target = self.target, self.source
         self._subscribe(self.target, self.source)
         return verified
 
     def resync(self):
-        self._call("stop_following")
-        return self._call("resync_upgrade")
+        call(messages.StopFollowing(self._link))
+        return call(messages.Resync(self._link))
 
     def end(self):
         for node in (self.target, self.source):
-            call("clean_up", server=node.parameters)
+            call(messages.CleanUp(server=node.parameters))
 
 
 class LiveImport:
@@ -224,53 +234,55 @@ class LiveImport:
         self.old, self.new = self.source, self.target = old, new
         self.user, self.slot, self.keep_roles = "owner", "kbpg_import_1", False
 
-    def _call(self, command, **arguments):
+    @property
+    def _link(self):
         source = {**self.old.parameters, "user": self.user, "dbname": "app"}
-        if command != "check_import":
-            arguments["slot"] = self.slot
+        return messages.ImportLink(source, self.new.parameters, "app", self.slot, self.keep_roles)
+
+    def _call(self, request):
         with patch.dict(os.environ, PATH=f"{programs(self.new.major)}:{os.environ['PATH']}"):
-            return call(
-                command,
-                source=source,
-                server=self.new.parameters,
-                into="app",
-                keep_roles=self.keep_roles,
-                **arguments,
-            )
+            return call(request)
 
     def check(self, blocking=True):
-        mode = "import" if self.slot else "offline"
-        found = self._call("check_import", files={}, image_files=self.new.image_files(), mode=mode)
-        return by_id(found["obstacles"], blocking)
+        request = messages.CheckImport(
+            source=self._link.source,
+            files={},
+            target=self.new.parameters,
+            into="app",
+            mode="import" if self.slot else "offline",
+            keep_roles=self.keep_roles,
+            image_files=self.new.image_files(),
+        )
+        return by_id(self._call(request).obstacles, blocking)
 
     def prepare(self):
         assert self.check() == {}
-        self._call("copy", jobs=2)
+        self._call(messages.CopyDatabase(self._link, jobs=2))
 
     def verify(self, **options):
-        return self._call("verify_import", **options)
+        return self._call(messages.VerifyImport(self._link, **options))
 
     def close_source(self, verified):
-        self._call("close_source", verified=verified["seal"], read_only=None)
+        self._call(messages.CloseSource(self._link, seal=verified.seal, read_only=None))
 
     def cut_over(self, meanwhile=lambda: None, **options):
         verified = self.verify(**options)
         meanwhile()
         if self.slot:
             self.close_source(verified)
-        self._call("replace_target")
+        self._call(messages.ReplaceTarget(self._link))
         self.end()
         return verified
 
     def end(self, abort=False):
-        self._call("discard_copy")
+        self._call(messages.DiscardCopy(self._link))
         if abort:
-            self._call("reopen_source", read_only=None)
-        self._call("clean_source")
+            self._call(messages.ReopenSource(self._link, read_only=None))
+        self._call(messages.CleanSource(self._link))
 
 
 def refusal(action, *arguments, **options):
     """Return the text of the error that `action` must raise."""
     with pytest.raises(AgentError) as caught:
         action(*arguments, **options)
-    return "\n".join([str(caught.value), *caught.value.detail, caught.value.hint])
+    return "\n".join([str(caught.value), *caught.value.detail, caught.value.hint or ""])

@@ -121,7 +121,7 @@ def test_an_offline_import_verifies_large_objects_and_unlogged_tables(importing)
         "create unlogged table t as select lo_from_bytea(99, repeat('abc', 1000000)::bytea) as id"
     )
     importing.prepare()
-    assert importing.cut_over()["tables"] == 1
+    assert importing.cut_over().tables == 1
     assert importing.new.sql("select length(lo_get(id)) from t") == [(3000000,)]
 
 
@@ -177,7 +177,7 @@ def test_objects_that_every_database_has_may_have_been_recreated(node, keep_role
           with (fillfactor = 90); create statistics on_t on n, name from t; insert into t values (1, '[1,2]', 'ä')"""
     )
     importing.prepare()
-    assert importing.cut_over()["tables"] == 1
+    assert importing.cut_over().tables == 1
     assert importing.new.sql("select has_schema_privilege('public', 'public', 'usage') from t") == [(False,)]
 
 
@@ -185,4 +185,4 @@ def test_the_column_versions_of_newer_minor_releases_are_no_difference(importing
     importing.old.sql("create table t (n int)")
     importing.prepare()
     importing.old.admin("update pg_attribute set attoptions = '{pg_attver=7}' where attname = 'n'")
-    assert importing.verify(skip_checksums=True)["warnings"] == []
+    assert importing.verify(skip_checksums=True).warnings == []

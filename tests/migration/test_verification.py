@@ -74,7 +74,7 @@ def test_any_ddl_stops_the_cutover_until_it_is_reverted(migration):
         harmless = """create temp table x (id serial primary key, note text default '' check (id > 0));
             create temp view y as table x; truncate t; analyze t; select setval('t_id_seq', 77, false)"""
         client.execute("select setval('t_id_seq', 5, false)")
-        assert migration.cut_over(lambda: client.execute(harmless))["tables"] == 1
+        assert migration.cut_over(lambda: client.execute(harmless)).tables == 1
     assert migration.new.sql("select count(*), nextval('t_id_seq') from t") == [(0, 77)]
 
 
@@ -91,7 +91,7 @@ def test_a_row_changed_on_the_target_stops_the_cutover_and_does_not_reach_the_so
     assert "table public.t in database app: 2000 rows on the source, 2000 on" in refusal(migration.cut_over)
     assert capsys.readouterr().out.count("compared") > 4
     assert migration.old.sql("select kind from t where id = 7") == [("a",)]
-    assert migration.cut_over(skip_checksums=True)["tables"] is None
+    assert migration.cut_over(skip_checksums=True).tables is None
 
 
 def test_a_table_that_was_dropped_and_created_again_stops_the_cutover(migration):
@@ -120,7 +120,7 @@ def test_materialized_views_are_refreshed_in_order_and_with_the_databases_settin
     )
     for name in ("newer", "older", "oldest"):
         migration.old.sql(f"refresh materialized view {name}")
-    assert migration.cut_over()["warnings"] == []
+    assert migration.cut_over().warnings == []
     assert (
         migration.new.sql("table newer union all table older union all table oldest")
         == [(datetime.date(2026, 1, 2),)] * 3
@@ -135,7 +135,7 @@ def test_a_view_that_cannot_be_refreshed_stops_the_cutover(importing):
     importing.prepare()
     assert "public.m: division by zero" in refusal(importing.cut_over)
     importing.old.sql("update t set n = 1")
-    assert "public.m in database app was refreshed" in importing.cut_over()["warnings"][0]
+    assert "public.m in database app was refreshed" in importing.cut_over().warnings[0]
 
 
 def test_truncate_with_a_partitioned_reference_is_rejected_and_full_identity_with_json_works(migration):
@@ -163,7 +163,7 @@ def test_a_copy_without_recorded_expressions_is_cut_over_with_a_warning(migratio
     forget = "set kbpg.allow_ddl = on; drop table if exists kbpg_upgrade.expressions, kbpg_import.expressions"
     migration.old.admin(forget)
     on_target(migration, forget)
-    (warning,) = migration.cut_over()["warnings"]
+    (warning,) = migration.cut_over().warnings
     assert "t_kind_check on public.t is printed differently" in warning
 
 
@@ -175,7 +175,7 @@ def test_names_that_only_one_version_quotes(migration):
         revoke execute on function json_query from public"""
     )
     migration.prepare()
-    assert migration.cut_over()["warnings"] == []
+    assert migration.cut_over().warnings == []
     assert migration.new.sql(
         """select "json", has_function_privilege('public', 'public.json_query'::regproc, 'execute')
         from public.json_table"""

@@ -5,10 +5,12 @@ from tests.fakes.failpoints import every_phase
 from tests.fakes.simulation import Simulation
 
 from kbpg.errors import Refused
+from kbpg.migration.agent.messages import Verified
 from kbpg.migration.operations import importing
 from kbpg.migration.operations.importing import Importer, Source
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import Import, ImportPhase, find_import, read_state_files
+from kbpg.services.agent_client import AgentFailed
 
 SOURCE = Source({"host": "source", "dbname": "shop", "user": "owner"}, {"passfile": "*:*:*:*:secret\n"})
 BEFORE_COPY = (ImportPhase.STORE_CREDENTIALS, ImportPhase.COPY)
@@ -34,10 +36,11 @@ class ImportSimulation(Simulation):
         self.source += self.source_open
         assert self.target in (None, self.source), "the imported database lacks commits of the source"
 
-    def agent(self, host, command, *_, **arguments):
+    def agent(self, host, request, *_):
+        command = request.command
         has_password = f"{self.paths.patroni_dir}/import.pgpass" in host.files
         if command not in ("replace_target", "discard_copy") and not has_password:
-            raise agent.AgentFailed(host.name, "no password supplied")
+            raise AgentFailed(host.name, "no password supplied")
         match command:
             case "copy":
                 self.staging, self.slot = self.source, True
@@ -55,7 +58,7 @@ class ImportSimulation(Simulation):
                 self.staging = None
             case "clean_source":
                 self.slot = False
-        return 0.1 if command == "close_source" else {"warnings": [], "tables": 1, "seal": "e"}
+        return 0.1 if command == "close_source" else Verified("e", tables=1, warnings=[])
 
     def importer(self, **options):
         """Return what a new command would work with."""

@@ -4,11 +4,15 @@ import subprocess
 import sys
 
 import pytest
+from tests.fakes.local_agent import LocalHost
 
 from kbpg.errors import UsageError
+from kbpg.migration.agent.commands import HANDLERS
+from kbpg.migration.agent.messages import IsOpen, MigrationRequest
 from kbpg.migration.cli.importing import parse_source
 from kbpg.migration.services.agent import _program, password_file
 from kbpg.secret import Secret
+from kbpg.services.agent_client import AgentClient, AgentFailed
 
 URI = "postgresql://owner@old.example/shop"
 
@@ -68,11 +72,10 @@ def test_the_password_file_escapes_its_separators():
 
 def test_the_agent_needs_nothing_of_kbpg_but_its_own_archive(tmp_path):
     (tmp_path / "agent.zip").write_bytes(_program())
-    server = f'{{"server": {{"host": "{tmp_path}", "dbname": "postgres"}}}}'
-    done = subprocess.run(
-        [sys.executable, tmp_path / "agent.zip", "is_open", server],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.stdout.startswith('kbpg-migration:{"error": "connection'), done.stderr
+    client = AgentClient("migration agent", LocalHost(), [sys.executable, str(tmp_path / "agent.zip")])
+    with pytest.raises(AgentFailed, match="db-1: connection"):
+        client.call(IsOpen({"host": str(tmp_path), "dbname": "postgres"}))
+
+
+def test_the_agent_answers_every_request():
+    assert {handler.request_type for handler in HANDLERS.values()} == set(MigrationRequest.__subclasses__())

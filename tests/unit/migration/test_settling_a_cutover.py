@@ -26,10 +26,12 @@ class Clusters(Progress):
     def site(self, major):
         return major
 
-    def call(self, major, command):
+    server = None
+
+    def call(self, major, request):
         if self.open[major] is DOWN:
             raise HostError("db", "is unreachable")
-        self.open[major] |= command == "open_cluster"
+        self.open[major] |= request.command == "open_cluster"
         return self.open[major]
 
 

@@ -9,7 +9,7 @@ from functools import partial
 
 import psycopg
 
-from kbpg.migration.agent import AgentError, report_progress
+from kbpg.agent.protocol import AgentError, report_progress
 from kbpg.migration.agent.catalog import Table
 from kbpg.migration.agent.replication import LOCK_TIMEOUT_MS, Link, lock_attempts
 from kbpg.migration.agent.server import Session, on_each

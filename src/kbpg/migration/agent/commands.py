@@ -1,28 +1,20 @@
-"""The agent's commands. Each takes its arguments from a JSON object, and returns a JSON value.
-
-`source`, `target` and `server` are libpq parameters. `databases` maps each database to its slot on the source.
-"""
+"""The functions that answer the requests of `messages`."""
 
 from __future__ import annotations
 
-import json
 import subprocess
-import sys
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict
-from typing import Any
 
 import psycopg
 
+from kbpg.agent.protocol import AgentError, await_signal, by_command, dispatch
 from kbpg.migration.agent import (
-    MARKER,
     UPGRADE,
-    AgentError,
     cutover,
     ddl_block,
     fence,
+    messages,
     obstacles,
     replication,
     resync,
@@ -37,23 +29,16 @@ from kbpg.migration.agent.pg_upgrade import Conversion
 from kbpg.migration.agent.replication import Link
 from kbpg.migration.agent.server import Server
 
-Parameters = Mapping[str, str]
-COMMANDS: dict[str, Callable[..., Any]] = {}
 
-
-def command(function: Callable[..., Any]) -> Callable[..., Any]:
-    COMMANDS[function.__name__] = function
-    return function
-
-
-def _exclusive(parameters: Parameters) -> Server:
+def _exclusive(parameters: messages.Parameters) -> Server:
     server = Server(parameters)
     server.stop_earlier_agents()
     return server
 
 
-def _upgrade_link(source: Parameters, target: Parameters, databases: Mapping[str, str]) -> Link:
-    return Link(UPGRADE, _exclusive(source), _exclusive(target), {name: name for name in databases})
+def _upgrade_link(link: messages.UpgradeLink) -> Link:
+    databases = {name: name for name in link.databases}
+    return Link(UPGRADE, _exclusive(link.source), _exclusive(link.target), databases)
 
 
 def _analyze(server: Server, database: str, jobs: int = 2) -> None:
@@ -71,23 +56,18 @@ def _analyze(server: Server, database: str, jobs: int = 2) -> None:
 # --- Upgrade ---
 
 
-@command
-def check_upgrade(server: Parameters, mode: str, hosts: int, **image: Any) -> list[dict[str, Any]]:
-    return [
-        asdict(each)
-        for each in obstacles.upgrade_obstacles(Server(server), mode, hosts, obstacles.Image(**image))
-    ]
+def check_upgrade(request: messages.CheckUpgrade) -> list[messages.Obstacle]:
+    primary = Server(request.server)
+    return list(obstacles.upgrade_obstacles(primary, request.mode, request.hosts, request.image))
 
 
-@command
-def system_identifier(server: Parameters) -> str:
-    return str(Server(server).main.value("select system_identifier from pg_control_system()") % (1 << 64))
+def system_identifier(request: messages.ReadSystemIdentifier) -> str:
+    signed = Server(request.server).main.value("select system_identifier from pg_control_system()")
+    return str(signed % (1 << 64))
 
 
-@command
-def publish(server: Parameters) -> list[str]:
-    """Block DDL and publish all tables. Return the databases."""
-    primary = _exclusive(server)
+def publish(request: messages.Publish) -> list[str]:
+    primary = _exclusive(request.server)
     databases = list_databases(primary)
     for name in databases:
         session = primary.database(name)
@@ -100,32 +80,27 @@ def publish(server: Parameters) -> list[str]:
     return databases
 
 
-@command
-def initialize(**arguments: Any) -> None:
-    Conversion(**arguments).initialize()
+def initialize(request: messages.Initialize) -> None:
+    Conversion(request.settings).initialize()
 
 
-@command
-def convert(replica: bool, **arguments: Any) -> str:
-    """Return the LSN up to which a replica has the primary's changes."""
-    conversion = Conversion(**arguments)
-    position = conversion.promote_replica() if replica else ""
+def convert(request: messages.Convert) -> str:
+    conversion = Conversion(request.settings)
+    position = conversion.promote_replica() if request.replica else ""
     conversion.upgrade()
     return position
 
 
-@command
-def subscribe(source: Parameters, server: Parameters, databases: Mapping[str, str], start: str = "") -> None:
-    target = _exclusive(server)
-    for name, slot in databases.items():
+def subscribe(request: messages.Subscribe) -> None:
+    source = Server(request.source)
+    target = _exclusive(request.server)
+    for name, slot in request.slots.items():
         replication.set_publishing(target.database(name), UPGRADE, not fence.is_fenced(target))
-        replication.subscribe(target.database(name), UPGRADE, Server(source).conninfo(name), slot, start)
+        replication.subscribe(target.database(name), UPGRADE, source.conninfo(name), slot, request.start)
 
 
-@command
-def analyze(server: Parameters) -> None:
-    """After pg_upgrade: update the extension that kbpg itself queries, record the schema, and collect statistics."""
-    primary = Server(server)
+def analyze(request: messages.Analyze) -> None:
+    primary = Server(request.server)
     for name in list_databases(primary):
         if primary.database(name).rows("select from pg_extension where extname = 'pg_stat_statements'"):
             primary.database(name).run("alter extension pg_stat_statements update")
@@ -135,21 +110,18 @@ def analyze(server: Parameters) -> None:
         _analyze(primary, name)
 
 
-@command
-def verify_upgrade(skip_checksums: bool = False, **arguments: Any) -> dict[str, Any]:
-    link = _upgrade_link(**arguments)
+def verify_upgrade(request: messages.VerifyUpgrade) -> messages.Verified:
+    link = _upgrade_link(request.link)
     for pair in link.pairs:
         search_path.copy_to_functions(*pair)
     # A role that still owns objects on the target cannot be dropped there; `verify` names them
     with suppress(psycopg.errors.DependentObjectsStillExist):
         cutover.require_everything_replicated(link)
-    return asdict(verify.verify(link, skip_checksums=skip_checksums))
+    return verify.verify(link, skip_checksums=request.skip_checksums)
 
 
-@command
-def stop_following(**arguments: Any) -> None:
-    """Prepare a `resync`, unless the schemas differ. A recreated slot must not be followed before that."""
-    link = _upgrade_link(**arguments)
+def stop_following(request: messages.StopFollowing) -> None:
+    link = _upgrade_link(request.link)
     if not fence.is_fenced(link.target):
         raise AgentError("the other cluster is open to clients, so its rows are not overwritten")
     for pair in link.pairs:
@@ -160,32 +132,21 @@ def stop_following(**arguments: Any) -> None:
         replication.disable(target, UPGRADE)
 
 
-@command
-def resync_upgrade(**arguments: Any) -> int:
-    return resync.resync(_upgrade_link(**arguments))
+def resync_upgrade(request: messages.Resync) -> int:
+    return resync.resync(_upgrade_link(request.link))
 
 
-@command
-def cut_over(verified: str, **arguments: Any) -> bool:
-    """Print a first result when prepared, and begin at the next line of input."""
-
-    def await_signal() -> bool:
-        _print({"result": "ready"})
-        return bool(sys.stdin.readline())
-
-    return cutover.cut_over(_upgrade_link(**arguments), verified, await_signal)
+def cut_over(request: messages.CutOver) -> bool:
+    return cutover.cut_over(_upgrade_link(request.link), request.seal, await_signal)
 
 
-@command
-def is_open(server: Parameters) -> bool:
-    """Return whether the cluster accepts writes. No earlier command can change that afterwards."""
-    return not fence.is_fenced(_exclusive(server))
+def is_open(request: messages.IsOpen) -> bool:
+    return not fence.is_fenced(_exclusive(request.server))
 
 
-@command
-def open_cluster(server: Parameters, skip_sequence_values: bool = False) -> None:
-    primary = _exclusive(server)
-    for name in list_databases(primary) if skip_sequence_values else ():
+def open_cluster(request: messages.OpenCluster) -> None:
+    primary = _exclusive(request.server)
+    for name in list_databases(primary) if request.skip_sequence_values else ():
         replication.unsubscribe(primary.database(name), UPGRADE)
         sequences.skip_used_values(primary.database(name))
     for name in list_databases(primary):
@@ -193,17 +154,15 @@ def open_cluster(server: Parameters, skip_sequence_values: bool = False) -> None
     fence.unfence(primary)
 
 
-@command
-def close_cluster(server: Parameters) -> None:
-    primary = _exclusive(server)
+def close_cluster(request: messages.CloseCluster) -> None:
+    primary = _exclusive(request.server)
     fence.fence(primary)
     fence.disconnect_clients(primary, list_databases(primary))
 
 
-@command
-def clean_up(server: Parameters) -> None:
-    """Remove all that an upgrade has added. `postgres` comes last, because kbpg looks for leftovers there."""
-    primary = _exclusive(server)
+def clean_up(request: messages.CleanUp) -> None:
+    """`postgres` comes last, because kbpg looks for leftovers there."""
+    primary = _exclusive(request.server)
     fence.unfence(primary)
     for name in reversed(list_databases(primary)):
         session = primary.database(name)
@@ -215,97 +174,98 @@ def clean_up(server: Parameters) -> None:
 # --- Import ---
 
 
-def _import(source: Parameters, server: Parameters, into: str, slot: str, keep_roles: bool) -> Import:
-    return Import(Server(source), Server(server), into, slot, keep_roles)
+def _import(link: messages.ImportLink) -> Import:
+    return Import(Server(link.source), Server(link.target), link.into, link.slot, link.keep_roles)
 
 
-@command
-def check_import(
-    source: Parameters,
-    server: Parameters,
-    files: Mapping[str, str],
-    image_files: Sequence[str],
-    **arguments: Any,
-) -> dict[str, Any]:
-    """`files` has the contents for the parameters that name a file, which is not on the host yet."""
+def check_import(request: messages.CheckImport) -> messages.ImportCheck:
     with tempfile.TemporaryDirectory() as directory:
         paths = {}
-        for parameter, content in files.items():
+        for parameter, content in request.files.items():
             with tempfile.NamedTemporaryFile("w", encoding="utf-8", dir=directory, delete=False) as file:
                 file.write(content)
             paths[parameter] = file.name
-        theirs = Server({**source, **paths})
-        ours = Server(server)
-        image = obstacles.Image(ours.main.major, image_files)
-        found = [asdict(each) for each in obstacles.import_obstacles(theirs, ours, image=image, **arguments)]
-        return {
-            "obstacles": found,
-            "size": theirs.main.value("select pg_database_size(current_database())"),
-            "read_only": fence.database_settings(theirs.main, fence.READ_ONLY).get(source["dbname"]),
-        }
+        source = Server({**request.source, **paths})
+        target = Server(request.target)
+        image = messages.Image(target.main.major, request.image_files)
+        found = obstacles.import_obstacles(
+            source, target, request.into, request.mode, image, keep_roles=request.keep_roles
+        )
+        return messages.ImportCheck(
+            obstacles=list(found),
+            size=source.main.value("select pg_database_size(current_database())"),
+            read_only=fence.database_settings(source.main, fence.READ_ONLY).get(request.source["dbname"]),
+        )
 
 
-@command
-def copy(jobs: int, skip_checksums: bool = False, **arguments: Any) -> None:
-    work = _import(**arguments)
-    work.copy(jobs, skip_checksums=skip_checksums)
+def copy(request: messages.CopyDatabase) -> None:
+    work = _import(request.link)
+    work.copy(request.jobs, skip_checksums=request.skip_checksums)
     if work.slot:
-        _analyze(work.target, STAGING, jobs)
+        _analyze(work.target, STAGING, request.jobs)
 
 
-@command
-def verify_import(skip_checksums: bool = False, **arguments: Any) -> dict[str, Any]:
-    work = _import(**arguments)
+def verify_import(request: messages.VerifyImport) -> messages.Verified:
+    work = _import(request.link)
     work.target.stop_earlier_agents()
-    return asdict(work.verify(skip_checksums=skip_checksums))
+    return work.verify(skip_checksums=request.skip_checksums)
 
 
-@command
-def close_source(verified: str, read_only: str | None, **arguments: Any) -> float:
-    return _import(**arguments).close_source(verified, read_only)
+def close_source(request: messages.CloseSource) -> float:
+    return _import(request.link).close_source(request.seal, request.read_only)
 
 
-@command
-def reopen_source(read_only: str | None, **arguments: Any) -> None:
-    work = _import(**arguments)
+def reopen_source(request: messages.ReopenSource) -> None:
+    work = _import(request.link)
     work.source.stop_earlier_agents()
-    work.source.main.run(fence.set_read_only(work.database, read_only))
+    work.source.main.run(fence.set_read_only(work.database, request.read_only))
 
 
-@command
-def replace_target(**arguments: Any) -> None:
-    work = _import(**arguments)
+def replace_target(request: messages.ReplaceTarget) -> None:
+    work = _import(request.link)
     work.target.stop_earlier_agents()
     if not work.has_no_copy():
         work.replace_target()
 
 
-@command
-def discard_copy(**arguments: Any) -> None:
-    work = _import(**arguments)
+def discard_copy(request: messages.DiscardCopy) -> None:
+    work = _import(request.link)
     work.target.stop_earlier_agents()
     work.discard_copy()
 
 
-@command
-def clean_source(**arguments: Any) -> None:
-    work = _import(**arguments)
+def clean_source(request: messages.CleanSource) -> None:
+    work = _import(request.link)
     work.source.stop_earlier_agents()
     work.clean_source()
 
 
-def _print(result: Mapping[str, Any]) -> None:
-    print(MARKER + json.dumps(result), flush=True)
+HANDLERS = by_command(
+    messages.CheckUpgrade.handled_by(check_upgrade),
+    messages.ReadSystemIdentifier.handled_by(system_identifier),
+    messages.Publish.handled_by(publish),
+    messages.Initialize.handled_by(initialize),
+    messages.Convert.handled_by(convert),
+    messages.Subscribe.handled_by(subscribe),
+    messages.Analyze.handled_by(analyze),
+    messages.VerifyUpgrade.handled_by(verify_upgrade),
+    messages.StopFollowing.handled_by(stop_following),
+    messages.Resync.handled_by(resync_upgrade),
+    messages.CutOver.handled_by(cut_over),
+    messages.IsOpen.handled_by(is_open),
+    messages.OpenCluster.handled_by(open_cluster),
+    messages.CloseCluster.handled_by(close_cluster),
+    messages.CleanUp.handled_by(clean_up),
+    messages.CheckImport.handled_by(check_import),
+    messages.CopyDatabase.handled_by(copy),
+    messages.VerifyImport.handled_by(verify_import),
+    messages.CloseSource.handled_by(close_source),
+    messages.ReopenSource.handled_by(reopen_source),
+    messages.ReplaceTarget.handled_by(replace_target),
+    messages.DiscardCopy.handled_by(discard_copy),
+    messages.CleanSource.handled_by(clean_source),
+)
 
 
-def main() -> None:
-    """Run the command in the first argument. Its JSON arguments are the second argument, or standard input."""
-    name, *given = sys.argv[1:]
-    try:
-        result = {"result": COMMANDS[name](**json.loads(given[0] if given else sys.stdin.read()))}
-    except AgentError as error:
-        result = {"error": str(error), "detail": error.detail, "hint": error.hint}
-    except (psycopg.Error, OSError) as error:
-        result = {"error": " ".join(str(error).split()) or type(error).__name__, "detail": [], "hint": ""}
-    _print(result)
-    sys.exit("error" in result)
+def main() -> int:
+    return dispatch(HANDLERS, expected_errors=(psycopg.Error,))

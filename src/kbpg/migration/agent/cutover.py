@@ -6,7 +6,8 @@ import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from kbpg.migration.agent import AgentError, fence, roles
+from kbpg.agent.protocol import AgentError
+from kbpg.migration.agent import fence, roles
 from kbpg.migration.agent.replication import Link, set_publishing
 from kbpg.migration.agent.sequences import SequenceCopy
 from kbpg.migration.agent.server import Server

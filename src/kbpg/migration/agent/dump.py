@@ -15,7 +15,8 @@ from pathlib import Path
 
 from psycopg.sql import Identifier
 
-from kbpg.migration.agent import IMPORT, AgentError
+from kbpg.agent.protocol import AgentError
+from kbpg.migration.agent import IMPORT
 from kbpg.migration.agent.catalog import list_relations
 from kbpg.migration.agent.server import APPLICATION, Server, Session
 from kbpg.migration.agent.table_triggers import TRUNCATE_BLOCK, WRITE_BLOCK

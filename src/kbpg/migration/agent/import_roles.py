@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from psycopg.sql import Identifier
 
-from kbpg.migration.agent.rules import Obstacle
+from kbpg.migration.agent.messages import Obstacle
 from kbpg.migration.agent.server import Session
 
 PROVISIONAL = "created by a kbpg import in progress"

@@ -10,9 +10,9 @@ from dataclasses import asdict, dataclass
 import psycopg
 from psycopg.sql import SQL, Identifier
 
+from kbpg.agent.protocol import AgentError
 from kbpg.migration.agent import (
     IMPORT,
-    AgentError,
     dump,
     fence,
     privileges,

@@ -7,7 +7,8 @@ from graphlib import CycleError, TopologicalSorter
 
 import psycopg
 
-from kbpg.migration.agent import AgentError, checksums
+from kbpg.agent.protocol import AgentError
+from kbpg.migration.agent import checksums
 from kbpg.migration.agent.catalog import Table, canonical, list_relations
 from kbpg.migration.agent.server import Session
 

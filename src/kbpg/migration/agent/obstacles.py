@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
 
 import psycopg
 
 from kbpg.migration.agent import search_path
 from kbpg.migration.agent.catalog import IN_EXTENSION, list_databases, list_relations
 from kbpg.migration.agent.import_roles import RoleImport
+from kbpg.migration.agent.messages import Image, Obstacle
 from kbpg.migration.agent.rules import (
     DATABASE_RULES,
     IMPORT,
@@ -20,7 +20,6 @@ from kbpg.migration.agent.rules import (
     ONE_OWNER_RULES,
     REPLICATING,
     SERVER_RULES,
-    Obstacle,
     Rule,
     select_tables,
 )
@@ -29,14 +28,6 @@ from kbpg.migration.agent.server import Server, Session
 OLDEST_SOURCE = 13
 RESTRICTED_REFRESH_SINCE = 17
 """From this version on, REFRESH MATERIALIZED VIEW ignores the session's search path."""
-
-
-@dataclass(frozen=True)
-class Image:
-    """The target's major version, and the names of its extension files and libraries."""
-
-    major: int
-    files: Sequence[str]
 
 
 def extension_versions(files: Iterable[str]) -> dict[str, list[str]]:

@@ -6,12 +6,13 @@ import json
 import os
 import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
-from kbpg.migration.agent import AgentError, fence
+from kbpg.agent.protocol import AgentError
+from kbpg.migration.agent import fence
+from kbpg.migration.agent.messages import ConversionSettings
 from kbpg.migration.agent.server import ALLOW_DDL, Server
 
 DATA = Path(os.environ.get("PGDATA", "pgdata"))
@@ -73,25 +74,19 @@ def _options(settings: Sequence[str]) -> str:
 
 @dataclass(frozen=True)
 class Conversion:
-    """`config` is Patroni's dynamic configuration for the new cluster. With `link`, the old data becomes unusable."""
-
-    old: int
-    new: int
-    superuser: str
-    config: Mapping[str, Any]
-    link: bool = True
+    settings: ConversionSettings
 
     def program(self, major: int, name: str = "") -> Path:
         return Path(f"/usr/lib/postgresql/{major}/bin", name)
 
     def initialize(self) -> None:
         """Create the new data directory. The old server may still be running."""
-        lines = _run([self.program(self.old, "pg_controldata"), DATA]).splitlines()
+        lines = _run([self.program(self.settings.old, "pg_controldata"), DATA]).splitlines()
         control = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
         checksums = (
             ["--data-checksums"]
             if control["Data page checksum version"] != "0"
-            else ["--no-data-checksums"] * (self.new >= 18)
+            else ["--no-data-checksums"] * (self.settings.new >= 18)
         )
         segment = int(control["Bytes per WAL segment"]) >> 20
         shutil.rmtree(NEW, ignore_errors=True)
@@ -104,26 +99,30 @@ class Conversion:
         ]
         _run(
             [
-                self.program(self.new, "initdb"),
+                self.program(self.settings.new, "initdb"),
                 NEW,
-                f"--username={self.superuser}",
+                f"--username={self.settings.superuser}",
                 f"--wal-segsize={segment}",
                 *options,
                 *checksums,
             ]
         )
         # A Patroni that finds no configuration in the consensus store stores this one
-        (NEW / "patroni.dynamic.json").write_text(json.dumps(self.config), encoding="utf-8")
+        (NEW / "patroni.dynamic.json").write_text(json.dumps(self.settings.config), encoding="utf-8")
 
     def promote_replica(self) -> str:
         """End the stopped replica's recovery and fence it. Return the LSN up to which it has the primary's WAL."""
-        control: list[str | Path] = [self.program(self.old, "pg_ctl"), f"--pgdata={DATA}", NO_TIMEOUT]
+        control: list[str | Path] = [
+            self.program(self.settings.old, "pg_ctl"),
+            f"--pgdata={DATA}",
+            NO_TIMEOUT,
+        ]
         options = _options((*ISOLATED, f"unix_socket_directories={SOCKETS}", f"port={PORT}"))
         _run([*control, f"--log={LOG}", f"--options={options}", "start"], [LOG])
         try:
             _run([*control, "promote"], [LOG])
             server = Server(
-                {"host": str(SOCKETS), "port": PORT, "user": self.superuser, "dbname": "postgres"}
+                {"host": str(SOCKETS), "port": PORT, "user": self.settings.superuser, "dbname": "postgres"}
             )
             server.main.run("select pg_drop_replication_slot(slot_name) from pg_replication_slots")
             fence.fence(server)
@@ -135,7 +134,7 @@ class Conversion:
 
     def _copy_configuration(self) -> None:
         """Give the new directory the files that Patroni has written, so that it can start before Patroni."""
-        described = _run([self.program(self.new, "postgres"), "--describe-config"]).splitlines()
+        described = _run([self.program(self.settings.new, "postgres"), "--describe-config"]).splitlines()
         known = {line.partition("\t")[0].lower() for line in described} - {"synchronous_standby_names"}
         lines = (DATA / "postgresql.conf").read_text(encoding="utf-8").splitlines(keepends=True)
         kept = [
@@ -144,7 +143,7 @@ class Conversion:
             if (name := line.partition(" ")[0].lower()) in {*known, "include"} or "." in name
         ]
         if "max_active_replication_origins" in known:  # before 18, max_replication_slots was also this limit
-            origins = self.config["postgresql"]["parameters"].get("max_replication_slots", 10)
+            origins = self.settings.config["postgresql"]["parameters"].get("max_replication_slots", 10)
             with (NEW / "postgresql.conf").open("a", encoding="utf-8") as base:
                 base.write(f"max_active_replication_origins = {int(origins)}\n")
         (NEW / "postgresql.conf").rename(NEW / "postgresql.base.conf")
@@ -156,7 +155,7 @@ class Conversion:
 
     def upgrade(self) -> None:
         """Replace the data directory. After a failure the old one is usable, because the new one has never run."""
-        parameters = self.config["postgresql"]["parameters"]
+        parameters = self.settings.config["postgresql"]["parameters"]
         libraries = parameters.get("shared_preload_libraries", "").replace(" ", "")
         kept = [
             f"{name}={value}"
@@ -166,12 +165,12 @@ class Conversion:
         # pg_upgrade flushes the new directory at the end
         new = (*ISOLATED, *kept, f"shared_preload_libraries={libraries}", "fsync=off")
         argv: list[str | Path] = [
-            self.program(self.new, "pg_upgrade"),
-            "--link" if self.link else "--copy",
+            self.program(self.settings.new, "pg_upgrade"),
+            "--link" if self.settings.link else "--copy",
             f"--jobs={min(os.cpu_count() or 1, 8)}",
-            f"--username={self.superuser}",
+            f"--username={self.settings.superuser}",
             f"--socketdir={SOCKETS}",
-            f"--old-bindir={self.program(self.old)}",
+            f"--old-bindir={self.program(self.settings.old)}",
             f"--old-datadir={DATA}",
             f"--old-options={_options((*ISOLATED, 'shared_buffers=32MB'))}",
             f"--new-datadir={NEW}",

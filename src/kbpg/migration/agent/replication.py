@@ -14,7 +14,8 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kbpg.migration.agent import IMPORT, UPGRADE, AgentError
+from kbpg.agent.protocol import AgentError
+from kbpg.migration.agent import IMPORT, UPGRADE
 from kbpg.migration.agent.catalog import Table
 from kbpg.migration.agent.server import POLL_INTERVAL, Server, Session
 from kbpg.wait import Poll

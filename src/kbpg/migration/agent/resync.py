@@ -6,7 +6,8 @@ import re
 
 import psycopg
 
-from kbpg.migration.agent import AgentError, replication, report_progress
+from kbpg.agent.protocol import AgentError, report_progress
+from kbpg.migration.agent import replication
 from kbpg.migration.agent.catalog import QUOTED_COLUMN, Table, list_relations
 from kbpg.migration.agent.checksums import Meter, row_hash
 from kbpg.migration.agent.replication import Link

@@ -7,24 +7,12 @@ from dataclasses import dataclass
 
 from kbpg.migration.agent import IMPORT as IMPORT_NAME
 from kbpg.migration.agent.catalog import IN_EXTENSION, USER_RELATIONS
+from kbpg.migration.agent.messages import Obstacle
 from kbpg.migration.agent.server import Session
 from kbpg.migration.agent.table_triggers import CANNOT_BE_TRUNCATED, TRUNCATE_BLOCK, WRITE_BLOCK
 
 LIVE, IN_PLACE, IMPORT, OFFLINE = "live", "in-place", "import", "offline"
 UPGRADES, IMPORTS, REPLICATING = (LIVE, IN_PLACE), (IMPORT, OFFLINE), (LIVE, IMPORT)
-
-
-@dataclass(frozen=True)
-class Obstacle:
-    """One that is not `blocking` only needs the user's attention. `inventory` is YAML that removes it."""
-
-    id: str
-    problem: str
-    fix: str
-    objects: Sequence[str] = ()
-    database: str = ""
-    blocking: bool = True
-    inventory: str = ""
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kbpg.migration.agent import AgentError
+from kbpg.agent.protocol import AgentError
 from kbpg.migration.agent.catalog import USER_RELATIONS, extension_data, list_relations
 from kbpg.migration.agent.server import Session
 

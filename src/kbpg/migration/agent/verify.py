@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
-from dataclasses import dataclass
 
-from kbpg.migration.agent import IMPORT, UPGRADE, AgentError, checksums, matviews, privileges, schema
+from kbpg.agent.protocol import AgentError
+from kbpg.migration.agent import IMPORT, UPGRADE, checksums, matviews, privileges, schema
 from kbpg.migration.agent.catalog import canonical, list_relations
+from kbpg.migration.agent.messages import Verified
 from kbpg.migration.agent.replication import REMEDY, Link, published_tables, subscribed_tables
 from kbpg.migration.agent.server import Session, on_each
 
@@ -20,15 +21,6 @@ _SCHEMA_REMEDY = {
     "after SET kbpg.allow_ddl = on",
     IMPORT: "revert these changes, or run kbpg import abort and start again",
 }
-
-
-@dataclass(frozen=True)
-class Verified:
-    """`tables` is the number of tables with equal rows; None if checksums were skipped."""
-
-    seal: str
-    tables: int | None
-    warnings: list[str]
 
 
 class Seal:

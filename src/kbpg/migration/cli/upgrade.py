@@ -17,7 +17,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
-from kbpg.migration.agent.rules import Obstacle
+from kbpg.migration.agent.messages import Obstacle
 from kbpg.migration.cli.checksums import SkipChecksums, skipped_checksums_warning
 from kbpg.migration.cli.obstacles import format_obstacles, report_check, require_no_obstacles
 from kbpg.migration.cli.sites import UpgradeSites, open_upgrade_sites

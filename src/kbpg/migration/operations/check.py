@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
 
 from kbpg.backup.operations.restore_undo import list_pre_restore_data
 from kbpg.backup.services.restore_state import pending_restore
@@ -15,7 +14,9 @@ from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.local import format_kbpg_command
-from kbpg.migration.agent.rules import IN_PLACE, LIVE, Obstacle
+from kbpg.migration.agent import messages
+from kbpg.migration.agent.messages import Obstacle
+from kbpg.migration.agent.rules import IN_PLACE, LIVE
 from kbpg.migration.services.agent import call_agent, local_server
 from kbpg.migration.services.protection import describe_assumption, describe_gaps
 from kbpg.migration.services.state import Upgrade, find_import, read_state_files
@@ -35,10 +36,6 @@ _COLUMN_VERSIONS_QUERY = "select 1 from pg_catalog.pg_attribute where attoptions
 _COUNT_COLUMN_VERSION_FUNCTIONS = (
     'grep -c binary_upgrade_set_next_attribute_versions "$(pg_config --sharedir)/postgres.bki" || [ $? = 1 ]'
 )
-
-
-def parse_obstacles(found: Iterable[Mapping[str, Any]]) -> list[Obstacle]:
-    return [Obstacle(**each) for each in found]
 
 
 def read_disk_space(site: Site) -> dict[str, tuple[int, int]]:
@@ -181,13 +178,11 @@ def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool)
                 inventory="build:\n  patch_patroni: true\n",
             )
         )
-    answer = call_agent(
-        site.hosts[primary],
-        "check_upgrade",
+    request = messages.CheckUpgrade(
         server=local_server(site.context),
         mode=IN_PLACE if in_place else LIVE,
-        major=major,
         hosts=len(inventory.db) + bool(inventory.site),
-        files=sorted(files),
+        image=messages.Image(major, sorted(files)),
     )
-    return sorted([*found, *parse_obstacles(answer)], key=lambda each: not each.blocking)
+    found += call_agent(site.hosts[primary], request)
+    return sorted(found, key=lambda each: not each.blocking)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -19,7 +18,8 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Site
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, Refused
-from kbpg.migration.agent import MARKER
+from kbpg.hosts.host import Output
+from kbpg.migration.agent.messages import CutOver, IsOpen, OpenCluster, VerifyUpgrade
 from kbpg.migration.operations import nodes
 from kbpg.migration.operations.routes import (
     WRITE_TIMEOUT,
@@ -59,9 +59,9 @@ def verify(sides: Sides) -> None:
     """Compare both clusters. Raises `KbpgError` if they differ."""
     sides.begin(UpgradePhase.VERIFY)
     sides.update_subscriptions()
-    found = sides.call_for_both("verify_upgrade", skip_checksums=sides.skip_checksums)
+    found = sides.call_for_both(VerifyUpgrade(sides.link, skip_checksums=sides.skip_checksums))
     agent.report_verification(found, sides.say)
-    sides.record(verified=found["seal"], rows_compared=found["tables"] is not None)
+    sides.record(verified=found.seal, rows_compared=found.tables is not None)
 
 
 def cut_over(sides: Sides) -> Waits:
@@ -69,14 +69,11 @@ def cut_over(sides: Sides) -> Waits:
     source = sides.with_all_proxies(sides.state.serving)
     leaving, arriving = await_primary(source), await_primary(sides.other)
     host, major = sides.hosts[leaving], sides.state.other_side.major
-    arguments = json.dumps({"verified": sides.state.verified, **sides.link_arguments()})
-    argv = [*agent.install_agent(host), "cut_over", arguments]
+    request = CutOver(sides.link, sides.state.verified)
+    agent_client = agent.install_agent(host)
     with _settled_afterwards(sides), armed_routes(sides, major, arriving) as routes, ExitStack() as stack:
-        worker = host.start_background(
-            argv, shown="prepare the cutover", marker=MARKER, timeout=PREPARATION_TIMEOUT, guarded=True
-        )
+        worker = agent_client.prepare(request, shown="prepare the cutover", timeout=PREPARATION_TIMEOUT)
         stack.callback(worker.release)
-        agent.parse_result(host, MARKER + worker.answer)
         with pause_clients(source, leaving, f"cutover to PostgreSQL {major}", PauseOptions()) as clients:
             try:
                 sides.begin(UpgradePhase.CLOSE_SOURCE)
@@ -84,7 +81,7 @@ def cut_over(sides: Sides) -> Waits:
                 for each in (worker, *routes):
                     each.send(b"\n")
                 sides.begin(UpgradePhase.DRAIN)
-                agent.parse_result(host, worker.release(AGENT_TIMEOUT))
+                agent_client.read_reply(request, Output(0, worker.release(AGENT_TIMEOUT)))
                 if not all("switched" in each.release() for each in routes):
                     route_to(sides, major, arriving)
             except HostError:
@@ -219,7 +216,7 @@ def _unknown_outcome(hosts: str, major: int) -> Refused:
 def _is_open(sides: Sides, major: int) -> bool | None:
     """Return whether a cluster accepts writes, or None if that is unknown."""
     with suppress(Refused, HostError):
-        return bool(sides.call(major, "is_open"))
+        return sides.call(major, IsOpen(sides.server))
     return None
 
 
@@ -239,7 +236,7 @@ def settle(sides: Sides) -> None:
         if opened is None:
             raise _unknown_outcome(", ".join(target.hosts), target.major)
         serving = target.major if opened else serving
-        sides.call(serving, "open_cluster")
+        sides.call(serving, OpenCluster(sides.server))
     route_to(sides, serving, await_primary(sides.site(serving)))
     sides.begin(UpgradePhase.SERVE, replace(sides.state, serving=serving))
 

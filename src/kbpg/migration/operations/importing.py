@@ -7,19 +7,16 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Any
 
+from kbpg.agent.protocol import Reply
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, Refused
-from kbpg.migration.agent import IMPORT
+from kbpg.migration.agent import IMPORT, messages
+from kbpg.migration.agent.messages import Obstacle
 from kbpg.migration.agent.rules import IMPORT as FOLLOWING_MODE
-from kbpg.migration.agent.rules import OFFLINE, Obstacle
-from kbpg.migration.operations.check import (
-    disk_obstacles,
-    parse_obstacles,
-    read_disk_space,
-)
+from kbpg.migration.agent.rules import OFFLINE
+from kbpg.migration.operations.check import disk_obstacles, read_disk_space
 from kbpg.migration.operations.sides import apply_stages, await_primary
 from kbpg.migration.services import agent
 from kbpg.migration.services.progress import ImportProgressFact, describe_import
@@ -32,6 +29,7 @@ from kbpg.migration.services.state import (
     MigrationProgress,
 )
 from kbpg.resources.extensions import list_extension_files
+from kbpg.services.agent_client import AgentFailed
 from kbpg.services.state_file import IMPORT_STATE
 from kbpg.steps.images import patroni_image
 
@@ -53,21 +51,20 @@ def check_import(
 ) -> tuple[Import, list[Obstacle]]:
     """Return the first state of an import, and the obstacles with the blocking ones first. Raises `KbpgError`."""
     primary = site.hosts[find_primary(site)]
-    found = agent.call_agent(
-        primary,
-        "check_import",
+    request = messages.CheckImport(
         source=source.parameters,
         files=source.files,
-        server=agent.local_server(site.context),
+        target=agent.local_server(site.context),
         into=database,
         mode=OFFLINE if offline else FOLLOWING_MODE,
         keep_roles=keep_roles,
         image_files=sorted(list_extension_files(primary, patroni_image(site.context).name)),
     )
+    found = agent.call_agent(primary, request)
     free = {name: space for name, (_, space) in read_disk_space(site).items()}
     obstacles = [
-        *parse_obstacles(found["obstacles"]),
-        *disk_obstacles(dict.fromkeys(free, disk_space_for_clone(found["size"])), free),
+        *found.obstacles,
+        *disk_obstacles(dict.fromkeys(free, disk_space_for_clone(found.size)), free),
     ]
     paths = {key: f"{agent.CONTAINER_CONFIG_DIR}/{FILES[key]}" for key in source.files}
     stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"
@@ -75,8 +72,8 @@ def check_import(
         stamp,
         database,
         offline,
-        found["size"],
-        found["read_only"],
+        found.size,
+        found.read_only,
         {**source.parameters, **paths},
         keep_roles=keep_roles,
     )
@@ -95,19 +92,20 @@ class Importer(MigrationProgress[Import]):
         """How many tables this command has found equal."""
         self._hosts = [site.hosts[name] for name in site.context.db_names if name in site.hosts]
 
-    def _arguments(self) -> dict[str, object]:
+    @property
+    def _link(self) -> messages.ImportLink:
         state = self.state
-        return {
-            "source": state.source,
-            "server": agent.local_server(self._site.context),
-            "into": state.database,
-            "slot": "" if state.offline else f"{IMPORT}_{state.stamp}",
-            "keep_roles": state.keep_roles,
-        }
+        return messages.ImportLink(
+            source=state.source,
+            target=agent.local_server(self._site.context),
+            into=state.database,
+            slot="" if state.offline else f"{IMPORT}_{state.stamp}",
+            keep_roles=state.keep_roles,
+        )
 
-    def _call(self, command: str, **arguments: object) -> Any:
+    def _call(self, request: messages.MigrationRequest[Reply]) -> Reply:
         primary = self._site.hosts[await_primary(self._site)]
-        return agent.call_agent(primary, command, **self._arguments(), **arguments)
+        return agent.call_agent(primary, request)
 
     def store_credentials(self, source: Source) -> None:
         """Give every db host the source's password, because any of them may become the primary."""
@@ -124,13 +122,13 @@ class Importer(MigrationProgress[Import]):
         site, fact = self._site, ImportProgressFact(self._site.context.superuser_login())
         primary = await_primary(site)
         pool = ThreadPoolExecutor(1)
-        job = pool.submit(self._call, "copy", jobs=jobs, skip_checksums=self._skip_checksums)
+        job = pool.submit(self._call, messages.CopyDatabase(self._link, jobs, self._skip_checksums))
         pool.shutdown(wait=False)
         while wait([job], PROGRESS_INTERVAL).not_done:
             progress(describe_import(self.state, site.read(fact, primary)))
         try:
             job.result()
-        except agent.AgentFailed as error:
+        except AgentFailed as error:
             self._abort_after(error)
             raise
         self.begin(ImportPhase.FOLLOW)
@@ -149,12 +147,11 @@ class Importer(MigrationProgress[Import]):
     def verify(self) -> None:
         self.begin(ImportPhase.VERIFY)
         primary = self._site.hosts[await_primary(self._site)]
-        found = agent.call_with_progress(
-            primary, "verify_import", self.say, skip_checksums=self._skip_checksums, **self._arguments()
-        )
+        request = messages.VerifyImport(self._link, self._skip_checksums)
+        found = agent.call_with_progress(primary, request, self.say)
         agent.report_verification(found, self.say)
-        self.tables = found["tables"]
-        self.record(verified=found["seal"], rows_compared=self.tables is not None)
+        self.tables = found.tables
+        self.record(verified=found.seal, rows_compared=self.tables is not None)
 
     def cut_over(self) -> float:
         """Close the source, and put the copy in place. Return the seconds from the one to the other."""
@@ -166,19 +163,19 @@ class Importer(MigrationProgress[Import]):
         if not self.has_reached(ImportPhase.REPLACE_TARGET):
             # An interrupted cutover may have closed the source, and the verification can take hours
             if self.state.reopen:
-                self._call("reopen_source", read_only=self.state.read_only)
+                self._call(messages.ReopenSource(self._link, self.state.read_only))
             self.verify()
         started = time.monotonic()
         if not self.has_reached(ImportPhase.REPLACE_TARGET):
             if not self.state.offline:
                 self.begin(ImportPhase.CLOSE_SOURCE, replace(self.state, reopen=True))
                 closed = self._call(
-                    "close_source", verified=self.state.verified, read_only=self.state.read_only
+                    messages.CloseSource(self._link, self.state.verified, self.state.read_only)
                 )
                 started = time.monotonic() - closed
             self.begin(ImportPhase.COMMIT)
             self.begin(ImportPhase.REPLACE_TARGET)
-        self._call("replace_target")
+        self._call(messages.ReplaceTarget(self._link))
         self.begin(ImportPhase.GRANT)
         apply_stages(self._site, 5)
         seconds = time.monotonic() - started
@@ -192,13 +189,13 @@ class Importer(MigrationProgress[Import]):
         self._clean_up(reopen=self.state.reopen)
 
     def _clean_up(self, *, reopen: bool) -> None:
-        self._call("discard_copy")
+        self._call(messages.DiscardCopy(self._link))
         if not self.state.offline:
             self.begin(ImportPhase.CLEAN_SOURCE)
             try:
                 if reopen:
-                    self._call("reopen_source", read_only=self.state.read_only)
-                self._call("clean_source")
+                    self._call(messages.ReopenSource(self._link, self.state.read_only))
+                self._call(messages.CleanSource(self._link))
             except KbpgError as error:
                 error.hint = (
                     "once the source is reachable, run the same command again; add --source-gone if it never "

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -13,6 +12,7 @@ from kbpg.engine.model import CONTROLLER, Placed, Site, Stage, Step
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script
+from kbpg.migration.agent.messages import ConversionSettings, Convert, Initialize
 from kbpg.migration.operations.sides import Sides, apply_stages, apply_step, await_primary
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import UpgradePhase
@@ -117,14 +117,14 @@ def prepare_conversion(
     volumes = [f"--volume={each}" for each in mounts]
     idle = [patroni_image(context).name, "sleep", "infinity"]
     host.run([*once, "--detach", "--name", CONVERTER, *scratch, *volumes, *idle])
-    arguments = {
-        "old": major,
-        "new": context.inventory.versions.postgresql,
-        "superuser": context.credentials.superuser,
-        "config": new_dynamic_config(config),
-        "link": context.inventory.has_failover,  # otherwise the old data is the only way back
-    }
-    agent.call_agent(host, "initialize", CONVERTER, **arguments)
+    settings = ConversionSettings(
+        old=major,
+        new=context.inventory.versions.postgresql,
+        superuser=context.credentials.superuser,
+        config=new_dynamic_config(config),
+        link=context.inventory.has_failover,  # otherwise the old data is the only way back
+    )
+    agent.call_agent(host, Initialize(settings), CONVERTER)
     record, member = ownership_record_path(paths.base), context.inventory.host(name)
     host.write(
         _config_path(context) + STAGED,
@@ -136,19 +136,17 @@ def prepare_conversion(
     # The new container needs this script, which a cluster from an earlier kbpg lacks
     host.write(f"{paths.patroni_dir}/{GUARD.name}", GUARD.content, owner=OWNER, mode=0o600)
     allow_first_primary(context, host)
-    convert = [
-        *agent.install_agent(host, CONVERTER),
-        "convert",
-        json.dumps({**arguments, "replica": replica}),
-    ]
+    client = agent.install_agent(host, CONVERTER)
+    request = Convert(settings, replica)
+    convert = client.command_line(request)
     start = patroni_container_spec(context, member).docker_run_command(read_system_info(new.for_place(name)))
     words = [paths.pgdata, STAGED, _config_path(context), record, shlex.join(convert), *start]
     stop_backup_agent(host)
 
     def run() -> str:
         argv = ["setsid", "--wait", *_with_conversion_lock(context, "sh", "-c", _CONVERT, "convert", *words)]
-        output = host.run(argv, timeout=agent.TIMEOUT, check=False)
-        return str(agent.parse_result(host, output.stdout, output.stdout + output.stderr))
+        output = host.run(argv, timeout=request.timeout, check=False)
+        return client.read_reply(request, output)
 
     return run
 
@@ -159,7 +157,7 @@ def end_conversion(site: Site, name: str) -> int:
     paths = host_paths(context)
     host.run(
         _with_conversion_lock(context, "docker", "rm", "--force", "--volumes", CONVERTER),
-        timeout=agent.TIMEOUT,
+        timeout=Convert.timeout,
         check=False,
     )
     staged = (_config_path(context) + STAGED, ownership_record_path(paths.base) + STAGED)

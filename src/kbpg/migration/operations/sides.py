@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
+from kbpg.agent.protocol import Reply
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.context import Context
 from kbpg.engine.gather import make_cluster_site
@@ -14,6 +14,7 @@ from kbpg.engine.model import Site, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.model import Inventory
+from kbpg.migration.agent.messages import MigrationRequest, Parameters, Subscribe, UpgradeLink
 from kbpg.migration.operations.standby_state import Standby
 from kbpg.migration.services import agent
 from kbpg.migration.services.state import (
@@ -111,26 +112,25 @@ class Sides(MigrationProgress[Upgrade]):
     def other(self) -> Site:
         return self.site(self.state.other_side.major)
 
-    def call(self, major: int, command: str, **arguments: object) -> Any:
-        """Run an agent command for the primary of the cluster of this version, on its host."""
-        site = self.site(major)
-        return agent.call_agent(
-            self.hosts[await_primary(site)], command, server=agent.local_server(site.context), **arguments
-        )
+    @property
+    def server(self) -> Parameters:
+        """How the agent connects to PostgreSQL on its own host, in either cluster."""
+        return agent.local_server(self._site.context)
 
-    def call_for_both(self, command: str, **arguments: object) -> Any:
-        """Run an agent command that concerns both clusters, on the serving primary's host."""
+    @property
+    def link(self) -> UpgradeLink:
+        """How the agent on the serving primary's host connects to both clusters."""
+        target = agent.remote_primary(self.serving.context, self.state.other_side.voters(self.inventory))
+        return UpgradeLink(self.server, target, list(self.state.slots(self.state.serving)))
+
+    def call(self, major: int, request: MigrationRequest[Reply]) -> Reply:
+        """Call the agent on the primary's host of the cluster of this version."""
+        return agent.call_agent(self.hosts[await_primary(self.site(major))], request)
+
+    def call_for_both(self, request: MigrationRequest[Reply]) -> Reply:
+        """Call the agent on the serving primary's host, with a request that concerns both clusters."""
         host = self.hosts[await_primary(self.serving)]
-        return agent.call_with_progress(host, command, self.say, **arguments, **self.link_arguments())
-
-    def link_arguments(self) -> dict[str, object]:
-        """Return the arguments of a command on the serving primary that concerns both clusters."""
-        context = self.serving.context
-        return {
-            "source": agent.local_server(context),
-            "target": agent.remote_primary(context, self.state.other_side.voters(self.inventory)),
-            "databases": self.state.slots(self.state.serving),
-        }
+        return agent.call_with_progress(host, request, self.say)
 
     def update_subscriptions(self) -> None:
         """Let each cluster find the other's primary among the hosts that the other has now."""
@@ -142,4 +142,4 @@ class Sides(MigrationProgress[Upgrade]):
         """Make the cluster of this version follow the other one, on the hosts that the other one has now."""
         source = self.state.new if major == self.state.old.major else self.state.old
         conninfo = agent.remote_primary(self.site(major).context, source.voters(self.inventory))
-        self.call(major, "subscribe", source=conninfo, databases=self.state.slots(source.major), start=start)
+        self.call(major, Subscribe(self.server, conninfo, self.state.slots(source.major), start))

@@ -15,6 +15,7 @@ from kbpg.cluster.replicas import MIN_CLONE_RATE
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.inventory.topology import SiteRole
+from kbpg.migration.agent.messages import CleanUp
 from kbpg.migration.operations import nodes, routes, settings
 from kbpg.migration.operations.sides import Sides, apply_stages
 from kbpg.migration.operations.standby_state import Standby
@@ -96,7 +97,7 @@ def confirm_cutover(sides: Sides, standby: Standby) -> None:
 def clean_up_after_promotion(former_source: Site, promoted: Standby) -> None:
     """Remove the upgrade from the catalogs, at the site that was promoted before the cutover."""
     host = promoted.site.hosts[promoted.cluster.await_writable()]
-    agent.call_agent(host, "clean_up", server=agent.local_server(promoted.site.context))
+    agent.call_agent(host, CleanUp(agent.local_server(promoted.site.context)))
     await_replay(promoted.site, [former_source])
 
 

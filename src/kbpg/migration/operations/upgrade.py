@@ -20,6 +20,17 @@ from kbpg.cluster.switchover import is_standby_leader
 from kbpg.engine.model import Site
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused, UsageError
 from kbpg.migration.agent import UPGRADE
+from kbpg.migration.agent.messages import (
+    Analyze,
+    CleanUp,
+    CloseCluster,
+    IsOpen,
+    OpenCluster,
+    Publish,
+    ReadSystemIdentifier,
+    Resync,
+    StopFollowing,
+)
 from kbpg.migration.operations import cutover, nodes, routes, settings
 from kbpg.migration.operations import standby as standby_site
 from kbpg.migration.operations.cutover import Waits
@@ -126,7 +137,7 @@ def _update_monitoring(sides: Sides) -> None:
 def _build_follower(sides: Sides, first: str) -> None:
     old, new = sides.state.old.major, sides.state.new.major
     sides.begin(UpgradePhase.PUBLISH)
-    sides.record(databases=tuple(sides.call(old, "publish")))
+    sides.record(databases=tuple(sides.call(old, Publish(sides.server))))
     sides.begin(UpgradePhase.CREATE_SLOTS)
     _create_slots(sides, old)
     site, config = sides.serving, ConfigFact(sides.serving.context.inventory.ports.patroni)
@@ -146,7 +157,7 @@ def _build_follower(sides: Sides, first: str) -> None:
     _create_slots(sides, new)
     sides.subscribe(old)
     sides.begin(UpgradePhase.ANALYZE, host=first)
-    sides.call(new, "analyze")
+    sides.call(new, Analyze(sides.server))
     _add_hosts_to_new_cluster(sides, leave=(len(sides.inventory.topology.voters) + 1) // 2)
 
 
@@ -187,7 +198,7 @@ def start(sides: Sides, first: str) -> Waits:
     with _rolled_back_on_error(sides):
         sides.begin(UpgradePhase.PREPARE)
         site = sides.serving
-        sides.record(old_identifier=sides.call(sides.state.old.major, "system_identifier"))
+        sides.record(old_identifier=sides.call(sides.state.old.major, ReadSystemIdentifier(sides.server)))
         apply_stages(site, 3)
         if sides.standby:
             standby_site.prepare(sides, sides.standby)
@@ -212,7 +223,7 @@ def complete_cutover(sides: Sides) -> None:
     """Give the new primary its replicas, and move the services that follow the primary to it. Safe to repeat."""
     if sides.state.in_place:  # clients are already running queries without them
         sides.say("collecting statistics")
-        sides.call(sides.state.new.major, "analyze")
+        sides.call(sides.state.new.major, Analyze(sides.server))
     _update_monitoring(sides)
     _add_hosts_to_new_cluster(sides, leave=1)
     for host in replica_only_hosts(sides.inventory):
@@ -240,10 +251,10 @@ def resync(sides: Sides) -> None:
     sides.begin(UpgradePhase.STOP_FOLLOWING)
     await_primary(sides.other)
     sides.update_subscriptions()
-    sides.call_for_both("stop_following")
+    sides.call_for_both(StopFollowing(sides.link))
     _replace_lost_slots(sides)
     sides.begin(UpgradePhase.RESYNC, major=sides.state.other_side.major)
-    sides.call_for_both("resync_upgrade")
+    sides.call_for_both(Resync(sides.link))
     cutover.verify(sides)
 
 
@@ -321,7 +332,7 @@ def _suggesting_force() -> Iterator[None]:
 def _abandon_new_cluster(sides: Sides) -> None:
     state = sides.state
     with suppress(Refused, HostError):  # no proxy will route to it when it comes back
-        sides.call(state.new.major, "close_cluster")
+        sides.call(state.new.major, CloseCluster(sides.server))
     if not state.old.voters(sides.inventory):
         state = state.with_host(state.new.hosts[0], state.old.major)
     sides.begin(UpgradePhase.ABANDON, replace(state, serving=state.old.major, lossy=True, rows_compared=None))
@@ -332,8 +343,8 @@ def _open_old_cluster(sides: Sides) -> None:
         nodes.return_to_previous_data(sides.serving, sides.inventory.first_db.name, sides.state.stamp)
     if sides.state.in_place:
         cutover.resume_old_cluster(sides)
-    elif not sides.call(sides.state.serving, "is_open"):
-        sides.call(sides.state.serving, "open_cluster", skip_sequence_values=True)
+    elif not sides.call(sides.state.serving, IsOpen(sides.server)):
+        sides.call(sides.state.serving, OpenCluster(sides.server, skip_sequence_values=True))
     routes.route_to(sides, sides.state.serving, await_primary(sides.serving))
 
 
@@ -351,7 +362,7 @@ def _unite(sides: Sides) -> Site:
         if sides.standby and is_standby_leader(site, await_primary(site)):
             standby_site.clean_up_after_promotion(site, sides.standby)
         else:
-            sides.call(state.serving, "clean_up")
+            sides.call(state.serving, CleanUp(sides.server))
         _drop_slots(site)
     # Without a primary, any of them may have the latest data. That of the only voter has been kept already
     newest = state.other_side.hosts if sides.inventory.has_failover else ()

@@ -6,6 +6,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Site, Want
 from kbpg.migration.agent import UPGRADE
+from kbpg.migration.agent.messages import CleanUp
 from kbpg.migration.services.agent import call_agent, local_server
 from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RowsFact
@@ -31,4 +32,4 @@ class NoUpgradeLeftovers(PrimaryResource):
     def fix(self, site: Site, change: Change) -> None:
         # A restored copy has no replicas yet
         server = {**local_server(site.context), "options": "-c synchronous_commit=local"}
-        call_agent(site.hosts[self.find_primary(site.facts)], "clean_up", server=server)
+        call_agent(site.hosts[self.find_primary(site.facts)], CleanUp(server))
