@@ -25,7 +25,7 @@ STATUS = "kbpg-status:"
 READY = "ready"
 UNKNOWN_COMMAND = "invalid choice"
 MAX_DETAIL = 40
-Reply = TypeVar("Reply")
+Reply = TypeVar("Reply", covariant=True)
 
 
 # --- Requests ---

@@ -16,6 +16,8 @@ OPEN, CLOSED, DOWN = True, False, None
 class Clusters(Progress):
     """Stands for `Sides`. The site of a cluster is its major version."""
 
+    server = None
+
     def __init__(self, old, new):
         self.open, self.routed = {16: old, 17: new}, None
         sides = Side(16, None, None, ("db-1", "db-2")), Side(17, "pg17", None, ("db-3",))
@@ -25,8 +27,6 @@ class Clusters(Progress):
 
     def site(self, major):
         return major
-
-    server = None
 
     def call(self, major, request):
         if self.open[major] is DOWN:

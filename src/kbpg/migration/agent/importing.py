@@ -25,13 +25,14 @@ from kbpg.migration.agent import (
 from kbpg.migration.agent.catalog import extension_data, list_relations
 from kbpg.migration.agent.cutover import DRAIN_TIMEOUT, deadline, drain
 from kbpg.migration.agent.import_roles import RoleImport, provisional_roles
+from kbpg.migration.agent.messages import Verified
 from kbpg.migration.agent.obstacles import user_data
 from kbpg.migration.agent.replication import Link
 from kbpg.migration.agent.resync import copy_differences
 from kbpg.migration.agent.rules import OWN_SUBSCRIPTIONS
 from kbpg.migration.agent.sequences import SequenceCopy
 from kbpg.migration.agent.server import Server
-from kbpg.migration.agent.verify import Seal, Verified
+from kbpg.migration.agent.verify import Seal
 
 STAGING, REPLACED = IMPORT, f"{IMPORT}_replaced"
 """The database that receives the copy, and the empty target database after the cutover."""
