@@ -12,11 +12,11 @@ import os
 import pkgutil
 import re
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar
 
 import kbpg
 from kbpg.errors import KbpgError, UsageError
@@ -35,8 +35,8 @@ class Begins:
     The recorded values are part of the state format. A phase without one is resumed from the last that has one.
     """
 
-    message: str = ""
-    recorded: str = ""
+    message: str | None = None
+    recorded: str | None = None
 
 
 class Phase(Enum):
@@ -46,48 +46,78 @@ class Phase(Enum):
     def failpoint(self) -> str:
         """Return `raft-rebuild.stop-nodes` for `RaftRebuildPhase.STOP_NODES`."""
         words = re.findall("[A-Z][a-z]*", type(self).__name__.removesuffix("Phase"))
-        return f"{'-'.join(words)}.{self.name.replace('_', '-')}".lower()
-
-    def begin(self, say: Callable[[str], None] | None = None, **values: object) -> None:
-        """Print the message, formatted with `values`, and pass the failpoint."""
-        if say and self.value.message:
-            say(self.value.message.format(**values))
-        if self in _countdowns and next(_countdowns[self]) == 1:
-            _kill()
+        operation = "-".join(words)
+        phase = self.name.replace("_", "-")
+        return f"{operation}.{phase}".lower()
 
 
-class Progress(Generic[State]):
-    """The state of an operation in progress: a frozen dataclass whose `field` is the recorded phase.
+class Progress:
+    """Begins the phases of an operation. It stores nothing: the operation resumes from what the hosts report."""
 
-    `save` makes a state durable, and returns it as saved. Every change is saved before it is acted on.
+    def __init__(self, report: Callable[[str], None]) -> None:
+        self._report = report
+
+    def begin(self, phase: Phase, /, **values: object) -> None:
+        """Print the phase's message, formatted with `values`, and pass its failpoint."""
+        if phase.value.recorded:
+            raise TypeError(f"{phase.failpoint} must be recorded in a state file")
+        self._enter(phase, values)
+
+    def _enter(self, phase: Phase, values: Mapping[str, object]) -> None:
+        if phase.value.message:
+            self._report(phase.value.message.format(**values))
+        _pass_failpoint(phase)
+
+
+class RecordedProgress(Progress, Generic[State]):
+    """The progress of an operation with a state file. Every change is saved before it is acted on.
+
+    `state` is a frozen dataclass. If phases are recorded, its `phase_field` holds the last one. `save` makes a state
+    durable, and returns it as saved.
     """
 
     def __init__(
-        self, state: State, save: Callable[[State], State], say: Callable[[str], None], field: str = "phase"
+        self,
+        state: State,
+        save: Callable[[State], State],
+        report: Callable[[str], None],
+        phase_field: str = "phase",
     ) -> None:
-        self.state, self._save, self.say, self._field = state, save, say, field
+        super().__init__(report)
+        self.state = state
+        self._save = save
+        self._phase_field = phase_field
 
-    def record(self, state: State | None = None, **changes: Any) -> None:
-        self.state = self._save(replace(state or self.state, **changes))
-
-    def begin(self, phase: Phase, state: State | None = None, **values: object) -> None:
+    def begin(self, phase: Phase, state: State | None = None, /, **values: object) -> None:
         """Record the phase and the new `state` in one write, if there is anything to record, and begin the phase."""
         if phase.value.recorded:
-            self.record(state, **{self._field: phase.value.recorded})
+            self.record(state, **{self._phase_field: phase.value.recorded})
         elif state:
             self.record(state)
-        phase.begin(self.say, **values)
+        self._enter(phase, values)
+
+    def record(self, state: State | None = None, /, **changes: object) -> None:
+        """Save `state`, or else the current state, with these fields changed."""
+        changed = replace(state or self.state, **changes)
+        self.state = self._save(changed)
 
     def has_reached(self, phase: Phase) -> bool:
         """Return whether this phase or a later one is recorded, so that the earlier ones must not be repeated."""
-        later = itertools.dropwhile(lambda each: each is not phase, type(phase))
-        return any(each.value.recorded == getattr(self.state, self._field) for each in later)
+        phases = list(type(phase))
+        this_and_later = phases[phases.index(phase) :]
+        recorded = getattr(self.state, self._phase_field)
+        return any(each.value.recorded == recorded for each in this_and_later)
 
 
 # --- Failpoints ---
 
 
 _countdowns: dict[Phase, Iterator[int]] = {}
+
+
+def _pass_failpoint(phase: Phase) -> None:
+    if phase in _countdowns and next(_countdowns[phase]) == 1:
+        _kill()
 
 
 def _kill() -> None:
@@ -111,14 +141,17 @@ def failpoint_enabled(setting: str) -> Iterator[None]:
     if not setting:
         yield
         return
-    known, parsed = list_failpoints(), re.fullmatch(r"([^:]+)(?::([1-9][0-9]{0,8}))?", setting)
-    if not parsed or parsed[1] not in known:
+    known = list_failpoints()
+    parsed = re.fullmatch(r"(?P<name>[^:]+)(?::(?P<count>[1-9][0-9]{0,8}))?", setting)
+    if not parsed or parsed["name"] not in known:
         raise UsageError(
             f"{FAILPOINT_VARIABLE}: unknown failpoint {setting}",
             detail=list(known),
             hint="use one of these names, optionally followed by :COUNT",
         )
-    _countdowns[known[parsed[1]]] = itertools.count(int(parsed[2] or 1), -1)
+    phase = known[parsed["name"]]
+    count = int(parsed["count"] or 1)
+    _countdowns[phase] = itertools.count(count, -1)
     try:
         yield
     finally:

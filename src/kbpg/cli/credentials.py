@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
+from kbpg import phases
 from kbpg.cli import credentials_files, output
 from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_command
 from kbpg.cli.apply import connect_and_apply
@@ -422,6 +423,7 @@ class _RotationRunner:
         self._progress = Progress(sites.console)
         self._credentials = sessions[0].context.credentials
         self._resumed = False
+        self._phases = phases.Progress(self._console.log_line)
 
     def rotate_and_report(self, names: Sequence[str], *, cut: bool) -> int:
         """Finish any interrupted rotation, rotate the remaining `names`, print the result, return the exit code."""
@@ -524,7 +526,7 @@ class _RotationRunner:
         for session in self._sessions:
             session.learn(all_secrets(credentials))
         self._record_in_journal("written", str(new.path))
-        PasswordRotationPhase.RECORD_START.begin()
+        self._phases.begin(PasswordRotationPhase.RECORD_START)
         self._use_credentials(replace(credentials, previous=self._credentials))
         return new
 
@@ -547,10 +549,10 @@ class _RotationRunner:
         return run.apply(steps)
 
     def _finish_rotation(self, new: ParsedCredentialsFile) -> None:
-        PasswordRotationPhase.REPLACE_FILE.begin()
+        self._phases.begin(PasswordRotationPhase.REPLACE_FILE)
         rotation.finish_rotation(self._old, new)
         self._record_in_journal("replaced", str(self._old.path))
-        PasswordRotationPhase.RECORD_END.begin()
+        self._phases.begin(PasswordRotationPhase.RECORD_END)
         self._use_credentials(replace(self._credentials, previous=None))
         self._old = file.load(self._old.path, self._old.wanted) or new
 

@@ -22,7 +22,7 @@ from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts import sql
 from kbpg.hosts.host import BackgroundProcess, Writer
 from kbpg.local import detached_script, load_host_script, parallel_map, run_in_background
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.services import pgbouncer
 from kbpg.services.docker import (
     PROXY_CONTAINERS,
@@ -383,12 +383,13 @@ class PoolerPause:
     ) -> None:
         self._site, self._doing, self._leaving, self._lenient = site, doing, leaving, lenient
         self.each = {name: PgBouncerControl(site.context, site.hosts[name]) for name in names}
+        self._progress = Progress(site.say)
         self._left_out: dict[str, str] = {}
         self._ended = threading.Event()
         self.since = 0.0
 
     def __enter__(self) -> PoolerPause:
-        PausePhase.START_GUARDS.begin()
+        self._progress.begin(PausePhase.START_GUARDS)
         try:
             self._run_per_proxy_in_parallel(self._prepare_pause)
         except BaseException:
@@ -435,10 +436,10 @@ class PoolerPause:
         If a transaction outlasts `TRANSACTION_TIMEOUT`, all are resumed, unless `cut` is set. Raises `HostError` if a
         guard is gone, or if PAUSE is rejected and `lenient` is not set.
         """
-        PausePhase.PAUSE_CLIENTS.begin()
+        self._progress.begin(PausePhase.PAUSE_CLIENTS)
         self.since = time.monotonic()
         self._run_per_proxy_in_parallel(lambda clients: clients.pause())
-        PausePhase.DRAIN.begin()
+        self._progress.begin(PausePhase.DRAIN)
         ends = time.monotonic() + TRANSACTION_TIMEOUT
         quiet = all(
             self._run_per_proxy_in_parallel(lambda clients: self._await_pause_or_skip(clients, ends)).values()
@@ -449,7 +450,7 @@ class PoolerPause:
         lost = [name for name, clients in self.each.items() if not clients.announce_switchover()]
         if lost:
             raise HostError(lost[0], "lost contact with the PgBouncer pause guard; nothing was changed")
-        PausePhase.HOLD.begin()
+        self._progress.begin(PausePhase.HOLD)
         return True
 
     def resume_clients(self, name: str | None = None) -> None:

@@ -31,7 +31,7 @@ from kbpg.errors import HostError, KbpgError, LockLost, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.local import run_in_background
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.patroni import NodeFact, member_name
 from kbpg.wait import Poll
 
@@ -269,17 +269,18 @@ def switchover(
     for hooks in site.context.capabilities.hooks(SwitchoverHooks):
         hooks.before_switchover(site, named)
     doing = f"switchover from {leaving}" + (f" to {named}" if named else "")
-    SwitchoverPhase.CHECKPOINT.begin(site.say, doing=doing)
+    progress = Progress(site.say)
+    progress.begin(SwitchoverPhase.CHECKPOINT, doing=doing)
     checkpoint(site, leaving)
     await_rewinds(site, leaving)
     with pause_clients(site, leaving, doing, pause_options) as clients:
-        SwitchoverPhase.REQUEST.begin()
+        progress.begin(SwitchoverPhase.REQUEST)
         done = _switch_over_while_paused(site, leaving, named, clients)
     done = replace(done, problems={**done.problems, **clients.problems})
     site.say(done.format_phase_times())
     for name, seconds in done.waited.items():
         site.say(f"{done.leader} is the primary; clients of {name} waited {seconds:.1f} s")
-    SwitchoverPhase.CONFIRM.begin()
+    progress.begin(SwitchoverPhase.CONFIRM)
     _await_patroni_confirmation(site, leaving, done.leader)
     return done
 
@@ -324,7 +325,7 @@ def _switch_over_while_paused(
         leaving, leader or "", tuple(clients.each), candidate=candidate, asked=asked, led=led
     )
     if leader:
-        SwitchoverPhase.RESUME_CLIENTS.begin()
+        Progress(site.say).begin(SwitchoverPhase.RESUME_CLIENTS)
         _resume_proxies_when_writable(site, done, clients, ends, stop)
     if refusals and (leader is None or done.problems):
         refused = refusals[0]

@@ -16,7 +16,7 @@ from pathlib import Path
 from cryptography import x509
 
 from kbpg.credentials import storage
-from kbpg.credentials.certificate_store import FORMER_CA_FILE, NEW_CA_KEY_FILE, Pki, read_file
+from kbpg.credentials.certificate_store import CA_FILE, FORMER_CA_FILE, NEW_CA_KEY_FILE, Pki, read_file
 from kbpg.credentials.certificates import (
     PrivateKey,
     UnusablePemError,
@@ -32,7 +32,7 @@ from kbpg.credentials.certificates import (
 from kbpg.errors import CredentialsError
 from kbpg.local import sync_directory
 
-CA_FILE, CA_KEY_FILE = "ca.crt", "ca.key"
+CA_KEY_FILE = "ca.key"
 
 
 def add_new_ca(directory: Path, pki: Pki, cluster: str) -> None:

@@ -32,6 +32,8 @@ RENEW_BEFORE = timedelta(days=455)
 WARN_BEFORE = timedelta(days=30)
 """`kbpg diagnose` warns about a certificate that expires sooner."""
 REPLACE_CA_COMMAND = "kbpg credentials replace-ca"
+CA_FILE = "ca.crt"
+"""The trusted CA certificates, in every directory of certificates on the controller and on the hosts."""
 NEW_CA_KEY_FILE, FORMER_CA_FILE = "ca.new.key", "ca.former.crt"
 """They exist only while the CA is being replaced. No host name has a dot."""
 

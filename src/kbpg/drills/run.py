@@ -19,7 +19,13 @@ from kbpg.drills import undo as note
 from kbpg.drills.catalogue import RANDOM, all_drills, find_drill_by_name
 from kbpg.drills.model import Drill
 from kbpg.drills.observer import DrillCluster, NodeSample, Observer, RunningDrill, wait_until_healthy
-from kbpg.drills.undo import DrillPhase, UndoKind, UndoStep, run_undo_step
+from kbpg.drills.undo import (
+    UNDO_BETWEEN_DRILLS,
+    DrillPhase,
+    UndoKind,
+    drill_progress,
+    run_undo_step,
+)
 from kbpg.drills.workload import (
     TABLE,
     AccessPath,
@@ -37,6 +43,7 @@ from kbpg.hosts import sql
 from kbpg.inventory.access_rules import application_needs_pooler
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
+from kbpg.phases import Progress
 
 # --- Selecting drills, before any host is contacted ---
 
@@ -158,10 +165,6 @@ COUNT_TIMEOUT = 120.0
 """Seconds to read all rows."""
 
 
-UNDO_BETWEEN_DRILLS = note.UndoPlan(note.BETWEEN_DRILLS, "", (UndoStep(UndoKind.DATABASE),))
-"""What remains to be undone while no fault is active."""
-
-
 @dataclass(frozen=True)
 class Event:
     """An event, `at` seconds after the drill began."""
@@ -207,8 +210,8 @@ def run_drill(ground: DrillCluster, drill: Drill, crowd: ClientMix, state: Path)
     wait_until_healthy(ground)
     target = drill.aim(ground)
     undo = drill.undo(ground.context, target)
-    note.write_state_file(state, note.UndoPlan(drill.name, target, (*undo, *UNDO_BETWEEN_DRILLS.undo)))
-    DrillPhase.PREPARE.begin()
+    plan = note.UndoPlan(drill.name, target, (*undo, *UNDO_BETWEEN_DRILLS.undo))
+    drill_progress(ground, state).begin(DrillPhase.PREPARE, plan)
     drill.prepare(ground, target)
     recreate_drill_table(ground)
     found = DrillResult(drill, target, datetime.now(UTC))
@@ -281,11 +284,12 @@ def _run_drill_phases(
 def _inject_fault_and_wait(found: DrillResult, scene: RunningDrill) -> None:
     """Inject the fault, then wait until clients resume or for its planned duration. Raises `KbpgError`."""
     drill, clock = found.drill, scene.clock
-    DrillPhase.INJECT.begin()
+    progress = Progress(scene.ground.say)
+    progress.begin(DrillPhase.INJECT)
     drill.strike(scene.ground, found.target)
     after = clock()  # successes before the fault was in place do not count
     drill.meanwhile(scene)
-    DrillPhase.FAULT_ACTIVE.begin()
+    progress.begin(DrillPhase.FAULT_ACTIVE)
     if drill.planned:
         scene.happened("done", "the operation has finished")
     if drill.recovers:
@@ -311,13 +315,14 @@ def _undo_fault(ground: DrillCluster, found: DrillResult, happened: Callable[[st
 
 def tear_down_drill(ground: DrillCluster, found: DrillResult, state: Path) -> None:
     """Undo the drill's preparation. Raises `KbpgError`."""
-    DrillPhase.TEAR_DOWN.begin()
+    progress = drill_progress(ground, state)
+    progress.begin(DrillPhase.TEAR_DOWN)
     found.drill.finish(ground, found.target)
     for act in found.drill.undo(ground.context, found.target):
         if act.kind == UndoKind.LARGE:
             run_undo_step(act, ground)
             wait_until_healthy(ground)
-    note.write_state_file(state, UNDO_BETWEEN_DRILLS)
+    progress.record(UNDO_BETWEEN_DRILLS)
 
 
 # --- The drill database ---
@@ -326,7 +331,7 @@ def tear_down_drill(ground: DrillCluster, found: DrillResult, state: Path) -> No
 @contextmanager
 def temporary_drill_database(ground: DrillCluster, state: Path) -> Iterator[None]:
     """Create the drill database and drop it afterwards. The state file is kept if the cleanup is incomplete."""
-    note.write_state_file(state, UNDO_BETWEEN_DRILLS)
+    drill_progress(ground, state).record(UNDO_BETWEEN_DRILLS)
     recreate_drill_database(ground)
     try:
         yield

@@ -29,7 +29,7 @@ from kbpg.hosts.host import Writer
 from kbpg.inventory.types import DRILL_DATABASE
 from kbpg.local import replace_file, sync_directory
 from kbpg.operations.patroni_pause import CONTINUE
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress, RecordedProgress
 from kbpg.services.docker import main_containers
 from kbpg.services.layout import OWNER, PATRONI, PGBOUNCER, host_paths
 from kbpg.workflow import DRILL_STATE_FILE, OpeningSession, UnfinishedWork
@@ -109,7 +109,7 @@ _START_WITHOUT_RAFT_SCRIPT = (
 
 def run_undo_step(step: UndoStep, ground: DrillCluster) -> None:
     """Raises `KbpgError`."""
-    DrillPhase.UNDO_STEP.begin()
+    Progress(ground.say).begin(DrillPhase.UNDO_STEP)
     undo_actions(ground.context.capabilities)[step.kind].run(ground, step.host)
 
 
@@ -208,11 +208,25 @@ class UndoPlan:
         return f"drill {self.drill} was interrupted"
 
 
+UNDO_BETWEEN_DRILLS = UndoPlan(BETWEEN_DRILLS, "", (UndoStep(UndoKind.DATABASE),))
+"""What remains to be undone while no fault is active."""
+
+
 def write_state_file(state: Path, note: UndoPlan) -> None:
-    """Write the state file in the directory `state`; call it before injecting a fault. Raises `OSError`."""
+    """Write the state file in the directory `state`. Raises `OSError`."""
     state.mkdir(parents=True, exist_ok=True, mode=0o700)
     replace_file(state / DRILL_STATE_FILE, (json.dumps(asdict(note), indent=2) + "\n").encode(), mode=0o600)
     sync_directory(state)
+
+
+def drill_progress(ground: DrillCluster, directory: Path) -> RecordedProgress[UndoPlan]:
+    """Return the progress whose state file is in `directory`. Record a fault's undo steps before injecting it."""
+
+    def save(plan: UndoPlan) -> UndoPlan:
+        write_state_file(directory, plan)
+        return plan
+
+    return RecordedProgress(UNDO_BETWEEN_DRILLS, save, ground.say)
 
 
 def delete_state_file(state: Path) -> None:

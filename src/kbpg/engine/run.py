@@ -35,7 +35,7 @@ from kbpg.engine.model import (
 from kbpg.errors import HostError, KbpgError, NotConverged, WriteOutage
 from kbpg.hosts.host import Writer
 from kbpg.local import parallel_map
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress
 
 # --- Fixing a stage ---
 
@@ -191,7 +191,7 @@ def _fix_resource(
     step: Step, found: Comparison, site: Site, recorded: Mapping[str, RecordingWriter]
 ) -> ResourceOutcome:
     assert found.change is not None  # noqa: S101 (only differences are fixed)
-    ApplyPhase.FIX.begin()
+    Progress(site.say).begin(ApplyPhase.FIX)
     started = time.monotonic()
     for host in recorded.values():
         host.ran.clear()

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 Mode = Literal["off", "require"]
 TLS_DIRECTORY: Final = "tls"
 """A subdirectory of each service's configuration directory, on the host and in its container."""
-CA_FILE: Final = "ca.crt"
 CERTIFICATE: Final = "server.crt"
 KEY: Final = "server.key"
 BUNDLE: Final = "server.pem"

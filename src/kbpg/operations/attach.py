@@ -6,10 +6,11 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
+from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
+from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.local import load_host_script
 from kbpg.operations.hooks import Component, OperationHooks
 from kbpg.secret import Secret

@@ -1,4 +1,4 @@
-"""The parts of a CA replacement that `apply-all`'s steps do not cover. See `cli/replace_ca.py` for their order."""
+"""The parts of a CA replacement that `apply-all`'s steps do not cover. See `replace_ca.py` for their order."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import ConsensusName
 from kbpg.operations.consensus import store_operations
 from kbpg.operations.consensus_bridge import Bridge
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.resources.container import (
     Container,
     read_log_tail,
@@ -66,7 +66,9 @@ class Migration:
     """`site` has the context of the store that `record` names, and the cluster otherwise matches it."""
 
     def __init__(self, site: Site, record: ConsensusRecord, store: ConsensusName) -> None:
-        self._site, self._record, self._target = site, record, store
+        self._site = site
+        self._target = store
+        self._progress = RecordedProgress(record, self._save, site.say)
         self._old, self._new = site.context, with_store(site.context, store)
         self._bridge = Bridge(self._old, self._new)
         self._hosts = [name for name in site.context.db_names if name in site.hosts]
@@ -75,7 +77,7 @@ class Migration:
     def run(self) -> ConsensusRecord:
         """Return the new record. Raises `KbpgError`."""
         rollout = OneNodeAtATime(self._old)
-        if self._record.leaving:
+        if self._progress.state.leaving:
             self._require_same_hosts()
             self._recover()
         else:
@@ -85,7 +87,7 @@ class Migration:
         if self._hosts != self._old.db_names:
             self._finish_without_lost_hosts()
         while unmoved := self._unmoved_hosts():
-            ConsensusMigrationPhase.NEXT_NODE.begin()
+            self._progress.begin(ConsensusMigrationPhase.NEXT_NODE)
             facts = self._site.refresh_facts(dict.fromkeys(self._hosts, rollout.facts))
             (name,) = rollout.plan_batches(dict.fromkeys(unmoved, Impact.RESTART), facts)[0]
             site = self._at(name)
@@ -95,33 +97,34 @@ class Migration:
             else:
                 restart_primary_in_place(site, partial(self._move, site))
             rollout.after_change(site, Impact.RESTART)
-        ConsensusMigrationPhase.FINISH.begin()
-        self._write_record(ConsensusRecord(self._target, serial=self._record.serial + 1))
-        return self._record
+        self._progress.begin(ConsensusMigrationPhase.FINISH)
+        self._progress.record(store=self._target, leaving=None)
+        return self._progress.state
 
     def _at(self, host: str) -> Site:
         return self._site.for_place(host)
 
-    def _write_record(self, record: ConsensusRecord) -> None:
-        self._record = record
+    def _save(self, record: ConsensusRecord) -> ConsensusRecord:
+        record = replace(record, serial=record.serial + 1)
         for name in self._hosts:
             CONSENSUS_STATE.write(self._old, self._site.hosts[name], record.to_text())
+        return record
 
     def _begin(self) -> None:
         """Start the bridges and make the reservation. Until the record is written, this can start over."""
-        ConsensusMigrationPhase.START_BRIDGES.begin(self._site.say, store=self._target)
+        self._progress.begin(ConsensusMigrationPhase.START_BRIDGES, store=self._target)
         for site in map(self._at, self._hosts):
             site.host.run(["docker", "rm", "--force", BRIDGE, RAFT_VOTER], check=False)
             self._bridge.write_files(site)
             store_operations(replace(site, context=self._new)).start_empty_member(self._bridge)
         for site in map(self._at, self._hosts):
             self._bridge.start(site)
-        ConsensusMigrationPhase.SEED.begin()
+        self._progress.begin(ConsensusMigrationPhase.SEED)
         self._bridge.execute(self._at(self._hosts[0]), "seed")
         if problems := read_consensus(replace(self._site, context=self._new)).connectivity_problems:
             raise NotConverged("the members of the new store are not all connected", detail=problems)
-        ConsensusMigrationPhase.RECORD.begin()
-        self._write_record(replace(self._record, leaving=self._target, serial=self._record.serial + 1))
+        self._progress.begin(ConsensusMigrationPhase.RECORD)
+        self._progress.record(leaving=self._target)
 
     def _require_same_hosts(self) -> None:
         facts = self._site.refresh_facts(membership_facts(self._old))
@@ -203,10 +206,10 @@ class Migration:
 
     def _move(self, site: Site) -> None:
         """Restart a node on the new store. A voter has its place in Raft whenever its Patroni does not."""
-        ConsensusMigrationPhase.STOP_NODE.begin(site.say, host=site.place, store=self._target)
+        self._progress.begin(ConsensusMigrationPhase.STOP_NODE, host=site.place, store=self._target)
         exists = PATRONI in site.refresh_facts({site.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS)
         with remove_container_keeping_log(site, PATRONI, PATRONI_STOP_TIMEOUT) if exists else nullcontext():
-            ConsensusMigrationPhase.START_NODE.begin()
+            self._progress.begin(ConsensusMigrationPhase.START_NODE)
             site.host.run(["docker", "rm", "--force", RAFT_VOTER], check=False)
             store_operations(site).keep_member_running(self._bridge)
             for file in patroni_file_resources(self._new, self._new.inventory.host(site.place)):

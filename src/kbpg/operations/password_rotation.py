@@ -52,7 +52,7 @@ from kbpg.operations.password_verification import (
     role_for_password_key,
     verify_passwords,
 )
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.secret import Secret
 from kbpg.services.layout import POOLER_USER
 from kbpg.services.sql_facts import RolesFact
@@ -114,14 +114,15 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
     fails, and `HostError`.
     """
     source, *standbys = sites
+    progress = Progress(source.site.say)
 
     def run(phase: PasswordRotationPhase, step: Step) -> None:
-        phase.begin()
+        progress.begin(phase)
         for each in sites:
             each.run(step)
 
     def write_db_host_passwords() -> None:
-        PasswordRotationPhase.DB_HOSTS.begin()
+        progress.begin(PasswordRotationPhase.DB_HOSTS)
         source.run(steps.DB_HOST_PASSWORDS_STEP)
         for each in standbys:
             each.run(steps.STANDBY_PASSWORDS_STEP)
@@ -145,7 +146,7 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
             each.run(steps.POOLER_PROBE_STEP)
     _switch_application_passwords(sites, names)
     run(PasswordRotationPhase.OTHER_SERVICES, steps.OTHER_SERVICES_STEP)
-    PasswordRotationPhase.VERIFY.begin(source.site.say)
+    progress.begin(PasswordRotationPhase.VERIFY)
     return [*verify_passwords([each.site for each in sites], names), *cost]
 
 
@@ -195,7 +196,7 @@ def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: Pau
             each.run(steps.POOLER_PASSWORD_STEP)
         return
     with _pause_all_clients(sites, "PgBouncer password rotation", pause_options):
-        PasswordRotationPhase.PGBOUNCER_ROLE.begin()
+        Progress(source.say).begin(PasswordRotationPhase.PGBOUNCER_ROLE)
         for each in _in_replication_order(sites):
             each.run(steps.POOLER_PASSWORD_STEP, watched=False)
 
@@ -203,6 +204,7 @@ def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: Pau
 def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collection[str]) -> None:
     """Alter the applications' roles, and update PgBouncer for them and for the superuser."""
     source, keys = sites[0], application_password_keys(names)
+    progress = Progress(source.site.say)
     with ExitStack() as stack:
         paused = False
         if _needs_pause(sites, keys):
@@ -214,9 +216,9 @@ def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collecti
                     "open transactions did not finish, so clients that wait for a pool may be disconnected"
                 )
         if keys:
-            PasswordRotationPhase.APPLICATIONS.begin()
+            progress.begin(PasswordRotationPhase.APPLICATIONS)
             source.run(steps.APPLICATIONS_STEP, watched=not paused)
-        PasswordRotationPhase.USERLIST.begin()
+        progress.begin(PasswordRotationPhase.USERLIST)
         for each in _in_replication_order(sites):
             each.run(steps.LOGINS_STEP, watched=not paused)
             log_in_to_pools(each.site, names)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, TypeVar
 
 import yaml
@@ -29,7 +29,7 @@ from kbpg.operations.reinit import (
     describe_manual_command,
     patroni_stopped,
 )
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.resources.container import read_log_tail
 from kbpg.resources.first_primary import allow_first_primary
 from kbpg.resources.wal_position import (
@@ -293,6 +293,14 @@ class RaftRebuildPhase(Phase):
     FINISH = Begins()
 
 
+@dataclass(frozen=True)
+class RebuildState:
+    """The content of the state file. `id` is the start time, which names the directories that are moved aside."""
+
+    id: str
+    doing: str = "kbpg consensus rebuild"
+
+
 def config_without_partners(text: str) -> str:
     settings = yaml.safe_load(text)
     settings["raft"]["partner_addrs"] = []
@@ -444,20 +452,25 @@ class Rebuild:
         Raises `Refused` if the state after stopping the nodes does not allow it, `NotConverged` and `HostError`.
         """
         self.names = [name for name in self.names if name not in before.excluded_without_container]
+        started = before.started if before.only_joins_remain else directory_timestamp()
+        progress = RecordedProgress(RebuildState(started), self._save, self.site.say)
         if before.only_joins_remain:
-            leader, started = before.leaders[0], before.started
+            leader = before.leaders[0]
         else:
-            started = directory_timestamp()
-            leader = self._restart_from_most_advanced_node(started, before)
-        RaftRebuildPhase.RESTORE_CONFIGURATION.begin()
+            leader = self._restart_from_most_advanced_node(progress, before)
+        progress.begin(RaftRebuildPhase.RESTORE_CONFIGURATION)
         self._restore_full_config(leader)
         for name in self.names:
             if name != leader and name not in before.excluded_with_unknown_position:
-                self._start_and_join_member(name, leader, started)
+                self._start_and_join_member(name, leader, progress)
         self._restart_replica_only_nodes()
-        RaftRebuildPhase.FINISH.begin()
+        progress.begin(RaftRebuildPhase.FINISH)
         self._run_on_each_host(lambda name: RAFT_REBUILD_STATE.remove(self._context, self.site.hosts[name]))
         return leader
+
+    def _save(self, state: RebuildState) -> RebuildState:
+        RAFT_REBUILD_STATE.save(self.site, self.names, asdict(state))
+        return state
 
     def _restart_replica_only_nodes(self) -> None:
         """They have the old log in memory. The cluster does not need them, so a failure is only reported."""
@@ -470,11 +483,13 @@ class Rebuild:
                 except HostError as error:
                     self.site.say(f"warning: could not restart Patroni on {name}: {error.reason}")
 
-    def _restart_from_most_advanced_node(self, started: str, before: BeforeRebuild) -> str:
+    def _restart_from_most_advanced_node(
+        self, progress: RecordedProgress[RebuildState], before: BeforeRebuild
+    ) -> str:
         """Stop everything, choose the most advanced node, start it alone and return it."""
         site = self.site
-        RAFT_REBUILD_STATE.save(site, self.names, {"id": started, "doing": "kbpg consensus rebuild"})
-        RaftRebuildPhase.STOP_NODES.begin(site.say, hosts=", ".join(self.names))
+        progress.record()
+        progress.begin(RaftRebuildPhase.STOP_NODES, hosts=", ".join(self.names))
         self._run_on_each_host(self._stop_patroni)
         positions = self._read_wal_positions({})
         chosen = most_advanced_host(positions)
@@ -482,15 +497,17 @@ class Rebuild:
             raise self._abort_rebuild(positions, before)
         for name, position in positions.items():
             site.say(f"{name}: {position}{', the most advanced' if name == chosen else ''}")
-        RaftRebuildPhase.MOVE_ASIDE.begin()
-        self._run_on_each_host(lambda name: move_raft_directory_aside(site.hosts[name], self._raft, started))
-        RaftRebuildPhase.START_FIRST.begin(site.say, host=chosen)
+        progress.begin(RaftRebuildPhase.MOVE_ASIDE)
+        self._run_on_each_host(
+            lambda name: move_raft_directory_aside(site.hosts[name], self._raft, progress.state.id)
+        )
+        progress.begin(RaftRebuildPhase.START_FIRST, host=chosen)
         self._write_patroni_config(
             chosen, config_without_partners(render_full_patroni_config(self._context, chosen))
         )
         allow_first_primary(self._context, site.hosts[chosen])
         site.hosts[chosen].run(["docker", "start", PATRONI])
-        RaftRebuildPhase.AWAIT_PRIMARY.begin()
+        progress.begin(RaftRebuildPhase.AWAIT_PRIMARY)
         self._await_condition(
             chosen,
             "become the primary",
@@ -540,7 +557,9 @@ class Rebuild:
             self._write_patroni_config(name, render_full_patroni_config(self._context, name))
         request_patroni_change(self._context, self.site.hosts[leader], "POST", "/reload", {})
 
-    def _start_and_join_member(self, name: str, leader: str, started: str) -> None:
+    def _start_and_join_member(
+        self, name: str, leader: str, progress: RecordedProgress[RebuildState]
+    ) -> None:
         site = self.site
         state = patroni_container_state(site.read(DB_CONTAINERS, name))
         if state == UNKNOWN:
@@ -548,9 +567,9 @@ class Rebuild:
         if state == "missing":
             raise HostError(name, f"there is no container {PATRONI}", hint="kbpg step 02 creates it")
         if state != "running":
-            move_raft_directory_aside(site.hosts[name], self._raft, started)
+            move_raft_directory_aside(site.hosts[name], self._raft, progress.state.id)
             site.hosts[name].run(["docker", "start", PATRONI])
-        RaftRebuildPhase.JOIN.begin(site.say, host=name, primary=leader)
+        progress.begin(RaftRebuildPhase.JOIN, host=name, primary=leader)
         asked = time.monotonic() + AUTO_JOIN_SECONDS
         self._await_condition(
             name,

@@ -48,7 +48,7 @@ from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.local import detached_script, parallel_map
 from kbpg.operations.patroni_pause import FREEZE, find_pause_mismatches
 from kbpg.operations.reinit import await_streaming
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.resources.container import read_log_tail
 from kbpg.services.consensus import member_addresses
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
@@ -267,7 +267,7 @@ def rotate_raft_password(
 
 def _restart_with_new_password(site: Site, host: str, write: WritePatroniFiles) -> None:
     write(host)
-    RaftPasswordPhase.RESTART_REPLICA.begin(site.say, host=host)
+    Progress(site.say).begin(RaftPasswordPhase.RESTART_REPLICA, host=host)
     restart = ["docker", "restart", "-t", str(PATRONI_STOP_TIMEOUT), PATRONI]
     site.hosts[host].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60.0)
 
@@ -331,7 +331,7 @@ def _restart_replica_with_new_password(
         addresses = member_addresses(site.context)
         _require_majority(site, host, lambda now: why_not_restart_replica(now, host, leader, addresses))
     _restart_with_new_password(site, host, write)
-    RaftPasswordPhase.AWAIT_REPLICA.begin()
+    Progress(site.say).begin(RaftPasswordPhase.AWAIT_REPLICA)
     _await_condition(
         site,
         f"{host} to use the new password",
@@ -376,7 +376,7 @@ def _restart_standby_leader_with_new_password(
     _await_streaming(site, seen.new, READY_TIMEOUT)
     _require_majority(site, f"the standby leader {leader}", why_not_restart_primary)
     write(leader)
-    RaftPasswordPhase.RESTART_REPLICA.begin(site.say, host=leader)
+    Progress(site.say).begin(RaftPasswordPhase.RESTART_REPLICA, host=leader)
     _restart_without_releasing_lock(site, leader)
     _await_primary(site, REJOIN_TIMEOUT, leader)
 
@@ -398,11 +398,12 @@ def _restart_primary_with_new_password(
     _await_streaming(site, seen.new, READY_TIMEOUT)
     checkpoint(site, leader)
     _require_majority(site, f"the primary {leader}", why_not_restart_primary)
+    progress = Progress(site.say)
     with pause_clients(proxies, leader, "Raft password rotation", pause_options, stays=True) as clients:
         write(leader)
-        RaftPasswordPhase.RESTART_PRIMARY.begin(site.say, host=leader)
+        progress.begin(RaftPasswordPhase.RESTART_PRIMARY, host=leader)
         _restart_without_releasing_lock(site, leader)
-        RaftPasswordPhase.AWAIT_PRIMARY.begin()
+        progress.begin(RaftPasswordPhase.AWAIT_PRIMARY)
         leads, text = _await_primary_and_resume_clients(proxies, clients, [leader, *seen.new])
     for name, problem in clients.problems.items():
         site.say(f"{name}: {problem}")

@@ -20,6 +20,7 @@ from kbpg.operations.raft import (
     check_lost_hosts_are_excluded,
     patroni_container_state,
 )
+from kbpg.phases import Progress
 from kbpg.resources.first_primary import (
     StoreInspector,
     StoreRebuildPhase,
@@ -59,13 +60,14 @@ def plan_rebuild(site: Site, without: tuple[str, ...], *, reset: bool) -> Rebuil
 def rebuild(site: Site, plan: RebuildPlan) -> bool:
     """Return whether the chosen node is the primary now; False if its Patroni is stopped. Raises `KbpgError`."""
     prepare_empty_store(site, plan.primary, reset=plan.reset)
+    progress = Progress(site.say)
     if plan.reset:
-        StoreRebuildPhase.CREATE_MEMBERS.begin()
+        progress.begin(StoreRebuildPhase.CREATE_MEMBERS)
         _create_etcd_on_connected_hosts(site)
     containers = site.read(DB_CONTAINERS, plan.primary)
     if patroni_container_state(containers) != "running":
         return False
-    StoreRebuildPhase.AWAIT_PRIMARY.begin()
+    progress.begin(StoreRebuildPhase.AWAIT_PRIMARY)
     await_promotion(site, plan.primary)
     return True
 

@@ -15,7 +15,7 @@ from kbpg.engine.model import Change, Resource, Site, Want
 from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
 from kbpg.local import parallel_map
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.resources.wal_position import NO_DATA, most_advanced_host, read_wal_positions
 from kbpg.services.consensus import consensus_state, consensus_store
 from kbpg.services.data_directory import DataFact, ownership_record_path
@@ -174,8 +174,9 @@ def prepare_empty_store(site: Site, chosen: str, *, reset: bool) -> None:
     stopped = _nodes_to_stop(site, names, store.nodes_to_stop_for_reset if reset else ())
     stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
     parallel_map(lambda name: site.hosts[name].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60), stopped)
+    progress = Progress(site.say)
     for name in names:
-        StoreRebuildPhase.RESET_HOST.begin()
+        progress.begin(StoreRebuildPhase.RESET_HOST)
         site.hosts[name].run(["rm", "-f", host_paths(context).first_primary_file])
         if (
             reset
@@ -183,7 +184,7 @@ def prepare_empty_store(site: Site, chosen: str, *, reset: bool) -> None:
             and (aside := store.reset_member(site.hosts[name], when))
         ):
             site.say(f"{name}: the old {store.title} data is kept in {aside}")
-    StoreRebuildPhase.ALLOW_PRIMARY.begin(site.say, host=chosen)
+    progress.begin(StoreRebuildPhase.ALLOW_PRIMARY, host=chosen)
     allow_first_primary(context, site.hosts[chosen])
     for name in set(stopped) - set(context.db_names):  # the other cluster of an upgrade, which no step starts
         site.hosts[name].run(["docker", "start", PATRONI])

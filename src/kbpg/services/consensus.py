@@ -11,10 +11,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import ClassVar
 
+from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.hosts.host import Reader, Writer
-from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
+from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.secret import Secret
 from kbpg.services import etcd, external_etcd, raft
@@ -264,7 +265,7 @@ class ExternalEtcd(ConsensusStore):
 
     def bridge_settings(self, host: str) -> dict[str, object]:
         fact = self.status_fact()
-        files = {"ca_certs": external_etcd.CA_FILE} if fact.settings.ca else {}
+        files = {"ca_certs": CA_FILE} if fact.settings.ca else {}
         files |= {"cert_file": external_etcd.CLIENT_FILE} if fact.settings.certificate else {}
         return {
             "urls": [f"{each.scheme}://{each.address}" for each in fact.settings.members],

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 NOT_MANAGED = "kbpg does not manage the members of an external etcd"
-CA_FILE, CLIENT_FILE = "ca.crt", "client.pem"
+CLIENT_FILE = "client.pem"
 """In `Layout.etcd_client_dir`. The certificate and its key share a file, so that they are replaced together."""
 TIMEOUT, DISPLAY_TIMEOUT = 10.0, 1.5
 """Seconds until the first response. With `settling` it is the second, for the deadline of `kbpg status`."""

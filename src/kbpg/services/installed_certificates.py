@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from cryptography import x509
 
-from kbpg.credentials.certificate_store import certificate_file_name, key_file_name
+from kbpg.credentials.certificate_store import CA_FILE, certificate_file_name, key_file_name
 from kbpg.credentials.certificates import (
     UnusablePemError,
     is_issued_by,
@@ -19,7 +19,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost
 from kbpg.errors import CredentialsError, Refused
 from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
+from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.local import format_kbpg_command
 from kbpg.secret import Secret
 from kbpg.services.files import FileFact

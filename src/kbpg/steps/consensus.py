@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Resource, Stage
@@ -179,7 +180,7 @@ def _client_files(context: Context) -> Iterator[Resource]:
     directory, found = host_paths(context).etcd_client_dir, context.etcd_certificates
     yield Directory(directory, owner=OWNER, mode=0o700)
     if found:
-        yield CertificateFile(f"{directory}/{external_etcd.CA_FILE}", found.ca, owner=OWNER, mode=0o600)
+        yield CertificateFile(f"{directory}/{CA_FILE}", found.ca, owner=OWNER, mode=0o600)
     if found and found.client:
         bundle = found.client.certificate + found.client.key.reveal().encode()
         yield CertificateFile(
@@ -218,7 +219,7 @@ def _files(context: Context, host: Host) -> list[Resource]:
 def _container(context: Context, host: Host) -> EtcdContainer:
     paths, ports, image = host_paths(context), context.inventory.ports, etcd_image(context)
     clients, peers = f"{host.address}:{ports.etcd}", f"{host.address}:{ports.etcd_peer}"
-    tls = {"cert-file": "server.crt", "key-file": "server.key", "trusted-ca-file": "ca.crt"}
+    tls = {"cert-file": "server.crt", "key-file": "server.key", "trusted-ca-file": CA_FILE}
     options = {
         "name": peers,
         "listen-client-urls": f"https://{clients}",

@@ -14,14 +14,14 @@ from functools import partial
 
 from kbpg.cluster.patroni_change import PatroniUnauthorized, request_patroni_change
 from kbpg.cluster.restart import restart_primary_in_place
-from kbpg.credentials.certificate_store import LeafCertificate
+from kbpg.credentials.certificate_store import CA_FILE, LeafCertificate
 from kbpg.credentials.certificates import common_name, load_user_leaf, parse_certificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
 from kbpg.errors import CredentialsError, HostError
 from kbpg.hosts import rest
-from kbpg.hosts.trust import BUNDLE, CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
+from kbpg.hosts.trust import BUNDLE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.inventory.access_rules import admitted_proxies, roles_mapped_to_pooler
 from kbpg.inventory.hosts import Host
 from kbpg.resources.container import (

@@ -20,12 +20,12 @@ from tests.unit.cli.conftest import CREDENTIALS
 
 from kbpg.__main__ import run_command_line
 from kbpg.cli.console import EXIT_INTERRUPTED
-from kbpg.cli.replace_ca import ReplaceCaPhase
 from kbpg.credentials import ca_replacement, certificates, storage
 from kbpg.engine.model import Placed, Stage, Step
 from kbpg.errors import Unreachable
 from kbpg.hosts.host import Output
 from kbpg.inventory.topology import SiteRole
+from kbpg.operations.replace_ca import ReplaceCaPhase
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact, content_digest
 from kbpg.sites.health.status import STATUS
 from kbpg.steps import s00_credentials
@@ -276,7 +276,7 @@ def test_it_resumes_from_every_failpoint(hosts, phase):
 
 
 def test_a_returned_source_that_does_not_fence_itself_is_an_error(hosts, monkeypatch):
-    monkeypatch.setattr("kbpg.cli.replace_ca.ROLE_TIMEOUT", 0)
+    monkeypatch.setattr("kbpg.operations.replace_ca.ROLE_TIMEOUT", 0)
     hosts.install("east", "west")
     hosts.down = set(SITES["west"])
     hosts.kbpg(START)

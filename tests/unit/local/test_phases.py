@@ -8,11 +8,12 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from tests.fakes.failpoints import killed_at
 
 from kbpg.__main__ import run_command_line
 from kbpg.errors import HostError
 from kbpg.migration.services.state import UpgradePhase
-from kbpg.phases import FAILPOINT_VARIABLE, Progress, failpoint_enabled, list_failpoints
+from kbpg.phases import FAILPOINT_VARIABLE, Progress, RecordedProgress, failpoint_enabled, list_failpoints
 
 
 @dataclass(frozen=True)
@@ -32,7 +33,7 @@ def test_failpoint_sends_sigkill_at_the_given_count_after_the_phase_is_recorded(
 
     def run():
         for phase in (UpgradePhase.FINISH, UpgradePhase.UNDO) * 3:
-            Progress(State(), save, print).begin(phase)
+            RecordedProgress(State(), save, print).begin(phase)
 
     with pytest.raises(SystemExit), failpoint_enabled("upgrade.finish:2"):
         run()
@@ -41,15 +42,28 @@ def test_failpoint_sends_sigkill_at_the_given_count_after_the_phase_is_recorded(
 
 
 def test_phase_that_cannot_be_recorded_is_not_reached():
-    progress = Progress(State(), Mock(side_effect=HostError("db-1", "is unreachable")), print)
+    progress = RecordedProgress(State(), Mock(side_effect=HostError("db-1", "is unreachable")), print)
     with pytest.raises(HostError):
         progress.begin(UpgradePhase.FINISH)
     assert not progress.has_reached(UpgradePhase.FINISH)
 
 
+def test_phase_that_must_be_recorded_cannot_begin_without_a_state_file():
+    with pytest.raises(TypeError, match="must be recorded"):
+        Progress(print).begin(UpgradePhase.FINISH)
+
+
+def test_state_is_saved_and_the_message_printed_before_the_failpoint():
+    events = []
+    progress = RecordedProgress(State(), events.append, events.append)
+    with killed_at(UpgradePhase.ANALYZE, ()):
+        progress.begin(UpgradePhase.ANALYZE, State("new"), host="db-1")
+    assert events == [State("new"), "db-1: collecting statistics"]
+
+
 def test_values_in_a_message_stay_text():
     said = []
-    UpgradePhase.ANALYZE.begin(said.append, host="{db}")
+    Progress(said.append).begin(UpgradePhase.ANALYZE, host="{db}")
     assert said == ["{db}: collecting statistics"]
 
 

@@ -7,19 +7,20 @@ import pytest
 from kbpg.errors import HostError, Refused
 from kbpg.migration.operations import cutover
 from kbpg.migration.services.state import CUTTING_OVER, RUNNING, Side, Upgrade
-from kbpg.phases import Progress
+from kbpg.phases import RecordedProgress
 from kbpg.resources.wal_position import WalPosition
 
 OPEN, CLOSED, DOWN = True, False, None
 
 
-class Clusters(Progress):
+class Clusters(RecordedProgress):
     """Stands for `Sides`. The site of a cluster is its major version."""
 
     server = None
 
     def __init__(self, old, new):
         self.open, self.routed = {16: old, 17: new}, None
+        self.say = print
         sides = Side(16, None, None, ("db-1", "db-2")), Side(17, "pg17", None, ("db-3",))
         super().__init__(
             Upgrade("1", False, *sides, serving=16, phase=CUTTING_OVER), lambda state: state, print

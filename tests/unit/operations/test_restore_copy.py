@@ -18,7 +18,7 @@ from kbpg.backup.services import agent
 from kbpg.backup.services.restore_state import COPY, COPYING, Cutover
 from kbpg.engine.gather import make_cluster_site
 from kbpg.errors import HostError, Refused
-from kbpg.phases import Progress
+from kbpg.phases import RecordedProgress
 from kbpg.services.agent_client import AgentFailed
 
 GB, DAY = 1 << 30, 86400
@@ -94,7 +94,11 @@ def cluster(monkeypatch):
 
     for module, name, replacement in (
         (agent, "call_agent", call),
-        (restore_copy, "restore_progress", lambda site, change: Progress(change, write, print, "stage")),
+        (
+            restore_copy,
+            "restore_progress",
+            lambda site, change: RecordedProgress(change, write, print, "stage"),
+        ),
         (restore_copy, "pending_restore", lambda site: found.pending),
         (restore_copy, "remove_state_files", lambda *_: setattr(found, "pending", None)),
         (restore_copy, "has_placeholder", lambda *_: False),

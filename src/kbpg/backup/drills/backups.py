@@ -26,6 +26,7 @@ from kbpg.health.diagnose import diagnose_cluster
 from kbpg.hosts import sql
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
+from kbpg.phases import Progress
 from kbpg.services.layout import PGBACKREST
 from kbpg.wait import Poll
 
@@ -65,7 +66,7 @@ def inject_repository_outage(scene: RunningDrill) -> None:
                 host, repository_ports(ground.context.inventory), scene.lasts
             ),
         )
-    DrillPhase.FAULT_ACTIVE.begin()
+    Progress(scene.ground.say).begin(DrillPhase.FAULT_ACTIVE)
     ends = began + scene.lasts
     polls = Poll(ends - DIAGNOSE_INTERVAL - scene.clock(), DIAGNOSE_INTERVAL)
     if named := polls.until(lambda: _diagnose_repository_problem(ground)):
@@ -159,7 +160,7 @@ def restore_verify_and_undo(scene: RunningDrill) -> None:
     change = _restore_copy_to_time(site, moment.at)
     before = scene.clock()
     restore.cut_over(site, change)
-    DrillPhase.FAULT_ACTIVE.begin()
+    Progress(scene.ground.say).begin(DrillPhase.FAULT_ACTIVE)
     attempts = scene.workload.attempts(AccessPath.POOLED, AccessPath.DIRECT)
     timeline, rows = _read_timeline_and_rows(scene.ground, change.to)
     scene.set_aside.add(timeline)

@@ -79,17 +79,18 @@ def cut_over(site: Site, change: Cutover) -> CutoverResult:
     A state file stays on the db hosts until all is done, so the next kbpg command, from any machine, can finish the
     work. Raises `KbpgError`; then either the old primary continues, or the copy is already the primary.
     """
-    RestorePhase.PREPARE_COPY.begin()
+    restore_progress(site, change).begin(RestorePhase.PREPARE_COPY)
     change = _prepare_copy_for_cutover(site, change)
     _pause_patroni_for_cutover(site, change)
     done = CutoverResult(change.to)
-    RestorePhase.START_COPY.begin(site.say, host=change.to)
+    progress = restore_progress(site, change)
+    progress.begin(RestorePhase.START_COPY, host=change.to)
     with resumed_if_rollback_fails(site, change), run_cutover_guard(site, change) as guard:
         try:
             if not change.is_in_place:
                 _start_copy_with_roles(site, change, done)
             if change.leaving:
-                RestorePhase.PAUSE_CLIENTS.begin()
+                progress.begin(RestorePhase.PAUSE_CLIENTS)
                 checkpoint(site, change.leaving)
                 _switch_clients_to_copy(site, change, done)
             _require_copy_has_leader_lock(site, change, done)
@@ -103,7 +104,7 @@ def cut_over(site: Site, change: Cutover) -> CutoverResult:
             raise
         finally:
             guard.send(b"d")
-    RestorePhase.UPDATE_LOGINS.begin()
+    progress.begin(RestorePhase.UPDATE_LOGINS)
     done.problems |= _apply_step_collecting_failures(site, site.context, LOGINS_STEP)
     finish_cutover(site, change, set_aside=True)
     return done
@@ -213,15 +214,16 @@ def _switch_clients_to_copy(site: Site, change: Cutover, done: CutoverResult) ->
     # One command: if Patroni found this data stopped and in place, it would make it follow the copy
     move_aside = move_data_aside_command(host_paths(site.context).pgdata, change.stamp)
     stop = f"{shlex.join(stop_postgres_command('fast'))} && {shlex.join(move_aside)}"
+    progress = restore_progress(site, change)
     with pause_clients(
         site, change.leaving, f"restore cutover from {change.leaving}", LENIENT_PAUSE
     ) as clients:
-        RestorePhase.STOP_PRIMARY.begin()
+        progress.begin(RestorePhase.STOP_PRIMARY)
         if change.is_in_place:
             _start_copy_with_roles(site, change, done)
         else:
             leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP_TIMEOUT + 60)
-        RestorePhase.RESUME_CLIENTS.begin()
+        progress.begin(RestorePhase.RESUME_CLIENTS)
         ends = clients.since + pause_time_limit(site.context)
         # One releases the lock and the other takes it. The new primary's Patroni allows commits without replicas only
         # in its next HA cycle, after `loop_wait`

@@ -212,11 +212,12 @@ def _plan_and_reserve_host(
     if ground.vacated:  # the replica's own WAL goes with its data
         await_archived(site, primary, now.segment)
     change = Cutover(primary, ground.host, COPY, directory_timestamp(), timeline, COPYING)
-    restore_progress(site, change).begin(RestorePhase.RESERVE_HOST)
+    progress = restore_progress(site, change)
+    progress.begin(RestorePhase.RESERVE_HOST)
     if ground.vacated:
         replace_data_with_placeholder(site, ground.host)
     source = "its delayed data" if request.replica else f"backup {job.plan.backup}"
-    RestorePhase.RECOVER.begin(site.say, host=ground.host, source=source)
+    progress.begin(RestorePhase.RECOVER, host=ground.host, source=source)
     return change, job
 
 
@@ -330,7 +331,7 @@ def load_partial_restore(site: Site, copy: RestoredCopy, request: CopyRequest) -
         started = copy.earlier.load.status in (RUNNING, DONE)
     address = str(site.context.inventory.host(find_primary(site)).address)
     job = LoadSelection(selection, address)
-    RestorePhase.LOAD.begin()
+    restore_progress(site, copy.change).begin(RestorePhase.LOAD)
     return agent.run_job(site.hosts[copy.change.to], job, lambda *_: None, attach=started)
 
 

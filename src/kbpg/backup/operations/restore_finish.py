@@ -41,7 +41,8 @@ def finish_cutover(site: Site, change: Cutover, *, set_aside: bool = False) -> N
     `set_aside` is whether this command has made the cutover, and so has moved the old primary's data aside. After a
     failure Patroni stays paused only if it would otherwise overwrite that data.
     """
-    restore_progress(site, change).begin(RestorePhase.KEEP_OLD_DATA)
+    progress = restore_progress(site, change)
+    progress.begin(RestorePhase.KEEP_OLD_DATA)
     has_old_primary = change.leaving and not change.is_in_place
     try:
         call_agent(site.hosts[change.to], ResumeArchiving())
@@ -56,14 +57,14 @@ def finish_cutover(site: Site, change: Cutover, *, set_aside: bool = False) -> N
             error.detail = (*error.detail, "Patroni was resumed")
         error.hint = error.hint or "repair that host, then run kbpg apply-all to finish the restore"
         raise
-    RestorePhase.RESUME_PATRONI.begin()
+    progress.begin(RestorePhase.RESUME_PATRONI)
     patroni_pause.resume(site)
-    RestorePhase.REJOIN_REPLICAS.begin()
+    progress.begin(RestorePhase.REJOIN_REPLICAS)
     with nullcontext() if set_aside else reported_only(site):
         await_replicas(site)
         clone_delayed_replicas(site)
     call_agent(site.hosts[change.to], DiscardData("pgdata.replica"))
-    RestorePhase.CLEAN_UP.begin()
+    progress.begin(RestorePhase.CLEAN_UP)
     remove_state_files(site, change.to)
     restart_pending_replicas(site)
 

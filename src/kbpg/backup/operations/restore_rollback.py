@@ -98,7 +98,7 @@ def roll_back_cutover(site: Site, change: Cutover) -> bool:
         if not stop_postgres(host, "fast"):
             stop_postgres(host, "immediate")
     call_agent(host, RevertSwap(change.name, change.stamp))
-    RestorePhase.ROLL_BACK.begin()
+    restore_progress(site, change).begin(RestorePhase.ROLL_BACK)
     with suppress(HostError):  # it may have lost power; it then gets a clone, and its old data is kept
         _put_back_old_primary_data(site, change)
     patroni_pause.resume(site)

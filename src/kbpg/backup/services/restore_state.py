@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from kbpg.engine.facts import Facts, NotKnown
 from kbpg.errors import Refused
-from kbpg.phases import Begins, Phase, Progress
+from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.state_file import RESTORE_STATE
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ def connected_db_hosts(site: Site, first: str = "") -> list[str]:
     return sorted(names, key=lambda name: name != first)
 
 
-def restore_progress(site: Site, change: Cutover) -> Progress[Cutover]:
+def restore_progress(site: Site, change: Cutover) -> RecordedProgress[Cutover]:
     def save(state: Cutover) -> Cutover:
         names = connected_db_hosts(site, first=state.to)
         if live := {SERVING: state.to, ABANDONING: state.leaving, ABANDONED: state.leaving}.get(state.stage):
@@ -121,7 +121,7 @@ def restore_progress(site: Site, change: Cutover) -> Progress[Cutover]:
             RESTORE_STATE.save(site, reversed(names), asdict(state))
         return state
 
-    return Progress(change, save, site.say, field="stage")
+    return RecordedProgress(change, save, site.say, phase_field="stage")
 
 
 def remove_state_files(site: Site, copy_on: str) -> None:

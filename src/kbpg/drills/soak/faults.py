@@ -25,7 +25,9 @@ class Faults:
     """The active faults. `state` is the directory of drill.json. All methods raise `KbpgError`."""
 
     def __init__(self, ground: DrillCluster, state: Path, *, lab: bool) -> None:
-        self._ground, self._state, self._lab = ground, state, lab
+        self._ground = ground
+        self._progress = undo.drill_progress(ground, state)
+        self._lab = lab
         self._power_guards: dict[str, subprocess.Popen[bytes]] = {}
         self._outage_guards: dict[UndoStep, BackgroundProcess | None] = {}
         self._outage: Outage = {}
@@ -37,9 +39,7 @@ class Faults:
     def write_undo_state_file(self) -> None:
         """Write what the next kbpg has to undo if this one is killed."""
         power = [UndoStep(UndoKind.POWER_ON, name) for name in self._power_guards]
-        undo.write_state_file(
-            self._state, UndoPlan("soak", "", (*power, *self._outage, UndoStep(UndoKind.DATABASE)))
-        )
+        self._progress.record(UndoPlan("soak", "", (*power, *self._outage, UndoStep(UndoKind.DATABASE))))
 
     def power_off(self, *names: str) -> None:
         ground = self._ground

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.reader import held_databases
+from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.model import ABSENT, CLUSTER
 from kbpg.health.check import (
     CONTAINER_FAULT,
@@ -22,7 +23,7 @@ from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
-from kbpg.hosts.trust import CA_FILE, TLS_DIRECTORY
+from kbpg.hosts.trust import TLS_DIRECTORY
 from kbpg.inventory.types import read_only_database_name
 from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.resources.roles import AuthQuery

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from kbpg.engine.context import Context, SiblingCluster
 from kbpg.errors import Refused
 from kbpg.migration.agent import FENCED, UPGRADE
-from kbpg.phases import Begins, Phase, Progress
+from kbpg.phases import Begins, Phase, RecordedProgress
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile
 
@@ -224,12 +224,14 @@ def read_state_files(site: Site) -> Facts:
 State = TypeVar("State", bound=Upgrade | Import)
 
 
-class MigrationProgress(Progress[State]):
+class MigrationProgress(RecordedProgress[State]):
     """Recording raises `HostError` unless a majority of the voters has the new state."""
 
     def __init__(self, site: Site, file: StateFile, state: State) -> None:
         super().__init__(state, self._save_on_majority, site.say)
-        self._site, self._file = site, file
+        self.say = site.say
+        self._site = site
+        self._file = file
         self._names = [host.name for host in site.context.inventory.db]
 
     def _save_on_majority(self, state: State) -> State:

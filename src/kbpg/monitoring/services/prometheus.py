@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
-from kbpg.hosts.trust import CA_FILE
+from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.monitoring.services.alerts import alert_rules
 from kbpg.monitoring.services.scrape_targets import Target, list_scrape_targets
 from kbpg.services.templates import yaml_block

@@ -7,13 +7,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
+from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown, RestFact
 from kbpg.engine.model import (
     Placed,
     Resource,
 )
-from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY
+from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.monitoring.steps import prometheus

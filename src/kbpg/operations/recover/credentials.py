@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from kbpg.credentials import client_certificates, storage
-from kbpg.credentials.certificate_store import key_file_name
+from kbpg.credentials.certificate_store import CA_FILE, key_file_name
 from kbpg.hosts.host import Writer
-from kbpg.hosts.trust import CA_FILE, certificate_directory
+from kbpg.hosts.trust import certificate_directory
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import CA
 from kbpg.local import format_kbpg_command

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from kbpg.credentials.certificate_store import (
+    CA_FILE,
     FORMER_CA_FILE,
     certificate_file_name,
     key_file_name,
@@ -14,7 +15,7 @@ from kbpg.credentials.certificate_store import (
 )
 from kbpg.credentials.client_certificates import ClientCertificates, parse_bundle
 from kbpg.hosts.host import Reader
-from kbpg.hosts.trust import CA_FILE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
+from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import CLIENT
 from kbpg.operations.recover.host_files import HostFiles
@@ -73,7 +74,7 @@ def _named_files(inventory: Inventory) -> Iterator[_Copy]:
         yield _Copy(resolve(inventory.monitoring.receivers), config)
     etcd = inventory.external_etcd
     if etcd and etcd.ca:
-        yield _Copy(resolve(etcd.ca), f"{paths.etcd_client_dir}/{external_etcd.CA_FILE}")
+        yield _Copy(resolve(etcd.ca), f"{paths.etcd_client_dir}/{CA_FILE}")
     if etcd and etcd.certificate and etcd.key:
         bundle = f"{paths.etcd_client_dir}/{external_etcd.CLIENT_FILE}"
         yield _Copy(resolve(etcd.certificate), bundle, ".crt")

@@ -13,7 +13,7 @@ from kbpg.inventory.topology import SiteRole
 from kbpg.operations.reinit import await_streaming
 from kbpg.operations.split_brain import DIVERGED_SUFFIX
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.docker import signal_container_command
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, host_paths
@@ -64,23 +64,24 @@ def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
     """Return the standby leader. Repeating it after an interruption or a success is safe."""
     site, primary = own.site, check_source(own, source)
     size = read_data_size(source.site, primary)
+    progress = Progress(site.say)
     if may_clone and needs_clone(own):
         _require_ready(own)
         _require_disk_space(own, source, primary)
         _update_passwords(site)
-        SiteRejoinPhase.STOP.begin(site.say, name=own.name)
+        progress.begin(SiteRejoinPhase.STOP, name=own.name)
         stamp = own.read_state().rejoining or directory_timestamp()
         own.record(rejoining=stamp)
         tablespaces = read_tablespace_locations(source.site, primary)
         for name in site.context.db_names:
-            SiteRejoinPhase.MOVE_DATA.begin()
+            progress.begin(SiteRejoinPhase.MOVE_DATA)
             _move_data_aside(site, name, stamp, tablespaces)
-        SiteRejoinPhase.CLONE.begin(site.say, source=source.name)
+        progress.begin(SiteRejoinPhase.CLONE, source=source.name)
         cleared = dict.fromkeys(("rejoining", "superseded_by", "releasing", "expects"))
         # During an upgrade, the first db host may belong to the other cluster
         first = site.context.topology.promotable[0]
         own.patch(own.standby_patch(cloning=first, **cleared))
-    SiteRejoinPhase.CONFIRM.begin()
+    progress.begin(SiteRejoinPhase.CONFIRM)
     leader, _ = own.await_leader("stream", lambda report: report.streaming, TIMEOUT + size / MIN_CLONE_RATE)
     own.record(cloning=None)
     for name in (each for each in site.context.db_names if each != leader):

@@ -18,7 +18,7 @@ from kbpg.cluster.rewinds import await_rewinds
 from kbpg.cluster.switchover import await_first_promoted, checkpoint, resume_when_writable
 from kbpg.engine.model import Site
 from kbpg.errors import KbpgError, NotConverged, Refused
-from kbpg.phases import Begins, Phase
+from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import IMPORT_STATE
 from kbpg.sites.operations.cluster import SiteCluster, next_epoch
@@ -70,7 +70,7 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
     done = SiteSwitchover(new.name, old.name, changed=new.read_state().standby)
     if done.changed:
         _switch(old, new, pause_options, done)
-    SiteSwitchoverPhase.CONFIRM.begin(old.site.say, old=old.name)
+    Progress(old.site.say).begin(SiteSwitchoverPhase.CONFIRM, old=old.name)
     done.leader = new.await_writable()
     old.await_leader("stream", lambda report: report.standby and report.streaming and not report.releasing)
     mark_slots_lost(old.site, old.read()[0])
@@ -81,7 +81,8 @@ def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, don
     both = combine_sites(old.site, new.site)
     primary = _require_ready(old, new, both)
     epoch = next_epoch(old.read_state(), new.read_state())
-    SiteSwitchoverPhase.ANNOUNCE.begin(both.say, old=old.name, new=new.name)
+    progress = Progress(both.say)
+    progress.begin(SiteSwitchoverPhase.ANNOUNCE, old=old.name, new=new.name)
     checkpoint(old.site, primary)
     mark_slots_lost(new.site, new.read()[0])
     try:
@@ -89,16 +90,16 @@ def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, don
         new.await_leader("expect the switchover", lambda report: report.expects == epoch, READY_TIMEOUT)
         with pause_clients(both, primary, f"switchover to site {new.name}", pause_options) as clients:
             ends = clients.since + pause_time_limit(both.context)
-            SiteSwitchoverPhase.DEMOTE.begin()
+            progress.begin(SiteSwitchoverPhase.DEMOTE)
             demotion = old.standby_patch(releasing=epoch)
             request_patroni_change(old.site.context, old.site.hosts[primary], "PATCH", "/config", demotion)
-            SiteSwitchoverPhase.AWAIT_PROMOTION.begin()
+            progress.begin(SiteSwitchoverPhase.AWAIT_PROMOTION)
             nodes = [name for name in new.site.context.db_names if name in new.site.hosts]
             if not (leader := await_first_promoted(new.site, nodes, ends - GUARD_MARGIN, threading.Event())):
                 raise NotConverged(
                     f"site {new.name} did not confirm in time that it has the last WAL of {primary}"
                 )
-            SiteSwitchoverPhase.RESUME_CLIENTS.begin()
+            progress.begin(SiteSwitchoverPhase.RESUME_CLIENTS)
             done.problems = resume_when_writable(both, leader, clients, ends, done.waited)
         done.problems |= clients.problems
     except KbpgError as error:
