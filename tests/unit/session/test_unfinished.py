@@ -17,8 +17,8 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.restore_modules import patch_restore
 from tests.fakes.small_cluster import HOSTS
 
-import kbpg.session as session_module
 from kbpg.backup.agent.messages import HoldsLeaderLock
+from kbpg.backup.cli.restore import RESTORE_NEEDS
 from kbpg.backup.operations import (
     restore,
 )
@@ -29,22 +29,16 @@ from kbpg.backup.services.restore_state import (
     find_unfinished_restore,
 )
 from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.access import ISSUE_NEEDS
+from kbpg.cli.install import STEP_NEEDS
 from kbpg.drills import host_faults, undo
 from kbpg.drills.undo import UndoKind, UndoPlan, UndoStep
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError
 from kbpg.hosts.host import Output
+from kbpg.needs import READ_REACHABLE_HOSTS, Needs
 from kbpg.services.state_file import PAUSE_STATE, RAFT_REBUILD_STATE, RESTORE_STATE
-from kbpg.session import (
-    CHANGE_ALL_HOSTS,
-    CHANGE_WITH_CLIENT_PAUSE,
-    READ_REACHABLE_HOSTS,
-    REPAIR,
-    SessionRequirements,
-    UserInteraction,
-    open_session,
-    read_context,
-)
+from kbpg.session import UserInteraction, open_session, read_context
 from kbpg.session.unfinished import list_workflows
 
 NAMES = ("db-1", "db-2", "db-3", "px-1", "px-2")
@@ -61,7 +55,7 @@ class Cluster:
     order: list[str] = field(default_factory=list)
     said: list[str] = field(default_factory=list)
 
-    def open(self, needs: SessionRequirements) -> None:
+    def open(self, needs: Needs) -> None:
         with open_session(self.options, "test", needs, UserInteraction(tell=self.said.append)):
             self.order.append("open")
 
@@ -81,7 +75,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
         found.order.append("connect")
         return dict(hosts), {}
 
-    monkeypatch.setattr(session_module, "connect_all", connect_all)
+    monkeypatch.setattr("kbpg.session.opening.connect_all", connect_all)
     patch_restore(monkeypatch, "repair_service_file_owners", lambda site: None)
     monkeypatch.setattr(
         host_faults, "power_on_hosts", lambda context, controller, *names: found.order.append(f"on {names}")
@@ -91,7 +85,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 
 def test_nothing_is_reported_without_state_files(cluster: Cluster) -> None:
-    for needs in (READ_REACHABLE_HOSTS, CHANGE_ALL_HOSTS, REPAIR, CHANGE_WITH_CLIENT_PAUSE):
+    for needs in (READ_REACHABLE_HOSTS, STEP_NEEDS, ISSUE_NEEDS, RESTORE_NEEDS):
         cluster.open(needs)
     assert cluster.said == []
 
@@ -105,7 +99,7 @@ def test_interrupted_drill_is_undone_by_the_next_locking_command(cluster: Cluste
         "start the containers on db-2"
     ]
     cluster.order.clear()
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     on = "on ('db-1',)"
     assert cluster.order == [
         on,
@@ -125,7 +119,7 @@ def test_drill_state_file_is_kept_if_an_undo_step_fails(
 
     undo.write_state_file(cluster.options.state_directory, DRILL)
     monkeypatch.setattr(undo, "run_undo_step", fail)
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     assert cluster.said[-1].endswith("an undo step failed: the disk is full")
     assert undo.read_interrupted_drill(cluster.options.state_directory, CAPABILITIES) == DRILL
 
@@ -135,9 +129,9 @@ def test_pausing_command_clears_a_leftover_pause_first(cluster: Cluster) -> None
     path = PAUSE_STATE.path(context)
     cluster.hosts["px-2"].files[path] = FakeFile(f"{BEGAN}\n".encode())
     cluster.hosts["px-2"].programs["docker"] = lambda *_: Output(0, "")
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     assert path in cluster.hosts["px-2"].files
-    cluster.open(CHANGE_WITH_CLIENT_PAUSE)
+    cluster.open(RESTORE_NEEDS)
     assert path not in cluster.hosts["px-2"].files
     assert cluster.said == [
         "px-2: an earlier kbpg command paused PgBouncer and did not resume it",
@@ -148,7 +142,7 @@ def test_pausing_command_clears_a_leftover_pause_first(cluster: Cluster) -> None
 def test_pausing_command_reports_an_interrupted_raft_rebuild(cluster: Cluster) -> None:
     context, _ = read_context(cluster.options)
     cluster.hosts["db-3"].files[RAFT_REBUILD_STATE.path(context)] = FakeFile(b'{"id": "20261123T154501Z"}')
-    cluster.open(CHANGE_WITH_CLIENT_PAUSE)
+    cluster.open(RESTORE_NEEDS)
     assert cluster.said == [
         "a Raft rebuild was interrupted (state file on db-3); finish it with kbpg consensus rebuild"
     ]
@@ -195,7 +189,7 @@ def test_interrupted_restore_is_finished_or_rolled_back_by_a_changing_command(
     left = note_restore(cluster, "db-1", "db-2", "db-3")
     cluster.open(READ_REACHABLE_HOSTS)
     assert ended == []
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     assert ended == [("finished" if leads else "taken back", RESTORE)]
     assert ("the restored data is live on db-2" in cluster.said[-1]) == leads
     assert ("the original data is live" in cluster.said[-1]) != leads
@@ -204,7 +198,7 @@ def test_interrupted_restore_is_finished_or_rolled_back_by_a_changing_command(
 
 def test_stale_restore_state_file_is_removed(cluster: Cluster) -> None:
     left = note_restore(cluster, "db-1", "db-3")
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     assert cluster.said == []
     assert left() == []
 
@@ -215,11 +209,11 @@ def test_unreachable_copy_host_blocks_only_if_all_other_hosts_have_the_state_fil
     with pytest.raises(
         HostError, match="db-2: is unreachable, and a restore on it was interrupted"
     ) as caught:
-        cluster.open(CHANGE_ALL_HOSTS)
+        cluster.open(STEP_NEEDS)
     assert "remove /opt/keybuzz/kbpg/restore.json on the db hosts" in "\n".join(caught.value.lines())
     assert left() == ["db-1", "db-3"]
     cluster.hosts["db-3"].files.clear()
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     assert left() == []
 
 
@@ -234,19 +228,19 @@ def test_interrupted_restore_is_finished_after_a_failover(
     cluster.hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, "")
     note_restore(cluster, "db-1", "db-2")
     note_restore(cluster, "db-3", stage=SERVING)
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     assert ended == [SERVING]
     assert "the restored data is live on db-3" in cluster.said[-1]
 
 
 def test_the_copy_of_an_interrupted_restore_stays_and_blocks_nothing(cluster: Cluster) -> None:
     left = note_restore(cluster, "db-1", "db-2", "db-3", stage=COPYING)
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     assert cluster.order[-1] == "open"
     assert not [words for words in cluster.hosts["db-2"].journal if words[0] == "docker"]
     assert left() == ["db-1", "db-2", "db-3"]
     del cluster.hosts["db-2"]
-    cluster.open(CHANGE_ALL_HOSTS)
+    cluster.open(STEP_NEEDS)
     assert cluster.order[-1] == "open"
     assert left() == ["db-1", "db-3"]
 
