@@ -17,7 +17,6 @@ from tests.unit.cli.conftest import CREDENTIALS, Scenario, Thing
 
 from kbpg.__main__ import run_command_line
 from kbpg.capabilities import CAPABILITIES
-from kbpg.cli.replace_ca import NEW_CA
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.certificate_store import load as load_certificates
 from kbpg.credentials.certificate_store import write as write_certificates
@@ -33,6 +32,7 @@ from kbpg.inventory.load import load
 from kbpg.inventory.topology import SiteRole
 from kbpg.needs import Situation
 from kbpg.operations import config, standby_first
+from kbpg.operations.replace_ca import NEW_CA
 from kbpg.services.site_changes import PENDING_STATE, clear_pending, read_pending_changes, record_pending
 from kbpg.session import Session, read_context
 from kbpg.session.checks import check_declared

@@ -196,6 +196,17 @@ def test_a_record_that_does_not_name_the_target_is_resumed(cluster):
     assert (cluster.events, cluster.records()) == (MIGRATED, {("etcd", False)})
 
 
+def test_the_state_file_keeps_its_released_format(cluster):
+    def contents():
+        return {host.files[f"{PATHS.state_dir}/consensus.json"].content for host in cluster.hosts.values()}
+
+    cluster.write_record(store="raft", leaving=False, serial=4)
+    cluster.interrupt(ConsensusMigrationPhase.FINISH)
+    assert contents() == {b'{"store": "raft", "leaving": "etcd", "serial": 5}\n'}
+    cluster.apply_all("etcd")
+    assert contents() == {b'{"store": "etcd", "leaving": false, "serial": 6}\n'}
+
+
 def test_an_unrecorded_migration_can_be_abandoned(cluster):
     cluster.interrupt(ConsensusMigrationPhase.RECORD)
     cluster.apply_all("raft")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -244,7 +245,8 @@ def assert_resumes(cluster: Cluster) -> None:
 def test_rebuild_is_resumed_from_every_failpoint(cluster: Cluster, phase: RaftRebuildPhase) -> None:
     with killed_at(phase, cluster.hosts.values()):
         Rebuild(cluster.site()).run(LOST)
-    assert all(NOTE in host.files for host in cluster.hosts.values())
+    released_format = rb'\{"id": "\d{8}T\d{6}Z", "doing": "kbpg consensus rebuild"\}\n'
+    assert all(re.fullmatch(released_format, host.files[NOTE].content) for host in cluster.hosts.values())
     assert_resumes(cluster)
 
 
