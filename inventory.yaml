@@ -320,7 +320,7 @@ build:
   #wheels: null
   # Additional Debian packages for the Patroni image, such as [pgbackrest]; pin a version with =.
   #packages: []
-  # false installs Patroni as released, without kbpg's patches (docs/containers.md). It needs a ttl of 20 s or more.
+  # false leaves out kbpg's patches, but not its hooks (docs/patroni.md). It needs a ttl of 20 s or more.
   #patch_patroni: true
   # Any text; a change rebuilds the images. `kbpg images update` and `kbpg images rollback` set it.
   #revision: ""

@@ -49,6 +49,7 @@ nav:
       - concepts.md
       - security.md
       - containers.md
+      - patroni.md
   - Reference:
       - commands.md
       - command-restrictions.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import os
 from pathlib import Path
 
@@ -23,6 +24,10 @@ hypothesis.settings.load_profile("kbpg")
 LOOPBACK = ("127.0.0.1", "::1")
 LAB = Path(os.environ.get("KBPG_LAB") or Path(__file__).parents[1] / ".lab")
 """The directory of the lab that tests marked `lab` use."""
+
+_umask = os.umask(0o022)
+importlib.import_module("patroni.file_perm")  # its first import would leave all tests with another umask
+os.umask(_umask)
 
 
 @functools.cache

@@ -1,6 +1,5 @@
 """Two sites of one node each. The nodes' own code runs, on a simulated Patroni that never allows two primaries."""
 
-import importlib
 import json
 from contextlib import contextmanager
 from copy import deepcopy
@@ -11,7 +10,9 @@ from unittest.mock import MagicMock
 import yaml
 
 from kbpg.inventory.load import load
-from kbpg.services.templates import templates_directory
+from kbpg.node.adapter import node as adapter
+from kbpg.node.peer import POSITION_QUERY
+from kbpg.node.site import LocalSite
 from kbpg.sites.operations.cluster import SiteCluster
 from kbpg.sites.services.state import SiteFact
 
@@ -42,14 +43,11 @@ def patched(config, body):
 
 
 class Node:
-    def __init__(self, module, *, standby):
-        self._module, self.lsn, self.timeline, self.replays, self.control_state = (
-            module,
-            100,
-            1,
-            True,
-            "shut down",
-        )
+    def __init__(self, *, standby):
+        self.lsn = 100
+        self.timeline = 1
+        self.replays = True
+        self.control_state = "shut down"
         self.stored = SimpleNamespace(version=1, data={"synchronous_node_count": 1})
         if standby:
             self.patch({"standby_cluster": {"port": 5432}, "kbpg_site": {"epoch": -1}})
@@ -62,23 +60,21 @@ class Node:
         postgres.get_replica_timeline = lambda: self.timeline
         postgres.controldata = self._shutdown_checkpoint
         postgres.query = ha.patroni.api.query = self._query
-        ha.patroni.config.get.return_value = {"site": {"peer_db": "other"}}
+        ha.patroni.config.get.return_value = {
+            "site": {"peer_db": "other", "postgresql_port": 5432, "patroni_port": 8008}
+        }
         ha.cluster.initialize, ha.is_leader = "7", lambda: postgres.state == "running"
         ha.load_cluster_from_dcs = lambda: setattr(ha.cluster, "config", self.stored)
         ha.dcs.set_config_value = self._compare_and_set
         ha.load_cluster_from_dcs()
-        self.site = module.Site(ha)
+        self.site = LocalSite(adapter.Node(ha))
 
     @property
     def writable(self):
         return self.postgres.role == "primary"
 
     def _query(self, text, *parameters):
-        return (
-            [(not self.writable, self.lsn, not self.writable, 0.0)]
-            if text == self._module.POSITION_QUERY
-            else []
-        )
+        return [(not self.writable, self.lsn, not self.writable, 0.0)] if text == POSITION_QUERY else []
 
     def _shutdown_checkpoint(self):
         return {
@@ -95,7 +91,7 @@ class Node:
         self._compare_and_set(json.dumps(patched(self.stored.data, body)), self.stored.version)
 
     def restart(self):
-        self.postgres.role, self.site = "replica", self._module.Site(self.ha)
+        self.postgres.role, self.site = "replica", LocalSite(adapter.Node(self.ha))
 
     def poll(self, other):
         """`other` is None if it cannot be reached."""
@@ -120,16 +116,15 @@ class Node:
             elif not self.site.is_standby and not self.site.why_not_promote():
                 self.postgres.role = "primary"
 
-        self.site.run_cycle(patroni_cycle)
+        if not self.site.enforce():
+            patroni_cycle()
 
 
 class TwoSites:
     def __init__(self, directory, monkeypatch):
-        monkeypatch.syspath_prepend(templates_directory() / "patroni")
-        module = importlib.import_module("node_site")
-        monkeypatch.setattr(module, "node_fencing", MagicMock())
-        monkeypatch.setattr(module, "DEMOTING", directory / "demoting")
-        self.a, self.b, self.connected = Node(module, standby=False), Node(module, standby=True), True
+        monkeypatch.setattr("kbpg.node.site.fencing", MagicMock())
+        monkeypatch.setattr("kbpg.node.site.DEMOTING", directory / "demoting")
+        self.a, self.b, self.connected = Node(standby=False), Node(standby=True), True
         self.first, self.second = map(self._cluster, write_inventories(directory), (self.a, self.b))
         self.run()
 
@@ -137,6 +132,7 @@ class TwoSites:
         site = MagicMock(poll=lambda *arguments, **options: range(10))
         site.context.inventory = load(path)
         site.context.db_names = [site.context.inventory.first_db.name]
+        site.context.topology = site.context.inventory.topology
         site.read.return_value = None
         return SimulatedCluster(site, self, node)
 

@@ -891,7 +891,7 @@ SUPPORTED_POSTGRESQL = (16, 17, 18)
 OLDEST_COMPONENTS = {17: {"pgvector": "0.7.4"}, 18: {"pgvector": "0.8.1", "patroni": "4.0.7"}}
 """By major version of PostgreSQL: the oldest versions that support it, by their key under `versions`."""
 OLDEST_PATRONI = "3.3.6"
-"""The oldest version that kbpg installs. The tests run 3.3.11 and the default of `versions.patroni`."""
+"""The oldest version that kbpg installs. tests/patroni runs every release since."""
 
 PATRONI_MINIMUMS = {
     "max_wal_senders": 3,
@@ -909,7 +909,7 @@ CONTAINER_DIRECTORIES = ("/var/lib/postgresql", "/var/lib/raft", "/var/run")
 """Directories that the Patroni container uses, which a mount must not hide (steps/node.py)."""
 
 SHUTDOWN_SECONDS = 1
-"""Seconds that a primary needs to stop PostgreSQL after giving up the lock, as in templates/patroni/watchdog.py."""
+"""Seconds that a primary needs to stop PostgreSQL after giving up the lock, as in node/watchdog.py."""
 
 FIXED_HNSW = (0, 8, 2)
 """pgvector 0.6.0 to 0.8.1 overflow a buffer in parallel HNSW builds (CVE-2026-3172), fixed in 0.8.2."""

@@ -33,6 +33,7 @@ from kbpg.services.consensus_record import ConsensusRecord, with_store
 from kbpg.services.docker import DB_CONTAINERS, LABEL_SPEC
 from kbpg.services.layout import BRIDGE, PATRONI, PATRONI_STOP_TIMEOUT, RAFT_VOTER
 from kbpg.services.membership import find_unlisted_hosts, is_listening, membership_facts
+from kbpg.services.node_package import NODE_ZIP
 from kbpg.services.patroni import NodeFact
 from kbpg.services.saved_logs import remove_container_keeping_log
 from kbpg.services.state_file import CONSENSUS_STATE
@@ -213,7 +214,7 @@ class Migration:
             site.host.run(["docker", "rm", "--force", RAFT_VOTER], check=False)
             store_operations(site).keep_member_running(self._bridge)
             for file in patroni_file_resources(self._new, self._new.inventory.host(site.place)):
-                if file.path.endswith((".yml", ".py")):
+                if file.path.endswith((".yml", NODE_ZIP)):
                     site.host.write(
                         file.path, file.desired_content(site.facts), owner=file.owner, mode=file.mode
                     )

@@ -46,10 +46,10 @@ from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.haproxy import HaproxyFact
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
+from kbpg.services.node_package import REPLICA_GUARD, guard_of
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
 from kbpg.services.quorum import Consensus
 from kbpg.services.raft import move_raft_directory_aside, rebuild_start_time
-from kbpg.services.scripts import REPLICA_GUARD
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.steps.node import SECRETS_FILE, render_patroni_config, render_patroni_secrets
@@ -384,7 +384,7 @@ class Rebuild:
         containers = (
             (site.facts.get_or_none(DB_CONTAINERS, name) or {}).get(PATRONI, {}) for name in self.names
         )
-        gets_vote = any(REPLICA_GUARD.name in str(each.get("Config", {}).get("Cmd")) for each in containers)
+        gets_vote = any(guard_of(each.get("Config", {}).get("Cmd")) == REPLICA_GUARD for each in containers)
         if not gets_vote and not context.topology.replica_only:
             return ()
         unlisted = find_unlisted_hosts(context, site.refresh_facts(membership_facts(context)))

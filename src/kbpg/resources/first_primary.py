@@ -1,7 +1,7 @@
 """Choose the primary when the consensus store is lost or empty, but PostgreSQL's data exists.
 
 The rule is the same for every store: the running primary or, without one, the node with the most WAL. On the hosts,
-`templates/patroni/guard.py` keeps all other nodes from taking the leader lock. See docs/adr/0034-first-primary.md.
+`node/first_primary.py` keeps all other nodes from taking the leader lock. See docs/adr/0034-first-primary.md.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
+from kbpg.services.node_package import guard_of
 from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact
-from kbpg.services.scripts import GUARD
 
 
 class StoreRebuildPhase(Phase):
@@ -201,7 +201,7 @@ def _nodes_to_stop(site: Site, names: list[str], always: Collection[str]) -> lis
         containers = {n: found for n in names if (found := facts.get(DB_CONTAINERS, n).get(PATRONI))}
     except NotKnown as error:
         raise Refused(f"could not list a db host's containers: {error}", hint="kbpg diagnose") from None
-    safe |= {name for name, found in containers.items() if GUARD.name in " ".join(found["Config"]["Cmd"])}
+    safe |= {name for name, found in containers.items() if guard_of(found["Config"]["Cmd"])}
     return [name for name in containers if name in always or name not in safe]
 
 

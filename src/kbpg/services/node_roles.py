@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 from kbpg.services import postgres
 from kbpg.services.files import FileFact, FileState
 from kbpg.services.layout import host_paths
-from kbpg.services.scripts import PATRONI_SCRIPTS, REPLICA_GUARD, StartupScript
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
@@ -51,11 +50,6 @@ def node_shm_size(inventory: Inventory, name: str) -> int:
     host = _replica(inventory, name)
     own = inventory.postgresql.parameters | (host.parameters if host else {})
     return postgres.container_shm_size(_with_parameters(inventory, own))
-
-
-def node_scripts(inventory: Inventory, name: str) -> tuple[StartupScript, ...]:
-    """Return the scripts in a node's container. The last one starts Patroni."""
-    return (*PATRONI_SCRIPTS, REPLICA_GUARD) if inventory.topology.is_replica_only(name) else PATRONI_SCRIPTS
 
 
 def node_startup_settings(inventory: Inventory, name: str) -> list[object]:

@@ -47,7 +47,7 @@ def build_dynamic_config(inventory: Inventory, parameters: Mapping[str, Paramete
         if (limit := max_lag_on_failover(inventory)) is None
         else limit,
         "primary_start_timeout": timers.primary_start_timeout,
-        "stall_timeout": timers.stall_timeout,  # for templates/patroni/node_monitor.py
+        "stall_timeout": timers.stall_timeout,  # for node/monitor.py
         "check_timeline": True,  # a replica on an older timeline is not promoted
         "failsafe_mode": inventory.cluster.failsafe_mode,
         "synchronous_mode": synchronous_mode(inventory),
@@ -130,13 +130,13 @@ STALLS = {
 
 @dataclass(frozen=True)
 class Progress:
-    """What a node's probes report (templates/patroni/node_monitor.py). `stall` is a key of `STALLS`, or "".
+    """What a node's probes report (node/monitor.py). `stall` is a key of `STALLS`, or "".
 
     `no_failover` is why a stalled primary does not fence itself, and `fenced` why it has. `delay` is the seconds by
     which a replica's data is out of date, beyond its `apply_delay`. `later_timeline` is why it does not become the
-    primary (node_timeline.py).
+    primary (node/timeline.py).
 
-    Only a `replica_only` node reports the rest (replica_guard.py). It is `isolated` while it cannot use the consensus
+    Only a `replica_only` node reports the rest (node/replica.py). It is `isolated` while it cannot use the consensus
     store. A delayed one is `replaying` while it has WAL that it has not applied yet.
     """
 

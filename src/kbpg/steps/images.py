@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Mapping
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 
 from kbpg.credentials.certificate_store import normalize_pem
@@ -16,7 +16,9 @@ from kbpg.inventory.model import Inventory
 from kbpg.local import EncodingError
 from kbpg.resources.image import ImageSpec
 from kbpg.services.layout import patroni_image_name
-from kbpg.services.templates import render, templates_directory
+from kbpg.services.node_package import NODE_ZIP, node_zip
+from kbpg.services.patroni_patches import patches_for
+from kbpg.services.templates import render
 
 HAPROXY_IMAGE = "kbpg-haproxy:latest"
 PGBOUNCER_IMAGE = "kbpg-pgbouncer:latest"
@@ -69,14 +71,8 @@ def _image_spec(context: Context, name: str, template: str) -> ImageSpec:
     )
 
 
-@cache
-def _all_patches() -> Mapping[str, bytes]:
-    files = sorted((templates_directory() / "patroni" / "patches").glob("*.patch"))
-    return {f"patches/{file.name}": file.read_bytes() for file in files}
-
-
-def _patches_used_by(dockerfile: str) -> Mapping[str, bytes]:
-    return _all_patches() if "COPY patches/" in dockerfile else {}
+def _patches_used_by(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
+    return patches_for(inventory.versions.patroni) if "COPY patches/" in dockerfile else {}
 
 
 def image_inputs_digest(inventory: Inventory, template: str) -> str:
@@ -90,13 +86,15 @@ def image_inputs_digest(inventory: Inventory, template: str) -> str:
     text = render(template, inventory=inventory.model_copy(update={"build": neutral}))
     # Exclude comments and patch descriptions: rewording them must not restart a cluster
     code = [line for line in text.splitlines() if not line.startswith("#")]
-    diffs = [patch.decode().partition("\n--- ")[2] for patch in _patches_used_by(text).values()]
+    diffs = [patch.decode().partition("\n--- ")[2] for patch in _patches_used_by(inventory, text).values()]
     return hashlib.sha256(json.dumps([template, code, diffs, dict(build.args)]).encode()).hexdigest()
 
 
 def _build_context_files(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
     """Return the build context: the Dockerfile, patches, the builder's CA bundle and its wheelhouse."""
-    files = {"Dockerfile": dockerfile.encode(), **_patches_used_by(dockerfile)}
+    files = {"Dockerfile": dockerfile.encode(), **_patches_used_by(inventory, dockerfile)}
+    if f"COPY {NODE_ZIP}" in dockerfile:
+        files[NODE_ZIP] = node_zip()  # only for a check, so it is neither in the image nor in its digest
     if inventory.ca_bundle_path:
         files["ca-bundle.crt"] = read_build_ca_bundle(inventory.ca_bundle_path)
     if inventory.wheels_path:

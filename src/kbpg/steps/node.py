@@ -44,10 +44,10 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS, signal_container_command
 from kbpg.services.files import combined_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
-from kbpg.services.node_roles import node_parameters, node_scripts, node_shm_size, node_startup_settings
+from kbpg.services.node_package import NODE_REVISION, NODE_ZIP, node_zip, patroni_command
+from kbpg.services.node_roles import node_parameters, node_shm_size, node_startup_settings
 from kbpg.services.patroni import REST_USER, NodeFact
 from kbpg.services.postgres import max_connections
-from kbpg.services.scripts import WATCHDOG
 from kbpg.services.templates import render
 from kbpg.steps.hooks import InstallHooks
 from kbpg.steps.images import patroni_image
@@ -226,7 +226,7 @@ SECRETS_FILE = "secrets.yml"
 LDAP_CONFIG, LDAP_CA = "ldap.conf", f"{TLS_DIRECTORY}/ldap-ca.crt"
 RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
 IS_START_DELAYED = ("docker", "exec", PATRONI, "test", "-e", "/run/postgresql/waiting")
-"""Succeeds while templates/patroni/guard.py keeps Patroni from starting."""
+"""Succeeds while node/startup.py keeps Patroni from starting."""
 HA_LOOP_MARGIN = 1.0
 """Seconds by which Patroni's HA loop may be late before a requested reload counts as done."""
 TLS_MARGIN = 10.0
@@ -261,7 +261,8 @@ class NodeContainer(Container):
 def patroni_file_resources(context: Context, host: Host) -> list[File]:
     """Return the files that Patroni on `host` reads when it starts and at every reload."""
     directory, contents = _config_directory(context, host), _config_file_contents(context, host)
-    own = (directory.file(name, text, secret=name == SECRETS_FILE) for name, text in contents.items())
+    without_diff = (SECRETS_FILE, NODE_ZIP)
+    own = (directory.file(name, text, secret=name in without_diff) for name, text in contents.items())
     return [*directory.tls_files(), *own]
 
 
@@ -296,7 +297,7 @@ def _config_file_contents(context: Context, host: Host) -> dict[str, bytes]:
         **_ldap_file_contents(context),
         "patroni.yml": render_patroni_config(context, host).encode(),
         SECRETS_FILE: render_patroni_secrets(context, host).encode(),
-        **{script.name: script.content for script in node_scripts(context.inventory, host.name)},
+        NODE_ZIP: node_zip(),
     }
 
 
@@ -385,12 +386,7 @@ def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
         inputs=image.inputs,
         command=(
             *(("env", f"LDAPCONF=/etc/patroni/{LDAP_CONFIG}") if context.inventory.access.ldap else ()),
-            "python3",
-            f"/etc/patroni/{WATCHDOG.name}",
-            "python3",
-            f"/etc/patroni/{node_scripts(context.inventory, host.name)[-1].name}",
-            "patroni",
-            "/etc/patroni",
+            *patroni_command(replica_only=context.inventory.topology.is_replica_only(host.name)),
         ),
         mounts=(
             f"{paths.data_mount}:{CONTAINER_DATA_PATH}:rw",
@@ -429,7 +425,7 @@ def _pg_isready_command(address: str, superuser: str) -> str:
 
 
 def _startup_settings_digest(context: Context, host: Host) -> str:
-    """Return a digest of what is read only at startup: name, scope, address and the scripts.
+    """Return a digest of what is read only at startup: name, scope, address and kbpg's code.
 
     The other members of the consensus store are not part of it: Patroni learns of changes from the store. The
     endpoints of an external etcd are, since all members that Patroni knows may have been replaced.
@@ -441,7 +437,7 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
         host.address,
         ports.patroni,
         *context.inventory.consensus_ports,
-        *(script.revision for script in node_scripts(context.inventory, host.name)),
+        NODE_REVISION,
         *node_startup_settings(context.inventory, host.name),
         *consensus_store(context).startup_settings,
     ]

@@ -18,6 +18,7 @@ from kbpg.resources.adoption import (
 from kbpg.resources.certificate_names import HaproxyServerNames
 from kbpg.resources.databases import Role
 from kbpg.resources.files import File
+from kbpg.resources.former_scripts import RemovedFormerScripts
 from kbpg.resources.identity import (
     HostClaim,
     NotBlockedByPreRestoreData,
@@ -129,6 +130,7 @@ def stages(
         ),
         Stage(ROLES, tuple(Placed(CLUSTER, role) for role in _patroni_roles(context))),
         Stage("rewind", (Placed(CLUSTER, RewindPrivileges(context, REWIND_USER)),)),
+        Stage("former scripts", on_each(names, RemovedFormerScripts(host_paths(context).patroni_dir))),
         Stage("versions", (Placed(CLUSTER, RecordedVersions(context)),)),
     )
 

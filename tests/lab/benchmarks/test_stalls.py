@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import statistics
 import subprocess
 import time
@@ -119,14 +120,27 @@ def test_ten_minutes_of_bulk_load(cluster):
     assert idle / total < 0.05
 
 
+ADD_SWITCH = """
+import sys, zipfile
+with zipfile.ZipFile("/etc/patroni/node.zip") as old, zipfile.ZipFile(sys.stdout.buffer, "w") as new:
+    for name in old.namelist():
+        text = old.read(name).decode()
+        if name == "kbpg/node/monitor.py":
+            assert " check()" in text
+            text = text.replace(" check()", " __import__('os').path.exists('/etc/patroni/off') or check()")
+        new.writestr(name, text)
+"""
+
+
 def test_the_cost_of_the_probes(cluster):
     """A file turns them off, so that the runs can alternate without a restart."""
-    module, switch = "/opt/keybuzz/patroni/node_monitor.py", "/opt/keybuzz/patroni/off"
-    edit = 's|^\\( *\\)check()$|\\1Path("/etc/patroni/off").exists() or check()|'
+    package, switch = "/opt/keybuzz/patroni/node.zip", "/opt/keybuzz/patroni/off"
+    edit = f"docker exec patroni python3 -c {shlex.quote(ADD_SWITCH)} > {package}.new"
     for host in reversed(primary_and_replicas(cluster)):
-        cluster.sh(host, f"sed -i.kept '{edit}' {module} && grep -q /off {module} && docker restart patroni")
+        cluster.sh(host, f"cp -p {package} {package}.kept && {edit} && mv {package}.new {package}")
+        cluster.sh(host, f"chmod 644 {package} && docker restart patroni")
         cluster.await_streaming(60)
-        cluster.sh(host, f"mv {module}.kept {module}")
+        cluster.sh(host, f"mv {package}.kept {package}")
     time.sleep(20)  # the background writer logs the running transactions once more
     position = partial(cluster.one, cluster.proxies[0], 5432, "select pg_current_wal_insert_lsn() - '0/0'")
     before = position()

@@ -44,6 +44,7 @@ def take_over(cluster):
     assert {client.proxy for client in load.clients if client.errors} <= replaced
     watch.assert_one_at_a_time()
     assert {each.host for each in watch.absences} == set(DB)
+    assert not any(cluster.everywhere("find /opt/keybuzz/patroni -name '*.py'", DB).values())
     cluster.assert_healthy()
     return load.seen()
 

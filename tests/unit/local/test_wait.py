@@ -80,6 +80,7 @@ def test_no_other_module_sleeps_in_a_loop() -> None:
         str(path.relative_to(source))
         for path in source.rglob("*.py")
         if not path.is_relative_to(source / "templates")  # in a wheel; they cannot import kbpg
+        if not path.is_relative_to(source / "node")  # it is shipped without wait.py
         if "sleep(" in (text := path.read_text(encoding="utf-8"))
         for loop in ast.walk(ast.parse(text))
         if isinstance(loop, ast.For | ast.While)

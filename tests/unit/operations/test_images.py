@@ -19,15 +19,22 @@ def test_versions_are_read_from_dpkg_records():
 
 def test_patches_are_part_of_the_image_but_their_explanations_are_not(monkeypatch):
     def digest(patch):
-        monkeypatch.setattr(specs, "_all_patches", lambda: {"patches/a.patch": patch})
+        monkeypatch.setattr(specs, "patches_for", lambda _: {"patches/a.patch": patch})
         return specs.patroni_image(context()).inputs
 
     assert digest(b"why\n\n--- a\n+x") == digest(b"reworded\n\n--- a\n+x") != digest(b"why\n\n--- a\n+y")
 
 
+def test_an_edit_of_the_node_package_keeps_the_image(monkeypatch):
+    before = specs.patroni_image(context()).inputs
+    monkeypatch.setattr(specs, "node_zip", lambda: b"edited")
+    image = specs.patroni_image(context())
+    assert (image.files()["node.zip"], image.inputs) == (b"edited", before)
+
+
 def test_unpatched_patroni_gets_no_patch_and_needs_its_usual_ttl():
     files = specs.patroni_image(context("build: {patch_patroni: false}\n")).files()
-    assert list(files) == ["Dockerfile"]
+    assert list(files) == ["Dockerfile", "node.zip"]
     assert b"smallest-ttl=20" in files["Dockerfile"]
     with pytest.raises(InventoryError, match="unpatched Patroni needs a ttl of 20 s"):
         context("build: {patch_patroni: false}\nfailover: instant\n")

@@ -1,16 +1,18 @@
 """An edited startup script restarts its container only if its revision changes too."""
 
 import hashlib
+from pathlib import Path
 
 import pytest
 
+from kbpg import node
 from kbpg.services.files import combined_digest
-from kbpg.services.scripts import PATRONI_SCRIPTS, REPLICA_GUARD, WAL_RECEIVER
+from kbpg.services.scripts import WAL_RECEIVER
 
 REVIEWED = {
-    **{script: script.revision for script in (*PATRONI_SCRIPTS, REPLICA_GUARD)},
     WAL_RECEIVER: "ca98223e7ace863dbb5e89a1a53a1864c21f60c06f71b29dce9a309c702a519e",
 }
+REVIEWED_NODE_PACKAGE = "6e7123cd456388c7"
 
 
 @pytest.mark.parametrize("script", REVIEWED, ids=lambda script: script.name)
@@ -19,6 +21,14 @@ def test_each_edit_was_checked_for_whether_it_needs_a_restart(script):
     assert digest == REVIEWED[script], (
         f"{script.template} changed. Put {digest} into REVIEWED. If its behaviour changed, also make that"
         " its revision in services/scripts.py, which restarts the container on every cluster."
+    )
+
+
+def test_each_edit_of_the_node_package_was_checked_for_whether_it_needs_a_restart():
+    digest = combined_digest(path.read_bytes() for path in sorted(Path(node.__file__).parent.rglob("*.py")))
+    assert digest == REVIEWED_NODE_PACKAGE, (
+        f"kbpg.node changed. Put {digest} into REVIEWED_NODE_PACKAGE. If its behaviour changed, also raise"
+        " NODE_REVISION in services/node_package.py, which restarts Patroni on every cluster."
     )
 
 

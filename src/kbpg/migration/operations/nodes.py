@@ -33,9 +33,9 @@ from kbpg.services.layout import (
     host_paths,
 )
 from kbpg.services.machine import read_system_info
+from kbpg.services.node_package import NODE_ZIP, node_zip
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
 from kbpg.services.saved_logs import remove_container_keeping_log
-from kbpg.services.scripts import GUARD
 from kbpg.steps import s02_patroni
 from kbpg.steps.images import patroni_image
 from kbpg.steps.node import patroni_container_spec, render_patroni_config
@@ -133,8 +133,8 @@ def prepare_conversion(
         mode=0o600,
     )
     host.write(record + STAGED, claim_record(context), owner="0:0", mode=0o600)
-    # The new container needs this script, which a cluster from an earlier kbpg lacks
-    host.write(f"{paths.patroni_dir}/{GUARD.name}", GUARD.content, owner=OWNER, mode=0o600)
+    # The new container needs this file, which a cluster from an earlier kbpg lacks
+    host.write(f"{paths.patroni_dir}/{NODE_ZIP}", node_zip(), owner=OWNER, mode=0o600)
     allow_first_primary(context, host)
     client = agent.install_agent(host, CONVERTER)
     request = Convert(settings, replica)

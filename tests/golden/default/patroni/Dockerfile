@@ -20,7 +20,7 @@ RUN PIP_CERT=/etc/ssl/certs/ca-certificates.crt PIP_NO_CACHE_DIR=1 PIP_DISABLE_P
       py-consul==1.8.0 requests==2.34.2 charset-normalizer==3.5.2 idna==3.20 certifi==2026.10.18 \
  && pip check \
  && pip uninstall -y pip
-# Each patch states its reason. A patch that does not apply is skipped, unless the inventory relies on it.
+# Each patch states its reason. One that does not fit fails the build, unless it only saves time.
 COPY patches/ /tmp/patches/
 RUN set -e; cd /usr/local/lib/python3.12/site-packages; \
     options="--strip=1 --fuzz=0 --forward --batch --silent --no-backup-if-mismatch"; \
@@ -28,10 +28,11 @@ RUN set -e; cd /usr/local/lib/python3.12/site-packages; \
     for file in /tmp/patches/*.patch; do \
       if patch $options --dry-run --input="$file" > /dev/null; then \
         patch $options --input="$file"; cp "$file" /usr/local/share/kbpg/; \
-      else echo "skipped $file: it does not fit this release"; fi; \
-    done; \
-    test -e /usr/local/share/kbpg/short-ttl.patch \
-      || { echo "this Patroni release cannot be patched: set build.patch_patroni: false" >&2; exit 1; }
+      else case ${file##*/} in \
+        connect-timeout.patch | poll-interval.patch | shutdown-wait.patch) echo "skipped $file: it does not fit this release" ;; \
+        *) echo "${file##*/} does not fit this Patroni release: choose another versions.patroni" >&2; exit 1 ;; \
+      esac; fi; \
+    done
 # Remove development files, and copy libffi, which the PostgreSQL image may lack. Importing Patroni caches the
 # bytecode, which the image's user could not write at run time.
 RUN cd /usr/local/lib/python3.12 \
@@ -43,6 +44,10 @@ RUN cd /usr/local/lib/python3.12 \
  && python -c "import patroni.__main__, patroni.ctl, patroni.dcs.raft, patroni.validator, patroni.watchdog.linux, cryptography.fernet, psycopg, pysyncobj.syncobj_admin; patroni.watchdog.linux.TestingWatchdogDevice" \
  && chmod -R a+rX . \
  && patroni --version
+# kbpg replaces some of Patroni's methods when it starts, with or without the patches (docs/patroni.md).
+COPY node.zip /tmp/
+RUN python -B /tmp/node.zip check \
+ || { echo "kbpg's hooks do not fit this Patroni release: choose another versions.patroni" >&2; exit 1; }
 
 FROM pgvector/pgvector:0.8.7-pg16-trixie
 LABEL kbpg.revision=""

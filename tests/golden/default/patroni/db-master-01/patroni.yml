@@ -92,7 +92,7 @@ postgresql:
     - "hostssl all kbpg_metrics 10.0.0.121/32 scram-sha-256"
     - "hostssl all kbpg_metrics 10.0.0.122/32 scram-sha-256"
 
-# Patroni writes to this file each time it renews the leader lock, and watchdog.py kills it if the writes stop.
+# Patroni writes to this file each time it renews the leader lock, and kbpg's watchdog kills it if the writes stop.
 # `testing` is Patroni's only watchdog driver that accepts a regular file.
 watchdog:
   mode: automatic
@@ -100,10 +100,10 @@ watchdog:
   device: /run/postgresql/watchdog
   safety_margin: 0
 
-# For node_monitor.py.
+# For kbpg's code in node.zip.
 kbpg:
   disk_reserve: 536870912
 
 tags:
-  # guard.py keeps a host from joining unless the primary lists it here.
+  # kbpg keeps a host from joining unless the primary lists it here.
   db_hosts: "10.0.0.120 10.0.0.121 10.0.0.122"

@@ -106,7 +106,7 @@ postgresql:
     - "hostssl all auditor 10.20.3.7/32 scram-sha-256"
     - "hostssl all auditor 10.21.0.0/16 scram-sha-256"
 
-# Patroni writes to this file each time it renews the leader lock, and watchdog.py kills it if the writes stop.
+# Patroni writes to this file each time it renews the leader lock, and kbpg's watchdog kills it if the writes stop.
 # `testing` is Patroni's only watchdog driver that accepts a regular file.
 watchdog:
   mode: automatic
@@ -114,10 +114,10 @@ watchdog:
   device: /run/postgresql/watchdog
   safety_margin: 0
 
-# For node_monitor.py.
+# For kbpg's code in node.zip.
 kbpg:
   disk_reserve: 536870912
 
 tags:
-  # guard.py keeps a host from joining unless the primary lists it here.
+  # kbpg keeps a host from joining unless the primary lists it here.
   db_hosts: "192.168.40.1 192.168.40.2 192.168.40.3 192.168.40.4 192.168.40.5"

@@ -84,7 +84,7 @@ postgresql:
     - "hostssl all replicator,rewind_user 192.168.50.9/32 reject"
     - "hostssl all all 192.168.50.9/32 scram-sha-256"
 
-# Patroni writes to this file each time it renews the leader lock, and watchdog.py kills it if the writes stop.
+# Patroni writes to this file each time it renews the leader lock, and kbpg's watchdog kills it if the writes stop.
 # `testing` is Patroni's only watchdog driver that accepts a regular file.
 watchdog:
   mode: automatic
@@ -92,10 +92,10 @@ watchdog:
   device: /run/postgresql/watchdog
   safety_margin: 0
 
-# For node_monitor.py.
+# For kbpg's code in node.zip.
 kbpg:
   disk_reserve: 536870912
 
 tags:
-  # guard.py keeps a host from joining unless the primary lists it here.
+  # kbpg keeps a host from joining unless the primary lists it here.
   db_hosts: "192.168.50.1 192.168.50.2 192.168.50.3"

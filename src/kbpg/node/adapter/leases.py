@@ -1,0 +1,149 @@
+"""Expire Raft's keys by each member's own clock, and keep the leader lock while the disks are slow.
+
+A renewal of the lock is a write, which waits for the disks of a majority. If that takes long, the holder asks every
+member to extend the lease in memory. Only a member can expire it, so it holds if all agree.
+See docs/adr/0039-durable-raft.md.
+"""
+
+# The extra checks reject any `Concatenate` of a method that takes **kwargs
+# mypy: no-extra-checks
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable
+
+from patroni.dcs.raft import KVStoreTTL, RaftError
+from pysyncobj.node import Node
+from pysyncobj.utility import TcpUtility
+
+from kbpg.node.adapter.node import Document
+from kbpg.node.adapter.patching import HookSet
+from kbpg.node.clock import seconds_since_boot
+from kbpg.node.leases import Leases
+
+HOOKS = HookSet()
+EXTEND = "kbpg_extend_lease"
+"""A command of pysyncobj's utility protocol."""
+EXTEND_AFTER = 1.0
+"""Seconds for a renewal to be committed."""
+EXTEND_TIMEOUT = 0.5
+
+WriteResult = bool | Document
+"""The new entry, or whether the write has succeeded."""
+
+
+@functools.cache
+def utility(password: str | None) -> TcpUtility:
+    """Deriving its key from the password takes a while."""
+    return TcpUtility(password, EXTEND_TIMEOUT)
+
+
+def extend_on_all_members(store: KVStoreTTL, key: str, holder: str, ttl: int) -> bool:
+    def agrees(node: Node) -> bool:
+        try:
+            return utility(store.conf.password).executeCommand(node, [EXTEND, key, holder, ttl]) is True
+        except Exception:  # noqa: BLE001 (however it fails, that member has not agreed)
+            return False
+
+    return all(map(agrees, [*store.otherNodes, store.selfNode]))
+
+
+def renew_or_extend(
+    store: KVStoreTTL, renew: Callable[..., WriteResult], extend: Callable[[], bool]
+) -> WriteResult:
+    """Take no longer than Patroni's own renewal. Raises `RaftError` as that does."""
+    deadline = seconds_since_boot() + store._KVStoreTTL__retry_timeout
+    try:
+        return renew(timeout=EXTEND_AFTER)
+    except RaftError:
+        if extend():
+            return True
+        if (remaining := deadline - seconds_since_boot()) <= 0:
+            raise
+    return renew(timeout=remaining)
+
+
+class LeaseState:
+    """`held_since` is when this node began its last successful write of each key that has a `ttl`."""
+
+    def __init__(self) -> None:
+        self.leases = Leases()
+        self.held_since: dict[str, float] = {}
+
+
+@HOOKS.replaces(KVStoreTTL, KVStoreTTL.__init__)
+def create_leases(
+    store: KVStoreTTL,
+    original: Callable[..., None],
+    on_ready: Callable[..., object] | None,
+    on_set: Callable[[str, Document], None] | None,
+    on_delete: Callable[[str], None] | None,
+    **config: object,
+) -> None:
+    store.kbpg_leases = LeaseState()  # before pysyncobj's constructor, or it would be replicated
+    original(on_ready, on_set, on_delete, **config)
+    store._SyncObj__transport.setOnUtilityMessageCallback(EXTEND, functools.partial(on_extend, store))
+
+
+def on_extend(
+    store: KVStoreTTL, arguments: tuple[str, str, int], respond: Callable[[bool, None], None]
+) -> None:
+    key, holder, ttl = arguments
+    entry = store.get(key)
+    if entry and entry["value"] == holder:
+        deadline = seconds_since_boot() + ttl
+        respond(store.kbpg_leases.leases.extend((key, entry["index"]), deadline), None)
+    else:
+        respond(False, None)
+
+
+@HOOKS.replaces(KVStoreTTL, KVStoreTTL._onTick)
+def tick_and_expire(store: KVStoreTTL, original: Callable[[float], None], timeToWait: float = 0.0) -> None:
+    original(timeToWait)
+    leases = store.kbpg_leases.leases
+    entries = store.get("", recursive=True) or {}
+    now = seconds_since_boot()
+    leases.observe(entries, now)
+    if store._isLeader():
+        for key in leases.take_expired(now, retry_after=1.0):
+            store._expire(key, entries[key])
+
+
+@HOOKS.replaces(KVStoreTTL, KVStoreTTL._KVStoreTTL__expire_keys)
+def skip_expiry_by_system_clock(store: KVStoreTTL, original: Callable[[], None]) -> None:
+    """`tick_and_expire` takes its place."""
+
+
+@HOOKS.replaces(KVStoreTTL, KVStoreTTL.set)
+def set_or_extend(
+    store: KVStoreTTL,
+    original: Callable[..., WriteResult],
+    key: str,
+    value: str,
+    ttl: int | None = None,
+    handle_raft_error: bool = True,
+    **kwargs: object,
+) -> WriteResult:
+    write = functools.partial(original, key, value, ttl, handle_raft_error, **kwargs)
+    held_since = store.kbpg_leases.held_since
+    started = seconds_since_boot()
+    is_renewal = kwargs.get("prevValue") == value
+    is_held = ttl is not None and started - held_since.get(key, -math.inf) < ttl
+    if ttl and is_renewal and is_held:
+        result = renew_or_extend(store, write, lambda: extend_on_all_members(store, key, value, ttl))
+    else:
+        result = write()
+    if ttl and result is not False:
+        held_since[key] = started
+    return result
+
+
+@HOOKS.replaces(KVStoreTTL, KVStoreTTL.delete)
+def release_and_delete(
+    store: KVStoreTTL, original: Callable[..., bool], key: str, recursive: bool = False, **kwargs: object
+) -> bool:
+    """A deletion that times out may still be committed, so the lease must not be extended any more."""
+    store.kbpg_leases.held_since.pop(key, None)
+    return original(key, recursive, **kwargs)

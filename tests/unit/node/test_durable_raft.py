@@ -1,0 +1,158 @@
+"""Patroni's Raft store with kbpg's extensions, on three members whose disks can hang."""
+
+import gc
+import threading
+import time
+from pathlib import Path
+
+import pytest
+from patroni.dcs.raft import KVStoreTTL, RaftError
+from pysyncobj import SyncObj, journal, serializer
+from tests.fakes.ports import reserved_port
+
+from kbpg.node import raft_log
+from kbpg.node.adapter import leases, raft
+
+LOCK = {"ttl": 8, "handle_raft_error": False, "prevValue": "holder"}
+
+
+def until(condition):
+    deadline = time.monotonic() + 60
+    while not (result := condition()):
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+    return result
+
+
+class Members:
+    def __init__(self, directory, count):
+        self.directory = directory
+        self.addresses = [f"127.0.0.1:{reserved_port()}" for _ in range(count)]
+        self.disks = {address: threading.Event() for address in self.addresses}
+        self.stores = {}
+        self.recover_disks()
+
+    def start(self, *addresses):
+        for address in addresses or self.addresses:
+            partners = [each for each in self.addresses if each != address]
+            settings = {"self_addr": address, "partner_addrs": partners, "data_dir": str(self.directory)}
+            self.stores[address] = KVStoreTTL(
+                None, None, None, retry_timeout=3, password="secret", **settings
+            )
+            self.stores[address].startAutoTick()
+
+    def stop(self, address):
+        self.stores.pop(address).destroy()
+
+    def wait_for_disk(self, path):
+        self.disks[Path(path).name.split(".journal")[0].split(".dump")[0]].wait()
+
+    def hang_disks(self, addresses):
+        for address in addresses:
+            self.disks[address].clear()
+
+    def recover_disks(self):
+        for disk in self.disks.values():
+            disk.set()
+
+    def leader_first(self):
+        until(lambda: self.stores[self.addresses[0]].set("ready", "yes"))
+        return sorted(self.stores, key=lambda address: not self.stores[address]._isLeader())
+
+
+@pytest.fixture
+def members(tmp_path, monkeypatch, request):
+    result = Members(tmp_path, getattr(request, "param", 3))
+    for hook in (*raft.HOOKS, *leases.HOOKS):  # so that they are restored
+        monkeypatch.setattr(hook.owner, hook.attribute, hook.original)
+    monkeypatch.setattr(journal, "FileJournal", journal.FileJournal)
+    monkeypatch.setattr(serializer, "atomicReplace", serializer.atomicReplace)
+    raft.install()
+    monkeypatch.setattr(leases, "EXTEND_TIMEOUT", 10)  # the members share one interpreter
+    leases.HOOKS.install()
+
+    def on_disk(write):
+        return lambda path, *more, **options: (result.wait_for_disk(path), write(path, *more, **options))
+
+    monkeypatch.setattr(raft_log, "overwrite", on_disk(raft_log.overwrite))
+    monkeypatch.setattr(raft_log, "create_durably", on_disk(raft_log.create_durably))
+    monkeypatch.setattr("patroni.dcs.raft.SyncObjUtility.getMembers", lambda _: None)
+    yield result
+    result.recover_disks()
+    for address in list(result.stores):
+        result.stop(address)
+    gc.collect()  # so that an unclosed socket is not reported in another test
+
+
+@pytest.mark.parametrize(
+    ("members", "hung"), [(3, slice(0, 2)), (3, slice(1, 3)), (1, slice(0, 1))], indirect=["members"]
+)
+def test_a_write_is_committed_only_when_a_majority_has_it_on_disk(members, hung):
+    members.start()
+    order = members.leader_first()
+    members.hang_disks(order[hung])
+    assert members.stores[order[0]].set("key", "value", timeout=1) is False
+    assert not any(store.get("key") for store in members.stores.values())
+    members.recover_disks()
+    until(lambda: all(store.get("key") for store in members.stores.values()))
+
+
+@pytest.mark.parametrize("hung", [0, 1], ids=["leader", "follower"])
+def test_one_hung_disk_delays_nobody(members, hung):
+    members.start()
+    order = members.leader_first()
+    members.hang_disks([order[hung]])
+    assert all(store.set(address, "value", timeout=30) for address, store in members.stores.items())
+
+
+def test_a_vote_counts_only_when_it_is_on_disk(members):
+    first, second, _ = members.addresses
+    members.hang_disks([second])
+    members.start(first, second)
+    until(lambda: members.stores[first].raftCurrentTerm >= 3)
+    assert not any(store._getLeader() for store in members.stores.values())
+    members.recover_disks()
+    until(lambda: members.stores[first].set("key", "value"))
+
+
+@pytest.mark.parametrize("members", [1], indirect=True)
+def test_entries_after_a_snapshot_survive_an_interrupted_compaction(members, monkeypatch):
+    (address,) = members.addresses
+    members.start()
+    members.leader_first()
+    monkeypatch.setattr(SyncObj, "_SyncObj__deleteEntriesTo", lambda *_: None)
+    members.stores[address]._SyncObj__serializer._Serializer__useFork = False
+    members.stores[address].forceLogCompaction()
+    until((members.directory / f"{address}.dump").exists)
+    assert members.stores[address].set("later", "value", timeout=30)
+    members.stop(address)
+    members.start()
+    members.leader_first()
+    assert members.stores[address].get("later")
+
+
+def test_the_lock_outlasts_hung_disks_only_while_all_members_respond(members):
+    members.start()
+    leader, holder, other = members.leader_first()
+    store = members.stores[holder]
+    assert store.set("lock", "holder", ttl=LOCK["ttl"], timeout=30)
+    until(lambda: all(each.get("lock") for each in members.stores.values()))
+    members.hang_disks(members.addresses)
+    for _ in range(LOCK["ttl"] + 2):  # each takes a second
+        assert store.set("lock", "holder", **LOCK) is True
+
+    members.stop(other)
+    with pytest.raises(RaftError):
+        store.set("lock", "holder", **LOCK)
+    members.recover_disks()
+    until(lambda: not members.stores[leader].get("lock"))
+
+
+def test_a_lock_that_is_being_released_is_not_extended(members):
+    members.start()
+    store = members.stores[members.leader_first()[0]]
+    assert store.set("lock", "holder", ttl=30, timeout=30)
+    members.hang_disks(members.addresses)
+    assert not store.delete("lock", prevValue="holder", timeout=0.1)
+    with pytest.raises(RaftError):
+        store.set("lock", "holder", **(LOCK | {"ttl": 30}))
