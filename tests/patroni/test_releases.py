@@ -120,7 +120,7 @@ def test_a_node_is_built_fenced_and_promoted_again(release, directory):
 
         assert api.request("/fence", "POST").text == "fenced"
         assert api.request("/primary").status == 503
-        assert api.read("/patroni")["kbpg"]["fenced"] == "kbpg failover --fence"
+        assert api.read("/patroni")["kbpg"]["fenced"] == "kbpg failover fence"
 
         api.wait_for_primary()
         assert Poll(TIMEOUT, 0.5).until(lambda: api.read("/timeline")["timeline"] == 2)

@@ -271,7 +271,7 @@ def process_request(
 
 
 def _post_fence(handler: RestApiHandler) -> None:
-    if process.extension.monitor.fence.request_and_wait("kbpg failover --fence"):
+    if process.extension.monitor.fence.request_and_wait("kbpg failover fence"):
         handler.write_response(200, "fenced")
     else:
         handler.write_response(503, "not fenced")
