@@ -74,6 +74,7 @@ class Hosts:
         )
         use_steps(monkeypatch, fake_steps)
         monkeypatch.setattr("kbpg.session.opening.connect_all", self._connect)
+        monkeypatch.setattr("kbpg.sites.cli.restrictions.check_command", lambda *arguments: None)
         monkeypatch.setattr("kbpg.sites.health.status.STATUS", replace(STATUS, site_role=self._role))
         monkeypatch.setattr("kbpg.engine.run.WriteOutageGuard.can_start_changes", lambda *arguments: True)
         for name in (

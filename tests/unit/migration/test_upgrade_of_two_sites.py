@@ -78,7 +78,7 @@ def test_the_end_is_pending_while_the_standby_is_down(sites, end, major):
     assert set(sites.data.values()) == {major}
     assert "may lack the commits" in sites.refusal("site promote")
     assert sites.refusal("site switchover", sites.context)
-    assert sites.findings(sites.site())["upgrade-in-progress"].remedy.endswith(f"--{end}")
+    assert sites.findings(sites.site())["upgrade-in-progress"].remedy.endswith(f"upgrade {end}")
     sites.down = set()
     with pytest.raises(Refused):
         sites.upgrade(UNDO if end == FINISH else FINISH)
