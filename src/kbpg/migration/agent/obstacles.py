@@ -225,7 +225,7 @@ def import_obstacles(
         problem = "the source is a newer minor release, whose columns this cluster's pg_dump cannot dump"
         yield Obstacle("version", problem, "run kbpg images update")
     if contents := user_data(target.database(into)):
-        fix = "choose an empty database with --database; kbpg app add creates one"
+        fix = "choose an empty database with --database; kbpg app NAME creates one"
         yield Obstacle("not-empty", "the target database is not empty", fix, contents, into)
     if mode == IMPORT:
         yield from _replication_obstacles(source, database)
