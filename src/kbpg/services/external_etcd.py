@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import base64
+import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from functools import cache
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import urlsplit
 
@@ -55,10 +55,29 @@ def _key_range(prefix: str) -> dict[str, str]:
     return {"key": _encode(prefix), "range_end": _encode(f"{prefix[:-1]}0")}  # "0" follows "/"
 
 
-@cache
-def _session_headers(endpoint: EtcdEndpoint, user: str | None, password: Secret) -> dict[str, str]:
-    """Return the headers that all connections with this login share. Each login costs etcd a bcrypt hash."""
-    return {}
+class SharedLogin:
+    """The token for all connections to one endpoint. Each login costs etcd a bcrypt hash."""
+
+    def __init__(self) -> None:
+        self._headers: dict[str, str] = {}
+        self._lock = threading.Lock()
+
+    def authenticate(self, client: etcd.EtcdClient, timeout: float) -> None:
+        """Give the client a token. Another client's login is awaited for only `timeout`: its host may hang."""
+        client.headers = self._headers
+        has_lock = self._lock.acquire(timeout=timeout)
+        try:
+            if not self._headers:
+                client.log_in()
+        except etcd.EtcdError as error:
+            if "authentication is not enabled" not in error.reason:
+                raise
+        finally:
+            if has_lock:
+                self._lock.release()
+
+
+_logins: dict[tuple[EtcdEndpoint, str, Secret], SharedLogin] = {}
 
 
 @dataclass(frozen=True)
@@ -171,14 +190,10 @@ class ExternalEtcdFact(MemberFact):
             closing(rest.open_connection(host, endpoint.host, endpoint.port, timeout, tls)) as connection,
         ):
             client = etcd.EtcdClient(host, connection, self.settings.user or "", self.password)
-            client.headers = _session_headers(endpoint, self.settings.user, self.password)
-            try:
-                # With --client-cert-auth, etcd does not tell that a login is missing
-                if self.settings.user and not client.headers:
-                    client.log_in()
-            except etcd.EtcdError as error:
-                if "authentication is not enabled" not in error.reason:
-                    raise
+            if user := self.settings.user:  # with --client-cert-auth, etcd does not report a missing login
+                connection.connect()  # a host that cannot reach etcd must not delay the others
+                login = _logins.setdefault((endpoint, user, self.password), SharedLogin())
+                login.authenticate(client, timeout / 2)
             yield client
 
     def _read_keys(

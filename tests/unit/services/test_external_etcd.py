@@ -1,5 +1,7 @@
 """An external etcd: its settings, its certificates, and when Patroni must not use its keys."""
 
+import threading
+from concurrent.futures import ThreadPoolExecutor, wait
 from dataclasses import replace
 from datetime import UTC, datetime
 
@@ -18,7 +20,13 @@ from kbpg.resources.preflight import data_directory_fact, patroni_node_fact
 from kbpg.secret import Secret
 from kbpg.services.consensus_record import ConsensusRecord, record_facts, with_store
 from kbpg.services.data_directory import DataState
-from kbpg.services.external_etcd import ExternalConsensus, ExternalEtcdFact, ExternalEtcdView, combine_results
+from kbpg.services.external_etcd import (
+    ExternalConsensus,
+    ExternalEtcdFact,
+    ExternalEtcdView,
+    SharedLogin,
+    combine_results,
+)
 from kbpg.services.files import FileState
 from kbpg.services.patroni import NodeStatus
 from kbpg.services.running_config import _parse_secrets_file
@@ -193,3 +201,28 @@ def test_only_the_keys_of_this_cluster_are_deleted(monkeypatch, owner, through):
     monkeypatch.setattr(ExternalEtcdFact, "fetch", lambda *_: combine_results(results))
     monkeypatch.setattr(ExternalEtcdFact, "delete_keys", lambda fact, host, address: used.append(address))
     assert (operations().delete_remote_keys({"7", ""}), used) == (bool(through), through)
+
+
+class SlowClient:
+    def __init__(self):
+        self.logging_in = threading.Event()
+        self.may_finish = threading.Event()
+
+    def log_in(self):
+        self.logging_in.set()
+        self.may_finish.wait(60)
+        self.headers["Authorization"] = "token"
+
+
+@pytest.mark.parametrize(("timeout", "logs_in_again"), [(60, False), (0, True)])
+def test_concurrent_clients_share_a_login_unless_it_hangs(timeout, logs_in_again):
+    login = SharedLogin()
+    first, second = SlowClient(), SlowClient()
+    second.may_finish.set()
+    with ThreadPoolExecutor(2) as pool:
+        pool.submit(login.authenticate, first, timeout)
+        first.logging_in.wait(60)
+        wait([pool.submit(login.authenticate, second, timeout)], 60 if logs_in_again else 0.05)
+        first.may_finish.set()
+    assert second.headers == {"Authorization": "token"}
+    assert second.logging_in.is_set() == logs_in_again
