@@ -32,7 +32,6 @@ def location(request, disk, tmp_path, monkeypatch):
 
     monkeypatch.setattr(Path, "rename", rename_within_disk)
     monkeypatch.setattr(os, "sync", lambda: None)
-    monkeypatch.setattr(host, "fsync", lambda path: None)
     configure(mounts=(str(mount),))
     return mount if request.param == "whole mount" else mount / "space"
 

@@ -268,6 +268,7 @@ def test_files_with_passwords_are_secret_and_mode_0600(cluster: Context) -> None
     assert all(file.secret and file.mode == 0o600 for file in with_passwords.values())
     secret = {where for where, (file, _) in found.items() if file.secret} - set(with_passwords)
     assert {path.rsplit("/", 1)[1] for _, path in secret} == {
+        "node.zip",
         *("server.key", "server.pem"),
         # The configurations hold the backup key; the zip file has no diff to show
         *(["pgbackrest.conf", *REPOSITORY_FILES, "agent.zip"] if cluster.inventory.backup else []),
@@ -314,7 +315,7 @@ def test_no_image_holds_a_password(cluster: Context) -> None:
     for spec in specs.values():
         assert revealed(json.dumps(spec.build_command())) == []
         if cluster is not CONTEXTS["old"]:  # whose certificates and wheels are not there
-            assert revealed(spec.build_context_tar().decode()) == []
+            assert revealed(spec.build_context_tar().decode(errors="replace")) == []
 
 
 def test_no_resource_id_or_fact_contains_a_password(cluster: Context) -> None:

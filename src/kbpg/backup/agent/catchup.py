@@ -13,6 +13,7 @@ from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host
 from kbpg.backup.agent.repository import repos
 from kbpg.backup.agent.spool import contains_named_segment
+from kbpg.durable import fsync
 from kbpg.wal import History, history_name, parse_lsn, segment_number, timeline_of
 
 PREFETCH_SEGMENTS = 64
@@ -84,7 +85,7 @@ def _fetch_segments_into_pg_wal(names: list[str]) -> int:
                 ):
                     break
                 repo.download(archived[name], new)
-                host.fsync(new)
+                fsync(new)
                 new.replace(wal / name)
                 (wal / "archive_status" / f"{name}.done").touch()
                 done += 1

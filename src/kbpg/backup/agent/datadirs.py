@@ -15,6 +15,7 @@ from pathlib import Path
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host, tablespaces
 from kbpg.backup.agent.instance import Instance
+from kbpg.durable import fsync
 from kbpg.wal import History, history_name
 
 PREFIX = "copy-"
@@ -43,7 +44,7 @@ def has_control_file(directory: Path) -> bool:
 def _move_data_directory(source: Path, destination: Path) -> None:
     tablespaces.move(source, destination)
     source.rename(destination)
-    host.fsync(destination.parent)
+    fsync(destination.parent)
     tablespaces.remove(source)
 
 
@@ -148,7 +149,7 @@ def discard_set_aside_data(prefix: str) -> list[str]:
         Instance(each).log.unlink(missing_ok=True)
         # Renamed first, so that an undo never finds a half-deleted directory
         renamed = each.rename(each.with_name(f"{PREFIX}{each.name}"))
-        host.fsync(renamed.parent)
+        fsync(renamed.parent)
         force_delete_copy(renamed)
     return [each.name for each in found]
 
@@ -177,11 +178,11 @@ def add_placeholder(*, vacate: bool) -> None:
     for directory in (new, new / "global"):
         directory.mkdir(mode=0o700)
     host.write_durably(new / "global" / "pg_control", struct.pack("=Q", identifier))
-    host.fsync(new)
+    fsync(new)
     if host.DATA.exists():
         _move_data_directory(host.DATA, copy_path(VACATED))
     new.rename(host.DATA)
-    host.fsync(host.DATA.parent)
+    fsync(host.DATA.parent)
 
 
 def remove_placeholder() -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from kbpg.agent.protocol import AgentError
+from kbpg.durable import fsync
 
 DATA = Path("/var/lib/postgresql/data/pgdata")
 """The live data directory. Copies are restored next to it."""
@@ -88,14 +89,6 @@ def write_state(name: str, content: dict[str, Any], *, durable: bool = False) ->
             fsync(STATE)
     finally:
         new.unlink(missing_ok=True)
-
-
-def fsync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def write_durably(path: Path, content: bytes = b"") -> None:

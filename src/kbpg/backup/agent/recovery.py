@@ -21,6 +21,7 @@ from kbpg.backup.agent.messages import Recovered
 from kbpg.backup.agent.planner import RecoveryPlan
 from kbpg.backup.agent.repository import Repo, repos, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.sources import WalSources
+from kbpg.durable import fsync
 from kbpg.wal import History, format_lsn, history_name, is_segment, segment_number, timeline_of
 
 PREFETCH = 3
@@ -153,7 +154,7 @@ def _correct_timeline_history(copy: Instance) -> History:
     kept = [line for line in history.lines if line.timeline < history.forks[-1].timeline]
     corrected = History(timeline, (*kept, history.forks[-1]))
     file.write_text(corrected.text(), encoding="utf-8")
-    host.fsync(file)
+    fsync(file)
     return corrected
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from kbpg.backup.agent import host
+from kbpg.durable import fsync
 from kbpg.wal import History, history_name, segment_number
 
 _PAGE_HEADER = struct.Struct("=8xQ8xQI")
@@ -71,10 +72,10 @@ class Spool:
         new = self.path("spool", f"new-agent-{source.name}")
         try:
             shutil.copyfile(source, new)
-            host.fsync(new)
+            fsync(new)
             source.stat()  # raises if PostgreSQL recycled it during the copy
             new.replace(new.with_name(source.name))
-            host.fsync(new.parent)
+            fsync(new.parent)
         finally:
             new.unlink(missing_ok=True)
 

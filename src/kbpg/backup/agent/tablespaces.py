@@ -15,6 +15,7 @@ from pathlib import Path
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import host
+from kbpg.durable import fsync
 
 PRIVATE_DIRECTORY = ".kbpg"
 
@@ -75,7 +76,7 @@ def live_directories() -> Iterator[tuple[str, Path, Path]]:
 def _relink(link: Path, target: Path) -> None:
     link.unlink(missing_ok=True)
     link.symlink_to(target)
-    host.fsync(link.parent)
+    fsync(link.parent)
 
 
 def redirect_location_to_copy(copy: Path, location: Path) -> None:
@@ -117,7 +118,7 @@ def move(directory: Path, destination: Path) -> None:
             if (_resolve_link_target(target) / name).exists():
                 raise AgentError(f"cannot move a tablespace to {target}: it holds other data")
             pending.symlink_to(target)
-            host.fsync(link.parent)
+            fsync(link.parent)
             _complete_move(link, pending, name)
 
 
@@ -136,7 +137,7 @@ def _complete_move(link: Path, pending: Path, name: str) -> None:
     if source.exists() and source != target:
         shutil.rmtree(source)
     pending.replace(link)
-    host.fsync(link.parent)
+    fsync(link.parent)
 
 
 def _rename_or_copy(source: Path, target: Path) -> None:

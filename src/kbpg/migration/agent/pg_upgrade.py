@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kbpg.agent.protocol import AgentError
+from kbpg.durable import fsync
 from kbpg.migration.agent import fence
 from kbpg.migration.agent.messages import ConversionSettings
 from kbpg.migration.agent.server import ALLOW_DDL, Server
@@ -58,14 +59,6 @@ def _run(argv: Sequence[str | Path], logs: Sequence[Path] = ()) -> str:
             lines += [line for line in log.read_text(errors="replace").splitlines() if ": error: " in line]
         raise AgentError(f"{Path(argv[0]).name} failed", lines[-20:])
     return done.stdout
-
-
-def _fsync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _options(settings: Sequence[str]) -> str:
@@ -151,7 +144,7 @@ class Conversion:
         for name in ("pg_hba.conf", "pg_ident.conf"):
             shutil.copyfile(DATA / name, NEW / name)
         for name in ("postgresql.conf", "postgresql.base.conf", "pg_hba.conf", "pg_ident.conf", "."):
-            _fsync(NEW / name)
+            fsync(NEW / name)
 
     def upgrade(self) -> None:
         """Replace the data directory. After a failure the old one is usable, because the new one has never run."""
@@ -180,4 +173,4 @@ class Conversion:
         self._copy_configuration()
         DATA.rename(REPLACED)
         NEW.rename(DATA)
-        _fsync(DATA.parent)
+        fsync(DATA.parent)
