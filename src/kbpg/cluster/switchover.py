@@ -140,7 +140,8 @@ def write_through_proxy(context: Context, proxy: Reader, synchronous: bool = Tru
     """
     import psycopg
 
-    user, port = context.credentials.superuser, context.inventory.ports.primary
+    user = context.credentials.superuser
+    port = context.inventory.ports.primary
     login = context.make_login(user, "superuser_password", "postgres", port)
     try:
         with sql.connect(proxy, login, seconds=WRITE_TIMEOUT) as connection:
@@ -312,7 +313,9 @@ def _switch_over_while_paused(
     commit waits for them. If the candidate dies meanwhile, `leaving` usually takes the leader lock back (ADR 0010),
     and Patroni's response ends the wait.
     """
-    stop, refusals, silences = threading.Event(), list[HostError](), list[HostError]()
+    stop = threading.Event()
+    refusals: list[HostError] = []
+    silences: list[HostError] = []
     asked = time.monotonic() - clients.since
     _start_thread(_request_switchover, site, leaving, candidate, refusals, silences, stop)
     ends = clients.since + pause_time_limit(site.context)
@@ -439,7 +442,8 @@ def checkpoint(site: Site, leader: str) -> None:
     from psycopg.sql import SQL
 
     statement = SQL("SET statement_timeout = 0; CHECKPOINT")
-    host, login = site.hosts[leader], site.context.superuser_login()
+    host = site.hosts[leader]
+    login = site.context.superuser_login()
     running = run_in_background(lambda: sql.execute(host, login, statement, seconds=CHECKPOINT_TIMEOUT))
     while futures.wait([running], timeout=1.0).not_done:
         _require_not_stalled(site, leader)

@@ -88,7 +88,8 @@ class Route:
                 ended = time.monotonic()  # closing takes longer than the write
                 if written:
                     with self._lock:
-                        self.begun, self.ended = max(self.begun, begun), max(self.ended, ended)
+                        self.begun = max(self.begun, begun)
+                        self.ended = max(self.ended, ended)
                 else:
                     self.seen = "transactions are read-only"
         except (OSError, psycopg.Error, HostError) as error:
@@ -104,9 +105,12 @@ class WriteCanary:
     """
 
     def __init__(self, context: Context, hosts: Mapping[str, Reader], *, adopting: bool = False) -> None:
-        self._context, self._adopting = context, adopting
+        self._context = context
+        self._adopting = adopting
         self._proxies = [hosts[name] for name in context.proxy_names if name in hosts]
-        self._begun, self._over, self._lock = False, threading.Event(), threading.Lock()
+        self._begun = False
+        self._over = threading.Event()
+        self._lock = threading.Lock()
         self._announced: dict[str, Impact] = {}
         self._excused = float("-inf")
         self.ways: tuple[Route, ...] = ()
@@ -121,7 +125,8 @@ class WriteCanary:
         if self._begun:
             return
         self._begun = True
-        candidates, found = self._candidate_routes(), list[Route]()
+        candidates = self._candidate_routes()
+        found: list[Route] = []
         ends = time.monotonic() + FIRST_WRITE_TIMEOUT
         for thread in [_start_thread(self._find_writable_route, ways, found) for ways in candidates]:
             thread.join(max(0.0, ends - time.monotonic()))
@@ -218,8 +223,10 @@ class WriteCanary:
 
     def _candidate_routes(self) -> list[list[Route]]:
         """Return the candidate routes for each port to the primary, with the application's login first."""
-        context, ports = self._context, self._context.inventory.ports
-        user, found = context.credentials.superuser, []
+        context = self._context
+        ports = self._context.inventory.ports
+        user = context.credentials.superuser
+        found = []
         for proxy in self._proxies:
             for port, pooled in ((ports.pgbouncer, True), (ports.primary, False)):
                 superuser = context.make_login(user, "superuser_password", "postgres", port)
@@ -290,6 +297,14 @@ class RecordedChange:
         return bool(self.undo or self.placed.resource.writes)
 
 
+@dataclass(frozen=True)
+class RollbackResult:
+    """The changes that were rolled back, and a message for each one that was not."""
+
+    undone: Sequence[RecordedChange]
+    problems: Sequence[str]
+
+
 class RollbackLog:
     """The changes of a run, in order. `site_of` returns the site for a place."""
 
@@ -329,18 +344,15 @@ class RollbackLog:
         if made:
             made.at = time.monotonic()
 
-    def roll_back(self, harmless: float) -> tuple[list[RecordedChange], list[str]]:
-        """Roll back the changes that were made after `harmless` (monotonic), or that no service had loaded by then.
-
-        Return the changes that were rolled back, and a message for each one that was not.
-        """
+    def roll_back(self, harmless: float) -> RollbackResult:
+        """Roll back the changes made after `harmless` (monotonic), or that no service had loaded by then."""
         return self._roll_back([each for each in self._made if not self._is_verified_safe(each, harmless)])
 
-    def roll_back_items(self, items: Sequence[Placed]) -> tuple[list[RecordedChange], list[str]]:
-        """Roll back the changes of these resources. For the result, see `roll_back`."""
+    def roll_back_items(self, items: Sequence[Placed]) -> RollbackResult:
+        """Roll back the changes of these resources."""
         return self._roll_back([each for each in self._made if each.placed in items])
 
-    def _roll_back(self, last: Sequence[RecordedChange]) -> tuple[list[RecordedChange], list[str]]:
+    def _roll_back(self, last: Sequence[RecordedChange]) -> RollbackResult:
         problems = [f"{each.name}: this change cannot be undone" for each in last if not each.is_reversible]
         back = [each for each in last if each.is_reversible]
         by_place = {
@@ -348,11 +360,13 @@ class RollbackLog:
         }
         failed = dict(zip(by_place, parallel_map(self._roll_back_place, by_place.values()), strict=True))
         problems += [text for texts in failed.values() for text in texts.values()]
-        return [each for each in back if each.name not in failed[each.placed.place]], problems
+        undone = [each for each in back if each.name not in failed[each.placed.place]]
+        return RollbackResult(undone, problems)
 
     def _is_verified_safe(self, made: RecordedChange, harmless: float) -> bool:
         """Return whether writes continued after this change took effect."""
-        place, resource = made.placed.place, made.placed.resource
+        place = made.placed.place
+        resource = made.placed.resource
         if resource.loads or resource.marker is None:
             return made.at < harmless
         loaded = [

@@ -60,9 +60,11 @@ def compare(placed: Placed, facts: Facts) -> Comparison:
 
 def _compare_states(placed: Placed, facts: Facts) -> Comparison:
     resource = placed.resource
-    want, have = resource.want(facts), resource.have(facts)
+    want = resource.want(facts)
+    have = resource.have(facts)
     if have == want:
-        notes, admissions = tuple(resource.plan_notes(facts)), tuple(resource.admissions(facts))
+        notes = tuple(resource.plan_notes(facts))
+        admissions = tuple(resource.admissions(facts))
         return Comparison(placed, None, lines=notes, admissions=admissions)
     change = Change(have, want)
     return Comparison(placed, change, resource.impact(change, facts), tuple(resource.diff(change, facts)))

@@ -272,7 +272,9 @@ class FactGatherer:
         controller: Writer,
         note: Callable[[str, str], None],
     ) -> None:
-        self.context, self.hosts, self.controller = context, hosts, controller
+        self.context = context
+        self.hosts = hosts
+        self.controller = controller
         self.knowledge = FactStore()
         self._note = note
         self._live: set[str] = set()

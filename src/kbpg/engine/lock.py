@@ -143,7 +143,8 @@ def _try_lock_host(
 def _lock_held_error(host: str, state: str, *lines: str) -> LockHeld:
     """Return the error for a host whose `state` is "held" or "running". `lines` come from its holder file."""
     holder = dict(line.split(" ", 1) for line in lines if " " in line)
-    who, doing = holder.get("who", "another user"), holder.get("doing", "unknown command")
+    who = holder.get("who", "another user")
+    doing = holder.get("doing", "unknown command")
     since = f"since {holder['since']}" if "since" in holder else "since just now"
     if state == "running":
         return LockHeld(
@@ -173,7 +174,8 @@ def to_user_error(error: Exception) -> KbpgError:
     if isinstance(error, NotKnown):
         shown = KbpgError(error.reason)
     else:
-        kind, frames = type(error).__name__, traceback.extract_tb(error.__traceback__)[-TRACEBACK_FRAMES:]
+        kind = type(error).__name__
+        frames = traceback.extract_tb(error.__traceback__)[-TRACEBACK_FRAMES:]
         where = [f"{PurePath(frame.filename).name}:{frame.lineno} in {frame.name}" for frame in frames]
         hint = None if isinstance(error, OSError) else "this is a bug in kbpg: please report these lines"
         shown = KbpgError(f"unexpected {kind}: {error}", detail=where, hint=hint)

@@ -38,7 +38,8 @@ class RecordingWriter(Writer):
     def __init__(self, host: Writer) -> None:
         self._host = host
         self.name = host.name
-        self.address, self.trust = host.address, host.trust
+        self.address = host.address
+        self.trust = host.trust
         self.ran: list[str] = []
 
     def read(

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
-from kbpg.engine.canary import RecordedChange, RollbackLog, WriteCanary
+from kbpg.engine.canary import RecordedChange, RollbackLog, RollbackResult, WriteCanary
 from kbpg.engine.compare import Comparison, NullListener, ProgressListener, Report, ResourceOutcome, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, merge_facts
@@ -70,23 +70,12 @@ class WriteOutageGuard:
         restarts = max(impacts.values()) >= Impact.RESTART
         return self.canary.verify_writes_since(self.changes.last_change_time if restarts else float("-inf"))
 
-    def roll_back(self) -> tuple[WriteOutage, list[RecordedChange]]:
-        """Roll back the changes that caused the write outage. Return the error to report, and those changes."""
-        away = self.canary.error
-        assert away is not None  # noqa: S101 (it is why this is called)
-        back, problems = self.changes.roll_back(self.canary.writes_verified_until())
-        error = WriteOutage(away.message, detail=away.detail)
-        self.add_rollback_result(error, back, problems)
-        return error, back
-
-    def add_rollback_result(
-        self, error: KbpgError, back: Sequence[RecordedChange], problems: Sequence[str]
-    ) -> None:
+    def add_rollback_result(self, error: KbpgError, rollback: RollbackResult) -> None:
         """Wait for writes after a rollback, and report the result in `error`."""
         since = time.monotonic()
         silent = self.canary.wait_for_failing_routes(since, WRITE_RECOVERY_TIMEOUT)
-        lines = [f"rolled back: {made.name}" for made in back]
-        lines += [f"not rolled back: {text}" for text in problems]
+        lines = [f"rolled back: {made.name}" for made in rollback.undone]
+        lines += [f"not rolled back: {text}" for text in rollback.problems]
         if silent:
             lines += [f"writes through {way.name} still fail: {way.seen}" for way in silent]
             hint = "kbpg diagnose"
@@ -94,7 +83,8 @@ class WriteOutageGuard:
             if self.canary.ways:
                 lines.append(f"writes resumed {time.monotonic() - since:.1f} s after the rollback")
             hint = "earlier changes remain in place; fix the inventory, then run kbpg plan to see what is left to do"
-        error.detail, error.hint = (*error.detail, *lines), hint
+        error.detail = (*error.detail, *lines)
+        error.hint = hint
 
 
 def apply_fixes(
@@ -158,7 +148,8 @@ def _fix_resources_at_place(
     recorded[CONTROLLER] = RecordingWriter(reading.controller)
     hosts = {name: recorded[name] for name in reading.hosts}
     site = reading.make_site(place, hosts, recorded[CONTROLLER], watch.canary.raise_on_write_outage)
-    current, impact = mine[0], max(c.impact for c in mine)
+    current = mine[0]
+    impact = max(c.impact for c in mine)
     try:
         rollout.before_change(site, impact)
         if impact >= Impact.SWITCHOVER and not watch.canary.verify_writes_since(time.monotonic()):
@@ -320,7 +311,8 @@ class Run:
     def _apply_step(
         self, step: Step, stages: Sequence[tuple[Stage, Sequence[Placed]]], *, last: bool
     ) -> None:
-        started, first = time.monotonic(), len(self.report.outcomes)
+        started = time.monotonic()
+        first = len(self.report.outcomes)
         self.listener.step_started(step)
         for stage, ahead in stages:
             if self.report.has_failures:
@@ -343,13 +335,14 @@ class Run:
 
     def _roll_back_on_write_outage(self, step: Step) -> None:
         """If writes are unavailable, roll back the last change and fail the run with the result."""
-        if not self._watch.canary.error:
+        outage = self._watch.canary.error
+        if not outage:
             return
-        self.listener.report_progress(
-            CLUSTER, f"{self._watch.canary.error.message}: rolling back the last change"
-        )
-        error, back = self._watch.roll_back()
-        self._mark_rolled_back(back)
+        self.listener.report_progress(CLUSTER, f"{outage.message}: rolling back the last change")
+        rollback = self._watch.changes.roll_back(self._watch.canary.writes_verified_until())
+        error = WriteOutage(outage.message, detail=outage.detail)
+        self._watch.add_rollback_result(error, rollback)
+        self._mark_rolled_back(rollback.undone)
         self._record_outcome(ResourceOutcome(step, CLUSTER, "writes", Status.FAILED, error=error))
 
     def _roll_back_on_failed_start(self, stage: Stage) -> bool:
@@ -359,9 +352,9 @@ class Run:
                 if isinstance(stage.rollout, RecoveringRollout):
                     stage.rollout.recover(self.reading.make_site(failed.place), failed.error)
                     return True
-                back, problems = self._watch.changes.roll_back_items(stage.items)
-                self._watch.add_rollback_result(failed.error, back, problems)
-                self._mark_rolled_back(back)
+                rollback = self._watch.changes.roll_back_items(stage.items)
+                self._watch.add_rollback_result(failed.error, rollback)
+                self._mark_rolled_back(rollback.undone)
                 return True
         return False
 
@@ -441,7 +434,8 @@ class Run:
     # --- Outcomes ---
 
     def _items_within_limit(self, stage: Stage) -> list[Placed]:
-        scope, everywhere = self.context.scope, (CLUSTER, CONTROLLER)
+        scope = self.context.scope
+        everywhere = (CLUSTER, CONTROLLER)
         return [i for i in stage.items if stage.unlimited or i.place in scope or i.place in everywhere]
 
     def _compare_and_confirm(self, staged: Sequence[StepAndStage]) -> list[list[Comparison]]:

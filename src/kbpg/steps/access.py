@@ -21,7 +21,8 @@ from kbpg.steps.s04_pgbouncer import CERTIFICATE_SETTING, own_certificate_file, 
 
 
 def stages_before_nodes(context: Context, *, adopting: bool) -> Iterator[Stage]:
-    inventory, proxies = context.inventory, context.proxy_names
+    inventory = context.inventory
+    proxies = context.proxy_names
     if inventory.access.ldap:
         image = patroni_image(context)
         support = ImageSupportsLdap(image.name, image.inputs, inventory.versions.postgresql)
@@ -73,11 +74,10 @@ class PoolerPresentsCertificate(Resource):
         return Impact.RELOAD
 
     def fix(self, site: Site, change: Change) -> None:
-        context, ini = site.context, site.facts.get(self._ini)
-        bundle, text = (
-            own_certificate_file(context, context.inventory.host(site.place)),
-            (ini and ini.text) or "",
-        )
+        context = site.context
+        ini = site.facts.get(self._ini)
+        bundle = own_certificate_file(context, context.inventory.host(site.place))
+        text = (ini and ini.text) or ""
         site.host.write(bundle.path, bundle.desired_content(site.facts), owner=OWNER, mode=bundle.mode)
         if CERTIFICATE_SETTING not in text:
             text = text.replace(

@@ -37,8 +37,10 @@ from kbpg.services.templates import render, templates_directory
 from kbpg.steps.images import etcd_image
 from kbpg.steps.node import CertificateFile, tls_file_resources
 
-MEMBERS, USER, FORMER_USERS = "etcd members", "etcd user", "former etcd users"
-"""Titles of the stages that other operations select."""
+# Titles of the stages that other operations select
+MEMBERS = "etcd members"
+USER = "etcd user"
+FORMER_USERS = "former etcd users"
 STOP_TIMEOUT = 15
 QUOTA = 256 << 20
 """Bytes. An hour of Patroni's changes, which is what compaction leaves, takes a few megabytes."""
@@ -103,7 +105,8 @@ class ExternalEtcdStages(StoreStages):
         return (host_paths(self.context).etcd_client_dir,)
 
     def access(self) -> Sequence[Stage]:
-        context, names = self.context, self.context.db_names
+        context = self.context
+        names = self.context.db_names
         access = tuple(Placed(name, ExternalEtcdAccess(context)) for name in names)
         files = tuple(Placed(name, each) for name in names for each in _client_files(context))
         keys = Stage("external etcd keys", (Placed(CLUSTER, ExternalEtcdKeys(context)),), requirement=True)
@@ -166,7 +169,8 @@ def stages_after_nodes(context: Context) -> Sequence[Stage]:
 def _unused_store_stage(context: Context) -> Stage:
     """This precedes the nodes: on a host that missed the end of a migration, a voter still has Raft's port."""
     paths = host_paths(context)
-    names, directories = [BRIDGE, RAFT_VOTER], [paths.bridge_dir]
+    names = [BRIDGE, RAFT_VOTER]
+    directories = [paths.bridge_dir]
     for other in (each for each in STORES if each != context.inventory.consensus):
         names += STORES[other].own_containers
         directories += STORE_STAGES[other](context).directories()
@@ -177,7 +181,8 @@ def _unused_store_stage(context: Context) -> Stage:
 
 def _client_files(context: Context) -> Iterator[Resource]:
     """Patroni reads them for each new connection, so renewed ones need no reload."""
-    directory, found = host_paths(context).etcd_client_dir, context.etcd_certificates
+    directory = host_paths(context).etcd_client_dir
+    found = context.etcd_certificates
     yield Directory(directory, owner=OWNER, mode=0o700)
     if found:
         yield CertificateFile(f"{directory}/{CA_FILE}", found.ca, owner=OWNER, mode=0o600)
@@ -203,7 +208,8 @@ def _record_file(context: Context) -> File:
 
 def _files(context: Context, host: Host) -> list[Resource]:
     """etcd reads its certificate for each new connection, so a renewed one needs no reload."""
-    paths, revoked = host_paths(context), Revocations(context)
+    paths = host_paths(context)
+    revoked = Revocations(context)
     directories = (paths.etcd_data_dir, paths.etcd_dir, f"{paths.etcd_dir}/{TLS_DIRECTORY}")
     client = render("etcd/etcdctl.j2", host=host, port=context.inventory.ports.etcd)
     return [
@@ -217,8 +223,11 @@ def _files(context: Context, host: Host) -> list[Resource]:
 
 
 def _container(context: Context, host: Host) -> EtcdContainer:
-    paths, ports, image = host_paths(context), context.inventory.ports, etcd_image(context)
-    clients, peers = f"{host.address}:{ports.etcd}", f"{host.address}:{ports.etcd_peer}"
+    paths = host_paths(context)
+    ports = context.inventory.ports
+    image = etcd_image(context)
+    clients = f"{host.address}:{ports.etcd}"
+    peers = f"{host.address}:{ports.etcd_peer}"
     tls = {"cert-file": "server.crt", "key-file": "server.key", "trusted-ca-file": CA_FILE}
     options = {
         "name": peers,

@@ -34,10 +34,17 @@ def patroni_image(context: Context) -> ImageSpec:
     return _image_spec(context, name, "patroni/Dockerfile.j2")
 
 
-def proxy_images(context: Context) -> tuple[ImageSpec, ImageSpec]:
+def proxy_images(context: Context) -> tuple[ImageSpec, ...]:
     """Return the HAProxy and PgBouncer images. They share a layer, so they are built and transferred together."""
-    haproxy = _image_spec(context, HAPROXY_IMAGE, "haproxy/Dockerfile.j2")
-    return haproxy, _image_spec(context, PGBOUNCER_IMAGE, "pgbouncer/Dockerfile.j2")
+    return haproxy_image(context), pgbouncer_image(context)
+
+
+def haproxy_image(context: Context) -> ImageSpec:
+    return _image_spec(context, HAPROXY_IMAGE, "haproxy/Dockerfile.j2")
+
+
+def pgbouncer_image(context: Context) -> ImageSpec:
+    return _image_spec(context, PGBOUNCER_IMAGE, "pgbouncer/Dockerfile.j2")
 
 
 def keepalived_image(context: Context) -> ImageSpec:

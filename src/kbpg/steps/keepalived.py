@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
@@ -27,7 +28,8 @@ from kbpg.services.templates import render, templates_directory
 from kbpg.services.virtual_ip import AddressesFact, ReachableFact, holders
 from kbpg.steps.images import keepalived_image
 
-SCRIPT, SCRIPT_REVISION = "supervise.sh", "2"
+SCRIPT = "supervise.sh"
+SCRIPT_REVISION = "2"
 """A new revision restarts keepalived, which moves the address."""
 STOP_TIMEOUT = 10
 ELECTION_DEADLINE = 15.0
@@ -39,18 +41,19 @@ NO_PEER = "127.0.0.1"
 
 def stages(context: Context) -> Sequence[Stage]:
     """Return the stages. Without `cluster.virtual_ip`, they remove what was installed earlier."""
-    names, address = context.proxy_names, context.inventory.cluster.virtual_ip
+    names = context.proxy_names
+    address = context.inventory.cluster.virtual_ip
     if address is None:
         return (Stage("remove keepalived", on_each(names, KeepalivedRemoved(context))),)
-    each = [_resources(context, host, address) for host in context.inventory.proxies]
+    proxies = [_resources(context, host, address) for host in context.inventory.proxies]
     probe = _one_holder_probe(context, address)
     return (
         Stage(
             "keepalived image", (Placed(CONTROLLER, Images(KEEPALIVED, [keepalived_image(context)], names)),)
         ),
         # The proxy with the address must advertise to a new one before that starts, or both would take it
-        Stage("keepalived peers", tuple(item for configuration, _ in each for item in configuration)),
-        Stage(KEEPALIVED, tuple(container for _, container in each), OneProxyAtATime(lambda name: probe)),
+        Stage("keepalived peers", tuple(item for proxy in proxies for item in proxy.configuration)),
+        Stage(KEEPALIVED, tuple(proxy.container for proxy in proxies), OneProxyAtATime(lambda name: probe)),
         Stage(
             "virtual IP address",
             (Placed(CLUSTER, probe), Placed(CLUSTER, _reachable_probe(context, address))),
@@ -70,10 +73,19 @@ def render_config(context: Context, host: Host, interface: str) -> bytes:
     ).encode()
 
 
-def _resources(context: Context, host: Host, address: str) -> tuple[list[Placed], Placed]:
-    """Return the files and their reload, and the container."""
-    paths, image, addresses = host_paths(context), keepalived_image(context), AddressesFact()
-    directory, marker = paths.keepalived_dir, paths.loaded_config_marker(KEEPALIVED)
+@dataclass(frozen=True)
+class _ProxyResources:
+    configuration: Sequence[Placed]
+    """The files and their reload."""
+    container: Placed
+
+
+def _resources(context: Context, host: Host, address: str) -> _ProxyResources:
+    paths = host_paths(context)
+    image = keepalived_image(context)
+    addresses = AddressesFact()
+    directory = paths.keepalived_dir
+    marker = paths.loaded_config_marker(KEEPALIVED)
 
     def render_for_interface(facts: Facts) -> bytes:
         if (interface := facts.get(addresses, host.name).get(host.address)) is None:
@@ -103,9 +115,9 @@ def _resources(context: Context, host: Host, address: str) -> tuple[list[Placed]
         memory=MEMORY,
     )
     loaded = LoadedConfiguration(config, KEEPALIVED_CONTAINER, _reload, [file])
-    return (
-        [Placed(host.name, each) for each in (Directory(directory), script, file, loaded)],
-        Placed(host.name, Container(spec, KEEPALIVED_CONTAINER, config)),
+    return _ProxyResources(
+        configuration=[Placed(host.name, each) for each in (Directory(directory), script, file, loaded)],
+        container=Placed(host.name, Container(spec, KEEPALIVED_CONTAINER, config)),
     )
 
 

@@ -154,7 +154,8 @@ FORM_DEADLINE = 180.0
 
 def cluster_healthy_probe(context: Context) -> Probe:
     """Return the probe for one primary that all other nodes stream from, except those excluded by `--host`."""
-    names, left = context.db_names, context.db_names_outside_limit
+    names = context.db_names
+    left = context.db_names_outside_limit
     node = NodeFact(context.inventory.ports.patroni)
 
     def is_following(facts: Facts, name: str, leader: str) -> bool:
@@ -223,7 +224,8 @@ def is_or_are(names: list[str]) -> str:
 
 SECRETS_FILE = "secrets.yml"
 """The only file with passwords. Patroni merges all files in its configuration directory."""
-LDAP_CONFIG, LDAP_CA = "ldap.conf", f"{TLS_DIRECTORY}/ldap-ca.crt"
+LDAP_CONFIG = "ldap.conf"
+LDAP_CA = f"{TLS_DIRECTORY}/ldap-ca.crt"
 RELOAD_POSTGRESQL = '[ ! -e "$PGDATA/postmaster.pid" ] || kill -HUP "$(head -n 1 "$PGDATA/postmaster.pid")"'
 IS_START_DELAYED = ("docker", "exec", PATRONI, "test", "-e", "/run/postgresql/waiting")
 """Succeeds while node/startup.py keeps Patroni from starting."""
@@ -260,7 +262,8 @@ class NodeContainer(Container):
 
 def patroni_file_resources(context: Context, host: Host) -> list[File]:
     """Return the files that Patroni on `host` reads when it starts and at every reload."""
-    directory, contents = _config_directory(context, host), _config_file_contents(context, host)
+    directory = _config_directory(context, host)
+    contents = _config_file_contents(context, host)
     without_diff = (SECRETS_FILE, NODE_ZIP)
     own = (directory.file(name, text, secret=name in without_diff) for name, text in contents.items())
     return [*directory.tls_files(), *own]
@@ -268,26 +271,39 @@ def patroni_file_resources(context: Context, host: Host) -> list[File]:
 
 def patroni_container_resources(context: Context, host: Host) -> list[Placed]:
     """Return the resources for Patroni on `host`: the container, no memory limit (ADR 0019), and the reload."""
-    container, loaded = _container_and_reload(context, host)
+    config = _configuration(context, host)
+    container = _container(context, host, config)
+    loaded = _loaded_configuration(context, host, config)
     limit = MemoryLimit(container.spec, DB_CONTAINERS)
     return [Placed(host.name, resource) for resource in (container, limit, loaded)]
 
 
 def early_reload_resource(context: Context, host: Host) -> Placed:
     """Return an early reload of a Patroni that will be restarted, so that pg_hba admits new hosts when they clone."""
-    container, loaded = _container_and_reload(context, host)
+    config = _configuration(context, host)
+    container = _container(context, host, config)
+    loaded = _loaded_configuration(context, host, config)
     return Placed(
         host.name, LoadedBeforeReplacement(loaded, container, NodeFact(context.inventory.ports.patroni))
     )
 
 
-def _container_and_reload(context: Context, host: Host) -> tuple[Container, LoadedConfiguration]:
-    config = _config_directory(context, host).configuration(*_config_file_contents(context, host).values())
+def _configuration(context: Context, host: Host) -> ContainerConfiguration:
+    return _config_directory(context, host).configuration(*_config_file_contents(context, host).values())
+
+
+def _container(context: Context, host: Host, config: ContainerConfiguration) -> Container:
     node = NodeFact(context.inventory.ports.patroni)
-    container = NodeContainer(patroni_container_spec(context, host), config, node)
-    reload, again = partial(_reload_patroni, context), partial(_reload_after_rollback, context)
-    return container, LoadedConfiguration(
-        config, DB_CONTAINERS, reload, patroni_file_resources(context, host), again
+    return NodeContainer(patroni_container_spec(context, host), config, node)
+
+
+def _loaded_configuration(
+    context: Context, host: Host, config: ContainerConfiguration
+) -> LoadedConfiguration:
+    reload = partial(_reload_patroni, context)
+    after_rollback = partial(_reload_after_rollback, context)
+    return LoadedConfiguration(
+        config, DB_CONTAINERS, reload, patroni_file_resources(context, host), after_rollback
     )
 
 
@@ -328,7 +344,8 @@ def _receiver_common_name(context: Context) -> str:
 
     Raises `CredentialsError` for a certificate without one.
     """
-    backup, keeper = context.inventory.backup, context.inventory.repository_host
+    backup = context.inventory.backup
+    keeper = context.inventory.repository_host
     if not (backup and backup.stream_wal and keeper):
         return ""
     return _common_name(context, keeper.name, "the WAL receiver", "turn off backup.stream_wal")
@@ -379,7 +396,8 @@ def _config_directory(context: Context, host: Host) -> ConfigDirectory:
 
 
 def patroni_container_spec(context: Context, host: Host) -> ContainerSpec:
-    paths, image = host_paths(context), patroni_image(context)
+    paths = host_paths(context)
+    image = patroni_image(context)
     return ContainerSpec(
         name=PATRONI,
         image=image.name,
@@ -477,7 +495,8 @@ def _reload_after_rollback(context: Context, site: Site) -> None:
     This uses a signal, because Patroni may have a different password by now. It loads a certificate only in a cycle
     in which nothing else has changed (see `_wait_for_rest_tls`).
     """
-    port, path = context.inventory.ports.patroni, f"{host_paths(context).patroni_dir}/tls/{CERTIFICATE}"
+    port = context.inventory.ports.patroni
+    path = f"{host_paths(context).patroni_dir}/tls/{CERTIFICATE}"
     wanted = "".join(site.host.run(["cat", path]).stdout.split())
     one_round = context.inventory.timers.loop_wait + HA_LOOP_MARGIN
 

@@ -98,7 +98,8 @@ class PkiUnchanged(Requirement):
 
     def problem(self, facts: Facts) -> list[str]:
         """Compare the files, ignoring leaf certificates that this run renews anyway."""
-        stored, read = facts.get(self._fact).files, self._pki.file_contents()
+        stored = facts.get(self._fact).files
+        read = self._pki.file_contents()
         authority = (certificate_file_name(CA), key_file_name(CA))
         changed = [name for name in read if name in stored and stored[name] != read[name]]
         if all(name in self._pki.fresh and name not in authority for name in changed):
@@ -195,7 +196,7 @@ class CredentialsNotLost(Requirement):
         found = facts.get(self._file, CONTROLLER)
         if found is not None and not found.has_only_external_secrets:
             return []
-        traces = [name for name, there in self._signs_of_cluster(facts) if there]
+        traces = list(self._signs_of_cluster(facts))
         if not traces:
             return []
         lacks = "is missing" if found is None else "has no cluster passwords"
@@ -205,12 +206,13 @@ class CredentialsNotLost(Requirement):
             "everybody out",
         ]
 
-    def _signs_of_cluster(self, facts: Facts) -> list[tuple[str, bool]]:
-        return [
-            (f"container {PATRONI}", PATRONI in facts.get(DB_CONTAINERS)),
-            (f"data in {self._data.path}", facts.get(self._data) is not None),
-            (f"an ownership record in {self._record.path}", self._has_initialized_record(facts)),
-        ]
+    def _signs_of_cluster(self, facts: Facts) -> Iterator[str]:
+        if PATRONI in facts.get(DB_CONTAINERS):
+            yield f"container {PATRONI}"
+        if facts.get(self._data) is not None:
+            yield f"data in {self._data.path}"
+        if self._has_initialized_record(facts):
+            yield f"an ownership record in {self._record.path}"
 
     def _has_initialized_record(self, facts: Facts) -> bool:
         """Return whether the host's record names an initialized cluster; a mere claim has no data."""
@@ -227,13 +229,12 @@ class ProxyCredentialsNotLost(CredentialsNotLost):
         super().__init__(context)
         self.facts = (PROXY_CONTAINERS,)
 
-    def _signs_of_cluster(self, facts: Facts) -> list[tuple[str, bool]]:
+    def _signs_of_cluster(self, facts: Facts) -> Iterator[str]:
         """Count only containers that kbpg started: others say nothing about this cluster."""
-        found = facts.get(PROXY_CONTAINERS)
-        return [
-            (f"container {name}", LABEL_SPEC in ((container.get("Config") or {}).get("Labels") or {}))
-            for name, container in found.items()
-        ]
+        for name, container in facts.get(PROXY_CONTAINERS).items():
+            labels = (container.get("Config") or {}).get("Labels") or {}
+            if LABEL_SPEC in labels:
+                yield f"container {name}"
 
 
 class CredentialsUnchanged(Requirement):

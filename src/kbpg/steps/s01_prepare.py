@@ -40,7 +40,8 @@ from kbpg.steps.hooks import InstallHooks
 def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
     """Return the stages of step 01; with `report` in the inventory, sysctls and clock are left alone."""
     inventory = context.inventory
-    hosts, prepare = inventory.hosts, inventory.prepare
+    hosts = inventory.hosts
+    prepare = inventory.prepare
     found = [
         Stage(
             "preflight",
@@ -77,12 +78,16 @@ def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
 
 def host_requirements(context: Context, host: Host) -> HostRequirements:
     """Return the ports, open files and directories that the host's role requires."""
-    paths, inventory = host_paths(context), context.inventory
-    ports, files, rooms, mounts = list[RequiredPort](), dict[str, int](), [paths.base], list[str]()
+    paths = host_paths(context)
+    inventory = context.inventory
+    ports: list[RequiredPort] = []
+    files: dict[str, int] = {}
+    disk_paths = [paths.base]
+    mounts: list[str] = []
     if inventory.is_db(host.name):
         backup = inventory.backup.repositories if inventory.backup else ()
         ports += _db_ports(context, host)
-        rooms.insert(0, paths.data_mount)
+        disk_paths.insert(0, paths.data_mount)
         mounts += inventory.postgresql.mounts
         mounts += [each.path for each in backup if each.type == "directory" and each.path]
     if inventory.is_proxy(host.name):
@@ -97,7 +102,7 @@ def host_requirements(context: Context, host: Host) -> HostRequirements:
         main_containers(inventory, host.name),
         tuple(ports),
         files,
-        tuple(rooms),
+        tuple(disk_paths),
         tuple(dict.fromkeys(mounts)),
         repository,
     )
@@ -105,7 +110,8 @@ def host_requirements(context: Context, host: Host) -> HostRequirements:
 
 def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     """On a host that missed the end of a migration, the voter has Raft's port until step 02 removes it."""
-    ports, at = context.inventory.ports, host.address
+    ports = context.inventory.ports
+    at = host.address
     holder = consensus_store(context).member_container
     return (
         RequiredPort(ports.postgresql, "PostgreSQL", PATRONI, (at, LOOPBACK)),
@@ -118,7 +124,8 @@ def _db_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
 
 
 def _proxy_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
-    ports, clients = context.inventory.ports, context.inventory.listen_addresses(host)
+    ports = context.inventory.ports
+    clients = context.inventory.listen_addresses(host)
     return (
         RequiredPort(ports.primary, "HAProxy to the primary", HAPROXY, clients),
         RequiredPort(ports.replicas, "HAProxy to the replicas", HAPROXY, clients),

@@ -62,12 +62,19 @@ from kbpg.steps.node import (
 )
 from kbpg.steps.s03_haproxy import reload_haproxy_config as reload_haproxy
 
-NOT_PAUSED, NO_REBUILD_LEFT, REPLICAS = "not paused", "no unfinished Raft rebuild", "replicas"
+# Titles of the stages that are requirements
+NOT_PAUSED = "not paused"
+NO_REBUILD_LEFT = "no unfinished Raft rebuild"
+REPLICAS = "replicas"
 RAFT_PASSWORD = "Raft password"  # noqa: S105 (a title)
-"""Titles of the stages that are requirements."""
-NODES, CLUSTER_HEALTHY, SUPERUSER, CONFIGURATION = "nodes", "cluster", "superuser", "configuration"
-RESTARTS, ROLES = "restarts", "roles"
-"""Titles of the stages that other operations select."""
+
+# Titles of the stages that other operations select
+NODES = "nodes"
+CLUSTER_HEALTHY = "cluster"
+SUPERUSER = "superuser"
+CONFIGURATION = "configuration"
+RESTARTS = "restarts"
+ROLES = "roles"
 
 
 def stages(
@@ -78,9 +85,11 @@ def stages(
     first_data: Sequence[Stage] = (),
 ) -> Sequence[Stage]:
     """The stages in `first_data` fill the first node's data directory, in place of initdb."""
-    names, config = context.db_names, DynamicConfig(context)
+    names = context.db_names
+    config = DynamicConfig(context)
     node = NodeFact(context.inventory.ports.patroni)
-    image, needed = patroni_image(context), wanted_locales(context.inventory)
+    image = patroni_image(context)
+    needed = wanted_locales(context.inventory)
     rollout = ImageCheckedRollout(
         context, image, adopting=adopting, allow_collation_change=allow_collation_change
     )
@@ -137,7 +146,8 @@ def stages(
 
 def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     """Return the stages that create or update the nodes of a cluster that kbpg manages."""
-    hosts, reload = context.db_hosts, partial(reload_haproxy, context)
+    hosts = context.db_hosts
+    reload = partial(reload_haproxy, context)
     files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
     nodes = tuple(p for host in hosts for p in patroni_container_resources(context, host))
     return (
@@ -159,7 +169,8 @@ def _adoption_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     The roles come first, because a replaced node logs in with the passwords from the credentials file. Only then are
     the hosts recorded. A host's files are written when its turn comes, since the old container may mount them.
     """
-    hosts, credentials = context.inventory.db, context.credentials
+    hosts = context.inventory.db
+    credentials = context.credentials
     roles = [*_patroni_roles(context), Role(context, credentials.app_user, credentials.app_password)]
 
     def node_resources(host: Host) -> list[Placed]:

@@ -39,7 +39,7 @@ from kbpg.services.layout import HAPROXY, PGBOUNCER, host_paths
 from kbpg.services.scripts import SUPERVISOR
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
-from kbpg.steps.images import proxy_images
+from kbpg.steps.images import haproxy_image, proxy_images
 from kbpg.steps.node import ConfigDirectory
 from kbpg.wait import Poll
 
@@ -128,7 +128,8 @@ def _haproxy_resources(context: Context, host: Host) -> list[Placed]:
     ]
     config = directory.configuration(text, *scripts.values())
     spec = _container_spec(context)
-    container, limit = HaproxyContainer(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
+    container = HaproxyContainer(spec, PROXY_CONTAINERS, config)
+    limit = MemoryLimit(spec, PROXY_CONTAINERS)
     loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(reload_haproxy_config, context), files)
     return [Placed(host.name, resource) for resource in (*files, container, limit, loaded)]
 
@@ -158,7 +159,7 @@ class HaproxyContainer(Container):
 
 
 def _container_spec(context: Context) -> ContainerSpec:
-    image, _ = proxy_images(context)
+    image = haproxy_image(context)
     return ContainerSpec(
         name=HAPROXY,
         image=image.name,
@@ -203,8 +204,9 @@ def _validate_config(context: Context, site: Site, content: bytes) -> None:
     The check runs in the existing container if that is up to date, which saves 0.3 s, or else in a temporary
     container without a network. Raises `StartFailed` with HAProxy's output.
     """
-    image, _ = proxy_images(context)
-    running, spec = site.facts.get(PROXY_CONTAINERS).get(HAPROXY), _container_spec(context)
+    image = haproxy_image(context)
+    running = site.facts.get(PROXY_CONTAINERS).get(HAPROXY)
+    spec = _container_spec(context)
     beside = running is not None and spec.actual_state(running) == spec.expected_state()
     files = f"--volume={host_paths(context).haproxy_dir}:/etc/haproxy:ro"
     apart = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, files, image.name]
@@ -271,7 +273,8 @@ class _PrimaryRouteProbe(Probe):
 
 def primary_route_probe(context: Context, proxy: str) -> Probe:
     """Return the probe that this proxy's primary port reaches a writable PostgreSQL."""
-    user, port = context.credentials.superuser, context.inventory.ports.primary
+    user = context.credentials.superuser
+    port = context.inventory.ports.primary
     login = context.make_login(user, "superuser_password", "postgres", port)
     fact = RowsFact(login, "route", "select not pg_is_in_recovery()", live=True)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 from kbpg.cluster import pooler_reconnect
@@ -41,7 +42,7 @@ from kbpg.services.scripts import PGBOUNCER_LAUNCHER, SUPERVISOR
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps import keepalived
-from kbpg.steps.images import proxy_images
+from kbpg.steps.images import pgbouncer_image, proxy_images
 from kbpg.steps.node import ConfigDirectory
 from kbpg.wait import Poll
 
@@ -60,8 +61,11 @@ and logs nothing. An SSLRequest would log a failed TLS handshake at every check.
 SCRIPTS = (SUPERVISOR, PGBOUNCER_LAUNCHER)
 
 
-ROLE, NODES, TEST_QUERY, LOGINS = "role", "nodes", "test query", "logins"
-"""Titles of the stages that a rotation selects."""
+# Titles of the stages that a rotation selects
+ROLE = "role"
+NODES = "nodes"
+TEST_QUERY = "test query"
+LOGINS = "logins"
 
 
 def stages(context: Context, *, adopting: bool = False) -> Sequence[Stage]:
@@ -111,7 +115,8 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
     # The verifiers of other roles are tracked separately: see `userlist_stage`
     config = directory.configuration(ini.encode(), fallback.encode(), render_auth_user_line(context))
     spec = _container_spec(context, host)
-    container, limit = Container(spec, PROXY_CONTAINERS, config), MemoryLimit(spec, PROXY_CONTAINERS)
+    container = Container(spec, PROXY_CONTAINERS, config)
+    limit = MemoryLimit(spec, PROXY_CONTAINERS)
     loaded = LoadedConfiguration(config, PROXY_CONTAINERS, partial(_reload_pgbouncer, context), files)
     return [
         Placed(host.name, r) for r in (*files, container, limit, loaded, NoLeftoverPgBouncerPause(context))
@@ -120,7 +125,9 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
 
 def _access_files(directory: ConfigDirectory) -> list[File]:
     """Return the files of the access rules. Like any other, each removes the marker when it is written."""
-    context, inventory, found = directory.context, directory.context.inventory, list[File]()
+    context = directory.context
+    inventory = directory.context.inventory
+    found: list[File] = []
     if access_rules.pooler_only_roles(inventory):
         found.append(own_certificate_file(context, directory.host))
     if access_rules.certificate_roles(inventory):
@@ -162,8 +169,9 @@ def _tracks_search_path(context: Context) -> bool:
 
 
 def _container_spec(context: Context, host: Host) -> ContainerSpec:
-    _, image = proxy_images(context)
-    ports, at = context.inventory.ports, context.inventory.listen_addresses(host)[0]
+    image = pgbouncer_image(context)
+    ports = context.inventory.ports
+    at = context.inventory.listen_addresses(host)[0]
     # Only with this isolation does PgBouncer track an extra parameter per client
     tracks = " tracks" if context.inventory.pgbouncer.isolation == "idle" else ""
     tracks += " search_path" if tracks and _tracks_search_path(context) else ""
@@ -208,16 +216,17 @@ def _reload_pgbouncer(context: Context, site: Site) -> None:
     No connection is opened during a PAUSE, so in that case the reload is done while paused.
     """
     try:
-        encryption = _current_server_tls(context, site)
+        current = _current_server_tls(context, site)
     except HostError as error:
         if not pgbouncer.needs_reload_to_log_in(error):
             raise
         _reload_and_wait_for_sslmode(context, site)  # the console cannot be used for a pause
         return
-    if encryption == (
-        context.tls.pgbouncer_server_sslmode,
-        bool(access_rules.pooler_only_roles(context.inventory)),
-    ):
+    desired = _ServerTls(
+        sslmode=context.tls.pgbouncer_server_sslmode,
+        presents_certificate=bool(access_rules.pooler_only_roles(context.inventory)),
+    )
+    if current == desired:
         site.host.run(signal_container_command(PGBOUNCER, "HUP"))
         pooler_reconnect.reconnect_servers(context, site.host)
         return
@@ -239,7 +248,7 @@ def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
     site.host.run(signal_container_command(PGBOUNCER, "HUP"))
     for _ in Poll(RELOAD_DEADLINE, 0.05):
         try:
-            if _current_server_tls(context, site)[0] == context.tls.pgbouncer_server_sslmode:
+            if _current_server_tls(context, site).sslmode == context.tls.pgbouncer_server_sslmode:
                 pooler_reconnect.reconnect_servers(context, site.host)
                 return
         except HostError as error:
@@ -250,10 +259,20 @@ def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
     )
 
 
-def _current_server_tls(context: Context, site: Site) -> tuple[str, bool]:
-    """Return PgBouncer's current server_tls_sslmode, or "", and whether it presents a certificate."""
+@dataclass(frozen=True)
+class _ServerTls:
+    """How PgBouncer connects to PostgreSQL."""
+
+    sslmode: str
+    presents_certificate: bool
+
+
+def _current_server_tls(context: Context, site: Site) -> _ServerTls:
     config = {row["key"]: row["value"] for row in pgbouncer.run_show_command(context, site.host, "CONFIG")}
-    return str(config.get("server_tls_sslmode", "")), bool(config.get(CERTIFICATE_SETTING))
+    return _ServerTls(
+        sslmode=str(config.get("server_tls_sslmode", "")),
+        presents_certificate=bool(config.get(CERTIFICATE_SETTING)),
+    )
 
 
 def pgbouncer_query_probe(context: Context, proxy: str) -> Probe:

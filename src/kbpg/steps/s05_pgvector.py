@@ -41,8 +41,9 @@ from kbpg.steps.s04_pgbouncer import userlist_stage
 # --- The inventory's databases and roles ---
 
 
-ROLES, DATABASES = "roles", "databases"
-"""Titles of the stage for the inventory's roles, which may be absent, and of the stage for all databases."""
+# Titles of the stage for the inventory's roles, which may be absent, and of the stage for all databases
+ROLES = "roles"
+DATABASES = "databases"
 
 
 def role_password_requirements(context: Context) -> Iterator[Stage]:
@@ -53,7 +54,8 @@ def role_password_requirements(context: Context) -> Iterator[Stage]:
 
 
 def role_stages(context: Context) -> Iterator[Stage]:
-    own, application = context.inventory.roles, context.inventory.cluster.app_user
+    own = context.inventory.roles
+    application = context.inventory.cluster.app_user
     others = [role for role in own if role.name != application]
     roles = Stage(ROLES, _place_on_cluster([ManagedRole(context, role) for role in others]))
     login_follows_groups = bool(others) and has_group_lines(context.inventory)

@@ -68,7 +68,8 @@ def _describe_problems(
 
 def _primary_agreement_probe(context: Context) -> Probe:
     """Every node, except those excluded by `--host`, agrees on which one is the primary."""
-    port, names = context.inventory.ports.patroni, context.db_names
+    port = context.inventory.ports.patroni
+    names = context.db_names
     ask = AssessmentQueries(NodeFact(port), cluster=ClusterFact(port))
 
     def read_state(facts: Facts) -> State:
@@ -85,7 +86,8 @@ def _primary_agreement_probe(context: Context) -> Probe:
 
 def _replication_probe(context: Context) -> Probe:
     """Every replica, except those excluded by `--host`, streams on the primary's timeline and does not lag."""
-    names, postgres = context.db_names, PostgresFact(context.superuser_login())
+    names = context.db_names
+    postgres = PostgresFact(context.superuser_login())
     ask = AssessmentQueries(NodeFact(context.inventory.ports.patroni), postgres=postgres)
 
     def read_state(facts: Facts) -> State:
@@ -100,7 +102,8 @@ def _replication_probe(context: Context) -> Probe:
 
 def _quorum_probe(context: Context, host: str) -> Probe:
     """This member of the consensus store has a quorum, and reaches all partners within `--host`."""
-    member, kinds = member_status_fact(context), (*rules.QUORUM_KINDS, *rules.MEMBERSHIP_KINDS)
+    member = member_status_fact(context)
+    kinds = (*rules.QUORUM_KINDS, *rules.MEMBERSHIP_KINDS)
     ask = AssessmentQueries(NodeFact(context.inventory.ports.patroni), member)
 
     def read_state(facts: Facts) -> State:
@@ -127,8 +130,10 @@ def _read_only_query_probe(context: Context, proxy: str) -> Probe:
 
 def _scram_passwords_probe(context: Context) -> Probe:
     """All of kbpg's own roles exist and have a SCRAM verifier, and no other role has a weaker one."""
-    names, node = context.db_names, NodeFact(context.inventory.ports.patroni)
-    roles, credentials = RolesFact(context.superuser_login()), context.credentials
+    names = context.db_names
+    node = NodeFact(context.inventory.ports.patroni)
+    roles = RolesFact(context.superuser_login())
+    credentials = context.credentials
     ours = (credentials.superuser, credentials.app_user, REPLICATION_USER, REWIND_USER, POOLER_USER)
 
     def read_state(facts: Facts) -> State:
@@ -148,7 +153,8 @@ def _scram_passwords_probe(context: Context) -> Probe:
 
 def _safety_settings_probe(context: Context) -> Probe:
     """The settings that protect data and passwords are in effect on the running primary."""
-    names, node = context.db_names, NodeFact(context.inventory.ports.patroni)
+    names = context.db_names
+    node = NodeFact(context.inventory.ports.patroni)
     query = (
         "select name, setting from pg_catalog.pg_settings where name in"
         " ('fsync', 'full_page_writes', 'password_encryption', 'max_parallel_maintenance_workers')"

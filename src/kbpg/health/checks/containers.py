@@ -48,7 +48,7 @@ from kbpg.services.layout import HAPROXY, PATRONI, PGBOUNCER
 from kbpg.services.machine import cpu_architecture
 from kbpg.services.raft import rebuild_start_time
 from kbpg.services.state_file import RAFT_REBUILD_STATE
-from kbpg.steps.images import patroni_image, proxy_images
+from kbpg.steps.images import haproxy_image, patroni_image, pgbouncer_image
 from kbpg.steps.s00_credentials import (
     CaKeyNotLost,
     CredentialsFact,
@@ -415,7 +415,8 @@ def check_missing_images(snapshot: Snapshot) -> Iterable[Observation]:
     """Yield the hosts that lack an image, or have a different image under its name."""
     ours = (
         (PATRONI, patroni_image(snapshot.context)),
-        *zip((HAPROXY, PGBOUNCER), proxy_images(snapshot.context), strict=True),
+        (HAPROXY, haproxy_image(snapshot.context)),
+        (PGBOUNCER, pgbouncer_image(snapshot.context)),
     )
     for host in snapshot.connected_hosts:
         mine = [(c, spec) for c, spec in ours if c in snapshot.containers_fact(host.name).names]
