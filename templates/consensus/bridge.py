@@ -66,7 +66,7 @@ class Raft:
         ready.wait()
 
     def read(self) -> Keys:
-        found = self._store.get(self._prefix, recursive=True)
+        found = self._store.get(self._prefix, recursive=True) or {}
         return {
             key.removeprefix(self._prefix): Entry(each["value"], each["index"], "expire" in each)
             for key, each in found.items()

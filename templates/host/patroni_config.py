@@ -12,7 +12,7 @@ def read_strings(path: Path) -> "list[str]":
     return path.read_bytes().decode("utf-8", "surrogateescape").split("\0")
 
 
-config_path = None
+config_path = ""
 for process in sorted(Path("/proc").glob("[0-9]*"), key=lambda path: int(path.name)):
     try:
         words = read_strings(process / "cmdline")
