@@ -11,6 +11,8 @@ from kbpg.backup.agent import host
 from kbpg.backup.agent.spool import Spool
 from kbpg.services.templates import templates_directory
 
+pytestmark = pytest.mark.external
+
 NAME = segment(5)
 PGBACKREST = """#!/bin/sh
 config=${1#--config=}

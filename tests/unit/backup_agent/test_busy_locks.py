@@ -5,6 +5,8 @@ import pytest
 from kbpg.backup.agent import repository
 from kbpg.backup.agent.repository import LOCK_BUSY, PgBackRestError, Repo, run_pgbackrest, run_with_progress
 
+pytestmark = pytest.mark.external
+
 RUNNERS = pytest.mark.parametrize(
     "run",
     [run_pgbackrest, lambda argv: run_with_progress(argv, lambda percent: None)],

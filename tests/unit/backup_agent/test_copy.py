@@ -77,6 +77,7 @@ def test_an_exclusive_target_may_be_the_first_record_after_a_page_header(monkeyp
     assert recover(monkeypatch, SIZE, lsn=SIZE + 40, exclusive=True).lsn == "0/1000000"
 
 
+@pytest.mark.external
 def test_the_restore_command_serves_only_the_planned_history(disk):
     served = {segment(1): True, segment(2, 2): True, segment(2): False, segment(3): False}
     sources, target = WalSources(STANZA), disk / "RECOVERYXLOG"

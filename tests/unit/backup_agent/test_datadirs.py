@@ -47,6 +47,7 @@ def test_live_data_and_another_clusters_data_are_never_removed(disk):
     assert sorted(disk.iterdir()) == [live, other]
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("prefix", ["pgdata.before", "pgdata.replica"])
 @pytest.mark.parametrize("removed", ["global", "PG_VERSION"])
 def test_an_interrupted_discard_is_finished(disk, members, monkeypatch, prefix, removed):
@@ -107,6 +108,7 @@ def test_a_placeholder_stands_in_for_a_vacated_replica(disk, members, monkeypatc
         assert list(disk.iterdir()) == []
 
 
+@pytest.mark.external
 def test_agent_and_controller_agree_on_what_is_a_placeholder(disk):
     def found():
         fact = DataFact(str(disk))

@@ -38,6 +38,7 @@ def job(disk, tmp_path, monkeypatch):
 pytestmark = pytest.mark.filterwarnings("ignore:subprocess .* is still running:ResourceWarning")  # by design
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("action", "expected"),
     [
@@ -52,6 +53,7 @@ def test_a_later_command_finds_the_outcome(job, action, expected):
     assert {key: getattr(state, key) for key in expected} == expected
 
 
+@pytest.mark.external
 def test_a_cancelled_job_is_killed_and_forgotten(job):
     job.start(request("hang"))
     assert job.wait(0).status == RUNNING
@@ -60,6 +62,7 @@ def test_a_cancelled_job_is_killed_and_forgotten(job):
     assert (job.is_running(), job.state()) == (False, JobState())
 
 
+@pytest.mark.external
 def test_a_new_job_replaces_a_running_one(job):
     job.start(request("hang"))
     job.start(request("finish"))

@@ -16,6 +16,8 @@ from kbpg.backup.services.agent import call_agent, run_job
 from kbpg.errors import HostError
 from kbpg.services.agent_client import AgentFailed
 
+pytestmark = pytest.mark.external
+
 SINGLE_FILE = "1d8b9d5"
 CURRENT = "current"
 PACKAGED = ("60160ab", "98a6183b", "6605ff9a", CURRENT)

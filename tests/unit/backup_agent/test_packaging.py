@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from tests.fakes.small_cluster import context
 
 from kbpg.backup import agent
@@ -35,6 +36,7 @@ def test_it_imports_nothing_else_of_kbpg():
     assert others - sys.stdlib_module_names == {"psycopg", "yaml"}
 
 
+@pytest.mark.external
 def test_it_runs_from_its_zip_file_and_reports_errors_in_one_line(disk):
     install()
     argv = [sys.executable, "-I", "-S", host.CONFIG / pgbackrest.AGENT_LAUNCHER, "remove", "a b"]

@@ -99,6 +99,7 @@ def reinstate():
 UNCHANGED = {"pgdata": "own", "copy-restored": "copy"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "killed", "then", "expected"),
     [

@@ -49,6 +49,7 @@ def variables(text: str) -> dict[str, str]:
     return dict(line.split("=", 1) for line in text.splitlines() if not line.startswith("#"))
 
 
+@pytest.mark.external
 def test_app_creates_database_and_role_and_prints_connection_settings(
     cluster: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -72,6 +73,7 @@ def test_app_creates_database_and_role_and_prints_connection_settings(
     assert "changed" not in err
 
 
+@pytest.mark.external
 def test_nothing_changes_without_confirmation(cluster: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     before = INVENTORY.read_text()
     capsys.readouterr()
@@ -84,6 +86,7 @@ def test_nothing_changes_without_confirmation(cluster: Scenario, capsys: pytest.
     assert not cluster.opened
 
 
+@pytest.mark.external
 def test_failure_reports_current_state_and_how_to_continue(
     cluster: Scenario, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -99,12 +102,14 @@ def test_failure_reports_current_state_and_how_to_continue(
     assert capsys.readouterr().out.startswith("postgresql://shop:")
 
 
+@pytest.mark.external
 def test_other_pending_changes_are_reported(cluster: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     cluster.states["db-1", "container:patroni"] = {"state": "exited"}
     assert run_command_line(["app", "shop", "--yes"]) == 0
     assert "apply-all would change 1 other resource (impact: restart): kbpg plan" in capsys.readouterr().err
 
 
+@pytest.mark.external
 def test_pending_restart_is_not_applied_as_a_side_effect(
     cluster: Scenario, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -123,6 +128,7 @@ def test_pending_restart_is_not_applied_as_a_side_effect(
     assert cluster.states == before
 
 
+@pytest.mark.external
 def test_json(cluster: Scenario, capsys: pytest.CaptureFixture[str]) -> None:
     capsys.readouterr()
     assert run_command_line(["app", "shop", "--yes", "--json", "--format", "node"]) == 0
@@ -191,6 +197,7 @@ def test_uri_for_single_address_driver_prints_a_note(
     assert err.startswith("note: the URL contains only 192.0.2.11")
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("command", [["uri"], ["app", "shop", "--yes"]])
 def test_fast_detection_prints_short_timeouts(
     cluster: Scenario, capsys: pytest.CaptureFixture[str], command: list[str]

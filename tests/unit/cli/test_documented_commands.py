@@ -154,6 +154,7 @@ def test_commands_of_a_page(page):
     assert list(mistakes_in_page(page.read_text().partition(FORMER_SPELLINGS)[0])) == []
 
 
+@pytest.mark.slow
 def test_commands_in_the_source():
     found = {
         f"{path.relative_to(ROOT)}: {mistake}"

@@ -22,7 +22,7 @@ from kbpg.hosts.trust import Trust
 from kbpg.inventory.load import load
 from kbpg.needs import Access, Needs
 
-pytestmark = pytest.mark.usefixtures("hosts")
+pytestmark = [pytest.mark.external, pytest.mark.usefixtures("hosts")]
 OPENED = "the session was opened"
 COMMANDS = (
     "status",

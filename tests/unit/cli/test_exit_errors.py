@@ -110,6 +110,7 @@ def test_interrupted_run_explains_how_to_continue(
     )
 
 
+@pytest.mark.external
 def test_closed_pipe_is_not_an_error(tmp_path: Path) -> None:
     reading, writing = os.pipe()
     os.close(reading)

@@ -218,6 +218,7 @@ def test_missing_inventory_suggests_init(capsys: Capture) -> None:
     assert capsys.readouterr().err == f"inventory.yaml: no such file\n{hint}\n"
 
 
+@pytest.mark.external
 def test_prompts_repeat_until_the_answers_are_valid() -> None:
     answers = [
         "Shop: #",
@@ -246,6 +247,7 @@ def test_prompts_repeat_until_the_answers_are_valid() -> None:
     assert list(addresses()) == ["db1", "db2", "db3", "proxy-1", "proxy-2"]
 
 
+@pytest.mark.external
 def test_without_proxies_the_db_hosts_get_both_roles() -> None:
     code, seen = at_a_terminal(["", "", "", ""], *DB)
     assert code == 0, seen
@@ -254,6 +256,7 @@ def test_without_proxies_the_db_hosts_get_both_roles() -> None:
     assert (inventory.ports.postgresql, inventory.ports.primary) == (5434, 5432)
 
 
+@pytest.mark.external
 def test_one_server_with_a_virtual_ip_address() -> None:
     code, seen = at_a_terminal([], "--db", "pg=192.0.2.11", "--combined", "--virtual-ip", "192.0.2.9")
     assert code == 0, seen
@@ -262,6 +265,7 @@ def test_one_server_with_a_virtual_ip_address() -> None:
     assert (inventory.client_address, inventory.cluster.proxy_listen) == ("192.0.2.9", "any")
 
 
+@pytest.mark.external
 def test_only_missing_values_are_prompted_for() -> None:
     code, seen = at_a_terminal(["", "192.0.2.21 192.0.2.22"], *DB, "--user", "ops", "--load-balancer", "none")
     assert code == 0, seen
@@ -271,12 +275,14 @@ def test_only_missing_values_are_prompted_for() -> None:
     assert load("inventory.yaml").ssh.user == "ops"
 
 
+@pytest.mark.external
 def test_no_prompts_if_options_give_all_hosts() -> None:
     code, seen = at_a_terminal([], *HOSTS)
     assert code == 0, seen
     assert seen.startswith("inventory.yaml: written, cluster keybuzz")
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(("key", "code", "said"), [(b"\x04", 1, "aborted"), (b"\x03", 130, "interrupted")])
 def test_aborted_prompt_writes_nothing(key: bytes, code: int, said: str) -> None:
     ended, seen = at_a_terminal([""], end=key)

@@ -113,6 +113,7 @@ def test_the_keys_of_all_drills_are_documented(scenario: Scenario) -> None:
     )
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("words", "code", "title"),
     [

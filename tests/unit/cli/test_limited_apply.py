@@ -7,6 +7,8 @@ from kbpg.__main__ import run_command_line
 from kbpg.engine.model import Step
 from kbpg.resources.admissions import NoAdmissionOutsideLimit
 
+pytestmark = pytest.mark.external
+
 
 @pytest.fixture(autouse=True)
 def missing_rule(scenario, monkeypatch):

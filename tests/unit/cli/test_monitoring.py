@@ -145,6 +145,7 @@ def pauses(monkeypatch: pytest.MonkeyPatch, *each: Callable[[], object]) -> list
     return seconds
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_watch_survives_failures_until_it_is_signalled(
     number: signal.Signals,
@@ -167,6 +168,7 @@ def test_watch_survives_failures_until_it_is_signalled(
     assert capfd.readouterr().out == "looked\nlooked\n"
 
 
+@pytest.mark.external
 def test_hanging_check_is_killed_after_the_timeout(
     cluster: Cluster, looks: list[str], monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
@@ -178,6 +180,7 @@ def test_hanging_check_is_killed_after_the_timeout(
     assert "health checks timed out after 0.5 s" in capsys.readouterr().err
 
 
+@pytest.mark.external
 def test_terminating_the_watch_kills_its_running_check(cluster: Cluster, looks: list[str]) -> None:
     looks.append(
         "import os, signal, time; os.kill(os.getppid(), signal.SIGTERM); time.sleep(300); open('finished', 'w')"

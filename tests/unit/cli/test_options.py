@@ -122,6 +122,7 @@ WHOLE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "below"), WHOLE, ids=[" ".join(path) for path, _ in WHOLE])
 def test_command_without_limit_rejects_it_and_omits_it_from_help(
     path: tuple[str, ...], below: Any, capsys: Capture

@@ -31,6 +31,8 @@ from kbpg.sites.health.status import STATUS
 from kbpg.steps import s00_credentials
 from kbpg.steps.node import tls_file_resources
 
+pytestmark = pytest.mark.slow
+
 SITES = {"east": ("db-1", "proxy-1"), "west": ("db-2", "proxy-2")}
 PKI = Path("credentials/pki")
 START, FINISH = "credentials replace-ca", "credentials replace-ca finish"
@@ -377,6 +379,7 @@ def test_one_expired_certificate_does_not_surprise_the_clients(hosts):
     hosts.assert_replaced(SITES["east"])
 
 
+@pytest.mark.external
 @pytest.mark.skipif(not shutil.which("ssh-keygen"), reason="needs ssh-keygen")
 def test_encrypted_credentials_never_have_a_plain_key(hosts, monkeypatch):
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", "id"], check=True)

@@ -6,8 +6,11 @@ import os
 import subprocess
 import sys
 
+import pytest
 from psycopg.pq import Conninfo
 from tests.fakes.waiting import HANG_TIMEOUT
+
+pytestmark = pytest.mark.external
 
 HEAVY = ("paramiko", "cryptography", "psycopg", "pydantic", "jinja2", "rich", "yaml", "kbpg.steps")
 

@@ -35,6 +35,7 @@ def kbpg(scenario: Any) -> Kbpg:
     return shell
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-", ">&- 2>&- <&-"])
 @pytest.mark.parametrize("words", ["--help", "inventory check"])
 def test_a_closed_stream_is_no_error(kbpg: Kbpg, words: str, closed: str) -> None:
@@ -43,10 +44,12 @@ def test_a_closed_stream_is_no_error(kbpg: Kbpg, words: str, closed: str) -> Non
     assert bool(ended.stdout) == (">&-" not in closed.split())
 
 
+@pytest.mark.external
 def test_an_error_with_all_streams_closed_keeps_its_exit_code(kbpg: Kbpg) -> None:
     assert kbpg("{} step 99 >&- 2>&- <&-").returncode == 2
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 @pytest.mark.parametrize("words", ["--help", "inventory check", "inventory schema", "uri", "plan --help"])
 def test_full_disk_on_standard_output_is_a_one_line_error(kbpg: Kbpg, words: str, unbuffered: str) -> None:
@@ -67,6 +70,7 @@ def test_other_os_errors_are_still_internal_errors(
     assert capsys.readouterr().err.startswith("internal error: OSError: what is this\n")
 
 
+@pytest.mark.external
 def test_text_is_printed_in_any_encoding(kbpg: Kbpg) -> None:
     Path("żółw.yaml").write_text(Path("inventory.yaml").read_text())
     ended = kbpg("{} --inventory żółw.yaml inventory check", PYTHONIOENCODING="latin-1", LC_ALL="C.UTF-8")
@@ -74,6 +78,7 @@ def test_text_is_printed_in_any_encoding(kbpg: Kbpg) -> None:
     assert ended.stdout.startswith("?ó?w.yaml: ok, cluster test".encode("latin-1"))
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     "words", ["credentials show --show-passwords", "--json credentials show --show-passwords"]
 )

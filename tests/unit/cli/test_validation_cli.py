@@ -122,6 +122,7 @@ def leader_says_nothing_of_it(cluster: Scenario) -> None:
     cluster.change("db-1", cluster.ask.node, system_identifier="")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("away")
 @pytest.mark.parametrize(
     "changed", [built_anew, without_leader, two_leaders, leader_away, leader_says_nothing_of_it]

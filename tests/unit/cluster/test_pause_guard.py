@@ -156,6 +156,7 @@ def left(shell: Shell) -> LeftoverPause:
     return found
 
 
+@pytest.mark.external
 def test_completed_pause_leaves_no_state_file(shell: Shell) -> None:
     shell.start()
     shell.say(b"..h.d")
@@ -164,6 +165,7 @@ def test_completed_pause_leaves_no_state_file(shell: Shell) -> None:
     assert not shell.resumed
 
 
+@pytest.mark.external
 def test_guard_resumes_on_request_and_removes_the_state_file(shell: Shell) -> None:
     shell.start()
     shell.say(b".r")
@@ -173,6 +175,7 @@ def test_guard_resumes_on_request_and_removes_the_state_file(shell: Shell) -> No
     assert shell.printed() == f"{RESUMED}\n"
 
 
+@pytest.mark.external
 def test_failed_resume_is_retried_until_it_succeeds(shell: Shell) -> None:
     shell.broken.touch()
     shell.start()
@@ -191,6 +194,7 @@ def test_failed_resume_is_retried_until_it_succeeds(shell: Shell) -> None:
     assert shell.printed() == f"{RESUMED}\n"
 
 
+@pytest.mark.external
 def test_resume_that_keeps_failing_is_reported_and_keeps_the_state_file(shell: Shell) -> None:
     shell.broken.touch()
     shell.start(persistence="5", TICK="1")
@@ -201,6 +205,7 @@ def test_resume_that_keeps_failing_is_reported_and_keeps_the_state_file(shell: S
     assert shell.printed() == f"{FAILED}\n"
 
 
+@pytest.mark.external
 def test_hanging_docker_command_is_retried(shell: Shell) -> None:
     shell.hangs.touch()
     shell.start(patience="0.3")
@@ -211,6 +216,7 @@ def test_hanging_docker_command_is_retried(shell: Shell) -> None:
     assert left(shell).was_resumed
 
 
+@pytest.mark.external
 def test_stopped_pgbouncer_counts_as_resumed(shell: Shell) -> None:
     shell.broken.touch()
     shell.start(RUNS="false")
@@ -220,6 +226,7 @@ def test_stopped_pgbouncer_counts_as_resumed(shell: Shell) -> None:
     assert shell.printed() == f"{RESUMED}\n"
 
 
+@pytest.mark.external
 def test_guard_resumes_if_kbpg_dies_before_the_switchover(shell: Shell) -> None:
     shell.start()
     shell.say(b".")
@@ -232,6 +239,7 @@ def test_guard_resumes_if_kbpg_dies_before_the_switchover(shell: Shell) -> None:
     assert left(shell).was_resumed
 
 
+@pytest.mark.external
 def test_guard_waits_for_the_new_primary_if_kbpg_dies_during_the_switchover(shell: Shell) -> None:
     shell.start()
     shell.say(b".h")
@@ -245,6 +253,7 @@ def test_guard_waits_for_the_new_primary_if_kbpg_dies_during_the_switchover(shel
     assert len(left(shell).lines) == 3
 
 
+@pytest.mark.external
 def test_guard_resumes_at_the_time_limit_if_the_switchover_fails(shell: Shell) -> None:
     shell.start(limit=2, TICK="1")
     shell.say(b".h")
@@ -254,6 +263,7 @@ def test_guard_resumes_at_the_time_limit_if_the_switchover_fails(shell: Shell) -
     assert shell.now == 2
 
 
+@pytest.mark.external
 def test_guard_resumes_when_heartbeats_stop(shell: Shell) -> None:
     shell.start(silence="0.5")
     assert shell.end() == 0
@@ -261,6 +271,7 @@ def test_guard_resumes_when_heartbeats_stop(shell: Shell) -> None:
     assert "kbpg was killed or lost its connection" in left(shell).lines[-1]
 
 
+@pytest.mark.external
 def test_time_limit_applies_while_kbpg_is_still_connected(shell: Shell) -> None:
     shell.start(limit=1)
     shell.say(b".h")
@@ -274,6 +285,7 @@ def test_time_limit_applies_while_kbpg_is_still_connected(shell: Shell) -> None:
     assert "the pause reached its limit of 1 s" in left(shell).lines[-1]
 
 
+@pytest.mark.external
 def test_guard_survives_sighup(shell: Shell) -> None:
     """It survives both the exit of its session leader and a direct SIGHUP, and does not resume PgBouncer for
     either.
@@ -290,6 +302,7 @@ def test_guard_survives_sighup(shell: Shell) -> None:
     until(lambda: shell.resumed)
 
 
+@pytest.mark.external
 def test_failed_resume_after_a_disconnect_is_recorded(shell: Shell) -> None:
     shell.broken.touch()
     shell.start(persistence="1", TICK="1")
@@ -299,6 +312,7 @@ def test_failed_resume_after_a_disconnect_is_recorded(shell: Shell) -> None:
     assert left(shell).lines[-1].endswith("the guard could not resume pgbouncer")
 
 
+@pytest.mark.external
 def test_guard_does_not_start_if_the_state_file_cannot_be_written(shell: Shell, tmp_path: Path) -> None:
     shell.note = tmp_path / "nowhere" / "pause"
     with pytest.raises(AssertionError):

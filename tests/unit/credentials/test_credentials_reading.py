@@ -48,6 +48,7 @@ def test_broken_file(path: Path) -> None:
     assert caught.value.exit_code is Exit.INPUT
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("written", "value"),
     [
@@ -149,6 +150,7 @@ WRITTEN = st.one_of(
 )
 
 
+@pytest.mark.external
 @settings(max_examples=150, deadline=None)
 @given(WRITTEN, st.booleans())
 @example("a:~", False)

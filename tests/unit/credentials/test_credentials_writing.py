@@ -125,6 +125,7 @@ PASSWORD = st.text(
 )
 
 
+@pytest.mark.external
 @settings(max_examples=60, deadline=None)
 @given(PASSWORD, st.sampled_from(["sh", "bash"]))
 def test_the_shell_sources_what_was_rendered(
@@ -218,6 +219,7 @@ while True:
 """
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("milliseconds", [1, 3, 7, 15, 40])
 def test_a_kill_during_a_write_leaves_a_complete_file(tmp_path: Path, milliseconds: int) -> None:
     file = tmp_path / "postgres.env"

@@ -23,9 +23,12 @@ from kbpg.errors import CredentialsError
 from kbpg.hosts.trust import Trust
 from kbpg.session import read_context
 
-pytestmark = pytest.mark.skipif(
-    not all(map(shutil.which, ("age", "git", "ssh-keygen"))), reason="needs age, git and ssh-keygen"
-)
+pytestmark = [
+    pytest.mark.external,
+    pytest.mark.skipif(
+        not all(map(shutil.which, ("age", "git", "ssh-keygen"))), reason="needs age, git and ssh-keygen"
+    ),
+]
 
 INVENTORY = """
 cluster: {name: test}

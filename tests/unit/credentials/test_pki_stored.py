@@ -137,6 +137,7 @@ def test_without_the_ca_key_nothing_is_issued_or_written(kept: Store) -> None:
         kept.complete(renew=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(ALL))
 @pytest.mark.parametrize(
     "content", ["", "no PEM\n", "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"]

@@ -192,6 +192,7 @@ PEM |= {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("save", PEM.values(), ids=PEM)
 def test_encoding_and_surrounding_text_do_not_change_what_is_read(
     save: Callable[[str], bytes], own: Own

@@ -180,6 +180,7 @@ def test_state_file_counts_as_interrupted_once_the_drill_lock_is_released(tmp_pa
     assert undo.read_interrupted_drill(tmp_path, CAPABILITIES) is None
 
 
+@pytest.mark.external
 def test_drill_lock_is_released_when_its_process_exits(tmp_path: Path) -> None:
     undo.write_state_file(tmp_path, BROKEN)
     child = os.fork()
@@ -202,6 +203,7 @@ def test_invalid_state_file_is_reported_and_blocks_nothing(tmp_path: Path, text:
     assert (said, work.refusal) == ([work.text], None)
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     "script",
     [

@@ -14,6 +14,8 @@ from kbpg.errors import KbpgError, Refused
 from kbpg.prompts import SudoPasswords
 from kbpg.secret import Secret
 
+pytestmark = pytest.mark.external
+
 
 def kbpg(**options):
     return commands.Commands(Options(capabilities=CAPABILITIES, **options), context().inventory, print)

@@ -146,6 +146,7 @@ def test_the_client_programs_have_the_servers_major_version():
     assert "dump-restore" not in {job.name for job in selection.jobs}
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("message", "outcome"),
     [("server closed the connection unexpectedly", Outcome.DISCONNECTION), ("disk full", Outcome.ERROR)],

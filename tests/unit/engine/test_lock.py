@@ -125,6 +125,7 @@ def test_unidentified_holder_is_reported_as_another_user() -> None:
     assert caught.value.hint == "wait for it to finish"
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(("patience", "told"), [(0, "running"), (HANG_TIMEOUT, "ok")])
 def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: str, tmp_path: Path) -> None:
     """Uses the real lock script, with a command that holds its file as kbpg's commands do."""
@@ -144,6 +145,7 @@ def test_the_last_command_of_a_killed_kbpg_is_waited_for(patience: int, told: st
 FORMER = "who root@former\nsince then\ndoing step 03\npid 111\n"
 
 
+@pytest.mark.external
 def test_process_waiting_for_a_previous_command_is_reported_as_the_holder(tmp_path: Path) -> None:
     """A third process must be told the waiting one's PID. The earlier holder's PID may have been reused."""
     holder = tmp_path / "kbpg.holder"

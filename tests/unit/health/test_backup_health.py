@@ -23,6 +23,8 @@ from kbpg.hosts.host import Output
 from kbpg.operations.attach import container_for_component
 from kbpg.report.status import render_html
 
+pytestmark = pytest.mark.external
+
 FACT = BackupStateFact("/opt/keybuzz")
 BACKUP = "backup: {repositories: [{type: host}]}\n"
 MB = 1 << 20

@@ -1709,6 +1709,7 @@ def test_a_stopped_container_does_not_hide_its_neighbour() -> None:
     assert shown(scenario) == [("proxy-1", "container-stopped"), ("proxy-1", "pgbouncer-paused")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tls", "between", "asked"),
     [

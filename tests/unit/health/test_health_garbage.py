@@ -60,6 +60,7 @@ def test_unresponsive_hosts_are_reported_as_unreachable(healthy: Scenario) -> No
     assert "check-failed" not in ids
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("garbage", GARBAGE, ids=repr)
 def test_every_answer_is_garbage(healthy: Scenario, garbage: Any) -> None:
     scenario = Scenario()

@@ -82,6 +82,7 @@ def test_a_missing_volume_is_critical():
     assert (finding.host, str(finding.severity)) == ("db-2", "critical")
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("fstab", "missing"),
     [

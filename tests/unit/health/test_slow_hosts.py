@@ -206,6 +206,7 @@ def test_unchecked_hosts_are_only_reported_as_slow(hosts: list[str]) -> None:
     assert diagnosis.findings[0].seen == "not checked: Docker"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["db-1", "db-2", "proxy-1"])
 def test_no_kind_of_unchecked_query_causes_another_finding(host: str) -> None:
     named = Scenario().named[host]

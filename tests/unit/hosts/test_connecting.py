@@ -37,6 +37,7 @@ def options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Options:
     return Options(chosen=path, capabilities=CAPABILITIES)
 
 
+@pytest.mark.external
 def test_ssh_config_supplies_settings_missing_from_the_inventory(options: Options, tmp_path: Path) -> None:
     with socket.socket() as closed, ExitStack() as stack:
         closed.bind(("127.0.0.1", 0))
@@ -47,6 +48,7 @@ def test_ssh_config_supplies_settings_missing_from_the_inventory(options: Option
     assert [errors[name].reason for name in NAMES] == [f"127.0.0.1:{port} refused the connection"] * 4
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(("ssh", "seconds"), [("{}", "0.3"), ("{connect_timeout: 1}", "1")])
 def test_a_quick_command_waits_less_unless_the_inventory_sets_the_timeout(options, tmp_path, ssh, seconds):
     options.inventory_path.write_text(
@@ -63,6 +65,7 @@ def test_a_quick_command_waits_less_unless_the_inventory_sets_the_timeout(option
     )
 
 
+@pytest.mark.external
 def test_ctrl_c_exits_while_hosts_are_unresponsive(tmp_path: Path) -> None:
     with ExitStack() as stack:
         silent = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))) for name in NAMES}

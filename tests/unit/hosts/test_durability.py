@@ -8,6 +8,7 @@ import pytest
 from kbpg.hosts.durability import with_directory_sync
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("command", "synced", "status"),
     [

@@ -45,6 +45,8 @@ from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import FileFact
 from kbpg.services.machine import DiskFact, DiskSizeFact
 
+pytestmark = pytest.mark.external
+
 SHELLS = [name for name in ("sh", "dash", "bash", "busybox") if shutil.which(name)]
 PROGRAMS = ("docker", "psql", "ssh", "kbpg", "sudo")
 INVENTORY = SimpleNamespace(cluster=SimpleNamespace(superuser="boss", name="kb"))

@@ -14,6 +14,7 @@ from kbpg.hosts.host import format_ssh_command
 __all__ = ["home"]
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("settings", "text", "expected"),
     [

@@ -64,6 +64,7 @@ def test_defaults_apply_without_ssh_config(home: Path) -> None:
     assert (target.key_name, target.agent, target.identities_only) == ("127.0.0.5", None, False)
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("settings", "text", "expected"),
     [
@@ -110,6 +111,7 @@ def test_ssh_config_supplies_settings_missing_from_the_inventory(
     assert {name: getattr(target, name) for name in expected} == expected
 
 
+@pytest.mark.external
 def test_negated_host_pattern_also_excludes_the_address(home: Path) -> None:
     config(home, "Host * !db-1\n HostName 127.0.0.99\n User other\n Port 99\n")
     assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).host_and_port == "127.0.0.5:22"
@@ -128,18 +130,21 @@ def test_user_defaults_to_root(home: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert (target.user, resolve_jump_host(target, "gate", Settings()).user) == ("root", "ann")
 
 
+@pytest.mark.external
 def test_match_exec_runs_only_for_the_host_name_and_address(home: Path) -> None:
     config(home, f'Match exec "echo %h >>{home}/ran; true"\n Port 7\n')
     assert resolve_ssh_target("db-1", "127.0.0.5", Settings()).port == 7
     assert set((home / "ran").read_text().split()) == {"db-1", "127.0.0.5"}
 
 
+@pytest.mark.external
 def test_user_known_hosts_files_precede_the_global_file(home: Path) -> None:
     config(home, "Host *\n UserKnownHostsFile ~/one /two\n")
     known = resolve_ssh_target("db-1", "127.0.0.5", Settings()).known_hosts
     assert known == (home / "one", Path("/two"), Path("/etc/ssh/ssh_known_hosts"))
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -181,18 +186,21 @@ def test_jump_host_has_its_own_address_and_uses_the_target_key(
     assert hop.name.startswith("db-1: jump host ")
 
 
+@pytest.mark.external
 def test_jump_host_is_resolved_through_ssh_config(home: Path) -> None:
     config(home, "Host gate\n HostName 127.0.0.8\n User ops\n ProxyJump elsewhere\n")
     hop = resolve_jump_host(resolve_ssh_target("db-1", "127.0.0.5", Settings()), "gate", Settings())
     assert (hop.host_and_port, hop.user, hop.jumps) == ("127.0.0.8:22", "ops", ("elsewhere",))
 
 
+@pytest.mark.external
 def test_only_the_first_jump_host_can_have_its_own_jump_host(home: Path) -> None:
     config(home, "Host db-1\n ProxyJump one,two\nHost one\n ProxyJump zero\nHost two\n ProxyJump other\n")
     hops = resolve_jump_hosts(resolve_ssh_target("db-1", "127.0.0.5", Settings()), Settings())
     assert [hop.host for hop in hops] == ["zero", "one", "two"]
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("more", ["", " Port 2222\n"])
 def test_wildcard_jump_host_is_reached_directly(home: Path, more: str) -> None:
     config(home, f"Host *\n ProxyJump ops@gate\n{more}")
@@ -200,12 +208,14 @@ def test_wildcard_jump_host_is_reached_directly(home: Path, more: str) -> None:
     assert [hop.host for hop in hops] == ["gate"]
 
 
+@pytest.mark.external
 def test_jump_host_loop_is_rejected(home: Path) -> None:
     config(home, "Host db-1 b\n ProxyJump a\nHost a\n ProxyJump b\n")
     with pytest.raises(Unreachable, match="its jump hosts form a loop"):
         resolve_jump_hosts(resolve_ssh_target("db-1", "127.0.0.5", Settings()), Settings())
 
 
+@pytest.mark.external
 def test_inventory_jump_host_user_defaults_to_root(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     settings = Settings(jump="gate")
     assert (

@@ -15,6 +15,8 @@ from kbpg.errors import Unreachable
 from kbpg.hosts import ssh_config
 from kbpg.hosts.settings import resolve_ssh_target
 
+pytestmark = pytest.mark.external
+
 OTHER = " HostName 127.0.0.99\n User other\n Port 99\n IdentityFile /other\n"
 """Settings that point at another machine."""
 

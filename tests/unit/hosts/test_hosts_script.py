@@ -31,6 +31,7 @@ def executed(*scripts: str, shell: str = "sh") -> tuple[ScriptOutput, bytes, byt
     return ScriptOutput(composed), done.stdout, done.stderr
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.parametrize("size", [1, 7, 1000])
 def test_output_is_parsed_at_any_chunk_size(shell: str, size: int) -> None:
@@ -52,6 +53,7 @@ def test_output_is_parsed_at_any_chunk_size(shell: str, size: int) -> None:
     assert answers["q0"].seconds == 1.5
 
 
+@pytest.mark.external
 def test_current_query_is_tracked_while_output_arrives() -> None:
     reading, stdout, stderr = executed("echo a", "echo b", "echo c")
     assert (reading.current_query_key(), reading.is_complete) == ("q0", False)
@@ -67,6 +69,7 @@ def test_duplicate_keys_are_rejected() -> None:
         compose_script([Ask("a", "true"), Ask("b", "true"), Ask("a", "false")], "boundary")
 
 
+@pytest.mark.external
 @given(st.lists(st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"])), max_size=5))
 def test_any_text_round_trips(texts: list[str]) -> None:
     def quoted(text: str) -> str:
@@ -78,6 +81,7 @@ def test_any_text_round_trips(texts: list[str]) -> None:
     assert [answer.stdout for answer in reading.outputs_by_key(0).values()] == texts
 
 
+@pytest.mark.external
 @given(st.lists(st.text(st.sampled_from("'\"\\`$(){};&|<>#\n =a"), max_size=12), min_size=1, max_size=4))
 def test_no_fragment_breaks_another(scripts: list[str]) -> None:
     # In a read-only directory, because a hostile fragment may be a redirection.
@@ -115,6 +119,7 @@ class Word:
         )
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.parametrize(
     ("prepared", "said", "status"), [("all=joint", "joint", 4), ("all=joint; false", "alone", 3)]

@@ -18,6 +18,8 @@ from tests.fakes.waiting import HANG_TIMEOUT, until
 from kbpg.errors import CommandFailed, CommandTimeout, HostError
 from kbpg.hosts.controller import LocalHost
 
+pytestmark = pytest.mark.external
+
 
 @dataclass(frozen=True)
 class Asked:

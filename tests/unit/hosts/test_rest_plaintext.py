@@ -123,6 +123,7 @@ REFUSED = (
 )
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("heard_before", [False, True])
 def test_password_is_not_sent_to_a_plaintext_server(
     heard_before: bool, scenario: Scenario, somebody: Listener
@@ -137,6 +138,7 @@ def test_password_is_not_sent_to_a_plaintext_server(
     assert [login for login in somebody.logins if login] == []
 
 
+@pytest.mark.external
 def test_rotation_check_sends_no_password_in_plaintext(scenario: Scenario, somebody: Listener) -> None:
     scenario.written_for("require")
     with pytest.raises(
@@ -148,12 +150,14 @@ def test_rotation_check_sends_no_password_in_plaintext(scenario: Scenario, someb
     assert somebody.logins == []
 
 
+@pytest.mark.external
 def test_password_is_not_sent_without_a_patroni_config(scenario: Scenario, somebody: Listener) -> None:
     with pytest.raises(HostError, match=REFUSED):
         scenario.change()
     assert somebody.logins == []
 
 
+@pytest.mark.external
 def test_password_is_not_sent_without_the_ca_certificate(
     scenario: Scenario, store: Store, somebody: Listener
 ) -> None:
@@ -164,6 +168,7 @@ def test_password_is_not_sent_without_the_ca_certificate(
     assert somebody.logins == []
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("tag", [None, "off", "from off to require"])
 def test_plaintext_is_used_until_patroni_is_configured_for_tls(
     tag: str | None, scenario: Scenario, somebody: Listener
@@ -188,6 +193,7 @@ def test_plaintext_is_used_with_tls_off(tmp_path: Path, store: Store, somebody: 
     assert len(somebody.logins) == 1
 
 
+@pytest.mark.external
 def test_tls_is_tried_despite_an_earlier_plaintext_response(tmp_path: Path, store: Store) -> None:
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     serving.load_cert_chain(

@@ -235,6 +235,7 @@ def test_a_missing_file_and_a_directory(tmp_path: Path, monkeypatch: pytest.Monk
         assert caught.value.exit_code is Exit.INPUT
 
 
+@pytest.mark.external
 def test_an_unreadable_file(tmp_path: Path) -> None:
     file = tmp_path / "inventory.yaml"
     file.write_text("cluster: {name: keybuzz}")

@@ -91,6 +91,7 @@ def test_any_structure(data: dict[str, object]) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [

@@ -159,6 +159,7 @@ def test_an_edited_template_still_works(hosts: str, tmp_path: Path, monkeypatch:
     assert (inventory.ssh.user, inventory.ssh.port) == (None, 2200)
 
 
+@pytest.mark.external
 def test_the_wheel_has_the_template(tmp_path: Path) -> None:
     build = [sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", str(tmp_path)]
     subprocess.run(build, cwd=ROOT, check=True, capture_output=True, timeout=120)

@@ -79,6 +79,7 @@ def test_foreign_network_with_the_same_name_is_refused(labels: Any) -> None:
         parse_network({**SAID, "Labels": labels})
 
 
+@pytest.mark.external
 def test_missing_docker_command_has_a_hint(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(DockerError, match="the docker command was not found") as caught:
@@ -93,12 +94,14 @@ def _docker_that(directory: Path, says: str, exit_code: int, monkeypatch: pytest
     monkeypatch.setenv("PATH", f"{directory}:/bin:/usr/bin")
 
 
+@pytest.mark.external
 def test_inspect_ignores_missing_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     says = """echo '[{"Name": "a"}]'; echo 'Error response from daemon: network b not found' >&2"""
     _docker_that(tmp_path, says, 1, monkeypatch)
     assert inspect("network", "a", "b") == [{"Name": "a"}]
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     "message",
     [
@@ -116,6 +119,7 @@ def test_unreachable_daemon_is_reported(
     assert caught.value.hint is not None
 
 
+@pytest.mark.external
 def test_hanging_docker_command_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _docker_that(tmp_path, "exec sleep 30", 0, monkeypatch)
     with pytest.raises(DockerError, match=r"`docker ps` timed out after 0.3 s"):

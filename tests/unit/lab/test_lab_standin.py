@@ -82,6 +82,7 @@ def test_templates_are_found() -> None:
     }
 
 
+@pytest.mark.external
 def test_failed_command_is_reported_with_its_standard_error() -> None:
     with pytest.raises(
         KbpgError, match="`sh -c echo out; echo why >&2; exit 3` failed with exit code 3"
@@ -90,6 +91,7 @@ def test_failed_command_is_reported_with_its_standard_error() -> None:
     assert caught.value.detail == ("why",)
 
 
+@pytest.mark.external
 def test_missing_command_is_reported() -> None:
     with pytest.raises(KbpgError, match="could not run `kbpg-no-such-program`"):
         run_command(["kbpg-no-such-program"])

@@ -73,6 +73,7 @@ def test_cdc_recognizes_the_slots_of_an_upgrade():
     assert UPGRADE_SLOT_PREFIX == UPGRADE
 
 
+@pytest.mark.external
 def test_the_list_imports_only_declarations():
     script = (
         "import sys, kbpg.capabilities; print(*(name for name in sys.modules if name.startswith('kbpg.')))"

@@ -276,6 +276,7 @@ def made(request: pytest.FixtureRequest) -> Any:
     )
 
 
+@pytest.mark.slow
 @saved
 def test_ssh_keys_are_read_in_any_encoding(save: Callable[[str], bytes], made: Any, tmp_path: Path) -> None:
     text = made.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()).decode()

@@ -32,6 +32,7 @@ def constants(tree: ast.Module) -> set[str]:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "home"),
     [

@@ -12,6 +12,8 @@ import pytest
 
 from kbpg.version import BASE_VERSION
 
+pytestmark = pytest.mark.external
+
 ROOT = Path(__file__).parents[3]
 PACKAGING = (
     ".gitattributes",

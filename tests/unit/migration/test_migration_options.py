@@ -17,6 +17,7 @@ from kbpg.services.agent_client import AgentClient, AgentFailed
 URI = "postgresql://owner@old.example/shop"
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("words", "message"),
     [
@@ -70,6 +71,7 @@ def test_the_password_file_escapes_its_separators():
     assert password_file(Secret("a:b\\c")) == "*:*:*:*:a\\:b\\\\c\n"
 
 
+@pytest.mark.external
 def test_the_agent_needs_nothing_of_kbpg_but_its_own_archive(tmp_path):
     (tmp_path / "agent.zip").write_bytes(_program())
     client = AgentClient("migration agent", LocalHost(), [sys.executable, str(tmp_path / "agent.zip")])

@@ -84,6 +84,7 @@ def members(tmp_path, monkeypatch, request):
     gc.collect()  # so that an unclosed socket is not reported in another test
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("members", "hung"), [(3, slice(0, 2)), (3, slice(1, 3)), (1, slice(0, 1))], indirect=["members"]
 )
@@ -97,6 +98,7 @@ def test_a_write_is_committed_only_when_a_majority_has_it_on_disk(members, hung)
     until(lambda: all(store.get("key") for store in members.stores.values()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hung", [0, 1], ids=["leader", "follower"])
 def test_one_hung_disk_delays_nobody(members, hung):
     members.start()
@@ -105,6 +107,7 @@ def test_one_hung_disk_delays_nobody(members, hung):
     assert all(store.set(address, "value", timeout=30) for address, store in members.stores.items())
 
 
+@pytest.mark.slow
 def test_a_vote_counts_only_when_it_is_on_disk(members):
     first, second, _ = members.addresses
     members.hang_disks([second])
@@ -115,6 +118,7 @@ def test_a_vote_counts_only_when_it_is_on_disk(members):
     until(lambda: members.stores[first].set("key", "value"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("members", [1], indirect=True)
 def test_entries_after_a_snapshot_survive_an_interrupted_compaction(members, monkeypatch):
     (address,) = members.addresses
@@ -131,6 +135,7 @@ def test_entries_after_a_snapshot_survive_an_interrupted_compaction(members, mon
     assert members.stores[address].get("later")
 
 
+@pytest.mark.slow
 def test_the_lock_outlasts_hung_disks_only_while_all_members_respond(members):
     members.start()
     leader, holder, other = members.leader_first()

@@ -68,6 +68,7 @@ def test_the_manual_lists_every_hook_endpoint_and_patch():
     assert set(re.findall("`(.*?)`", first_column)) == hooks | endpoints | patches
 
 
+@pytest.mark.external
 def test_a_running_process_still_imports_from_a_file_that_was_replaced(tmp_path):
     (tmp_path / "node.zip").write_bytes(node_zip())
     (tmp_path / "new").write_bytes(b"another version")

@@ -109,6 +109,7 @@ def device(tmp_path: Path, patroni: Writer, monkeypatch: pytest.MonkeyPatch) -> 
     return watchdog.Device(patroni.process.pid, tmp_path / "device")
 
 
+@pytest.mark.external
 def test_only_a_primarys_patroni_has_the_device_open(device: Any, patroni: Writer) -> None:
     assert device.written() is None
     patroni("open", "Ctimeout=20")
@@ -120,6 +121,7 @@ def test_only_a_primarys_patroni_has_the_device_open(device: Any, patroni: Write
     assert device.written() is None
 
 
+@pytest.mark.external
 def test_every_renewal_is_seen_and_the_file_stays_small(device: Any, patroni: Writer, tmp_path: Path) -> None:
     patroni("open")
     for count in range(1, 50):
@@ -129,6 +131,7 @@ def test_every_renewal_is_seen_and_the_file_stays_small(device: Any, patroni: Wr
         assert (tmp_path / "device").stat().st_size == 0
 
 
+@pytest.mark.external
 def test_writes_by_other_processes_are_ignored(device: Any, tmp_path: Path) -> None:
     with (tmp_path / "device").open("w") as other:
         print("1", file=other, flush=True)
@@ -289,6 +292,7 @@ def test_timers_are_read_from_patronis_cached_configuration(tmp_path: Path) -> N
     assert cache.timers() == watchdog.Timers(40, 10, 10)
 
 
+@pytest.mark.external
 def test_the_process_is_killed(tmp_path: Path, patroni: Writer, monkeypatch: pytest.MonkeyPatch) -> None:
     """Runs the whole loop against a real process that stops renewing the lock, without reading the disk."""
     monkeypatch.setattr(watchdog, "DEVICE", tmp_path / "device")
@@ -354,6 +358,7 @@ def attended(tmp_path: Path) -> Iterator[tuple[subprocess.Popen[bytes], int, sub
         reaping.join()
 
 
+@pytest.mark.external
 def test_postgresql_exits_before_the_container_when_patroni_is_killed(attended: Any) -> None:
     process, patroni, postmaster = attended
     os.kill(patroni, signal.SIGKILL)
@@ -361,12 +366,14 @@ def test_postgresql_exits_before_the_container_when_patroni_is_killed(attended: 
     assert not Path(f"/proc/{postmaster.pid}").exists()
 
 
+@pytest.mark.external
 def test_sigterm_is_forwarded_to_patroni(attended: Any) -> None:
     process, _, _ = attended
     process.terminate()
     assert process.wait(HANG_TIMEOUT) == 5
 
 
+@pytest.mark.external
 def test_a_stale_pid_is_not_taken_for_postgresql(tmp_path, attended, monkeypatch):
     monkeypatch.setattr(watchdog, "DEVICE", tmp_path / "device")
     _, patroni, postmaster = attended

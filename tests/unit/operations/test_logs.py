@@ -129,6 +129,7 @@ def started(argv: list[str], surroundings: dict[str, str]) -> subprocess.Popen[b
     return subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=surroundings)
 
 
+@pytest.mark.external
 def test_remote_reader_exits_when_stdin_closes(tmp_path: Path) -> None:
     """A program that writes nothing would never notice a closed pipe."""
     argv = LogRequest("patroni", follow=True, lines=0).command(str(tmp_path))
@@ -143,6 +144,7 @@ def test_remote_reader_exits_when_stdin_closes(tmp_path: Path) -> None:
         os.kill(int((tmp_path / "pid").read_text()), 0)
 
 
+@pytest.mark.external
 def test_remote_reader_passes_on_docker_output_and_exit_code(tmp_path: Path) -> None:
     argv = LogRequest("gone", lines=0).command(str(tmp_path))
     running = started(argv, program(tmp_path, 'echo "$@"; echo no such container >&2; exit 1'))

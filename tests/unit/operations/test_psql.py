@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import CREDENTIALS, context
 from tests.fakes.waiting import HANG_TIMEOUT, until
@@ -71,6 +72,7 @@ def test_password_is_passed_only_on_standard_input() -> None:
     assert not any(PASSWORD in word for argv in host.journal for word in argv)
 
 
+@pytest.mark.external
 def test_password_file_is_private_and_removed(tmp_path: Path) -> None:
     """Runs both scripts in a shell, with a psql that prints its arguments and environment."""
     leave = attach._WRITE_PASSWORD_FILE_SCRIPT.replace("/run/postgresql", str(tmp_path))

@@ -5,6 +5,8 @@ import pytest
 from kbpg.hosts.controller import LocalHost
 from kbpg.operations.tablespaces import clear_tablespaces
 
+pytestmark = pytest.mark.external
+
 VERSION_DIRECTORY = "PG_16_202307071"
 
 

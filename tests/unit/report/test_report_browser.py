@@ -19,6 +19,7 @@ from kbpg.report.acceptance import render_html
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 pytestmark = [
+    pytest.mark.external,
     pytest.mark.browser,
     pytest.mark.skipif(BROWSER is None, reason="needs Chromium (chromium)"),
 ]

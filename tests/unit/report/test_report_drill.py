@@ -175,6 +175,7 @@ def absent(value: Any, key: str) -> Any:
     return [absent(each, key) for each in value] if isinstance(value, list) else value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "key",
     [

@@ -103,6 +103,7 @@ def admitted(installed, desired, **more):
 # --- Removing a role ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", [NEAR, {"databases": ["shop"]}, "cert", "ldap"])
 @pytest.mark.parametrize("remains", [None, {"login": False}])
 def test_a_role_that_leaves_with_its_rule_stays_rejected(rule, remains):
@@ -160,6 +161,7 @@ def test_a_pgbouncer_without_the_rule_cannot_look_the_role_up():
 # --- The list ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("installed", "desired", "expected"),
     [
@@ -381,6 +383,7 @@ def test_a_limited_role_is_not_created_while_a_host_outside_the_limit_lacks_its_
     assert "without --host" in lines[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outside", [PROXIES[-1], DATABASES[-1]])
 @pytest.mark.parametrize("is_down", [False, True])
 @pytest.mark.parametrize(

@@ -42,6 +42,7 @@ def test_plan_announces_a_limit_that_fits_the_clients_of_both_proxies():
     assert "raised from 125" in second
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(("pooler", "count"), [("127.0.0.1", 0), ("192.0.2.11", 1)])
 def test_connections_are_counted_on_the_host(pooler, count):
     with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):

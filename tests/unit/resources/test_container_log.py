@@ -49,6 +49,7 @@ def test_each_connection_message_is_omitted(line: str) -> None:
     assert filter_log_tail(line, 8) == []
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("end", ["", "\n"])
 def test_shell_filter_matches_python_filter(tmp_path: Path, end: str) -> None:
     """Uses the real grep and tail. The log comes from both streams, in Latin-1."""

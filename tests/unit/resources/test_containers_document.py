@@ -275,6 +275,7 @@ def asked(name: str, directory: Path, answer: str, status: int = 0) -> tuple[int
     )
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(("answer", "healthy"), [("N", True), ("", False), ("x", False)])
 def test_pgbouncer_is_sent_a_gssenc_request(answer: str, healthy: bool, tmp_path: Path) -> None:
     status, arguments, sent = asked("pgbouncer", tmp_path, answer)
@@ -283,6 +284,7 @@ def test_pgbouncer_is_sent_a_gssenc_request(answer: str, healthy: bool, tmp_path
     assert arguments == "socat -t 2 - TCP4:192.0.2.11:6432"
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(("answer", "healthy"), [("Name: HAProxy\nVersion: 3.0.11\n", True), ("", False)])
 def test_haproxy_health_check_uses_the_admin_socket(answer: str, healthy: bool, tmp_path: Path) -> None:
     status, arguments, sent = asked("haproxy", tmp_path, answer)
@@ -290,6 +292,7 @@ def test_haproxy_health_check_uses_the_admin_socket(answer: str, healthy: bool, 
     assert (arguments, sent) == ("socat -t 2 - UNIX-CONNECT:/run/haproxy/admin.sock", b"show info\n")
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("status", [0, 1, 2])
 def test_postgresql_health_check_uses_the_running_port(status: int, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
@@ -300,6 +303,7 @@ def test_postgresql_health_check_uses_the_running_port(status: int, tmp_path: Pa
     assert arguments == "pg_isready -t 3 -h 192.0.2.1 -p 5433 -d postgres -U kb_admin"
 
 
+@pytest.mark.external
 def test_health_check_fails_without_postmaster_pid(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     status, arguments, _ = asked("patroni", tmp_path, "accepting connections")

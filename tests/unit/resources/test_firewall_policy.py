@@ -195,6 +195,7 @@ def test_rules_file_lists_networks_under_their_address_family(given: list[firewa
     assert text.count("{") == text.count("}")
 
 
+@pytest.mark.external
 @pytest.mark.skipif(
     subprocess.run(["sh", "-c", "command -v systemd-analyze"], capture_output=True).returncode != 0,
     reason="needs systemd-analyze (systemd)",

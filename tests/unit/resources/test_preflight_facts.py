@@ -61,6 +61,7 @@ def ask(fact: ShellFact[T], shell: str = "sh", path: str | None = None, pid: int
 # --- data --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize("empty", [True, False])
 def test_missing_or_empty_directory_has_no_data(tmp_path: Path, shell: str, empty: bool) -> None:
@@ -69,6 +70,7 @@ def test_missing_or_empty_directory_has_no_data(tmp_path: Path, shell: str, empt
     assert ask(DataFact(str(tmp_path)), shell) == DataState(f"{tmp_path}/pgdata", present=False)
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_data_is_read_without_postgresql(tmp_path: Path, shell: str) -> None:
     data = tmp_path / "pgdata"
@@ -81,6 +83,7 @@ def test_data_is_read_without_postgresql(tmp_path: Path, shell: str) -> None:
     assert ask(DataFact(str(tmp_path)), shell) == expected
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("content", [b"", b"1234567", b"\0" * 512])
 def test_a_control_file_without_an_identifier_is_unreadable(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "pgdata" / "global").mkdir(parents=True)
@@ -92,6 +95,7 @@ def test_a_control_file_without_an_identifier_is_unreadable(tmp_path: Path, cont
         assert (found.present, found.readable, found.system_identifier) == (True, False, "")
 
 
+@pytest.mark.external
 def test_a_clone_in_progress_has_no_control_file_yet(tmp_path: Path) -> None:
     (tmp_path / "pgdata").mkdir()
     (tmp_path / "pgdata" / "PG_VERSION").write_text("16\n")
@@ -99,6 +103,7 @@ def test_a_clone_in_progress_has_no_control_file_yet(tmp_path: Path) -> None:
     assert (found.version, found.system_identifier, found.readable) == ("16", "", True)
 
 
+@pytest.mark.external
 def test_data_at_the_mount_root_is_found_before_pgdata(tmp_path: Path) -> None:
     (tmp_path / "PG_VERSION").write_text("16\n")
     (tmp_path / "pgdata").mkdir()
@@ -106,6 +111,7 @@ def test_data_at_the_mount_root_is_found_before_pgdata(tmp_path: Path) -> None:
     assert ask(DataFact(str(tmp_path))).path == str(tmp_path)
 
 
+@pytest.mark.external
 def test_data_directory_owner_mode_and_foreign_files(tmp_path: Path) -> None:
     me, group = os.getuid(), os.getgid()
     directory = tmp_path / "pgdata"
@@ -123,6 +129,7 @@ def test_data_directory_owner_mode_and_foreign_files(tmp_path: Path) -> None:
 # --- disk --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_disk_space_is_read_from_the_nearest_existing_parent(tmp_path: Path, shell: str) -> None:
     found = ask(DiskFact(f"{tmp_path}/a/b/c"), shell)
@@ -133,6 +140,7 @@ def test_disk_space_is_read_from_the_nearest_existing_parent(tmp_path: Path, she
     assert (found.read_only, found.broken) == (False, "")
 
 
+@pytest.mark.external
 def test_dangling_link_or_file_in_the_path_is_reported(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "nowhere")
     (tmp_path / "file").touch()
@@ -140,6 +148,7 @@ def test_dangling_link_or_file_in_the_path_is_reported(tmp_path: Path) -> None:
     assert ask(DiskFact(f"{tmp_path}/file/data")).broken == f"{tmp_path}/file"
 
 
+@pytest.mark.external
 def test_tmpfs_is_detected() -> None:
     assert ask(DiskFact("/dev/shm/kbpg-never-there")).kind == "tmpfs"
 
@@ -160,6 +169,7 @@ def listening() -> Iterable[int]:
         yield server.getsockname()[1]
 
 
+@pytest.mark.external
 @pytest.mark.skipif(not shutil.which("ss"), reason="needs ss (iproute2)")
 @pytest.mark.parametrize("shell", SHELLS)
 def test_ss_names_the_process_that_listens(listening: int, shell: str) -> None:
@@ -170,6 +180,7 @@ def test_ss_names_the_process_that_listens(listening: int, shell: str) -> None:
     assert "127.0.0.1" in found.addresses
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_without_ss_only_address_and_port_are_known(listening: int, shell: str, tmp_path: Path) -> None:
     found = ask(PortsFact((listening,)), shell, path=str(tmp_path))
@@ -234,6 +245,7 @@ def test_failed_ss_is_unknown() -> None:
 # --- system, kernel settings -------------------------------------------------------------------------
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_system_fact_describes_this_machine(shell: str) -> None:
     found = ask(SystemFact(), shell)
@@ -267,6 +279,7 @@ while True:
 """
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_capabilities_of_a_busy_process_are_read_reliably(shell: str) -> None:
     """The process state comes earlier in the file, and its length varies."""
@@ -312,6 +325,7 @@ def fake_docker(directory: Path, **changed: Any) -> str:
     return f"{directory}:{os.environ['PATH']}"
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize(
     ("changed", "kind", "security"),
@@ -332,6 +346,7 @@ def test_docker_variant_and_version_are_parsed_despite_warnings(
     assert security in (None, found.daemon.security)
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_podman_is_detected_although_docker_info_fails(tmp_path: Path, shell: str) -> None:
     program = tmp_path / "docker"
@@ -345,6 +360,7 @@ def test_podman_is_detected_although_docker_info_fails(tmp_path: Path, shell: st
     assert (found.docker, found.daemon.kind) == ("silent", "podman")
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_unresponsive_daemon_reports_its_error(tmp_path: Path, shell: str) -> None:
     said = "Cannot connect to the Docker daemon at unix:///var/run/docker.sock. Is the docker daemon running?"
@@ -365,6 +381,7 @@ def test_rootless_docker_is_detected_if_the_system_daemon_is_down() -> None:
     assert SystemFact().parse(Output(0, said)).daemon.kind == "rootless"
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 @pytest.mark.parametrize("name", ["ntp-daemon", "systemd-timesyncd", "chronyd", "ntpd"])
 def test_each_time_service_is_detected_by_its_process(tmp_path: Path, shell: str, name: str) -> None:
@@ -422,6 +439,7 @@ def test_debian_based_systems_are_detected(text: str, debian: bool) -> None:
     assert SystemFact().parse(Output(0, said)).is_debian_based is debian
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", SHELLS)
 def test_kernel_settings_are_read_in_full(shell: str) -> None:
     name = "net.ipv4.tcp_keepalive_time"
@@ -468,11 +486,13 @@ def fake_date(directory: Path, text: str) -> str:
     return str(directory)
 
 
+@pytest.mark.external
 def test_local_clock_has_no_offset() -> None:
     found = ClockFact().fetch(Shell("/usr/bin"))
     assert abs(found.seconds) <= found.uncertainty + 0.001
 
 
+@pytest.mark.external
 def test_clock_is_read_with_date_from_the_path(tmp_path: Path) -> None:
     path = fake_date(tmp_path, 'exec /bin/date -d "1 hour" "$@"')
     found = ClockFact().fetch(Shell(path))
@@ -517,6 +537,7 @@ def test_is_certainly_within_accounts_for_uncertainty(reading: ClockOffset, enou
     assert reading.is_certainly_within(0.5) is enough
 
 
+@pytest.mark.external
 def test_invalid_date_output_is_reported(tmp_path: Path) -> None:
     with pytest.raises(NotKnown, match=r"could not read the time with `date \+%s\.%N`: what time is it"):
         ClockFact().fetch(Shell(fake_date(tmp_path, "echo what time is it")))

@@ -58,6 +58,7 @@ def asked(path: Path) -> Output:
     return Output(done.returncode, done.stdout, done.stderr)
 
 
+@pytest.mark.external
 def test_only_clusters_of_this_name_count(tmp_path: Path) -> None:
     assert asked(tmp_path).stdout == ""
     for name, file in (

@@ -189,6 +189,7 @@ CONTENTS = [
 ]
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("secret", [False, True])
 @pytest.mark.parametrize("content", CONTENTS)
 def test_real_file_is_read_in_full(tmp_path: Path, content: bytes, secret: bool) -> None:
@@ -203,17 +204,20 @@ def test_real_file_is_read_in_full(tmp_path: Path, content: bytes, secret: bool)
     assert found.text == (None if secret else content.decode())
 
 
+@pytest.mark.external
 def test_missing_path_is_none(tmp_path: Path) -> None:
     for fact in (FileFact(str(tmp_path / "none")), DirectoryFact(str(tmp_path / "none"))):
         assert fact.parse(asked(fact)) is None
 
 
+@pytest.mark.external
 def test_directory_in_place_of_a_file_is_unknown(tmp_path: Path) -> None:
     fact = FileFact(str(tmp_path))
     with pytest.raises(NotKnown, match=r"could not read .*: .*Is a directory"):
         fact.parse(asked(fact))
 
 
+@pytest.mark.external
 def test_a_real_directory(tmp_path: Path) -> None:
     path = tmp_path / "a 'directory'"
     path.mkdir()
@@ -229,6 +233,7 @@ def test_a_real_directory(tmp_path: Path) -> None:
 # --- many at once ------------------------------------------------------------------------------------
 
 
+@pytest.mark.external
 def test_batched_reads_match_single_reads(tmp_path: Path) -> None:
     for name, content in (("a", b"one\ntwo"), ("it's; $b\n", b""), ("c", b"\n\n7 7\n"), ("*", b"\0\xff")):
         (tmp_path / name).write_bytes(content)
@@ -249,12 +254,14 @@ def test_batched_reads_match_single_reads(tmp_path: Path) -> None:
     assert {found.status for found in together.values()} == {0, 1, 44}
 
 
+@pytest.mark.external
 def test_batched_read_of_missing_files(tmp_path: Path) -> None:
     facts = [FileFact(str(tmp_path / name)) for name in "abc"]
     answers = LocalHost().read(facts)
     assert [fact.parse(answers[fact.key]) for fact in facts] == [None, None, None]
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     "fault",
     [

@@ -8,6 +8,8 @@ import pytest
 
 from kbpg.resources.files import other_owner_test
 
+pytestmark = pytest.mark.external
+
 STAT_FAILS = "strace -o /dev/null -P file -e inject=%stat,%fstat:error=ENOENT"
 
 

@@ -6,6 +6,8 @@ from tests.fakes.small_cluster import context
 from kbpg.hosts.controller import LocalHost
 from kbpg.services.build_access import unreachable_sources
 
+pytestmark = pytest.mark.external
+
 
 @pytest.fixture
 def check(tmp_path, monkeypatch):

@@ -136,6 +136,7 @@ def without_semicolon(name: str) -> tuple[str, list[str]]:
     return f"<?php class PDO {{ {stub} {show} }} {written(name)};", ["php", "-n"]
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("name", ["perl", "php"])
 def test_perl_and_php_read_back_the_values(name: str) -> None:
     program, argv = without_semicolon(name)
@@ -166,6 +167,7 @@ def environment(text: str, shell: str) -> dict[str, str]:
     return dict(each.split("=", 1) for each in found.split("\0") if each)
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", ["sh", "bash"])
 @pytest.mark.parametrize("password", ["plain", 'a b#c$d`e"f', "it's", "é", AWKWARD, "a\\b", "${HOME}"])
 def test_shells_read_the_env_file(shell: str, password: str) -> None:

@@ -14,6 +14,8 @@ from kbpg.health.queries import OutdatedPgbouncerFact, UnknownStatementsFact
 from kbpg.services.docker import ContainerProbe, ContainersFact, ImagesFact
 from kbpg.services.raft import RAFT_PATCH, RaftPatchFact
 
+pytestmark = pytest.mark.external
+
 UNKNOWN = 'ERROR:  prepared statement "one" does not exist'
 
 

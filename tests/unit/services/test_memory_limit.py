@@ -245,6 +245,7 @@ def test_limits_as_text(memory: int, swap: int, text: str) -> None:
     assert format_memory_limit(memory, swap) == text
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("files", "kept"),
     [

@@ -326,6 +326,7 @@ class Running:
         return self._call
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("where", ["key", "status", "inside"])
 def test_a_pickle_that_would_run_a_command_does_not(where: str, tmp_path: Path) -> None:
     proof = tmp_path / "it-ran"

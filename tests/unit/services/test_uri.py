@@ -178,6 +178,7 @@ def closed_port() -> Iterator[int]:
         yield reserved.getsockname()[1]
 
 
+@pytest.mark.external
 @pytest.mark.skipif(not shutil.which("psql"), reason="needs PostgreSQL (postgresql)")
 @pytest.mark.parametrize("kind", UriKind)
 def test_the_machines_own_psql_accepts_the_options(kind: UriKind, closed_port: int) -> None:

@@ -48,6 +48,7 @@ def test_only_known_names_with_harmless_values_are_public(name, value, public):
     assert is_public(name, value) == public
 
 
+@pytest.mark.external
 def test_docker_gets_the_value_in_its_environment(context, tmp_path):
     spec, docker = images.patroni_image(context), tmp_path / "docker"
     docker.write_text('#!/bin/sh\nprintf %s "$GITHUB_PAT" >&2; cat\n')

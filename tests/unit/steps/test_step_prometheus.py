@@ -191,6 +191,7 @@ def test_containers_are_removed_without_a_server(scenario: Scenario) -> None:
     assert set(scenario.apply()) == {Status.OK}
 
 
+@pytest.mark.external
 def test_reload_signals_the_containers_process() -> None:
     """The image has no shell, so the signal is sent from the host. The fake docker reports this process's PID."""
     script = f'docker() {{ [ "$4" = kbpg-prometheus ] && echo $$; }}; trap "echo heard; exit" HUP; {prometheus.HUP}'
