@@ -208,11 +208,11 @@ def compaction(ground: DrillCluster, target: str) -> None:
 def raft_leader(ground: DrillCluster) -> str:
     """Return the replica that leads Raft; where the leader does, another node leads first."""
     for _ in range(3):
-        answering = consensus_members.read_consensus(ground.site).responding_members
+        answering = consensus_members.read_consensus(ground.runtime).responding_members
         found = next(name for name, status in answering.items() if status.state == "leader")
         if found != ground.current_primary():
             return found
-        switchover(ground.site, leaving=found)
+        switchover(ground.runtime, leaving=found)
     raise SystemExit("Raft's leader is the cluster's, three times")
 
 

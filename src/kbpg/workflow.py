@@ -14,8 +14,8 @@ from pathlib import Path
 
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import KbpgError
 from kbpg.hosts.controller import LocalHost
@@ -41,8 +41,8 @@ class OpeningSession:
     command: str
     hosts: Mapping[str, Writer] = field(default_factory=dict)
 
-    def make_site(self) -> Site:
-        return make_cluster_site(
+    def make_runtime(self) -> Runtime:
+        return make_cluster_runtime(
             self.context, self.hosts, LocalHost(self.journal), lambda _, text: self.say(text)
         )
 

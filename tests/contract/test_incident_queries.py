@@ -71,7 +71,7 @@ def test_a_waiting_session_without_a_query_start_has_waited_no_time(servers, ses
         return [
             each
             for row in session.execute(queries.SESSIONS_QUERY)
-            if (each := queries.Session(*row)).blocked_by
+            if (each := queries.Backend(*row)).blocked_by
         ]
 
     session.execute("create table t ()")
@@ -93,7 +93,7 @@ def test_a_table_is_measured_against_its_own_maximum_age(servers, session):  # n
         )
         (table,) = (queries.OldTable(*row) for row in session.execute(queries.OLD_TABLES_QUERY))
         oldest = max(
-            (queries.Session(*row) for row in session.execute(queries.SESSIONS_QUERY)),
+            (queries.Backend(*row) for row in session.execute(queries.SESSIONS_QUERY)),
             key=lambda s: s.xid_age,
         )
         assert (table.name, table.maximum, oldest.pid) == ('public."T"', 10000, other.info.backend_pid)

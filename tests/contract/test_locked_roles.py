@@ -16,7 +16,7 @@ def converge(resource, session):
         return knowing({"db-1": {resource._node.key: node, resource._fact.key: rows}}, "cluster")
 
     assert resource.have(read()) != resource.want(read())
-    resource.execute = lambda site, *statements: [session.execute(each) for each in statements]
+    resource.execute = lambda runtime, *statements: [session.execute(each) for each in statements]
     resource.fix(SimpleNamespace(facts=read()), None)
     assert resource.have(read()) == resource.want(read())
 

@@ -57,14 +57,14 @@ class RestoreSimulation(Simulation):
         stamps = (STAMP.replace("00Z", f"{second:02}Z") for second in count())
         functions = {
             "call_agent": lambda host, request, *_: self.agent(host.name, request),
-            "run_agent_with_patroni_stopped": lambda site, host, request: self.agent(host, request),
-            "request_restart": lambda site, seconds: self.start_as_primary(site.place),
-            "await_replicas": lambda site: self.assert_replicas_stream(),
+            "run_agent_with_patroni_stopped": lambda runtime, host, request: self.agent(host, request),
+            "request_restart": lambda runtime, seconds: self.start_as_primary(runtime.place),
+            "await_replicas": lambda runtime: self.assert_replicas_stream(),
             "directory_timestamp": lambda: next(stamps),
             "resume_when_writable": resume_at_once,
             "_apply_step_collecting_failures": lambda *_: {},
-            "repair_service_file_owners": lambda site: None,
-            "restart_pending_replicas": lambda site: None,
+            "repair_service_file_owners": lambda runtime: None,
+            "restart_pending_replicas": lambda runtime: None,
             "has_placeholder": lambda *_: False,
             "add_placeholder_if_disk_full": lambda *_: False,
         }

@@ -13,7 +13,7 @@ from tests.fakes.small_cluster import DATABASES, PROXIES, context
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.facts import Facts, FactStore, NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.hosts.host import Output
 from kbpg.services.files import FileFact, FileState
@@ -37,7 +37,9 @@ class Simulation:
         self.killed = self.clients_paused = False
         self._lock = threading.RLock()
         self.hosts = {
-            host.name: FakeHost(host.name) for site in self.context.inventory.sites for host in site.hosts
+            host.name: FakeHost(host.name)
+            for runtime in self.context.inventory.sites
+            for host in runtime.hosts
         }
         for host in self.hosts.values():
             host.run(["mkdir", "-p", self.paths.state_dir, self.paths.patroni_dir, self.paths.haproxy_dir])
@@ -61,7 +63,7 @@ class Simulation:
     def status(self, host):
         return node_status(host, primary=host == "db-1")
 
-    def site(self):
+    def runtime(self):
         known = FactStore()
 
         def refresh(wanted):
@@ -69,7 +71,7 @@ class Simulation:
                 known.put(host, {fact.key: self.answer(host, fact) for fact in wanted[host]})
 
         facts = Facts(known, "cluster")
-        return Site("cluster", self.hosts, FakeHost(), self.context, facts, refresh, self.said.append)
+        return Runtime("cluster", self.hosts, FakeHost(), self.context, facts, refresh, self.said.append)
 
     def action(self, function):
         """Return `function` as something that only a living kbpg can do."""
@@ -95,7 +97,7 @@ class Simulation:
             SimpleNamespace(learn=lambda secrets: None),
         )
         self.monkeypatch.setattr(module, "open_session_with_spinner", lambda *_: nullcontext(session))
-        self.monkeypatch.setattr(module, "site_for_session", lambda *_: open_site(options))
+        self.monkeypatch.setattr(module, "runtime_for_session", lambda *_: open_site(options))
         invoke(line, options)
 
     @contextmanager
@@ -125,7 +127,7 @@ class Simulation:
             self.hosts[host].files[f"/opt/keybuzz/kbpg/{name}"] = FakeFile(text.encode())
 
 
-def resume_at_once(site, primary, clients, ends, waited, synchronous=True):
+def resume_at_once(runtime, primary, clients, ends, waited, synchronous=True):
     """Stands for `resume_when_writable`."""
     clients.resume_clients()
     waited.update(dict.fromkeys(clients.each, 1.0))

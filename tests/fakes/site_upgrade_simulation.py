@@ -65,7 +65,7 @@ class SiteUpgradeSimulation(UpgradeSimulation):
         self.standby_data, self.down = dict.fromkeys(self.standby_context.db_names, 16), set()
         super().__init__(monkeypatch, source)
         self.routes["far-px"] = 16
-        monkeypatch.setattr(sides, "make_cluster_site", lambda context, *_: self.site(context))
+        monkeypatch.setattr(sides, "make_cluster_runtime", lambda context, *_: self.runtime(context))
         monkeypatch.setattr(SiteCluster, "reports", lambda cluster: self.reports(cluster))
         monkeypatch.setattr(SiteCluster, "await_writable", lambda _: self.primaries[17])
         self.simulate(check, standby_obstacles=lambda _: [])
@@ -73,60 +73,61 @@ class SiteUpgradeSimulation(UpgradeSimulation):
         self.simulate(standby, apply_stages=self.apply_at_standby)
         self.simulate(upgrade, is_standby_leader=lambda *_: False)
 
-    def site(self, context=None):
+    def runtime(self, context=None):
         context = context or self.context
         names = {host.name for host in context.inventory.hosts} - self.down
-        return replace(super().site(), context=context, hosts={name: self.hosts[name] for name in names})
+        return replace(super().runtime(), context=context, hosts={name: self.hosts[name] for name in names})
 
     def standby_site(self):
         inventory = self.standby_context.inventory
         versions = inventory.versions.model_copy(update={"postgresql": self.inventory_version})
-        return self.site(
+        return self.runtime(
             replace(self.standby_context, inventory=inventory.model_copy(update={"versions": versions}))
         )
 
     def upgrade(self, arguments, *, at_standby=False):
         def open_session(options, *_):
             is_source = options.chosen == self.context.inventory.path
-            return nullcontext(self.open_site(options, self.site if is_source else self.standby_site))
+            return nullcontext(self.open_site(options, self.runtime if is_source else self.standby_site))
 
         self.monkeypatch.setattr(cli_sites, "open_session_with_spinner", open_session)
-        self.monkeypatch.setattr(cli_sites, "site_for_session", lambda site, _: site)
+        self.monkeypatch.setattr(cli_sites, "runtime_for_session", lambda runtime, _: runtime)
         chosen = (self.standby_context if at_standby else self.context).inventory.path
         return invoke(f"upgrade {arguments}", Options(chosen=chosen, yes=True, capabilities=CAPABILITIES))
 
     def refusal(self, doing, context=None):
         """Return why the session refuses this command at the standby, whose hosts are all reachable."""
         context = context or self.standby_context
-        site = replace(super().site(), context=context)
-        context = serving_context(context, read_state_files(site))
+        runtime = replace(super().runtime(), context=context)
+        context = serving_context(context, read_state_files(runtime))
         try:
             HOOKS.before_command(
-                SimpleNamespace(context=context, make_site=lambda: site, command=doing), declared_needs(doing)
+                SimpleNamespace(context=context, make_runtime=lambda: runtime, command=doing),
+                declared_needs(doing),
             )
         except Refused as error:
             return error.message
         return None
 
-    def findings(self, site):
+    def findings(self, runtime):
         """Return the upgrade's findings at this site, by id."""
-        facts = read_state_files(site)
-        snapshot = Snapshot(serving_context(site.context, facts), facts, [])
+        facts = read_state_files(runtime)
+        snapshot = Snapshot(serving_context(runtime.context, facts), facts, [])
         return {each.id: each for check in MIGRATION_CHECKS for each in check.collect_findings(snapshot)}
 
     def reports(self, cluster):
         is_standby = cluster.name == "far"
         streaming = set(self.standby_data.values()) <= self.primaries.keys()
         report = SiteReport(standby=is_standby, leader=True, writable=not is_standby, streaming=streaming)
-        return {name: report for name in cluster.site.context.db_names if name in cluster.site.hosts}
+        return {name: report for name in cluster.runtime.context.db_names if name in cluster.runtime.hosts}
 
-    def apply_at_standby(self, site, step):
+    def apply_at_standby(self, runtime, step):
         if step == 3:
-            self.routes["far-px"] = site.context.serving_major
+            self.routes["far-px"] = runtime.context.serving_major
         if step == 2:
             assert set(self.data.values()) == {17}, "a new standby would clone either version"
-            assert set(self.standby_data.values()) <= {0, major_of(site)}
-            self.standby_data = dict.fromkeys(self.standby_data, major_of(site))
+            assert set(self.standby_data.values()) <= {0, major_of(runtime)}
+            self.standby_data = dict.fromkeys(self.standby_data, major_of(runtime))
 
     def execute(self, host, argv):
         if host not in self.standby_data:

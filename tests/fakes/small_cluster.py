@@ -12,7 +12,7 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.model import Credentials
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
-from kbpg.engine.model import ABSENT, Change, Impact, Placed, Resource, Site, Stage, Step, Want
+from kbpg.engine.model import ABSENT, Change, Impact, Placed, Resource, Runtime, Stage, Step, Want
 from kbpg.engine.run import Run
 from kbpg.hosts.host import DEFAULT_TIMEOUT, Output, ShellQuery, Writer
 from kbpg.inventory.load import parse
@@ -114,7 +114,7 @@ def put(host: FakeHost, **values: str) -> None:
     host.files |= {path(name): FakeFile(value.encode()) for name, value in values.items()}
 
 
-Fix = Callable[[Site, Change], None]
+Fix = Callable[[Runtime, Change], None]
 
 
 class Value(Resource):
@@ -147,14 +147,14 @@ class Value(Resource):
     def impact(self, change: Change, facts: Facts) -> Impact:
         return self._impact
 
-    def fix(self, site: Site, change: Change) -> None:
-        self.places.append(site.place)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        self.places.append(runtime.place)
         if self._fix:
-            self._fix(site, change)
+            self._fix(runtime, change)
         else:
-            site.host.write(path(self.name), self.wanted.encode(), owner="0:0", mode=0o644)
+            runtime.host.write(path(self.name), self.wanted.encode(), owner="0:0", mode=0o644)
 
-    def failure_details(self, site: Site) -> list[str]:
+    def failure_details(self, runtime: Runtime) -> list[str]:
         return self._evidence
 
 
@@ -171,7 +171,7 @@ def run(on: Mapping[str, Writer], limit: Iterable[str] = (), settings: str = "")
     return Run(limited, on, FakeHost("controller"))
 
 
-def site(
+def runtime(
     place: str,
     on: Mapping[str, Writer],
     answers: Mapping[str, Mapping[str, object]] | None = None,
@@ -180,15 +180,17 @@ def site(
     settings: str = "",
     controller: Writer | None = None,
     said: list[str] | None = None,
-) -> Site:
-    """Return the `Site` that a fix gets at `place`, with the facts in `answers` (by host and key)."""
+) -> Runtime:
+    """Return the `Runtime` that a fix gets at `place`, with the facts in `answers` (by host and key)."""
     facts = knowing(answers or {}, place)
     notes = said if said is not None else []
-    return Site(place, on, controller or FakeHost("controller"), context(settings), facts, look, notes.append)
+    return Runtime(
+        place, on, controller or FakeHost("controller"), context(settings), facts, look, notes.append
+    )
 
 
-def looking(on: Mapping[str, Writer], given: Context, seen: Callable[[str], Mapping[str, object]]) -> Site:
-    """Return the cluster's `Site` on these hosts. Every query to a host is answered from `seen`."""
+def looking(on: Mapping[str, Writer], given: Context, seen: Callable[[str], Mapping[str, object]]) -> Runtime:
+    """Return the cluster's `Runtime` on these hosts. Every query to a host is answered from `seen`."""
     knowledge = FactStore()
 
     def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
@@ -196,7 +198,7 @@ def looking(on: Mapping[str, Writer], given: Context, seen: Callable[[str], Mapp
             knowledge.put(name, seen(name))
 
     facts = Facts(knowledge, "cluster")
-    return Site("cluster", on, FakeHost("controller"), given, facts, look, lambda text: None)
+    return Runtime("cluster", on, FakeHost("controller"), given, facts, look, lambda text: None)
 
 
 def knowing(answers: Mapping[str, Mapping[str, object]], here: str) -> Facts:

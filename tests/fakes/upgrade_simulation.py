@@ -21,8 +21,8 @@ from kbpg.services.haproxy import routing_map_entry
 from kbpg.services.patroni import ConfigFact
 
 
-def major_of(site):
-    return site.context.inventory.versions.postgresql
+def major_of(runtime):
+    return runtime.context.inventory.versions.postgresql
 
 
 class UpgradeSimulation(Simulation):
@@ -69,7 +69,7 @@ class UpgradeSimulation(Simulation):
             prepare_conversion=lambda old, new, host, _, replica: self.action(
                 lambda: self.convert(host, replica)
             ),
-            end_conversion=lambda site, host: self.data[host],
+            end_conversion=lambda runtime, host: self.data[host],
             start_node=self.start_node,
             remove_container_keeping_log=lambda *_: nullcontext(),
         )
@@ -78,9 +78,9 @@ class UpgradeSimulation(Simulation):
             "apply_stages",
             "_await_replay",
             "_replace_lost_slots",
-            choose_first_host=lambda site, in_place: "db-1" if in_place else "db-3",
+            choose_first_host=lambda runtime, in_place: "db-1" if in_place else "db-3",
             _create_slots=lambda sides, major: self.slots.add(major),
-            _drop_slots=lambda site: self.slots.discard(major_of(site)),
+            _drop_slots=lambda runtime: self.slots.discard(major_of(runtime)),
         )
 
         self.simulate(
@@ -90,19 +90,19 @@ class UpgradeSimulation(Simulation):
             ),
         )
 
-    def open_site(self, options, make_site=None):
+    def open_site(self, options, make_runtime=None):
         """Do what every session that takes the lock does."""
-        site = (make_site or self.site)()
-        opening = SimpleNamespace(make_site=lambda: site, say=self.said.append)
-        cutover.unfinished(site.context, options).finish(opening)
-        site.context = serving_context(site.context, read_state_files(site))
-        return site
+        runtime = (make_runtime or self.runtime)()
+        opening = SimpleNamespace(make_runtime=lambda: runtime, say=self.said.append)
+        cutover.unfinished(runtime.context, options).finish(opening)
+        runtime.context = serving_context(runtime.context, read_state_files(runtime))
+        return runtime
 
     def upgrade(self, arguments):
         self.run_command(sites, f"upgrade {arguments}", self.open_site)
 
-    def write_through_proxies(self, site):
-        self.assert_serves(major_of(site), self.routes.keys() & site.hosts.keys())
+    def write_through_proxies(self, runtime):
+        self.assert_serves(major_of(runtime), self.routes.keys() & runtime.hosts.keys())
 
     def assert_serves(self, major, proxies=None):
         assert (
@@ -150,10 +150,10 @@ class UpgradeSimulation(Simulation):
             self.published.add(17)
             self.subscribed.discard(17)
 
-    def start_node(self, site, host):
-        assert self.data[host] in (0, major_of(site))
-        assert major_of(site) in self.primaries
-        self.data[host] = major_of(site)
+    def start_node(self, runtime, host):
+        assert self.data[host] in (0, major_of(runtime))
+        assert major_of(runtime) in self.primaries
+        self.data[host] = major_of(runtime)
 
     def agent(self, host, request, *_):
         command = request.command

@@ -19,7 +19,7 @@ from kbpg.engine import gather
 from kbpg.engine.compare import compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, SqlFact
-from kbpg.engine.model import CLUSTER, Site
+from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
@@ -96,7 +96,7 @@ class RealCluster:
                 if compared.change is None:
                     continue
                 found[placed.resource.id] = compared.lines
-                placed.resource.fix(self._site(wanted, knowledge), compared.change)
+                placed.resource.fix(self._runtime(wanted, knowledge), compared.change)
                 again = compare(placed, Facts(self._known(asked), CLUSTER))
                 assert again.change is None, (placed.resource.id, again.lines)
         return found
@@ -113,9 +113,9 @@ class RealCluster:
                 )
         return knowledge
 
-    def _site(self, wanted: Context, knowledge: FactStore) -> Site:
+    def _runtime(self, wanted: Context, knowledge: FactStore) -> Runtime:
         facts = Facts(knowledge, CLUSTER)
-        return Site(
+        return Runtime(
             CLUSTER,
             self.hosts,
             FakeHost("controller"),

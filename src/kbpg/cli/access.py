@@ -18,10 +18,10 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
-from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, runtime_for_session
 from kbpg.credentials import client_certificates
 from kbpg.credentials.client_certificates import ClientCertificate, ClientCertificates
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, NotConverged, UsageError, describe_os_error
 from kbpg.inventory.access_rules import certificate_roles, default_database
@@ -140,17 +140,17 @@ def list_certificates(ctx: typer.Context) -> None:
     with open_all_sites(options) as sites, ExitStack() as stack:
         console, known = sites.console, ClientCertificates()
         for target in sites.targets:
-            site = target.connection
+            runtime = target.connection
             if not sites.is_pair:
                 opening = open_session_with_spinner(
                     options, console, "access certificates", READ_REACHABLE_HOSTS
                 )
-                site = site_for_session(stack.enter_context(opening), console)
-            if site:
-                known |= read_known(site)
+                runtime = runtime_for_session(stack.enter_context(opening), console)
+            if runtime:
+                known |= read_known(runtime)
             missing = (
-                [n for n in site.context.proxy_names if n not in site.hosts]
-                if site
+                [n for n in runtime.context.proxy_names if n not in runtime.hosts]
+                if runtime
                 else [f"site {target.name}"]
             )
             for name in missing:
@@ -196,13 +196,13 @@ class _Proxies:
 
     sites: AllSites
     sessions: Mapping[str, Session]
-    connections: Mapping[str, Site]
+    connections: Mapping[str, Runtime]
     """They keep the lists that `read_known` has read: one that could not be read is never replaced."""
 
     def read_known(self) -> ClientCertificates:
         known = ClientCertificates()
-        for site in self.connections.values():
-            known |= read_known(site)
+        for runtime in self.connections.values():
+            known |= read_known(runtime)
         return known
 
     def publish(
@@ -238,7 +238,7 @@ def _lock_proxies(sites: AllSites, doing: str, needs: Needs) -> Iterator[_Proxie
                 opening = open_session_with_spinner(options, sites.console, doing, needs)
                 sessions[target.name] = stack.enter_context(opening)
         sites.require_any()
-        connections = {name: site_for_session(each, sites.console) for name, each in sessions.items()}
+        connections = {name: runtime_for_session(each, sites.console) for name, each in sessions.items()}
         yield _Proxies(sites, sessions, connections)
 
 

@@ -12,7 +12,7 @@ from kbpg.cli.console import Console, Line, Style, truncate, with_leading_blank_
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_table
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster.assessment.state import format_bytes
 from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.options import Options
@@ -51,7 +51,7 @@ def top(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "top", READ_REACHABLE_HOSTS) as session:
-            found = list_active_sessions(site_for_session(session, console))
+            found = list_active_sessions(runtime_for_session(session, console))
         if options.json:
             console.print_json({"sessions": [asdict(each) for each in found]})
         else:
@@ -84,7 +84,7 @@ def queries(
     _require_sort_order(by)
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "queries", READ_REACHABLE_HOSTS) as session:
-            found = list_top_statements(site_for_session(session, console), by, last, internal=internal)
+            found = list_top_statements(runtime_for_session(session, console), by, last, internal=internal)
         document = {"by": by, "statements": [asdict(each) for each in found]}
         console.report(document, _format_statement_statistics(found, whole=bool(options.verbose)))
 
@@ -100,7 +100,7 @@ def reset_queries(
     _require_sort_order(by)
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "queries", RESET_NEEDS) as session:
-            reset_statement_stats(site_for_session(session, console))
+            reset_statement_stats(runtime_for_session(session, console))
         console.report({"by": by, "statements": []}, [Line("the statistics were reset", Style.GOOD)])
 
 

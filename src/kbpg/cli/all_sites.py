@@ -11,9 +11,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.session_setup import CONNECT_DEADLINE, peer_options, site_for_session
+from kbpg.cli.session_setup import CONNECT_DEADLINE, peer_options, runtime_for_session
 from kbpg.cluster.combined_sites import await_replay
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
@@ -39,7 +39,7 @@ class Target:
     options: Options
     role: SiteRole | None = None
     obstacle: str | None = None
-    connection: Site | None = None
+    connection: Runtime | None = None
 
     @property
     def name(self) -> str:
@@ -187,7 +187,7 @@ class AllSites:
         return {"pending": pending} if self.is_pair else {}
 
     def _update_hosts(
-        self, update: Callable[[Site, SharedChange], list[HostError]], change: SharedChange
+        self, update: Callable[[Runtime, SharedChange], list[HostError]], change: SharedChange
     ) -> None:
         installed = (each for each in self.targets if each.role or each is self.source)
         for connection in filter(None, (each.connection for each in installed)):
@@ -235,16 +235,16 @@ def connect_site(target: Target, console: Console, stack: ExitStack) -> Target:
     talk = UserInteraction(console.prompter)
     session = stack.enter_context(open_session(options, "site roles", READ_FOR_DIAGNOSIS, talk))
     target.options.mask = options.mask
-    site = site_for_session(session, console)
-    role = read_site_role(site)
+    runtime = runtime_for_session(session, console)
+    role = read_site_role(runtime)
     obstacles = [error.message for error in session.unreachable.values()]
     if role is SiteRole.FENCED:
         obstacles.append(f"site {target.name} is fenced: run {target.command('site', 'rejoin')}")
-    return replace(target, role=role, obstacle="\n".join(obstacles) or None, connection=site)
+    return replace(target, role=role, obstacle="\n".join(obstacles) or None, connection=runtime)
 
 
-def read_site_role(site: Site) -> SiteRole | None:
-    roles = (hooks.site_role(site) for hooks in site.context.capabilities.hooks(StatusHooks))
+def read_site_role(runtime: Runtime) -> SiteRole | None:
+    roles = (hooks.site_role(runtime) for hooks in runtime.context.capabilities.hooks(StatusHooks))
     return next(filter(None, roles), None)
 
 

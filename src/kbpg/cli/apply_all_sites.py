@@ -16,7 +16,8 @@ from kbpg.engine.model import Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit, KbpgError
-from kbpg.services.site_changes import WHOLE_INVENTORY, SharedChange, SiteRole, read_pending_changes
+from kbpg.inventory.topology import SiteRole
+from kbpg.services.site_changes import WHOLE_INVENTORY, SharedChange, read_pending_changes
 
 
 def run_at_each_site(sites: AllSites, change: SharedChange, run: Callable[[Target], Applied]) -> int:
@@ -116,9 +117,9 @@ def report_other_site(options: Options, steps: Sequence[Step]) -> None:
         _report_recorded_changes(sites)
         other = next(target for target in sites.targets if target is not sites.own)
         reason = other.obstacle
-        site = other.connection
-        if site and not reason:
-            report = Run(site.context, site.hosts, site.controller).plan(steps)
+        runtime = other.connection
+        if runtime and not reason:
+            report = Run(runtime.context, runtime.hosts, runtime.controller).plan(steps)
             differing = report.outcomes_with_status(Status.DIFFERS)
             if changes := [each for each in differing if not each.resource.startswith("probe:")]:
                 count = output.format_count(len(changes), "pending change")
@@ -131,7 +132,7 @@ def report_other_site(options: Options, steps: Sequence[Step]) -> None:
 def _report_recorded_changes(sites: AllSites) -> bool:
     """Print the changes that the hosts list as pending, and return whether there are any."""
     connections = filter(None, (target.connection for target in sites.targets))
-    changes = dict.fromkeys(change for site in connections for change in read_pending_changes(site))
+    changes = dict.fromkeys(change for runtime in connections for change in read_pending_changes(runtime))
     for change in changes:
         command = sites.own.command(*change.command)
         sites.console.log_line(f"pending at one site: {change.description}; run {command}", Style.WARNING)

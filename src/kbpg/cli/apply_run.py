@@ -9,7 +9,7 @@ from typing import Any
 
 from kbpg.cli import output
 from kbpg.cli.console import Console
-from kbpg.cli.output import Progress
+from kbpg.cli.output import StepPrinter
 from kbpg.cli.records import run_and_record
 from kbpg.cli.session_setup import confirm_switchover
 from kbpg.cli.step_preparation import StepPreparation
@@ -59,7 +59,7 @@ class ApplyRun:
     """Removed hosts, a consensus migration, and the changes that preceded it."""
 
     def __post_init__(self) -> None:
-        self.listener = Progress(self.console)
+        self.listener = StepPrinter(self.console)
 
     def create_engine(self, context: Context) -> Run:
         return Run(

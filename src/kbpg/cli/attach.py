@@ -18,7 +18,7 @@ from kbpg.cli.options import command_group, single_host_name
 from kbpg.cli.session_setup import open_cli_session
 from kbpg.cli.status import STATUS_CONNECT_DEADLINE
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, Refused
 from kbpg.hosts.attached import run_attached, run_in_terminal
@@ -57,8 +57,8 @@ def _find_primary(session: Session) -> str:
     """Return the name of the primary. Raises `Refused` if none is found."""
     context = session.context
     node = NodeFact(context.inventory.ports.patroni)
-    site = make_cluster_site(context, session.hosts, session.controller)
-    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    runtime = make_cluster_runtime(context, session.hosts, session.controller)
+    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
     try:
         return primary_from_facts(facts, node, context.db_names)
     except NotKnown as reason:

@@ -17,12 +17,12 @@ from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_co
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import CONFIG_SET_LIMIT_HINT, command_group, secrets_in_assignments
-from kbpg.cli.output import Progress, suggested_command
-from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
+from kbpg.cli.output import StepPrinter, suggested_command
+from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, runtime_for_session
 from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Impact, Status
 from kbpg.engine.options import Options
 from kbpg.engine.preparation import ExplainUnreachable
@@ -66,7 +66,7 @@ def show(ctx: typer.Context) -> None:
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "config show", READ_REACHABLE_HOSTS) as session:
             found = config.compare_config_with_inventory(
-                site_for_session(session, console), list(session.unreachable)
+                runtime_for_session(session, console), list(session.unreachable)
             )
         console.report(found.to_json(), format_settings_comparison(found))
     raise typer.Exit(int(Exit.OK if found.matches_inventory else Exit.DIFFERS))
@@ -155,7 +155,7 @@ def _prepare_updates(
         update = _SettingsUpdate(target, session, sites.console, inventory, settings, limits)
         update.prepare(edit, written=any(each.corrected for each in updates))
         if sites.is_pair and target is sites.source:
-            limits = standby_first.growing_limits(update.site)
+            limits = standby_first.growing_limits(update.runtime)
         updates.insert(0, update)
     sites.require_any()
     sites.require_standby_for(limits)
@@ -227,10 +227,10 @@ class _SettingsUpdate:
         limits: Mapping[str, int],
     ) -> None:
         self.target, self._session, self._console, self._wanted = target, session, console, wanted
-        self._progress = Progress(console)
+        self._progress = StepPrinter(console)
         self._old = session.context
         self._new = replace(session.context, inventory=inventory)
-        self.site = make_cluster_site(
+        self.runtime = make_cluster_runtime(
             self._new, session.hosts, session.controller, self._progress.report_progress
         )
         self._steps = config.steps_for_settings(wanted) if wanted else ()
@@ -243,10 +243,10 @@ class _SettingsUpdate:
     def prepare(self, edit: Edit, *, written: bool) -> None:
         """Raises `KbpgError` if the values are invalid, or the cluster is not ready for them."""
         correct = partial(
-            config.correct_startup_parameters, self.site, _without_rollback(edit) if written else edit
+            config.correct_startup_parameters, self.runtime, _without_rollback(edit) if written else edit
         )
         try:
-            self._trials = config.validate_settings(self.site, self._wanted)
+            self._trials = config.validate_settings(self.runtime, self._wanted)
         except NotConverged:  # there may be no primary because of the value that is being replaced
             self.corrected = correct()
             if not self.corrected:
@@ -256,11 +256,11 @@ class _SettingsUpdate:
             self.corrected = not plan.has_failures and correct()
             self._require_no_obstacles(() if self.corrected else obstacles)
         if any(outcome.impact is Impact.SWITCHOVER for outcome in plan.outcomes):
-            confirm_switchover(self.target.options, self._console, self.site)
+            confirm_switchover(self.target.options, self._console, self.runtime)
 
     def apply(self, edit: Edit, *, written: bool) -> ApplyResult:
         self._applied = config.apply_with_rollback(
-            self.site,
+            self.runtime,
             edit,
             (*self._steps, *self._raising),
             lambda: self._create_run(self._new),
@@ -275,7 +275,7 @@ class _SettingsUpdate:
     def verify(self, edit: Edit) -> tuple[dict[str, Any], list[Line]]:
         """Return the result as JSON and as text."""
         self._console.show_spinner("verifying the settings")
-        verified = config.verify_effective_settings(self.site, self._trials)
+        verified = config.verify_effective_settings(self.runtime, self._trials)
         plan = self._create_run(self._new, quiet=True).plan(all_steps(self._new.capabilities))
         left = plan.outcomes_with_status(Status.DIFFERS, Status.UNKNOWN, Status.FAILED)
         return self._result_to_json(edit, self._applied, verified, left), self._format_result(

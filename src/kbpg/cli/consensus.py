@@ -13,10 +13,10 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster import consensus_members
 from kbpg.credentials.model import SERVICE_SECRETS
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, Refused, UsageError
 from kbpg.inventory.load import load
@@ -48,7 +48,7 @@ def status(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "consensus status", READ_REACHABLE_HOSTS) as session:
-            found = consensus_members.read_consensus(site_for_session(session, console))
+            found = consensus_members.read_consensus(runtime_for_session(session, console))
         console.report(found.to_json(), format_members(found))
     raise typer.Exit(int(Exit.OK if found.is_healthy else Exit.FAILED))
 
@@ -73,7 +73,7 @@ def remove_member(
                 f"remove {address} from the consensus store? if that host comes back, it has to join again"
             )
             require_confirmation(options, console, question, "nothing was removed")
-            found = consensus_members.remove_member(site_for_session(session, console), address)
+            found = consensus_members.remove_member(runtime_for_session(session, console), address)
         done = Line(f"removed {address} from the {found.title} cluster", Style.GOOD)
         console.report({"removed": address, **found.to_json()}, [done, Line(), *format_members(found)])
 
@@ -116,10 +116,10 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
         inventory.require_db_host(inventory.host(name).name)
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "consensus rebuild", CHANGE_STORE_NEEDS) as session:
-            site = site_for_session(session, console)
-            work = store_operations(site).plan_rebuild(without)
+            runtime = runtime_for_session(session, console)
+            work = store_operations(runtime).plan_rebuild(without)
             if isinstance(work, RebuildPlan):
-                return _rebuild_empty(options, console, site, work, without)
+                return _rebuild_empty(options, console, runtime, work, without)
             before = work.read_state()
             console.stop_spinner()
             console.log(format_rebuild_plan(before))
@@ -128,7 +128,7 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
                 raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
             console.show_spinner("consensus rebuild")
             leader = work.run(_recheck_after_confirmation(work, before))
-            found = consensus_members.read_consensus(site)
+            found = consensus_members.read_consensus(runtime)
         done = Line(f"{leader} is the primary, and the other nodes have joined it", Style.GOOD)
         console.report({"leader": leader, **found.to_json()}, [done, Line(), *format_members(found)])
         if not options.json:
@@ -137,10 +137,10 @@ def rebuild_store(options: Options, without: tuple[str, ...]) -> int:
 
 
 def _rebuild_empty(
-    options: Options, console: Console, site: Site, plan: RebuildPlan, without: tuple[str, ...]
+    options: Options, console: Console, runtime: Runtime, plan: RebuildPlan, without: tuple[str, ...]
 ) -> int:
     console.stop_spinner()
-    lines = [*format_members(consensus_members.read_consensus(site)), Line()]
+    lines = [*format_members(consensus_members.read_consensus(runtime)), Line()]
     lines += [Line("the members' data is moved aside, and they start empty")] * plan.reset
     lines.append(Line(f"{plan.primary} will be the primary, and write the cluster's keys again"))
     if without:
@@ -150,15 +150,15 @@ def _rebuild_empty(
     if not options.yes:
         if not _prompt_for_confirmation_word():
             raise Refused("nothing was changed", hint="use --yes to proceed without confirmation")
-        now = store_operations(site).plan_rebuild(without)  # a host may have come back meanwhile
+        now = store_operations(runtime).plan_rebuild(without)  # a host may have come back meanwhile
         if not isinstance(now, RebuildPlan):
             raise Refused("nothing was changed: the store's state has changed", hint="run the command again")
         plan = now
-    promoted = store_rebuild.rebuild(site, plan)
-    found = consensus_members.read_consensus(site)
+    promoted = store_rebuild.rebuild(runtime, plan)
+    found = consensus_members.read_consensus(runtime)
     result = Line(f"{plan.primary} is the primary", Style.GOOD)
     if not promoted:
-        command = "kbpg apply-all" + (f" --host {','.join(site.hosts)}" if without else "")
+        command = "kbpg apply-all" + (f" --host {','.join(runtime.hosts)}" if without else "")
         result = Line(f"there is no primary until {plan.primary} is started: {command}", Style.WARNING)
     document = {"leader": plan.primary if promoted else None, **found.to_json()}
     console.report(document, [*format_members(found), result])

@@ -8,8 +8,8 @@ from dataclasses import replace
 
 from kbpg import steps
 from kbpg.cli.apply_run import ApplyRun, RunPhase
-from kbpg.cli.output import Progress
-from kbpg.cli.session_setup import confirm_switchover, site_for_session
+from kbpg.cli.output import StepPrinter
+from kbpg.cli.session_setup import confirm_switchover, runtime_for_session
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
@@ -85,9 +85,9 @@ class _StoreChange:
 
     def prepare_new_store(self, run: ApplyRun) -> None:
         _start_new_report(run)
-        confirm_switchover(run.options, run.console, site_for_session(run.session, run.console))
+        confirm_switchover(run.options, run.console, runtime_for_session(run.session, run.console))
         context = with_store(self._context, self._desired)
-        engine = Run(context, run.session.hosts, run.session.controller, Progress(run.console))
+        engine = Run(context, run.session.hosts, run.session.controller, StepPrinter(run.console))
         run.report = engine.apply(PREPARATION)
 
     def migrate(self, run: ApplyRun) -> None:
@@ -95,8 +95,8 @@ class _StoreChange:
         _start_new_report(run)
         started = time.monotonic()
         outcome = migration_outcome(run.session, self._record, Status.CHANGED)
-        site = site_for_session(run.session, run.console)
-        self._record = Migration(site, self._record, self._record.leaving or self._desired).run()
+        runtime = runtime_for_session(run.session, run.console)
+        self._record = Migration(runtime, self._record, self._record.leaving or self._desired).run()
         run.earlier_changes.append(replace(outcome, seconds=time.monotonic() - started))
         context = with_store(self._context, self._record.store)
         run.session = replace(run.session, context=context, known=FactStore())

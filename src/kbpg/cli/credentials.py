@@ -14,7 +14,6 @@ from typing import Annotated, Any
 
 import typer
 
-from kbpg import phases
 from kbpg.cli import credentials_files, output
 from kbpg.cli.all_sites import AllSites, Target, open_all_sites, whole_system_command
 from kbpg.cli.apply import connect_and_apply
@@ -23,7 +22,7 @@ from kbpg.cli.apply_run import Applied, ApplyRequest
 from kbpg.cli.console import Console, Line, Style, print_unmasked
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import ROTATION_NEEDS_ALL_HOSTS, command_group
-from kbpg.cli.output import Progress, format_skipped_hosts
+from kbpg.cli.output import StepPrinter, format_skipped_hosts
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner
 from kbpg.cluster.combined_sites import await_replay
 from kbpg.cluster.pooler_pause import PauseOptions
@@ -38,8 +37,8 @@ from kbpg.credentials.model import USERS, Credentials, ExtraSecrets, all_secrets
 from kbpg.credentials.rotation import RESUME_COMMAND, ROTATABLE_PASSWORDS, ROTATED_SEPARATELY
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Site, Step
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Runtime, Step
 from kbpg.engine.options import Options
 from kbpg.engine.preparation import ExplainUnreachable
 from kbpg.engine.run import Run
@@ -51,6 +50,7 @@ from kbpg.operations import credential_recovery, password_rotation
 from kbpg.operations.credential_recovery import APP_PASSWORD, RecoveredSecrets
 from kbpg.operations.password_rotation import PasswordRotationPhase, RotatingSite
 from kbpg.operations.raft_password import raft_rotation_blockers
+from kbpg.phases import Progress
 from kbpg.secret import MASK, Secret
 from kbpg.services.site_changes import SharedChange
 from kbpg.session import Session, UserInteraction, open_session, read_context
@@ -255,8 +255,8 @@ def _read_credentials_from_hosts(console: Console, options: Options, context: Co
     with open_session(
         options, "credentials recover", READ_LOST_FILES, UserInteraction(console.prompter)
     ) as session:
-        site = make_cluster_site(context, session.hosts, session.controller)
-        seen = credential_recovery.read_secrets_from_hosts(site)
+        runtime = make_cluster_runtime(context, session.hosts, session.controller)
+        seen = credential_recovery.read_secrets_from_hosts(runtime)
         away = format_skipped_hosts(session.unreachable)
     console.stop_spinner()
     console.log(away)
@@ -420,10 +420,10 @@ class _RotationRunner:
         assert found is not None  # noqa: S101 (the session was opened with `credentials_exist`)
         self._sites, self._sessions, self._console = sites, sessions, sites.console
         self._old = found
-        self._progress = Progress(sites.console)
+        self._progress = StepPrinter(sites.console)
         self._credentials = sessions[0].context.credentials
         self._resumed = False
-        self._phases = phases.Progress(self._console.log_line)
+        self._phases = Progress(self._console.log_line)
 
     def rotate_and_report(self, names: Sequence[str], *, cut: bool) -> int:
         """Finish any interrupted rotation, rotate the remaining `names`, print the result, return the exit code."""
@@ -437,7 +437,7 @@ class _RotationRunner:
             parts = rotation.split_into_batches([name for name in names if name not in rotated])
             if any(ROTATED_SEPARATELY in part for part in parts):
                 for session in self._sessions:
-                    self._require_no_obstacles(raft_rotation_blockers(self._create_site(session)), rotated)
+                    self._require_no_obstacles(raft_rotation_blockers(self._create_runtime(session)), rotated)
             for part in parts:
                 proven += self._apply_new_passwords(self._begin_rotation(part, rotated), cut=cut)
                 rotated += part
@@ -467,7 +467,7 @@ class _RotationRunner:
         held = rotation.acquire_rotation_lock(new)
         try:
             sites = [
-                RotatingSite(self._create_site(each), partial(self._apply_steps, each))
+                RotatingSite(self._create_runtime(each), partial(self._apply_steps, each))
                 for each in self._sessions
             ]
             names = rotation.changed_variables(self._old, new)
@@ -513,9 +513,9 @@ class _RotationRunner:
     def _begin_rotation(self, names: Sequence[str], rotated: Sequence[str]) -> ParsedCredentialsFile:
         """Write the new file if the cluster matches the old one. Otherwise raise `Refused` and change nothing."""
         self._console.show_spinner("checking the cluster's health")
-        source, *standbys = sites = [self._create_site(session) for session in self._sessions]
-        for site in sites:
-            report = Run(site.context, site.hosts, site.controller).plan(ALL_ROTATION_STEPS)
+        source, *standbys = runtimes = [self._create_runtime(session) for session in self._sessions]
+        for runtime in runtimes:
+            report = Run(runtime.context, runtime.hosts, runtime.controller).plan(ALL_ROTATION_STEPS)
             self._require_no_obstacles(password_rotation.rotation_blockers(report), rotated)
         try:
             await_replay(source, standbys)
@@ -539,8 +539,8 @@ class _RotationRunner:
     def _context(self, session: Session) -> Context:
         return replace(session.context, credentials=self._credentials)
 
-    def _create_site(self, session: Session) -> Site:
-        return make_cluster_site(
+    def _create_runtime(self, session: Session) -> Runtime:
+        return make_cluster_runtime(
             self._context(session), session.hosts, session.controller, self._progress.report_progress
         )
 

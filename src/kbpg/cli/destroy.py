@@ -11,8 +11,8 @@ import typer
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, site_for_session
-from kbpg.engine.model import Site
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session, runtime_for_session
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.inventory.model import Inventory
@@ -116,21 +116,23 @@ class Target:
         return lines
 
 
-def _read_target(site: Site) -> Target:
-    identities = (hooks.site_identity(site) for hooks in site.context.capabilities.hooks(OperationHooks))
-    return Target(site.context.inventory, next(filter(None, identities), None))
+def _read_target(runtime: Runtime) -> Target:
+    identities = (
+        hooks.site_identity(runtime) for hooks in runtime.context.capabilities.hooks(OperationHooks)
+    )
+    return Target(runtime.context.inventory, next(filter(None, identities), None))
 
 
 def _confirm_and_destroy(
     session: Session, console: Console, options: Options, wanted: RemovalOptions, confirm: str | None
 ) -> tuple[Target, RemovedItems]:
-    site = site_for_session(session, console)
+    runtime = runtime_for_session(session, console)
     console.show_spinner("reading the hosts")
-    before, target = uninstall.read_state_before_removal(site), _read_target(site)
+    before, target = uninstall.read_state_before_removal(runtime), _read_target(runtime)
     console.stop_spinner()
     console.log(format_removal_plan(session, before, wanted))
     console.log([Line(text, Style.WARNING) for text in target.describe_site()])
-    if refusal := why_not_destroy(site, before, wanted):
+    if refusal := why_not_destroy(runtime, before, wanted):
         raise refusal
     if wanted.with_data:
         confirm = _ask_for_name(target) if confirm is None else confirm
@@ -138,10 +140,10 @@ def _confirm_and_destroy(
         require_confirmation(options, console, "remove all of this? the data is kept", "nothing was removed")
     console.show_spinner("destroy")
     # Inspect again: the prompt has no time limit, so the roles may have changed or clients reconnected
-    before, target = uninstall.read_state_before_removal(site), _read_target(site)
+    before, target = uninstall.read_state_before_removal(runtime), _read_target(runtime)
     if wanted.with_data and confirm not in target.confirmations:
         raise _unconfirmed(target)
-    return target, uninstall.destroy(site, before, wanted)
+    return target, uninstall.destroy(runtime, before, wanted)
 
 
 def _ask_for_name(target: Target) -> str:

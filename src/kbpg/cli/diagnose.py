@@ -13,9 +13,9 @@ import typer
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
-from kbpg.cli.output import Progress, format_count
+from kbpg.cli.output import StepPrinter, format_count
 from kbpg.cli.session_setup import CONNECT_DEADLINE, open_cli_session
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CLUSTER, CONTROLLER
 from kbpg.engine.options import Options
 from kbpg.errors import HostError
@@ -209,7 +209,7 @@ def repair_findings(options: Options) -> int:
     options.slow_login_timeout = DIAGNOSIS_PATIENCE.silence
     terminal = sys.stdin.isatty()
     with Console.from_options(options) as console:
-        progress = Progress(console)
+        progress = StepPrinter(console)
         console.show_spinner("connecting to the hosts")
         with open_cli_session(options, console, "diagnose --repair", REPAIR_NEEDS) as session:
             console.show_spinner("reading the hosts")
@@ -234,10 +234,12 @@ def repair_findings(options: Options) -> int:
 
 
 def _create_repair_loop(
-    session: Session, options: Options, progress: Progress, guide: ConsoleRepairPrompter
+    session: Session, options: Options, progress: StepPrinter, guide: ConsoleRepairPrompter
 ) -> RepairLoop:
-    site = make_cluster_site(session.context, session.hosts, session.controller, progress.report_progress)
-    bench = RepairContext(site, progress, all_steps(options.capabilities))
+    runtime = make_cluster_runtime(
+        session.context, session.hosts, session.controller, progress.report_progress
+    )
+    bench = RepairContext(runtime, progress, all_steps(options.capabilities))
 
     def run_checks() -> Diagnosis:
         found = diagnose_cluster(session.context, session.hosts, session.unreachable)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
-from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, runtime_for_session
 from kbpg.cluster.switchover import switchover
 from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
 from kbpg.engine.options import Options
@@ -35,15 +35,15 @@ def fence_primary(options: Options, to: str, *, accept_loss: bool) -> None:
         _confirm(options, console, plan, to, accept_loss=accept_loss)
         others = [host.name for host in inventory.hosts if host.name != plan.primary]
         with open_session_with_spinner(options, console, "failover", needs, only=others) as session:
-            fenced = fence.request_fencing(site_for_session(session, console), plan)
+            fenced = fence.request_fencing(runtime_for_session(session, console), plan)
         if not fenced:
             _kill_over_ssh(options, console, plan.primary)
         with open_session_with_spinner(options, console, "failover", needs, only=others) as session:
-            site = site_for_session(session, console)
-            leader = fence.await_successor(site, plan)
+            runtime = runtime_for_session(session, console)
+            leader = fence.await_successor(runtime, plan)
             if to and to != leader:  # only the election knows which replica has every commit
-                site.say(f"{plan.primary} is fenced, and {leader} was promoted")
-                leader = switchover(site, leaving=leader, to=to).leader
+                runtime.say(f"{plan.primary} is fenced, and {leader} was promoted")
+                leader = switchover(runtime, leaving=leader, to=to).leader
         lines = [
             Line(f"{plan.primary} was fenced; {leader} is now the primary and accepts writes", Style.GOOD),
             Line("check for remaining problems with kbpg diagnose", Style.HINT),
@@ -57,7 +57,7 @@ def _plan(options: Options, console: Console, names: list[str]) -> fence.FencePl
         session.context = effective_context(
             session.context, query_hosts(session.hosts, wanted, patient=False)
         )
-        return fence.plan_fencing(site_for_session(session, console))
+        return fence.plan_fencing(runtime_for_session(session, console))
 
 
 def _confirm(

@@ -8,9 +8,9 @@ from dataclasses import replace
 
 from kbpg import steps
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.session_setup import confirm_switchover, site_for_session
+from kbpg.cli.session_setup import confirm_switchover, runtime_for_session
 from kbpg.engine.compare import ResourceOutcome
-from kbpg.engine.model import Impact, Site, Status
+from kbpg.engine.model import Impact, Runtime, Status
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.hosts.address_book import read_address_book
@@ -28,11 +28,11 @@ POSTPONED = "the cluster is not running: kbpg apply-all starts it, and a second 
 
 
 def _name_unlisted_hosts(
-    options: Options, site: Site, unlisted_hosts: Sequence[UnlistedHost]
+    options: Options, runtime: Runtime, unlisted_hosts: Sequence[UnlistedHost]
 ) -> list[HostToRemove]:
     """Give each address a unique name: from the inventory, the address book or HAProxy's configuration."""
-    context, fact = site.context, ConfiguredServersFact(site.context.inventory.cluster.base_dir)
-    facts = site.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
+    context, fact = runtime.context, ConfiguredServersFact(runtime.context.inventory.cluster.base_dir)
+    facts = runtime.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
     names = {
         address: name
         for proxy in context.proxy_names
@@ -56,9 +56,9 @@ def _name_unlisted_hosts(
 @contextmanager
 def _open_removal(
     options: Options, console: Console, session: Session, unlisted_hosts: Sequence[UnlistedHost]
-) -> Iterator[tuple[Removal, Site]]:
+) -> Iterator[tuple[Removal, Runtime]]:
     """Connect to the unlisted hosts that respond. An unknown host key is rejected without a prompt."""
-    hosts = _name_unlisted_hosts(options, site_for_session(session, console), unlisted_hosts)
+    hosts = _name_unlisted_hosts(options, runtime_for_session(session, console), unlisted_hosts)
     inventory = with_hosts_to_remove(session.context.inventory, hosts)
     with ExitStack() as stack:
         names = [each.name for each in hosts if each.name not in session.hosts]
@@ -69,8 +69,8 @@ def _open_removal(
         both = replace(
             session, context=replace(session.context, inventory=inventory), hosts={**session.hosts, **more}
         )
-        site = site_for_session(both, console)
-        yield Removal(site, session.context, hosts), site
+        runtime = runtime_for_session(both, console)
+        yield Removal(runtime, session.context, hosts), runtime
 
 
 def _outcomes(removal: Removal, status: Status) -> list[ResourceOutcome]:
@@ -123,7 +123,7 @@ def remove_hosts(
     options: Options, console: Console, session: Session, unlisted_hosts: Sequence[UnlistedHost]
 ) -> list[ResourceOutcome]:
     """Remove the hosts, after a confirmation on a terminal, and return what was done. Raises `KbpgError`."""
-    with _open_removal(options, console, session, unlisted_hosts) as (removal, site):
+    with _open_removal(options, console, session, unlisted_hosts) as (removal, runtime):
         if removal.must_wait:
             console.log([Line(f"{each.name}: {POSTPONED}", Style.WARNING) for each in removal.hosts])
             return []
@@ -136,9 +136,9 @@ def remove_hosts(
         if console.prompter and not confirmed and not console.confirm(f"{change}?"):
             raise Refused("nothing was changed")
         if any(each.impact is Impact.SWITCHOVER for each in done):
-            confirm_switchover(options, console, site)
+            confirm_switchover(options, console, runtime)
         removal.run()
         if records:  # an outdated inventory may list only these hosts
-            copies = read_copies(site.context, APPLIED_STATE.read_all(site))
-            records.copy_to({name: site.hosts[name] for name in copies if name not in session.hosts})
+            copies = read_copies(runtime.context, APPLIED_STATE.read_all(runtime))
+            records.copy_to({name: runtime.hosts[name] for name in copies if name not in session.hosts})
         return done

@@ -14,7 +14,7 @@ from kbpg.cli.apply_run import ApplyRequest
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.engine.journal import Journal, Redactor, run_metadata
 from kbpg.engine.options import Options
 from kbpg.hosts.controller import LocalHost
@@ -62,7 +62,7 @@ def update(
         Console.from_options(options) as console,
         open_session_with_spinner(options, console, "images update", SET_REVISION_NEEDS) as session,
     ):
-        changes = images.build_revision(site_for_session(session, console), revision, pull=not no_pull)
+        changes = images.build_revision(runtime_for_session(session, console), revision, pull=not no_pull)
         console.stop_spinner()
         console.log(format_package_changes(changes))
         require_confirmation(options, console, f"roll the new images out? {ROLLOUT_NOTICE}")
@@ -97,7 +97,7 @@ def rollback(ctx: typer.Context) -> None:
         Console.from_options(options) as console,
         open_session_with_spinner(options, console, "images rollback", SET_REVISION_NEEDS) as session,
     ):
-        revision = images.previous_revision(site_for_session(session, console))
+        revision = images.previous_revision(runtime_for_session(session, console))
         require_confirmation(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT_NOTICE}")
         _set_revision(options, revision)
     applied = apply_and_print(
@@ -143,7 +143,7 @@ def load(ctx: typer.Context, file: File) -> None:
         Console.from_options(options) as console,
         open_session_with_spinner(options, console, "images load", LOAD_NEEDS) as session,
     ):
-        loaded = image_bundle.load(site_for_session(session, console), file)
+        loaded = image_bundle.load(runtime_for_session(session, console), file)
         console.stop_spinner()
         text = f"loaded the images on {', '.join(loaded)}" if loaded else "all hosts have the images already"
         document = {"loaded": loaded}

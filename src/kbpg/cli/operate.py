@@ -25,7 +25,7 @@ from kbpg.cli.session_setup import (
     CONNECT_DEADLINE,
     confirm_switchover,
     open_session_with_spinner,
-    site_for_session,
+    runtime_for_session,
 )
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PauseOptions
@@ -33,7 +33,7 @@ from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.cluster.switchover import switchover as hand_over
 from kbpg.credentials.model import NODE_SECRETS, SERVICE_SECRETS
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, HostError, Refused, UsageError
 from kbpg.inventory.load import load
@@ -98,12 +98,12 @@ def restart_postgresql(
     _require_known_proxies(inventory, without)
     with (
         Console.from_options(options) as console,
-        _open_session_and_site(options, console, "restart", SWITCHOVER_NEEDS) as (session, site),
+        _open_session_and_runtime(options, console, "restart", SWITCHOVER_NEEDS) as (session, runtime),
     ):
         _require_proxies_reachable(session, without)
         started = time.monotonic()
         confirm = partial(confirm_switchover, options, console)
-        done = restart_nodes(site, chosen, pending=pending, without=without, before_switchover=confirm)
+        done = restart_nodes(runtime, chosen, pending=pending, without=without, before_switchover=confirm)
         seconds = time.monotonic() - started
         document = {"restarted": done.hosts, "seconds": round(seconds, 3), "problems": done.problems}
         console.report(document, _format_restart_result(done, seconds))
@@ -140,11 +140,11 @@ def _format_proxy_problems(problems: Mapping[str, str]) -> list[Line]:
 
 
 @contextmanager
-def _open_session_and_site(
+def _open_session_and_runtime(
     options: Options, console: Console, doing: str, needs: Needs
-) -> Iterator[tuple[Session, Site]]:
+) -> Iterator[tuple[Session, Runtime]]:
     with open_session_with_spinner(options, console, doing, needs) as session:
-        yield session, site_for_session(session, console)
+        yield session, runtime_for_session(session, console)
 
 
 def _require_proxies_reachable(session: Session, without: Sequence[str]) -> None:
@@ -165,13 +165,13 @@ def set_maintenance_mode(options: Options, *, paused: bool) -> int:
     with Console.from_options(options) as console:
         with _connect_and_lock_db_hosts(
             options, console, "pause" if paused else "resume", MAINTENANCE_NEEDS
-        ) as site:
-            if not paused and len(primaries := split_brain.read_branches(site)) > 1:
+        ) as runtime:
+            if not paused and len(primaries := split_brain.read_branches(runtime)) > 1:
                 raise Refused(
                     f"cannot resume: {' and '.join(primaries)} are primaries, and Patroni would discard writes",
                     hint="kbpg diagnose compares them, and shows how to keep the data of both",
                 )
-            seen = patroni_pause.pause(site) if paused else patroni_pause.resume(site)
+            seen = patroni_pause.pause(runtime) if paused else patroni_pause.resume(runtime)
         console.report({**asdict(seen), "silent": list(seen.silent)}, _format_maintenance_mode(seen))
     return int(Exit.OK)
 
@@ -196,8 +196,8 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
     inventory.require_db_host(inventory.host(to).name)
     inventory.topology.require_promotable(to)
     with Console.from_options(options) as console:
-        with _connect_and_lock_db_hosts(options, console, "failover", FAILOVER_NEEDS) as site:
-            seen = read_failover_state(site, to)
+        with _connect_and_lock_db_hosts(options, console, "failover", FAILOVER_NEEDS) as runtime:
+            seen = read_failover_state(runtime, to)
             console.stop_spinner()
             console.log(format_wal_positions(seen))
             if refusal := why_not_fail_over(seen):
@@ -208,7 +208,7 @@ def run_failover(options: Options, to: str, *, accept_loss: bool) -> int:
             if not options.yes:
                 raise Refused("nothing was changed", hint="use --yes to proceed")
             console.show_spinner(f"failover to {to}")
-            timeline = fail_over(site, seen, accept_loss=accept_loss)
+            timeline = fail_over(runtime, seen, accept_loss=accept_loss)
         console.report(_failover_result_to_json(seen, timeline), _format_failover_result(seen, timeline))
     return int(Exit.OK)
 
@@ -217,17 +217,17 @@ def resolve_split_brain(options: Options, to: str) -> int:
     """Show how the primaries differ, keep only `to` after confirmation, and return the exit code."""
     load(options.inventory_path).require_db_host(to)
     with Console.from_options(options) as console:
-        with _connect_and_lock_db_hosts(options, console, "failover", FAILOVER_NEEDS) as site:
-            plan = split_brain.plan_resolution(site, to)
+        with _connect_and_lock_db_hosts(options, console, "failover", FAILOVER_NEEDS) as runtime:
+            plan = split_brain.plan_resolution(runtime, to)
             lines = describe_divergence(plan.branches)
             lines += [f"{name}: rename its data directory, and clone {to}" for name in plan.replaced]
-            if split_brain.needs_new_timeline(site, plan):
+            if split_brain.needs_new_timeline(runtime, plan):
                 lines.append(f"{to}: restart on a new timeline, which empties unlogged tables")
             console.stop_spinner()
             console.log([Line(text) for text in lines])
             require_confirmation(options, console, f"continue with only the writes that {to} has?")
             console.show_spinner(f"failover to {to}")
-            kept = split_brain.resolve(site, plan)
+            kept = split_brain.resolve(runtime, plan)
         places = [Line(f"{name}: its former data is in {', '.join(paths)}") for name, paths in kept.items()]
         document = {"leader": to, "kept": kept}
         console.report(document, [Line(f"{to} is the only primary", Style.GOOD), *places])
@@ -284,11 +284,11 @@ def _failover_result_to_json(seen: FailoverState, timeline: int) -> dict[str, An
 @contextmanager
 def _connect_and_lock_db_hosts(
     options: Options, console: Console, doing: str, needs: Needs
-) -> Iterator[Site]:
+) -> Iterator[Runtime]:
     options.patience = CONNECT_DEADLINE
     names = [host.name for host in load(options.inventory_path).db]
     with open_session_with_spinner(options, console, doing, needs, only=names) as session:
-        yield site_for_session(session, console)
+        yield runtime_for_session(session, console)
 
 
 # --- Commands ---
@@ -405,17 +405,17 @@ def switchover(
     _require_known_proxies(load(options.inventory_path), without)
     with (
         Console.from_options(options) as console,
-        _open_session_and_site(options, console, "switchover", SWITCHOVER_NEEDS) as (session, site),
+        _open_session_and_runtime(options, console, "switchover", SWITCHOVER_NEEDS) as (session, runtime),
     ):
         _require_proxies_reachable(session, without)
-        leaving = find_primary(site)
+        leaving = find_primary(runtime)
         console.stop_spinner()
         console.log_line(f"{leaving} is the primary", Style.TITLE)
-        console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(site, leaving)])
-        confirm_switchover(options, console, site)
+        console.log([Line(f"  {each.describe()}") for each in list_switchover_candidates(runtime, leaving)])
+        confirm_switchover(options, console, runtime)
         console.show_spinner("switchover")
         done = hand_over(
-            site, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut_transactions, without=without)
+            runtime, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut_transactions, without=without)
         )
         console.report(asdict(done), _format_switchover_result(done))
     raise typer.Exit(int(Exit.FAILED if done.problems else Exit.OK))
@@ -490,11 +490,11 @@ def reinit(
     load(options.inventory_path).require_db_host(host)
     with (
         Console.from_options(options) as console,
-        _open_session_and_site(options, console, "reinit", REINIT_NEEDS) as (session, site),
+        _open_session_and_runtime(options, console, "reinit", REINIT_NEEDS) as (session, runtime),
     ):
         if host not in session.hosts:
             raise session.unreachable[host]
-        if find_primary(site) == host:
+        if find_primary(runtime) == host:
             raise Refused(
                 f"cannot reinitialize {host}: it is the primary",
                 hint="run kbpg switchover first, then kbpg reinit",
@@ -503,5 +503,5 @@ def reinit(
             options, console, f"replace the data on {host} with a new copy from the primary?"
         )
         console.show_spinner(f"reinit {host}")
-        said = reinitialize(site, host)
+        said = reinitialize(runtime, host)
         console.report({"host": host, "done": said}, [Line(said, Style.GOOD)])

@@ -400,7 +400,7 @@ MAX_COMMAND_LENGTH = 160
 """Maximum number of characters shown of a command."""
 
 
-class Progress:
+class StepPrinter:
     """A listener that prints a line for each finished step, and its changes."""
 
     def __init__(self, console: Console) -> None:

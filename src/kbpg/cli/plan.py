@@ -10,12 +10,12 @@ from kbpg.cli import output
 from kbpg.cli.apply import read_unlisted_hosts
 from kbpg.cli.console import Console, Line
 from kbpg.cli.records import plan_outcomes
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cli.step_preparation import READING_HOSTS_MESSAGE, StepPreparation
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CONTROLLER, Impact, Site, Status, Step
+from kbpg.engine.model import CONTROLLER, Impact, Runtime, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit
@@ -77,7 +77,7 @@ def plan_site(options: Options, console: Console, steps: Sequence[Step], *, remo
             removal = plan_removal(options, console, session, unlisted_hosts)
             report.outcomes = prepend_removal(removal, report.outcomes)
         report.outcomes[:0] = plan_outcomes(session)
-        _add_switchover_warning(report, site_for_session(session, console))
+        _add_switchover_warning(report, runtime_for_session(session, console))
     return Planned(report, session.context)
 
 
@@ -101,12 +101,12 @@ def _plan_steps_and_migration(
     return report
 
 
-def _add_switchover_warning(report: Report, site: Site) -> None:
+def _add_switchover_warning(report: Report, runtime: Runtime) -> None:
     """Add any warning about unlogged data to the first change that causes a switchover."""
     from kbpg.cluster.unlogged import switchover_warning  # not needed before the hosts are connected
 
     for index, outcome in enumerate(report.outcomes):
         replaces_only_node = (outcome.impact, outcome.resource) == (Impact.DOWNTIME, f"container:{PATRONI}")
         if outcome.impact is Impact.SWITCHOVER or replaces_only_node:
-            report.outcomes[index] = replace(outcome, lines=(*outcome.lines, *switchover_warning(site)))
+            report.outcomes[index] = replace(outcome, lines=(*outcome.lines, *switchover_warning(runtime)))
             return

@@ -11,7 +11,7 @@ import typer
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, split_host_names
-from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import confirm_switchover, open_session_with_spinner, runtime_for_session
 from kbpg.cluster.replicas import find_primary
 from kbpg.credentials.model import SERVICE_SECRETS
 from kbpg.engine.options import Options
@@ -65,11 +65,11 @@ def reboot(
                         partial(connect_one, inventory, options, session.journal), session.hosts
                     ) as links,
                 ):
-                    site = site_for_session(session, console)
-                    name = operation.next_host_to_reboot(site, remaining)
-                    if not done and find_primary(site) in remaining:
-                        confirm_switchover(options, console, site)
-                    operation.reboot(site.for_place(name), links, upgrade=upgrade_packages)
+                    runtime = runtime_for_session(session, console)
+                    name = operation.next_host_to_reboot(runtime, remaining)
+                    if not done and find_primary(runtime) in remaining:
+                        confirm_switchover(options, console, runtime)
+                    operation.reboot(runtime.for_place(name), links, upgrade=upgrade_packages)
                 remaining.remove(name)
                 done.append(name)
         except KbpgError as error:

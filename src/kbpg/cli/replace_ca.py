@@ -11,11 +11,11 @@ from kbpg.cli.all_sites import AllSites, Target, open_all_sites, read_site_role
 from kbpg.cli.apply import apply_steps
 from kbpg.cli.apply_run import ApplyRequest, ApplyRun
 from kbpg.cli.console import Line, Style, require_confirmation
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.credentials import ca_replacement as files
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import NotConverged, Refused, UsageError
 from kbpg.inventory.load import load
@@ -40,14 +40,14 @@ class _SiteSession:
     session: Session
     sites: AllSites
 
-    def create_site(self, context: Context) -> Site:
-        return site_for_session(replace(self.session, context=context), self.sites.console)
+    def create_runtime(self, context: Context) -> Runtime:
+        return runtime_for_session(replace(self.session, context=context), self.sites.console)
 
     def mask(self, secrets: Iterable[Secret]) -> None:
         self.session.learn(secrets)
 
-    def read_role(self, site: Site) -> SiteRole | None:
-        return read_site_role(site)
+    def read_role(self, runtime: Runtime) -> SiteRole | None:
+        return read_site_role(runtime)
 
     def record_ca(self, context: Context) -> None:
         if self.session.records:
@@ -122,7 +122,7 @@ def _lock_sites(sites: AllSites, stack: ExitStack) -> CaReplacement:
         raise Refused(
             "no host has a certificate", hint=f"install the cluster: {sites.own.command('apply-all')}"
         )
-    if CA_FILE in locked[0].site.context.pki.fresh:
+    if CA_FILE in locked[0].runtime.context.pki.fresh:
         raise Refused(
             f"{sites.own.inventory.pki_path / CA_FILE} is missing",
             hint="restore it from a backup, or from the hosts with kbpg recover",

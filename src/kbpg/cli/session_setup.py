@@ -9,10 +9,10 @@ from typing import TypedDict, Unpack
 
 from kbpg.cli import output
 from kbpg.cli.console import Console, Line, Style
-from kbpg.cli.output import Progress
+from kbpg.cli.output import StepPrinter
 from kbpg.engine.context import Context
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.engine.preparation import Preparation
 from kbpg.errors import Refused
@@ -50,7 +50,7 @@ def open_cli_session(
 ) -> Iterator[Session]:
     """Call `open_session` with this console; on a terminal it prompts about unknown host keys."""
     talk = UserInteraction(
-        console.prompter, warning_printer(console), Progress(console) if options.verbose else None
+        console.prompter, warning_printer(console), StepPrinter(console) if options.verbose else None
     )
     with open_session(options, doing, needs, talk, **more) as session:
         yield session
@@ -73,21 +73,21 @@ def open_session_with_spinner(
         yield session
 
 
-def site_for_session(session: Session, console: Console) -> Site:
-    """Return the `Site` for an operation, with its progress notes printed on the console."""
-    return make_cluster_site(
-        session.context, session.hosts, session.controller, Progress(console).report_progress
+def runtime_for_session(session: Session, console: Console) -> Runtime:
+    """Return the `Runtime` for an operation, with its progress notes printed on the console."""
+    return make_cluster_runtime(
+        session.context, session.hosts, session.controller, StepPrinter(console).report_progress
     )
 
 
-def confirm_switchover(options: Options, console: Console, site: Site) -> None:
+def confirm_switchover(options: Options, console: Console, runtime: Runtime) -> None:
     """Warn if a switchover would lose unlogged data, and ask on a terminal. Raises `Refused` if the answer is no.
 
     Without a terminal the command continues, so that an unlogged cache table does not stop scheduled maintenance.
     """
     from kbpg.cluster.unlogged import switchover_warning  # most commands never switch over
 
-    lines = switchover_warning(site)
+    lines = switchover_warning(runtime)
     console.log([Line(text, Style.WARNING) for text in lines])
     if lines and console.prompter and not options.yes and not console.confirm("continue?"):
         raise Refused("nothing was changed")

@@ -8,7 +8,7 @@ from contextlib import suppress
 from kbpg.cli import output
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost, merge_facts
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Stage, Step
 from kbpg.engine.preparation import Preparation
 from kbpg.engine.run import Run
@@ -50,8 +50,8 @@ class StepPreparation(Preparation):
         self, context: Context, reachable: Mapping[str, Writer], controller: Writer
     ) -> Sequence[str]:
         """Return the unmet requirements of the reachable hosts, and a hint about --host."""
-        site = make_cluster_site(context, reachable, controller)
-        facts = site.refresh_facts(dict.fromkeys(context.db_names, effective_context_facts(context)))
+        runtime = make_cluster_runtime(context, reachable, controller)
+        facts = runtime.refresh_facts(dict.fromkeys(context.db_names, effective_context_facts(context)))
         unmet = []
         # An interrupted migration is finished before any check: its own containers hold the store's ports
         if not find_record(context, facts).leaving:

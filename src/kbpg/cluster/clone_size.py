@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from kbpg.cluster.replicas import ReplicaState, RoomFact, check_disk_space_for_clone, disk_space_for_clone
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.services.layout import host_paths
@@ -66,24 +66,24 @@ class FileSystemFact(ShellFact[tuple[int, int]]):
         return int(words[0]), int(words[1]) * int(words[2])
 
 
-def read_data_size(site: Site, host: str) -> int:
+def read_data_size(runtime: Runtime, host: str) -> int:
     """Return the size in bytes of a host's data, including tablespaces. What cannot be read counts as 0."""
-    paths = host_paths(site.context)
-    directory, tablespaces = RoomFact(paths.data_mount, paths.pgdata), _tablespace_sizes_fact(site)
-    mounted = bool(site.context.inventory.postgresql.mounts)
-    facts = site.refresh_facts({host: (directory, tablespaces) if mounted else (directory,)})
+    paths = host_paths(runtime.context)
+    directory, tablespaces = RoomFact(paths.data_mount, paths.pgdata), _tablespace_sizes_fact(runtime)
+    mounted = bool(runtime.context.inventory.postgresql.mounts)
+    facts = runtime.refresh_facts({host: (directory, tablespaces) if mounted else (directory,)})
     sizes = facts.get_or_none(tablespaces, host) if mounted else None
     return (facts.get_or_none(directory, host) or (0, 0))[0] + sum((sizes or {}).values())
 
 
 def require_disk_space(
-    site: Site, seen: ReplicaState, *, keep: bool, then: str, source: Site | None = None
+    runtime: Runtime, seen: ReplicaState, *, keep: bool, then: str, source: Runtime | None = None
 ) -> int:
     """Return the size of a clone in bytes. Raises `Refused` if a file system is too small for its part.
 
     `then` is the end of the hint, and `source` the primary's cluster, if that is at another site.
     """
-    shares = _read_clone_by_file_system(site, source or site, seen)
+    shares = _read_clone_by_file_system(runtime, source or runtime, seen)
     for path, share in shares.items():
         if why := check_disk_space_for_clone(share, keep=keep):
             raise Refused(
@@ -94,23 +94,25 @@ def require_disk_space(
     return sum(share.leader_size for share in shares.values())
 
 
-def _read_clone_by_file_system(site: Site, source: Site, seen: ReplicaState) -> dict[str, ReplicaState]:
+def _read_clone_by_file_system(
+    runtime: Runtime, source: Runtime, seen: ReplicaState
+) -> dict[str, ReplicaState]:
     """Return `seen` with the sizes for each file system that a clone writes to, by a path on it.
 
     Raises `HostError`.
     """
-    data_mount = host_paths(site.context).data_mount
-    if not site.context.inventory.postgresql.mounts:
+    data_mount = host_paths(runtime.context).data_mount
+    if not runtime.context.inventory.postgresql.mounts:
         return {data_mount: seen}
     sizes, source_sizes, asked = (
-        _tablespace_sizes_fact(site),
+        _tablespace_sizes_fact(runtime),
         _tablespace_sizes_fact(source),
         seen.single_primary,
     )
     try:
         on_primary = source.refresh_facts({asked: (source_sizes,)}).get(source_sizes, asked)
         asked, disks = seen.host, [FileSystemFact(path) for path in (data_mount, *on_primary)]
-        facts = site.refresh_facts({asked: (sizes, *disks)})
+        facts = runtime.refresh_facts({asked: (sizes, *disks)})
         file_systems = {disk.path: facts.get(disk, asked) for disk in disks}
         return group_by_file_system(seen, data_mount, on_primary, facts.get(sizes, asked), file_systems)
     except NotKnown as unknown:
@@ -138,5 +140,7 @@ def group_by_file_system(
     return shares
 
 
-def _tablespace_sizes_fact(site: Site) -> TablespaceSizesFact:
-    return TablespaceSizesFact(host_paths(site.context).pgdata, site.context.inventory.versions.postgresql)
+def _tablespace_sizes_fact(runtime: Runtime) -> TablespaceSizesFact:
+    return TablespaceSizesFact(
+        host_paths(runtime.context).pgdata, runtime.context.inventory.versions.postgresql
+    )

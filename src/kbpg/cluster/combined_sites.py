@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kbpg.cluster.replicas import find_primary
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Runtime
 from kbpg.errors import NotConverged
 from kbpg.services.sql_facts import RowsFact
 
@@ -19,7 +19,7 @@ _POSITION = (
 )
 
 
-def combine_sites(first: Site, *others: Site) -> Site:
+def combine_sites(first: Runtime, *others: Runtime) -> Runtime:
     """Return the hosts of all sites as one cluster, to pause and resume all proxies together."""
     inventory, hosts = first.context.inventory, dict(first.hosts)
     for other in others:
@@ -29,30 +29,30 @@ def combine_sites(first: Site, *others: Site) -> Site:
         )
         hosts |= other.hosts
     context = replace(first.context, inventory=inventory)
-    return make_cluster_site(context, hosts, first.controller, lambda _, text: first.say(text))
+    return make_cluster_runtime(context, hosts, first.controller, lambda _, text: first.say(text))
 
 
-def await_replay(source: Site, sites: Sequence[Site], seconds: float = REPLAY_TIMEOUT) -> None:
+def await_replay(source: Runtime, runtimes: Sequence[Runtime], seconds: float = REPLAY_TIMEOUT) -> None:
     """Wait until the nodes of `sites` that serve clients have replayed the source's WAL. Raises `NotConverged`."""
-    if not sites:
+    if not runtimes:
         return
     primary = find_primary(source)
     rows = source.read(_position_fact(source), primary)
     if not rows:
         raise NotConverged(f"could not read the WAL position of {primary}", hint="kbpg diagnose")
-    for site in sites:
-        _await_position(site, rows[0][0], seconds)
+    for runtime in runtimes:
+        _await_position(runtime, rows[0][0], seconds)
 
 
-def _position_fact(site: Site) -> RowsFact:
-    return RowsFact(site.context.superuser_login(), "WAL position", _POSITION, live=True)
+def _position_fact(runtime: Runtime) -> RowsFact:
+    return RowsFact(runtime.context.superuser_login(), "WAL position", _POSITION, live=True)
 
 
-def _await_position(site: Site, position: int, seconds: float) -> None:
-    fact = _position_fact(site)
-    behind = site.context.topology.serving_clients
-    for _ in site.poll(seconds):
-        facts = site.refresh_facts(dict.fromkeys(behind, (fact,)))
+def _await_position(runtime: Runtime, position: int, seconds: float) -> None:
+    fact = _position_fact(runtime)
+    behind = runtime.context.topology.serving_clients
+    for _ in runtime.poll(seconds):
+        facts = runtime.refresh_facts(dict.fromkeys(behind, (fact,)))
         behind = [name for name in behind if (facts.get_or_none(fact, name) or [[0]])[0][0] < position]
         if not behind:
             return

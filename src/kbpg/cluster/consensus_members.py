@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import NotConverged, Refused
 from kbpg.local import load_host_script
 from kbpg.services.consensus import consensus_state, consensus_store, member_status_fact
@@ -22,35 +22,35 @@ POLL_INTERVAL = 0.5
 membership change, or the first entry of a new leader, is uncommitted (`__changeCluster`)."""
 
 
-def read_consensus(site: Site) -> Consensus:
+def read_consensus(runtime: Runtime) -> Consensus:
     """Query the member on every connected db host."""
-    context = site.context
+    context = runtime.context
     return consensus_state(
-        site.refresh_facts(dict.fromkeys(context.topology.voters, (member_status_fact(context),))), context
+        runtime.refresh_facts(dict.fromkeys(context.topology.voters, (member_status_fact(context),))), context
     )
 
 
-def remove_member(site: Site, address: str) -> Consensus:
+def remove_member(runtime: Runtime, address: str) -> Consensus:
     """Remove `address` ("address:port") and return the members' status afterwards.
 
     Raises `Refused` if it must not be removed, and `NotConverged` if a member still lists it at the timeout.
     """
-    seen = read_consensus(site)
+    seen = read_consensus(runtime)
     if why := seen.why_not_remove(address):
         raise Refused(
             f"cannot remove {address}: {why}", hint="kbpg consensus status shows all members side by side"
         )
-    return request_member_removal(site, address)
+    return request_member_removal(runtime, address)
 
 
-def request_member_removal(site: Site, address: str) -> Consensus:
+def request_member_removal(runtime: Runtime, address: str) -> Consensus:
     """Like `remove_member`, without its checks. It succeeds at once if `address` is not a member."""
     for _ in Poll(REMOVAL_TIMEOUT, POLL_INTERVAL):
-        seen = read_consensus(site)
+        seen = read_consensus(runtime)
         if not (listing := seen.hosts_listing(address)):
             return seen
-        response = _request_removal(site, seen, address)
-    seen = read_consensus(site)  # the last request may have succeeded
+        response = _request_removal(runtime, seen, address)
+    seen = read_consensus(runtime)  # the last request may have succeeded
     if not (listing := seen.hosts_listing(address)):
         return seen
     raise NotConverged(
@@ -59,16 +59,16 @@ def request_member_removal(site: Site, address: str) -> Consensus:
     )
 
 
-def take_leadership_from(site: Site, replica: str) -> None:
+def take_leadership_from(runtime: Runtime, replica: str) -> None:
     """Make another member the Raft leader, since a leader cannot remove itself. Raises `NotConverged`.
 
     pysyncobj cannot transfer the leadership, so the replica's Patroni is frozen until another member stands for
     election.
     """
-    for _ in site.poll(LEADERSHIP_TIMEOUT, each=[replica]):
-        states = {name: status.state for name, status in read_consensus(site).responding_members.items()}
+    for _ in runtime.poll(LEADERSHIP_TIMEOUT, each=[replica]):
+        states = {name: status.state for name, status in read_consensus(runtime).responding_members.items()}
         if states.get(replica) == "leader":
-            site.hosts[replica].run(
+            runtime.hosts[replica].run(
                 ["docker", "exec", PATRONI, "sh", "-c", _FREEZE, "freeze", ELECTION_SECONDS]
             )
         elif "leader" in states.values():
@@ -76,7 +76,7 @@ def take_leadership_from(site: Site, replica: str) -> None:
     raise NotConverged(f"{replica} is still the Raft leader", hint="run the same command again")
 
 
-def _request_removal(site: Site, seen: Consensus, address: str) -> str:
+def _request_removal(runtime: Runtime, seen: Consensus, address: str) -> str:
     """Send the removal to a member with a quorum, preferably the leader, and return its response."""
     leaders = [
         name for name in seen.hosts_with_quorum_and_leader if seen.responding_members[name].state == "leader"
@@ -85,6 +85,6 @@ def _request_removal(site: Site, seen: Consensus, address: str) -> str:
     if not names:
         return "no member has a quorum"
     try:
-        return consensus_store(site.context).request_removal(site.hosts[names[0]], address)
+        return consensus_store(runtime.context).request_removal(runtime.hosts[names[0]], address)
     except NotKnown as silence:
         return silence.reason

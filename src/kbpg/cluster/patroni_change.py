@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from kbpg.cluster.consensus_members import read_consensus
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
@@ -178,7 +178,12 @@ RESPONSE_MARGIN = 20.0
 
 
 def patch_dynamic_config(
-    site: Site, host: str, body: Mapping[str, Any], *, insist: bool = True, patience: float | None = None
+    runtime: Runtime,
+    host: str,
+    body: Mapping[str, Any],
+    *,
+    insist: bool = True,
+    patience: float | None = None,
 ) -> None:
     """PATCH the dynamic configuration through `host`, or through another node if `host` has no quorum.
 
@@ -186,15 +191,15 @@ def patch_dynamic_config(
     Raises `NotConverged`, before sending anything, if there is no quorum for `patience` seconds (`ELECTION_TIMEOUT`);
     `PatroniRefused`; and, after `UNKNOWN_OUTCOME_TIMEOUT`, a `HostError` saying that the change may still be applied.
     """
-    seen = require_quorum(site, patience)
+    seen = require_quorum(runtime, patience)
     unknown: HostError | None = None
     for _ in Poll(UNKNOWN_OUTCOME_TIMEOUT if insist else 0, POLL_INTERVAL):
         if unknown:
-            seen = read_consensus(site)
+            seen = read_consensus(runtime)
         names = seen.hosts_with_quorum_and_leader if seen.responding_members else [host]
         if names:
             try:
-                _send_config_patch(site, host if host in names else names[0], body)
+                _send_config_patch(runtime, host if host in names else names[0], body)
             except (PatroniRefused, LockLost):
                 raise
             except HostError as error:
@@ -208,33 +213,33 @@ def patch_dynamic_config(
     raise unknown
 
 
-def await_config_refresh(site: Site, host: str, before: Mapping[str, Any] | None) -> None:
+def await_config_refresh(runtime: Runtime, host: str, before: Mapping[str, Any] | None) -> None:
     """After a PATCH, wait until `host` no longer reports the configuration `before`.
 
     Patroni answers GET /config from a copy that its HA loop refreshes (`do_GET_config`, patroni/api.py). A timeout
     is not an error: the next comparison reports any remaining difference.
     """
-    fact = ConfigFact(site.context.inventory.ports.patroni)
-    site.wait_for(fact, host, CONFIG_REFRESH_TIMEOUT, lambda config: config != before)
+    fact = ConfigFact(runtime.context.inventory.ports.patroni)
+    runtime.wait_for(fact, host, CONFIG_REFRESH_TIMEOUT, lambda config: config != before)
 
 
-def _send_config_patch(site: Site, host: str, body: Mapping[str, Any]) -> None:
-    seconds = site.context.inventory.timers.retry_timeout + RESPONSE_MARGIN
+def _send_config_patch(runtime: Runtime, host: str, body: Mapping[str, Any]) -> None:
+    seconds = runtime.context.inventory.timers.retry_timeout + RESPONSE_MARGIN
     try:
-        request_patroni_change(site.context, site.hosts[host], "PATCH", "/config", dict(body), seconds)
+        request_patroni_change(runtime.context, runtime.hosts[host], "PATCH", "/config", dict(body), seconds)
     except HostError as error:
         error.hint = error.hint or "kbpg consensus status"
         raise
 
 
-def require_quorum(site: Site, patience: float | None = None) -> Consensus:
+def require_quorum(runtime: Runtime, patience: float | None = None) -> Consensus:
     """Return the current status of the consensus store's members.
 
     Raises `NotConverged` if those that respond have no quorum for `patience` seconds (`ELECTION_TIMEOUT`). If none
     responds, the decision is left to Patroni.
     """
     for _ in Poll(ELECTION_TIMEOUT if patience is None else patience, POLL_INTERVAL):
-        seen = read_consensus(site)
+        seen = read_consensus(runtime)
         if seen.hosts_with_quorum_and_leader or not seen.responding_members:
             return seen
     raise NotConverged(

@@ -17,7 +17,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts import sql
 from kbpg.hosts.host import BackgroundProcess, Writer
@@ -78,11 +78,13 @@ class OpenTransaction:
         )
 
 
-def list_long_transactions(site: Site, leader: str, proxies: Sequence[str]) -> list[OpenTransaction]:
+def list_long_transactions(runtime: Runtime, leader: str, proxies: Sequence[str]) -> list[OpenTransaction]:
     """Return the long transactions on `leader` that came through these proxies, oldest first."""
-    fact = RowsFact(site.context.superuser_login(), "open transactions", _LONG_TRANSACTIONS_QUERY, live=True)
-    rows = site.read(fact, leader) or ()
-    names = {str(site.context.inventory.host(name).address): name for name in proxies}
+    fact = RowsFact(
+        runtime.context.superuser_login(), "open transactions", _LONG_TRANSACTIONS_QUERY, live=True
+    )
+    rows = runtime.read(fact, leader) or ()
+    names = {str(runtime.context.inventory.host(name).address): name for name in proxies}
     return [
         OpenTransaction(int(pid), str(user), str(database), str(state), int(seconds), names[str(address)])
         for pid, user, database, state, seconds, address in rows
@@ -90,13 +92,13 @@ def list_long_transactions(site: Site, leader: str, proxies: Sequence[str]) -> l
     ]
 
 
-def await_no_long_transactions(site: Site, leader: str, proxies: Sequence[str]) -> None:
+def await_no_long_transactions(runtime: Runtime, leader: str, proxies: Sequence[str]) -> None:
     """Wait until no long transaction is open. Raises `NotConverged`, listing them, on timeout."""
     for attempt, _ in enumerate(Poll(LONG_TRANSACTION_TIMEOUT, INTERVAL)):
-        if not (found := list_long_transactions(site, leader, proxies)):
+        if not (found := list_long_transactions(runtime, leader, proxies)):
             return
         if attempt == 0:
-            site.say(f"waiting for {len(found)} open transactions, such as {found[0].describe()}")
+            runtime.say(f"waiting for {len(found)} open transactions, such as {found[0].describe()}")
     raise NotConverged(
         f"timed out after {LONG_TRANSACTION_TIMEOUT:g} s waiting for transactions on {leader}; nothing was changed",
         detail=[each.describe() for each in found],
@@ -226,11 +228,13 @@ class PausePhase(Phase):
     HOLD = Begins()
 
 
-def proxies_with_running_pgbouncer(site: Site, without: Iterable[str] = ()) -> list[str]:
+def proxies_with_running_pgbouncer(runtime: Runtime, without: Iterable[str] = ()) -> list[str]:
     """Return the connected proxies whose PgBouncer is running, except those in `without`."""
     fact: ContainersFact = PROXY_CONTAINERS
-    names = [name for name in site.context.proxy_names if name in site.hosts and name not in set(without)]
-    facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
+    names = [
+        name for name in runtime.context.proxy_names if name in runtime.hosts and name not in set(without)
+    ]
+    facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
     return [name for name in names if is_container_running(facts.get_or_none(fact, name), PGBOUNCER)]
 
 
@@ -379,11 +383,11 @@ class PoolerPause:
     """
 
     def __init__(
-        self, site: Site, names: Sequence[str], doing: str, leaving: str = "", *, lenient: bool = False
+        self, runtime: Runtime, names: Sequence[str], doing: str, leaving: str = "", *, lenient: bool = False
     ) -> None:
-        self._site, self._doing, self._leaving, self._lenient = site, doing, leaving, lenient
-        self.each = {name: PgBouncerControl(site.context, site.hosts[name]) for name in names}
-        self._progress = Progress(site.say)
+        self._runtime, self._doing, self._leaving, self._lenient = runtime, doing, leaving, lenient
+        self.each = {name: PgBouncerControl(runtime.context, runtime.hosts[name]) for name in names}
+        self._progress = Progress(runtime.say)
         self._left_out: dict[str, str] = {}
         self._ended = threading.Event()
         self.since = 0.0
@@ -409,7 +413,7 @@ class PoolerPause:
             self._skip_proxy(clients, error)
 
     def _skip_proxy(self, clients: PgBouncerControl, error: HostError) -> None:
-        self._site.say(f"could not pause the clients of {clients.name}: {error.reason}")
+        self._runtime.say(f"could not pause the clients of {clients.name}: {error.reason}")
         self.each.pop(clients.name)
 
     def _await_pause_or_skip(self, clients: PgBouncerControl, ends: float) -> bool:
@@ -510,18 +514,20 @@ LENIENT_PAUSE = PauseOptions(lenient=True)
 
 @contextmanager
 def pause_clients(
-    site: Site, on: str, doing: str, pause_options: PauseOptions, *, stays: bool = False
+    runtime: Runtime, on: str, doing: str, pause_options: PauseOptions, *, stays: bool = False
 ) -> Iterator[PoolerPause]:
     """Keep the connected PgBouncers paused for the duration of the context, and resume them whatever happens in it.
 
     `on` is the current primary, and `stays` is whether it remains so. `doing` is logged in the state file on each
     proxy. Raises `NotConverged` if transactions do not finish, or `HostError`; no client is left paused then.
     """
-    proxies = proxies_with_running_pgbouncer(site, pause_options.without)
+    proxies = proxies_with_running_pgbouncer(runtime, pause_options.without)
     for _ in range(PAUSE_ATTEMPTS):
         if not pause_options.cut:
-            await_no_long_transactions(site, on, proxies)
-        with PoolerPause(site, proxies, doing, "" if stays else on, lenient=pause_options.lenient) as clients:
+            await_no_long_transactions(runtime, on, proxies)
+        with PoolerPause(
+            runtime, proxies, doing, "" if stays else on, lenient=pause_options.lenient
+        ) as clients:
             if clients.pause(cut=pause_options.cut):
                 yield clients
                 return
@@ -539,37 +545,37 @@ NOT_RUNNING = ("is not running", "No such container")
 """Docker's errors for a command in a stopped container. A PgBouncer that starts again is not paused."""
 
 
-def clear_leftover_pauses(site: Site) -> dict[str, tuple[str, ...]]:
+def clear_leftover_pauses(runtime: Runtime) -> dict[str, tuple[str, ...]]:
     """End leftover pauses on the connected proxies, and return the lines to report, by proxy.
 
     The caller holds kbpg's lock, so no guard is still active. Raises `HostError`.
     """
-    fact, facts = PAUSE_STATE.fact(site.context), PAUSE_STATE.read_all(site)
+    fact, facts = PAUSE_STATE.fact(runtime.context), PAUSE_STATE.read_all(runtime)
     report = {}
-    for name in site.context.proxy_names:
+    for name in runtime.context.proxy_names:
         if (file := facts.get_or_none(fact, name)) and (left := parse_pause_state_file(file.text)):
-            why = clear_leftover_pause(site, name, resume=not left.was_resumed)
+            why = clear_leftover_pause(runtime, name, resume=not left.was_resumed)
             report[name] = (*left.lines, why) if why else left.lines
     return report
 
 
-def clear_leftover_pause(site: Site, name: str, *, resume: bool) -> str:
+def clear_leftover_pause(runtime: Runtime, name: str, *, resume: bool) -> str:
     """Remove the state file on a proxy; with `resume`, resume its PgBouncer first.
 
     Return "", or why it could not be resumed, in which case the file stays. Raises `HostError`.
     """
-    host = site.hosts[name]
+    host = runtime.hosts[name]
     if resume:
         told = host.run(signal_container_command(PGBOUNCER, "USR2"), check=False)
         if not told.ok and not any(text in told.stderr for text in NOT_RUNNING):
             return f"could not resume PgBouncer: {told.stderr.strip() or f'exit status {told.status}'}"
-    PAUSE_STATE.remove(site.context, host)
+    PAUSE_STATE.remove(runtime.context, host)
     return ""
 
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork:
     def end_leftover_pauses(opening: OpeningSession) -> None:
-        for name, lines in clear_leftover_pauses(opening.make_site()).items():
+        for name, lines in clear_leftover_pauses(opening.make_runtime()).items():
             opening.say(f"{name}: an earlier kbpg command paused PgBouncer and did not resume it")
             for line in lines:
                 opening.say(f"  {line}")

@@ -10,7 +10,7 @@ from typing import Any
 from kbpg.cluster.pooler_pause import MAX_PAUSE_SECONDS
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact, merge_facts
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused, UsageError
 from kbpg.hosts.host import Output
 from kbpg.services.consensus import member_status_fact
@@ -127,30 +127,30 @@ class Candidate:
         return f"{self.name}: {shown}" + (f": {self.why_not}" if self.why_not else "")
 
 
-def find_primary(site: Site) -> str:
+def find_primary(runtime: Runtime) -> str:
     """Return the current primary. Raises `Refused` unless there is exactly one."""
-    context = site.context
+    context = runtime.context
     node = NodeFact(context.inventory.ports.patroni)
-    facts = site.refresh_facts(dict.fromkeys(_connected_db_hosts(site), (node,)))
+    facts = runtime.refresh_facts(dict.fromkeys(_connected_db_hosts(runtime), (node,)))
     try:
         return primary_from_facts(facts, node, context.db_names)
     except NotKnown as reason:
         raise Refused(f"could not find the primary: {reason}", hint="kbpg diagnose") from None
 
 
-def list_switchover_candidates(site: Site, leaving: str) -> list[Candidate]:
+def list_switchover_candidates(runtime: Runtime, leaving: str) -> list[Candidate]:
     """Return the other voters as the primary `leaving` sees them now, best candidate first."""
-    node, fact = _node_and_replication_facts(site.context)
-    replay = _replay_progress_fact(site.context)
+    node, fact = _node_and_replication_facts(runtime.context)
+    replay = _replay_progress_fact(runtime.context)
     wanted: dict[str, Sequence[Fact[object]]] = {
         name: (node, fact if name == leaving else replay)
-        for name in _connected_db_hosts(site)
-        if name in (leaving, *site.context.topology.promotable)
+        for name in _connected_db_hosts(runtime)
+        if name in (leaving, *runtime.context.topology.promotable)
     }
-    routes = {name: (SERVERS,) for name in site.context.proxy_names if name in site.hosts}
-    facts = site.refresh_facts(merge_facts(wanted, routes))
+    routes = {name: (SERVERS,) for name in runtime.context.proxy_names if name in runtime.hosts}
+    facts = runtime.refresh_facts(merge_facts(wanted, routes))
     return sorted(
-        _candidates_from_facts(site, facts, leaving),
+        _candidates_from_facts(runtime, facts, leaving),
         key=lambda c: (bool(c.why_not), c.lag if c.lag is not None else 1 << 62),
     )
 
@@ -164,8 +164,8 @@ def _replay_progress_fact(context: Context) -> RowsFact:
     return RowsFact(context.superuser_login(), "replay", _REPLAY, live=True)
 
 
-def _candidates_from_facts(site: Site, facts: Facts, leaving: str) -> list[Candidate]:
-    context, (node, fact) = site.context, _node_and_replication_facts(site.context)
+def _candidates_from_facts(runtime: Runtime, facts: Facts, leaving: str) -> list[Candidate]:
+    context, (node, fact) = runtime.context, _node_and_replication_facts(runtime.context)
     hosts = hosts_by_member(facts, node, context.db_names)
     rows = {hosts.get(str(row[0]), str(row[0])): row for row in facts.get_or_none(fact, leaving) or ()}
     return [
@@ -175,8 +175,8 @@ def _candidates_from_facts(site: Site, facts: Facts, leaving: str) -> list[Candi
     ]
 
 
-def _connected_db_hosts(site: Site) -> list[str]:
-    return [name for name in site.context.db_names if name in site.hosts]
+def _connected_db_hosts(runtime: Runtime) -> list[str]:
+    return [name for name in runtime.context.db_names if name in runtime.hosts]
 
 
 def _evaluate_candidate(
@@ -254,27 +254,27 @@ def candidate_timeout(context: Context) -> float:
     return REJOIN_SECONDS + CYCLES_UNTIL_SYNCHRONOUS * context.inventory.timers.loop_wait
 
 
-def choose_switchover_candidate(site: Site, leaving: str, to: str = "") -> Candidate:
+def choose_switchover_candidate(runtime: Runtime, leaving: str, to: str = "") -> Candidate:
     """Return the replica to promote: `to`, or the best one. Waits up to `candidate_timeout` for transient problems.
 
     Raises `UsageError` if `to` is not a db host or is already the primary, `Refused` with each replica's problem, and
     `HostError` if the connection to `leaving` or `to` is lost while waiting.
     """
-    if to and to not in site.context.db_names:
-        raise UsageError(f"{to} is not a db host", hint=f"db hosts: {', '.join(site.context.db_names)}")
-    site.context.inventory.topology.require_promotable(to)
+    if to and to not in runtime.context.db_names:
+        raise UsageError(f"{to} is not a db host", hint=f"db hosts: {', '.join(runtime.context.db_names)}")
+    runtime.context.inventory.topology.require_promotable(to)
     if to == leaving:
         raise UsageError(f"{to} is already the primary")
     found, told = list[Candidate](), False
-    for _ in site.poll(candidate_timeout(site.context), each=[leaving, to]):
-        found = [each for each in list_switchover_candidates(site, leaving) if to in ("", each.name)]
+    for _ in runtime.poll(candidate_timeout(runtime.context), each=[leaving, to]):
+        found = [each for each in list_switchover_candidates(runtime, leaving) if to in ("", each.name)]
         if found and not found[0].why_not:
             return found[0]
         passing = [each for each in found if each.passing]
         if not passing:
             break
         if not told:
-            site.say("waiting for " + "; ".join(each.describe() for each in passing))
+            runtime.say("waiting for " + "; ".join(each.describe() for each in passing))
             told = True
     if to:
         raise Refused(f"{to} cannot take over from {leaving}: {found[0].why_not}", hint="kbpg status")
@@ -282,7 +282,7 @@ def choose_switchover_candidate(site: Site, leaving: str, to: str = "") -> Candi
     raise Refused(f"no replica can take over from {leaving}", detail=detail, hint="kbpg status")
 
 
-def await_replicas_eligible(site: Site, leaving: str) -> None:
+def await_replicas_eligible(runtime: Runtime, leaving: str) -> None:
     """Wait up to `candidate_timeout` until every streaming replica is eligible. Clients are not paused meanwhile.
 
     A former primary that has just rejoined streams for a few seconds before Patroni makes it synchronous. A
@@ -291,23 +291,26 @@ def await_replicas_eligible(site: Site, leaving: str) -> None:
 
     Raises `HostError` if the connection to `leaving` is lost, so that the switchover is not sent to another node.
     """
-    for _ in site.poll(candidate_timeout(site.context), each=[leaving]):
+    for _ in runtime.poll(candidate_timeout(runtime.context), each=[leaving]):
         if not any(
-            each.passing and each.state == "streaming" for each in list_switchover_candidates(site, leaving)
+            each.passing and each.state == "streaming"
+            for each in list_switchover_candidates(runtime, leaving)
         ):
             return
 
 
-def can_leave_choice_to_patroni(site: Site, leaving: str) -> bool:
+def can_leave_choice_to_patroni(runtime: Runtime, leaving: str) -> bool:
     """Return whether, by the last known facts, the choice of candidate can be left to the replicas.
 
     Every other db host must be eligible, and Patroni must not be paused, because it then requires a named candidate
     (`do_POST_failover`, patroni/api.py).
     """
-    node, _ = _node_and_replication_facts(site.context)
-    status = site.facts.get_or_none(node, leaving)
+    node, _ = _node_and_replication_facts(runtime.context)
+    status = runtime.facts.get_or_none(node, leaving)
     paused = status is not None and status.paused
-    return not paused and all(not each.why_not for each in _candidates_from_facts(site, site.facts, leaving))
+    return not paused and all(
+        not each.why_not for each in _candidates_from_facts(runtime, runtime.facts, leaving)
+    )
 
 
 # --- Safety checks before data is removed or a node is stopped (pure functions) ---
@@ -490,22 +493,22 @@ class ReplicaInspector:
         self._room = RoomFact(paths.data_mount, paths.pgdata)
         self._self = recovery_state_fact(context)
 
-    def read_state(self, site: Site) -> ReplicaState:
+    def read_state(self, runtime: Runtime) -> ReplicaState:
         names, host = self._context.db_names, self._host
         everywhere: tuple[Fact[object], ...] = (self.node, self.member, self._self, self._room)
         wanted: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(names, everywhere)
-        facts = site.refresh_facts({**wanted, host: (*everywhere, self._data, self._record)})
+        facts = runtime.refresh_facts({**wanted, host: (*everywhere, self._data, self._record)})
         nodes = {name: facts.get_or_none(self.node, name) for name in names}
         leaders = tuple(name for name, node in nodes.items() if node and node.is_primary)
         mine, room = facts.get_or_none(self._self, host), facts.get_or_none(self._room, host) or (0, 0)
         seen = ReplicaState(
             host, leaders, leads=bool(mine and mine[0][0] is False), size=room[0], free=room[1]
         )
-        return self._add_data_ownership(facts, self._add_primary_state(site, seen))
+        return self._add_data_ownership(facts, self._add_primary_state(runtime, seen))
 
-    def _add_primary_state(self, site: Site, seen: ReplicaState) -> ReplicaState:
+    def _add_primary_state(self, runtime: Runtime, seen: ReplicaState) -> ReplicaState:
         """Add the state of the primary, if there is exactly one."""
-        facts, leader = site.facts, seen.single_primary
+        facts, leader = runtime.facts, seen.single_primary
         if not leader:
             return seen
         node = facts.get(self.node, leader)
@@ -516,7 +519,7 @@ class ReplicaInspector:
             writable=bool(its and its[0][0] is False) or (node.is_standby_leader and node.receiving),
             quorum=bool(member and member.has_quorum),
             leader_identifier=str(its[0][1]) if its else "",
-            reaches_leader=self._can_connect_to_primary(site, leader),
+            reaches_leader=self._can_connect_to_primary(runtime, leader),
             leader_size=(facts.get_or_none(self._room, leader) or (0, 0))[0],
         )
 
@@ -532,15 +535,17 @@ class ReplicaInspector:
             foreign=foreign if data.readable else None,
         )
 
-    def member_statuses(self, site: Site) -> dict[str, ConsensusMember]:
+    def member_statuses(self, runtime: Runtime) -> dict[str, ConsensusMember]:
         """Return the status of the members that responded to the last `read_state`."""
-        found = {name: site.facts.get_or_none(self.member, name) for name in self._context.db_names}
+        found = {name: runtime.facts.get_or_none(self.member, name) for name in self._context.db_names}
         return {name: status for name, status in found.items() if status}
 
-    def _can_connect_to_primary(self, site: Site, leader: str) -> bool:
+    def _can_connect_to_primary(self, runtime: Runtime, leader: str) -> bool:
         address = str(self._context.inventory.host(leader).address)
         try:
-            site.hosts[self._host].open_tcp(self._context.inventory.ports.postgresql, address=address).close()
+            runtime.hosts[self._host].open_tcp(
+                self._context.inventory.ports.postgresql, address=address
+            ).close()
         except (ConnectionError, TimeoutError):
             return False
         return True

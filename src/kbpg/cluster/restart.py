@@ -15,7 +15,7 @@ from kbpg.cluster.replicas import MIN_CLONE_RATE
 from kbpg.cluster.startup import raise_if_start_keeps_failing, read_startup_error, start_failure
 from kbpg.cluster.switchover import checkpoint, is_standby_leader, resume_when_writable
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.services.patroni import CLONING_STATE, RESTORING_STATES, NodeFact, primary_from_facts
@@ -48,23 +48,23 @@ class CloneAwareTimeout(WaitTimeout):
     backup, whose size is unknown here, the timeout is extended until that restore has to start over.
     """
 
-    def __init__(self, site: Site, seconds: float) -> None:
+    def __init__(self, runtime: Runtime, seconds: float) -> None:
         super().__init__(seconds)
-        self._site, self._after = site, seconds
-        self._node = NodeFact(site.context.inventory.ports.patroni)
+        self._runtime, self._after = runtime, seconds
+        self._node = NodeFact(runtime.context.inventory.ports.patroni)
         self._size: int | None = None
         self._says_at = self._began
         self._restored = 0
 
     def has_expired(self) -> bool:
         """Return whether the timeout has expired, and report progress now and then. Raises `HostError`."""
-        names, facts = self._site.context.db_names, self._site.facts
+        names, facts = self._runtime.context.db_names, self._runtime.facts
         statuses = {name: facts.get_or_none(self._node, name) for name in names}
         cloned = [name for name, status in statuses.items() if status and status.state == CLONING_STATE]
         if cloned:
             self._extend_for_clone(cloned)
         restoring = [name for name, status in statuses.items() if status and status.state in RESTORING_STATES]
-        if self._site.context.inventory.site and not any(
+        if self._runtime.context.inventory.site and not any(
             each and each.is_primary for each in statuses.values()
         ):
             restoring += cloned  # from the other site
@@ -75,21 +75,21 @@ class CloneAwareTimeout(WaitTimeout):
 
     def _extend_for_restore(self, host: str) -> None:
         """Extend the timeout, unless the host's data has shrunk, which means that its last attempt failed."""
-        size = read_data_size(self._site, host)
+        size = read_data_size(self._runtime, host)
         if size < self._restored:
             return
         self._restored = size
         self.seconds = time.monotonic() - self._began + PROGRESS_INTERVAL + self._after
-        self._site.say(f"{host} is restoring the initial data, {size >> 20} MB so far")
+        self._runtime.say(f"{host} is restoring the initial data, {size >> 20} MB so far")
 
     def _extend_for_clone(self, cloned: list[str]) -> None:
-        names = self._site.context.db_names
+        names = self._runtime.context.db_names
         try:
-            leader = primary_from_facts(self._site.facts, self._node, names)
+            leader = primary_from_facts(self._runtime.facts, self._node, names)
         except NotKnown:
             return
         if self._size is None:
-            self._size = read_data_size(self._site, leader)
+            self._size = read_data_size(self._runtime, leader)
         most = self._after + self._size / MIN_CLONE_RATE
         now = time.monotonic()
         waited = now - self._began
@@ -98,7 +98,7 @@ class CloneAwareTimeout(WaitTimeout):
             self._says_at = now + PROGRESS_INTERVAL
             verb = "is" if len(cloned) == 1 else "are"
             what = f"{', '.join(cloned)} {verb} cloning {leader}, {self._size >> 20} MB"
-            self._site.say(f"{what}: waiting up to {max(most - waited, 0) / 60:.0f} more minutes")
+            self._runtime.say(f"{what}: waiting up to {max(most - waited, 0) / 60:.0f} more minutes")
 
 
 # --- Waiting for pg_rewind before Patroni is stopped ---
@@ -124,23 +124,23 @@ class MendingFact(ShellFact[bool]):
         return bool(output.stdout.strip())
 
 
-def await_rewind(site: Site, host: str) -> None:
+def await_rewind(runtime: Runtime, host: str) -> None:
     """Wait until the replica `host` is streaming, or Patroni has stopped working on its data.
 
     An interrupted pg_rewind leaves data that PostgreSQL cannot start on, and the node needs a new clone. Raises
     `NotConverged` on timeout, and `HostError` if the connection to the host is lost.
     """
-    node, rewinding = NodeFact(site.context.inventory.ports.patroni), MendingFact()
+    node, rewinding = NodeFact(runtime.context.inventory.ports.patroni), MendingFact()
     at_work, told = time.monotonic(), False
-    for _ in site.poll(REWIND_TIMEOUT, each=[host]):
-        facts = site.refresh_facts({host: (node, rewinding)})
+    for _ in runtime.poll(REWIND_TIMEOUT, each=[host]):
+        facts = runtime.refresh_facts({host: (node, rewinding)})
         status = facts.get_or_none(node, host)
         if status and (status.receiving or status.is_replaying_backlog):
             return
         if facts.get_or_none(rewinding, host):
             at_work = time.monotonic()
             if not told:
-                site.say(f"{host}: waiting for Patroni to finish pg_rewind")
+                runtime.say(f"{host}: waiting for Patroni to finish pg_rewind")
             told = True
         elif time.monotonic() - at_work >= REWIND_IDLE_SECONDS:
             return
@@ -167,85 +167,90 @@ select pg_wal_lsn_diff(greatest(pg_last_wal_receive_lsn(), pg_last_wal_replay_ls
 """
 
 
-def restart_postgresql(site: Site, pause_options: PauseOptions = LENIENT_PAUSE) -> dict[str, str]:
-    """Restart PostgreSQL on `site.place` and wait until Patroni reports it as running.
+def restart_postgresql(runtime: Runtime, pause_options: PauseOptions = LENIENT_PAUSE) -> dict[str, str]:
+    """Restart PostgreSQL on `runtime.place` and wait until Patroni reports it as running.
 
     A primary is restarted in place. The connected PgBouncers are paused according to `pause_options` until a write
     through their proxy succeeds, for at most `pause_time_limit`. Reports and returns, by proxy, why clients may wait
     longer. Raises `HostError`, or `NotConverged` if transactions do not finish.
     """
-    node = NodeFact(site.context.inventory.ports.patroni)
-    status = site.read(node, site.place)
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    status = runtime.read(node, runtime.place)
     if status is None or not status.is_primary:
-        request_restart(site, START_TIMEOUT + _estimate_replay_seconds(site))
+        request_restart(runtime, START_TIMEOUT + _estimate_replay_seconds(runtime))
         return {}
-    return restart_primary_in_place(site, partial(request_restart, site, START_TIMEOUT), pause_options)
+    return restart_primary_in_place(runtime, partial(request_restart, runtime, START_TIMEOUT), pause_options)
 
 
 def restart_primary_in_place(
-    site: Site, restart: Callable[[], None], pause_options: PauseOptions = LENIENT_PAUSE
+    runtime: Runtime, restart: Callable[[], None], pause_options: PauseOptions = LENIENT_PAUSE
 ) -> dict[str, str]:
     """Call `restart` while clients are paused. For the result and the errors, see `restart_postgresql`."""
-    if is_standby_leader(site, site.place):  # its clients write to the other site
+    if is_standby_leader(runtime, runtime.place):  # its clients write to the other site
         restart()
         return {}
-    checkpoint(site, site.place)
+    checkpoint(runtime, runtime.place)
     with pause_clients(
-        site, site.place, f"restart of PostgreSQL on {site.place}", pause_options, stays=True
+        runtime, runtime.place, f"restart of PostgreSQL on {runtime.place}", pause_options, stays=True
     ) as clients:
         restart()
-        ends = clients.since + pause_time_limit(site.context)
-        _await_start(site, ends - time.monotonic())
-        late = resume_when_writable(site, site.place, clients, ends, {})
-        site.say(
-            f"{site.place} was restarted in place; clients waited {time.monotonic() - clients.since:.1f} s"
+        ends = clients.since + pause_time_limit(runtime.context)
+        _await_start(runtime, ends - time.monotonic())
+        late = resume_when_writable(runtime, runtime.place, clients, ends, {})
+        runtime.say(
+            f"{runtime.place} was restarted in place; clients waited {time.monotonic() - clients.since:.1f} s"
         )
     problems = late | clients.problems
     for name, problem in problems.items():
-        site.say(f"{name}: {problem}")
+        runtime.say(f"{name}: {problem}")
     return problems
 
 
-def _await_start(site: Site, seconds: float) -> None:
+def _await_start(runtime: Runtime, seconds: float) -> None:
     """Wait for PostgreSQL in a new container. Raises `StartFailed`, so that clients do not wait in vain."""
-    node = NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(seconds, each=[site.place]):
-        if (status := site.read(node, site.place)) and status.is_running:
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    for _ in runtime.poll(seconds, each=[runtime.place]):
+        if (status := runtime.read(node, runtime.place)) and status.is_running:
             return
-        raise_if_start_keeps_failing(site)
+        raise_if_start_keeps_failing(runtime)
 
 
-def _estimate_replay_seconds(site: Site) -> int:
+def _estimate_replay_seconds(runtime: Runtime) -> int:
     """Return how many seconds a replica may replay, from its last restartpoint, before it accepts connections.
 
     A restartpoint is made first, to shorten both the replay and the shutdown. 0 if PostgreSQL does not respond.
     """
     with suppress(HostError):
-        checkpoint(site, site.place)
-    fact = RowsFact(site.context.superuser_login(), "to replay", _TO_REPLAY, live=True)
-    rows = site.read(fact, site.place)
+        checkpoint(runtime, runtime.place)
+    fact = RowsFact(runtime.context.superuser_login(), "to replay", _TO_REPLAY, live=True)
+    rows = runtime.read(fact, runtime.place)
     return int(rows[0][0] or 0) // MIN_REPLAY_RATE if rows else 0
 
 
-def request_restart(site: Site, seconds: int) -> None:
+def request_restart(runtime: Runtime, seconds: int) -> None:
     """Request the restart, and retry while Patroni is busy with another action, such as a demotion.
 
     PostgreSQL has `seconds` to start. If Patroni stops waiting for it, or does not respond, it is polled for that
     long again. Raises `StartFailed` if PostgreSQL exits with an error, and otherwise `HostError`.
     """
-    node = NodeFact(site.context.inventory.ports.patroni)
-    before = site.facts.get_or_none(node, site.place)
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    before = runtime.facts.get_or_none(node, runtime.place)
     for _ in Poll(REJOIN_TIMEOUT, POLL_INTERVAL):
         try:
             request_patroni_change(
-                site.context, site.host, "POST", "/restart", {"timeout": seconds}, seconds + REJOIN_TIMEOUT
+                runtime.context,
+                runtime.host,
+                "POST",
+                "/restart",
+                {"timeout": seconds},
+                seconds + REJOIN_TIMEOUT,
             )
             return
         except OutcomeUnknown as unknown:
-            if not _await_new_postmaster(site, before.started if before else "", seconds):
-                if fatal := read_startup_error(site, site.place):
-                    raise start_failure(site.place, fatal) from unknown
-                unknown.hint = f"kbpg logs --host {site.place} patroni"
+            if not _await_new_postmaster(runtime, before.started if before else "", seconds):
+                if fatal := read_startup_error(runtime, runtime.place):
+                    raise start_failure(runtime.place, fatal) from unknown
+                unknown.hint = f"kbpg logs --host {runtime.place} patroni"
                 raise
             return
         except HostError as error:
@@ -255,15 +260,15 @@ def request_restart(site: Site, seconds: int) -> None:
     raise busy
 
 
-def _await_new_postmaster(site: Site, former: str, seconds: float) -> bool:
+def _await_new_postmaster(runtime: Runtime, former: str, seconds: float) -> bool:
     """Wait for a running postmaster other than the one started at `former`, and return whether there is one.
 
     Patroni reports a failed restart while PostgreSQL is still replaying, but lets it continue. The wait ends early if
     PostgreSQL is no longer starting.
     """
-    node = NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(seconds, each=[site.place]):
-        found = site.read(node, site.place)
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    for _ in runtime.poll(seconds, each=[runtime.place]):
+        found = runtime.read(node, runtime.place)
         if found and found.is_running and found.started != former:
             return True
         if found and not found.is_running and found.state not in RESTARTING_STATES:

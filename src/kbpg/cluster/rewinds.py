@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 from kbpg.services.layout import REWIND_USER
 from kbpg.services.sql_facts import RowsFact
@@ -18,17 +18,17 @@ def rewind_clients_fact(context: Context) -> RowsFact:
     return RowsFact(context.superuser_login(), "rewinds", _CLIENTS, live=True)
 
 
-def await_rewinds(site: Site, primary: str) -> None:
+def await_rewinds(runtime: Runtime, primary: str) -> None:
     """Wait until no pg_rewind reads from `primary`. Raises `Refused` after `TIMEOUT`."""
-    fact, names = rewind_clients_fact(site.context), ""
-    hosts = {str(host.address): host.name for host in site.context.inventory.db}
-    for _ in site.poll(TIMEOUT, each=[primary]):
-        rows = site.read(fact, primary)
+    fact, names = rewind_clients_fact(runtime.context), ""
+    hosts = {str(host.address): host.name for host in runtime.context.inventory.db}
+    for _ in runtime.poll(TIMEOUT, each=[primary]):
+        rows = runtime.read(fact, primary)
         if not rows:
             return
         if not names:
             names = ", ".join(hosts.get(address, str(address)) for (address,) in rows)
-            site.say(f"waiting for pg_rewind on {names}")
+            runtime.say(f"waiting for pg_rewind on {names}")
     raise Refused(
         f"pg_rewind on {names} is still reading from {primary}; if interrupted, the node needs a new base backup",
         hint="try again when kbpg status shows it streaming",

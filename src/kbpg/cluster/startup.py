@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kbpg.engine.facts import ShellFact
-from kbpg.engine.model import Site, StartFailed
+from kbpg.engine.model import Runtime, StartFailed
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
 from kbpg.local import load_host_script, parallel_map
@@ -34,14 +34,14 @@ class FailedStartsFact(ShellFact[Sequence[Sequence[str]]]):
         return failed_starts(output.stdout.splitlines())
 
 
-def _read_failed_starts(site: Site, host: str) -> Sequence[Sequence[str]]:
+def _read_failed_starts(runtime: Runtime, host: str) -> Sequence[Sequence[str]]:
     fact = FailedStartsFact()
-    return site.read(fact, host) or ()
+    return runtime.read(fact, host) or ()
 
 
-def read_startup_error(site: Site, host: str) -> Sequence[str]:
+def read_startup_error(runtime: Runtime, host: str) -> Sequence[str]:
     """Return PostgreSQL's FATAL line and its explanation if the last start on `host` failed."""
-    return next(reversed(_read_failed_starts(site, host)), ())
+    return next(reversed(_read_failed_starts(runtime, host)), ())
 
 
 def start_failure(host: str, error: Sequence[str]) -> StartFailed:
@@ -50,16 +50,16 @@ def start_failure(host: str, error: Sequence[str]) -> StartFailed:
     )
 
 
-def raise_if_start_keeps_failing(site: Site) -> None:
+def raise_if_start_keeps_failing(runtime: Runtime) -> None:
     """Raise `StartFailed` if waiting for this node is pointless. The caller refreshes its `NodeFact`."""
-    status = site.facts.get_or_none(NodeFact(site.context.inventory.ports.patroni))
+    status = runtime.facts.get_or_none(NodeFact(runtime.context.inventory.ports.patroni))
     if status and status.state in FAILED_STATES:
-        starts = _read_failed_starts(site, site.place)
+        starts = _read_failed_starts(runtime, runtime.place)
         if sum(each[0] == starts[-1][0] for each in starts) >= START_ATTEMPTS:
-            raise start_failure(site.place, starts[-1])
+            raise start_failure(runtime.place, starts[-1])
 
 
-def require_startable(site: Site, hosts: Sequence[str], changes: Mapping[str, object]) -> None:
+def require_startable(runtime: Runtime, hosts: Sequence[str], changes: Mapping[str, object]) -> None:
     """Raise `Refused` if PostgreSQL rejects its configuration with these `changes`; None removes a parameter.
 
     A reload ignores an invalid value, which would then stop the next start, perhaps months later. Whether the kernel
@@ -69,10 +69,10 @@ def require_startable(site: Site, hosts: Sequence[str], changes: Mapping[str, ob
     argv = ["docker", "exec", "-i", PATRONI, "sh", "-c", _CHECK_PARAMETERS, "check", *map(str.lower, changes)]
 
     def check(host: str) -> list[str]:
-        output = site.hosts[host].run(argv, stdin=text.encode(), check=False)
+        output = runtime.hosts[host].run(argv, stdin=text.encode(), check=False)
         return [] if output.ok else startup_error(re.sub(r"/\w+/tmp\.\w+/", "", output.stdout).splitlines())
 
-    hosts = [name for name in hosts if name in site.hosts and not site.hosts[name].connection_error()]
+    hosts = [name for name in hosts if name in runtime.hosts and not runtime.hosts[name].connection_error()]
     for host, error in zip(hosts, parallel_map(check, hosts), strict=True):
         if error:
             outcome = (

@@ -26,7 +26,7 @@ from kbpg.cluster.replicas import (
 )
 from kbpg.cluster.rewinds import await_rewinds
 from kbpg.engine.context import Context
-from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import HostError, KbpgError, LockLost, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
@@ -63,7 +63,7 @@ class ProxyWriteProbe:
     Unless `synchronous`, the write does not wait for a standby.
     """
 
-    site: Site
+    runtime: Runtime
     leader: str
     reached: Callable[[str], None]
     stop: threading.Event = field(default_factory=threading.Event)
@@ -96,9 +96,11 @@ class ProxyWriteProbe:
             found.wait(PROBE_INTERVAL)
 
     def _attempt_write(self, name: str, found: threading.Event) -> None:
-        wanted = str(self.site.context.inventory.host(self.leader).address)
+        wanted = str(self.runtime.context.inventory.host(self.leader).address)
         try:
-            with write_through_proxy(self.site.context, self.site.hosts[name], self.synchronous) as where:
+            with write_through_proxy(
+                self.runtime.context, self.runtime.hosts[name], self.synchronous
+            ) as where:
                 if where == wanted and not self.stop.is_set():
                     self.reached(name)
                     found.set()
@@ -108,7 +110,7 @@ class ProxyWriteProbe:
 
 
 def resume_when_writable(
-    site: Site,
+    runtime: Runtime,
     primary: str,
     clients: PoolerPause,
     ends: float,
@@ -122,7 +124,7 @@ def resume_when_writable(
         clients.resume_clients(proxy)
         waited.setdefault(proxy, time.monotonic() - clients.since)
 
-    probe = ProxyWriteProbe(site, primary, resume, synchronous=synchronous)
+    probe = ProxyWriteProbe(runtime, primary, resume, synchronous=synchronous)
     return {name: probe.describe_failure(name) for name in probe.wait_for_writes(list(clients.each), ends)}
 
 
@@ -159,7 +161,9 @@ def write_directly(context: Context, node: Reader) -> None:
     sql.execute(node, context.superuser_login(), SQL(_TEST_WRITE), seconds=WRITE_TIMEOUT)
 
 
-def await_first_promoted(site: Site, names: Sequence[str], ends: float, stop: threading.Event) -> str | None:
+def await_first_promoted(
+    runtime: Runtime, names: Sequence[str], ends: float, stop: threading.Event
+) -> str | None:
     """Return the first of these replicas to leave recovery, or None if none does by `ends` (monotonic).
 
     `stop` ends the wait early. Each replica has its own thread, in case one hangs.
@@ -169,7 +173,7 @@ def await_first_promoted(site: Site, names: Sequence[str], ends: float, stop: th
 
     def poll_for_promotion(name: str) -> None:
         while not (over.is_set() or stop.is_set()) and time.monotonic() < ends:
-            if _leaves_recovery(site, name, over):
+            if _leaves_recovery(runtime, name, over):
                 found.append(name)
                 over.set()
             over.wait(PROBE_INTERVAL)
@@ -182,13 +186,13 @@ def await_first_promoted(site: Site, names: Sequence[str], ends: float, stop: th
     return found[0] if found else None
 
 
-def _leaves_recovery(site: Site, name: str, over: threading.Event) -> bool:
+def _leaves_recovery(runtime: Runtime, name: str, over: threading.Event) -> bool:
     """Poll over one connection, for up to `WRITE_TIMEOUT`: logins would take CPU time from the promotion."""
     import psycopg
 
     try:
         with sql.connect(
-            site.hosts[name], site.context.superuser_login(), seconds=WRITE_TIMEOUT
+            runtime.hosts[name], runtime.context.superuser_login(), seconds=WRITE_TIMEOUT
         ) as connection:
             while sql.fetch_rows(connection, "select pg_is_in_recovery()")[0][0]:
                 if over.wait(PROMOTION_POLL_INTERVAL):
@@ -248,7 +252,7 @@ class SwitchoverResult:
 
 
 def switchover(
-    site: Site, *, leaving: str, to: str = "", pause_options: PauseOptions = LENIENT_PAUSE
+    runtime: Runtime, *, leaving: str, to: str = "", pause_options: PauseOptions = LENIENT_PAUSE
 ) -> SwitchoverResult:
     """Switch over from `leaving` to `to`, or to the best replica.
 
@@ -256,55 +260,55 @@ def switchover(
     proxy succeeds. Raises `Refused` or `UsageError` without a candidate, `NotConverged` if nothing was done or no
     node was promoted in time, and `HostError`.
     """
-    require_quorum(site)
-    _require_not_stalled(site, leaving)
+    require_quorum(runtime)
+    _require_not_stalled(runtime, leaving)
     try:
-        candidate = choose_switchover_candidate(site, leaving, to)
+        candidate = choose_switchover_candidate(runtime, leaving, to)
     except Refused:
-        _require_not_stalled(site, leaving)
+        _require_not_stalled(runtime, leaving)
         raise
-    if is_standby_leader(site, leaving):
-        return _switch_standby_leader(site, leaving, candidate.name)
-    await_replicas_eligible(site, leaving)
-    named = candidate.name if to or not can_leave_choice_to_patroni(site, leaving) else ""
-    for hooks in site.context.capabilities.hooks(SwitchoverHooks):
-        hooks.before_switchover(site, named)
+    if is_standby_leader(runtime, leaving):
+        return _switch_standby_leader(runtime, leaving, candidate.name)
+    await_replicas_eligible(runtime, leaving)
+    named = candidate.name if to or not can_leave_choice_to_patroni(runtime, leaving) else ""
+    for hooks in runtime.context.capabilities.hooks(SwitchoverHooks):
+        hooks.before_switchover(runtime, named)
     doing = f"switchover from {leaving}" + (f" to {named}" if named else "")
-    progress = Progress(site.say)
+    progress = Progress(runtime.say)
     progress.begin(SwitchoverPhase.CHECKPOINT, doing=doing)
-    checkpoint(site, leaving)
-    await_rewinds(site, leaving)
-    with pause_clients(site, leaving, doing, pause_options) as clients:
+    checkpoint(runtime, leaving)
+    await_rewinds(runtime, leaving)
+    with pause_clients(runtime, leaving, doing, pause_options) as clients:
         progress.begin(SwitchoverPhase.REQUEST)
-        done = _switch_over_while_paused(site, leaving, named, clients)
+        done = _switch_over_while_paused(runtime, leaving, named, clients)
     done = replace(done, problems={**done.problems, **clients.problems})
-    site.say(done.format_phase_times())
+    runtime.say(done.format_phase_times())
     for name, seconds in done.waited.items():
-        site.say(f"{done.leader} is the primary; clients of {name} waited {seconds:.1f} s")
+        runtime.say(f"{done.leader} is the primary; clients of {name} waited {seconds:.1f} s")
     progress.begin(SwitchoverPhase.CONFIRM)
-    _await_patroni_confirmation(site, leaving, done.leader)
+    _await_patroni_confirmation(runtime, leaving, done.leader)
     return done
 
 
-def is_standby_leader(site: Site, host: str) -> bool:
-    inventory = site.context.inventory
-    node = site.read(NodeFact(inventory.ports.patroni), host) if inventory.site else None
+def is_standby_leader(runtime: Runtime, host: str) -> bool:
+    inventory = runtime.context.inventory
+    node = runtime.read(NodeFact(inventory.ports.patroni), host) if inventory.site else None
     return bool(node and node.is_standby_leader)
 
 
-def _switch_standby_leader(site: Site, leaving: str, candidate: str) -> SwitchoverResult:
+def _switch_standby_leader(runtime: Runtime, leaving: str, candidate: str) -> SwitchoverResult:
     """No client is paused: they write to the other site."""
-    site.say(f"moving the standby leader from {leaving} to {candidate}")
+    runtime.say(f"moving the standby leader from {leaving} to {candidate}")
     refusals = list[HostError]()
-    _request_switchover(site, leaving, candidate, refusals, [], threading.Event())
+    _request_switchover(runtime, leaving, candidate, refusals, [], threading.Event())
     if refusals:
         raise refusals[0]
-    _await_patroni_confirmation(site, leaving, candidate)
-    return SwitchoverResult(leaving, find_primary(site), candidate=candidate)
+    _await_patroni_confirmation(runtime, leaving, candidate)
+    return SwitchoverResult(leaving, find_primary(runtime), candidate=candidate)
 
 
 def _switch_over_while_paused(
-    site: Site, leaving: str, candidate: str, clients: PoolerPause
+    runtime: Runtime, leaving: str, candidate: str, clients: PoolerPause
 ) -> SwitchoverResult:
     """Request the switchover, and resume each proxy once writes reach the new primary through it.
 
@@ -317,19 +321,21 @@ def _switch_over_while_paused(
     refusals: list[HostError] = []
     silences: list[HostError] = []
     asked = time.monotonic() - clients.since
-    _start_thread(_request_switchover, site, leaving, candidate, refusals, silences, stop)
-    ends = clients.since + pause_time_limit(site.context)
-    others = [name for name in site.context.topology.promotable if name != leaving and name in site.hosts]
+    _start_thread(_request_switchover, runtime, leaving, candidate, refusals, silences, stop)
+    ends = clients.since + pause_time_limit(runtime.context)
+    others = [
+        name for name in runtime.context.topology.promotable if name != leaving and name in runtime.hosts
+    ]
     # The sooner a replica follows the new primary, the sooner it confirms the first commit
-    wake_patroni_while_paused(site, others, clients, ends, after=MIN_SHUTDOWN_SECONDS)
-    leader = await_first_promoted(site, others, ends, stop)
+    wake_patroni_while_paused(runtime, others, clients, ends, after=MIN_SHUTDOWN_SECONDS)
+    leader = await_first_promoted(runtime, others, ends, stop)
     led = time.monotonic() - clients.since
     done = SwitchoverResult(
         leaving, leader or "", tuple(clients.each), candidate=candidate, asked=asked, led=led
     )
     if leader:
-        Progress(site.say).begin(SwitchoverPhase.RESUME_CLIENTS)
-        _resume_proxies_when_writable(site, done, clients, ends, stop)
+        Progress(runtime.say).begin(SwitchoverPhase.RESUME_CLIENTS)
+        _resume_proxies_when_writable(runtime, done, clients, ends, stop)
     if refusals and (leader is None or done.problems):
         refused = refusals[0]
         refused.detail = (
@@ -340,8 +346,8 @@ def _switch_over_while_paused(
         raise refused
     if leader is None:
         raise NotConverged(
-            f"timed out after {pause_time_limit(site.context)} s waiting for a replica to take over from {leaving}; "
-            "clients resume",
+            f"timed out after {pause_time_limit(runtime.context)} s waiting for a replica to take over "
+            f"from {leaving}; clients resume",
             detail=[silence.message for silence in silences],
             hint=f"kbpg status; {FENCE_HINT}",
         )
@@ -349,7 +355,7 @@ def _switch_over_while_paused(
 
 
 def _resume_proxies_when_writable(
-    site: Site, done: SwitchoverResult, clients: PoolerPause, ends: float, stop: threading.Event
+    runtime: Runtime, done: SwitchoverResult, clients: PoolerPause, ends: float, stop: threading.Event
 ) -> None:
     """Resume each proxy once a write through it succeeds. Record the times, or the failures, in `done`."""
 
@@ -358,14 +364,14 @@ def _resume_proxies_when_writable(
         clients.resume_clients(proxy)
         done.waited.setdefault(proxy, time.monotonic() - clients.since)
 
-    search = ProxyWriteProbe(site, done.leader, resume_proxy, stop)
+    search = ProxyWriteProbe(runtime, done.leader, resume_proxy, stop)
     for name in search.wait_for_writes(list(clients.each), ends):
         if name not in done.written:  # the write succeeded, but the guard may still be resuming PgBouncer
             done.problems[name] = search.describe_failure(name)
 
 
 def wake_patroni_while_paused(
-    site: Site,
+    runtime: Runtime,
     names: Iterable[str],
     clients: PoolerPause,
     ends: float,
@@ -384,14 +390,14 @@ def wake_patroni_while_paused(
             if not clients.has_paused_clients:
                 return
             with suppress(KbpgError):
-                wake_patroni(site.context, site.hosts[name])
+                wake_patroni(runtime.context, runtime.hosts[name])
 
     for name in names:
         _start_thread(wake_repeatedly, name)
 
 
 def _request_switchover(
-    site: Site,
+    runtime: Runtime,
     leaving: str,
     candidate: str,
     refusals: list[HostError],
@@ -403,12 +409,12 @@ def _request_switchover(
     If it does not respond, or the connection is lost, the switchover may continue with PostgreSQL stopped, so clients
     must stay paused. Only a rejection, or a request that was never sent, sets `stop`.
     """
-    node = NodeFact(site.context.inventory.ports.patroni)
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     named = {"leader": leaving, **({"candidate": candidate} if candidate else {})}
-    body = {part: member_name(site.facts, node, host) for part, host in named.items()}
+    body = {part: member_name(runtime.facts, node, host) for part, host in named.items()}
     try:
         request_patroni_change(
-            site.context, site.hosts[leaving], "POST", "/switchover", body, RESPONSE_TIMEOUT
+            runtime.context, runtime.hosts[leaving], "POST", "/switchover", body, RESPONSE_TIMEOUT
         )
     except (PatroniRefused, LockLost) as refusal:
         refusals.append(refusal)
@@ -417,19 +423,21 @@ def _request_switchover(
         silences.append(silence)
 
 
-def _await_patroni_confirmation(site: Site, leaving: str, leader: str) -> None:
+def _await_patroni_confirmation(runtime: Runtime, leaving: str, leader: str) -> None:
     """Wait until Patroni also reports a new primary; PostgreSQL has already shown it to be `leader`.
 
     `leaving` may be down by now. Raises `NotConverged`, or `HostError` if the connection to `leader` is lost.
     """
-    if not site.poll(CONFIRM_TIMEOUT, each=[leader]).until(lambda: find_primary(site) != leaving, Refused):
+    if not runtime.poll(CONFIRM_TIMEOUT, each=[leader]).until(
+        lambda: find_primary(runtime) != leaving, Refused
+    ):
         raise NotConverged(
             f"{leaving} is still the primary {CONFIRM_TIMEOUT:g} s after the switchover was requested"
         )
 
 
-def _require_not_stalled(site: Site, primary: str) -> None:
-    node = site.read(NodeFact(site.context.inventory.ports.patroni), primary)
+def _require_not_stalled(runtime: Runtime, primary: str) -> None:
+    node = runtime.read(NodeFact(runtime.context.inventory.ports.patroni), primary)
     if node and node.progress.blocks_writes:
         raise Refused(
             f"{primary} cannot shut down cleanly: {node.progress.describe_stall()}",
@@ -437,16 +445,16 @@ def _require_not_stalled(site: Site, primary: str) -> None:
         )
 
 
-def checkpoint(site: Site, leader: str) -> None:
+def checkpoint(runtime: Runtime, leader: str) -> None:
     """Flush dirty buffers now, so that the following shutdown is short. Raises `HostError`; `Refused` on a stall."""
     from psycopg.sql import SQL
 
     statement = SQL("SET statement_timeout = 0; CHECKPOINT")
-    host = site.hosts[leader]
-    login = site.context.superuser_login()
+    host = runtime.hosts[leader]
+    login = runtime.context.superuser_login()
     running = run_in_background(lambda: sql.execute(host, login, statement, seconds=CHECKPOINT_TIMEOUT))
     while futures.wait([running], timeout=1.0).not_done:
-        _require_not_stalled(site, leader)
+        _require_not_stalled(runtime, leader)
     try:
         running.result()
     except HostError as error:

@@ -8,7 +8,7 @@ from typing import Any
 from kbpg.cluster.catalog import query_all_databases
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 
 # Unlike pg_relation_size(), this takes no lock, so it does not wait for a TRUNCATE or a bulk load. A sequence that
@@ -38,19 +38,19 @@ def describe_unlogged_relations(rows: Sequence[tuple[Any, ...]]) -> list[str]:
     return [*lines[:MAX_LISTED], *more]
 
 
-def switchover_warning(site: Site) -> list[str]:
+def switchover_warning(runtime: Runtime) -> list[str]:
     """Return the lines that warn of the data that a switchover would lose; none if there is no such data."""
     try:
-        primary = find_primary(site)
+        primary = find_primary(runtime)
     except Refused:
         return []  # no switchover is possible, and the caller reports that
     try:
-        rows = query_all_databases(site, primary, "unlogged relations", UNLOGGED_QUERY)
+        rows = query_all_databases(runtime, primary, "unlogged relations", UNLOGGED_QUERY)
     except NotKnown as error:
         return [f"warning: could not check for unlogged tables, which a switchover empties: {error.reason}"]
     if not rows:
         return []
-    cause = "a switchover" if site.context.inventory.has_failover else "a restart of Patroni's container"
+    cause = "a switchover" if runtime.context.inventory.has_failover else "a restart of Patroni's container"
     return [
         f"warning: {cause} empties unlogged tables and resets unlogged sequences:",
         *(f"  {line}" for line in describe_unlogged_relations(rows)),

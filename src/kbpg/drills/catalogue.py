@@ -59,12 +59,12 @@ def inject_raft_log_loss(ground: DrillCluster, target: str) -> None:
 
 
 def run_planned_switchover(ground: DrillCluster, target: str) -> None:
-    switchover(ground.site, leaving=target)
+    switchover(ground.runtime, leaving=target)
 
 
 def run_rolling_restart(ground: DrillCluster, target: str) -> None:
     """Restart PostgreSQL on one node at a time, the primary last."""
-    restart_nodes(ground.site, ground.context.db_names)
+    restart_nodes(ground.runtime, ground.context.db_names)
 
 
 def inject_disk_full(ground: DrillCluster, target: str) -> None:
@@ -103,7 +103,7 @@ def set_up_disk_full_drill(ground: DrillCluster, target: str) -> None:
     ground.links.call_on_host(target, lambda host: host_faults.move_data_to_small_disk(ground.context, host))
     wait_until_healthy(ground)
     _wait_until_promotable(ground, target)
-    switchover(ground.site, leaving=ground.current_primary(), to=target)
+    switchover(ground.runtime, leaving=ground.current_primary(), to=target)
     wait_until_healthy(ground)
 
 
@@ -112,7 +112,7 @@ def _wait_until_promotable(ground: DrillCluster, target: str) -> None:
     for _ in Poll(PROMOTABLE_TIMEOUT, POLL_INTERVAL):
         reason = next(
             c.why_not
-            for c in list_switchover_candidates(ground.site, ground.current_primary())
+            for c in list_switchover_candidates(ground.runtime, ground.current_primary())
             if c.name == target
         )
         if not reason:
@@ -123,7 +123,7 @@ def _wait_until_promotable(ground: DrillCluster, target: str) -> None:
 def switch_over_if_target_is_primary(ground: DrillCluster, target: str) -> None:
     """Make sure that the target is a replica, so that it can return to its original data. Raises `KbpgError`."""
     if ground.current_primary() == target:
-        switchover(ground.site, leaving=target)
+        switchover(ground.runtime, leaving=target)
         wait_until_healthy(ground)
 
 

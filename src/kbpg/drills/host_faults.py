@@ -95,7 +95,7 @@ def create_replication_lag(ground: DrillCluster, target: str) -> None:
     ground.links.call_on_host(target, lambda host: _start_bulk_load(ground, host))
     cluster = ClusterFact(ground.context.inventory.ports.patroni)
     for _ in Poll(LAG_TIMEOUT, POLL_INTERVAL):
-        members = ground.site.read(cluster, target) or ()
+        members = ground.runtime.read(cluster, target) or ()
         lags = {
             each.name: each.lag or 0 for each in members if each.name in _voters_except_target(ground, target)
         }

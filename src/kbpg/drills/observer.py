@@ -19,8 +19,8 @@ from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.drills.workload import Workload, connect_as_application
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore, NotKnown
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import CLUSTER, Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts import rest
@@ -59,8 +59,8 @@ class DrillCluster:
     say: Callable[[str], None]
 
     @property
-    def site(self) -> Site:
-        return make_cluster_site(
+    def runtime(self) -> Runtime:
+        return make_cluster_runtime(
             self.context,
             self.links.connected_hosts,
             self.controller,
@@ -73,12 +73,12 @@ class DrillCluster:
 
     def current_primary(self) -> str:
         """Return the primary's name. Raises `Refused` if there is none."""
-        return find_primary(self.site)
+        return find_primary(self.runtime)
 
     def best_replica(self) -> str:
         """Return the best failover candidate. Raises `Refused` if there is no primary."""
-        site = self.site
-        return list_switchover_candidates(site, find_primary(site))[0].name
+        runtime = self.runtime
+        return list_switchover_candidates(runtime, find_primary(runtime))[0].name
 
     def first_proxy(self) -> str:
         return self.context.proxy_names[0]
@@ -239,6 +239,6 @@ def routing_problem(ground: DrillCluster) -> str:
 def consensus_problem(ground: DrillCluster) -> str:
     """Return which members are disconnected, or "". Members that are not connected cannot elect a leader."""
     try:
-        return "; ".join(consensus_members.read_consensus(ground.site).connectivity_problems)
+        return "; ".join(consensus_members.read_consensus(ground.runtime).connectivity_problems)
     except HostError as error:
         return error.message

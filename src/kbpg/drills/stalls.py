@@ -48,7 +48,7 @@ def await_no_reads(ground: DrillCluster, target: str) -> None:
     def is_down(proxy: str) -> bool:
         return any(
             (s.proxy, s.name, s.is_up) == ("replicas", target, False)
-            for s in ground.site.read(fact, proxy) or ()
+            for s in ground.runtime.read(fact, proxy) or ()
         )
 
     seconds = ground.context.inventory.haproxy.replica_max_delay + MARGIN

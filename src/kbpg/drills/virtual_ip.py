@@ -13,7 +13,7 @@ POLL_INTERVAL = 0.05
 
 
 def _current_holders(ground: DrillCluster) -> list[str]:
-    facts = ground.site.refresh_facts(dict.fromkeys(ground.context.proxy_names, (AddressesFact(),)))
+    facts = ground.runtime.refresh_facts(dict.fromkeys(ground.context.proxy_names, (AddressesFact(),)))
     return holders(ground.context, facts)
 
 
@@ -34,6 +34,6 @@ def await_move(scene: RunningDrill) -> None:
     """Wait until the former holder can connect to the address on another proxy. Raises `NotConverged`."""
     ground, inventory = scene.ground, scene.ground.context.inventory
     fact = ReachableFact(str(inventory.cluster.virtual_ip), inventory.ports.pgbouncer)
-    if not Poll(MOVE_TIMEOUT, POLL_INTERVAL).until(lambda: ground.site.read(fact, scene.target)):
+    if not Poll(MOVE_TIMEOUT, POLL_INTERVAL).until(lambda: ground.runtime.read(fact, scene.target)):
         raise NotConverged(f"{fact.address} did not move from {scene.target} within {MOVE_TIMEOUT:g} s")
     scene.happened("moved", f"{fact.address} accepts connections on {current_holder(ground)}")

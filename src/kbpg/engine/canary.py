@@ -22,7 +22,7 @@ from kbpg.engine.compare import Comparison
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.lock import to_user_error
-from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Undo
+from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Runtime, Undo
 from kbpg.errors import HostError, WriteOutage
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
@@ -306,10 +306,10 @@ class RollbackResult:
 
 
 class RollbackLog:
-    """The changes of a run, in order. `site_of` returns the site for a place."""
+    """The changes of a run, in order. `runtime_of` returns the runtime for a place."""
 
-    def __init__(self, site_of: Callable[[str], Site]) -> None:
-        self._site_of = site_of
+    def __init__(self, runtime_of: Callable[[str], Runtime]) -> None:
+        self._runtime_of = runtime_of
         self._made: list[RecordedChange] = []
 
     @property
@@ -318,12 +318,12 @@ class RollbackLog:
         return max((each.at for each in self._made if each.at < float("inf")), default=float("-inf"))
 
     def save_state_before_changes(
-        self, site: Site, todo: Sequence[Comparison]
+        self, runtime: Runtime, todo: Sequence[Comparison]
     ) -> dict[Placed, RecordedChange]:
         """Save the files and undo actions for these changes at one place. Raises `HostError`."""
         todo = [found for found in todo if not found.placed.resource.waits]
         files = _read_files_for_rollback(
-            site, {path for found in todo for path in _affected_paths(found.placed)}
+            runtime, {path for found in todo for path in _affected_paths(found.placed)}
         )
         made = {}
         for found in todo:
@@ -331,7 +331,7 @@ class RollbackLog:
             own = {path: files[path] for path in _affected_paths(found.placed)}
             undo = None
             with suppress(NotKnown):
-                undo = found.placed.resource.prepare_undo(site, found.change)
+                undo = found.placed.resource.prepare_undo(runtime, found.change)
             made[found.placed] = RecordedChange(found.placed, own, undo)
         return made
 
@@ -380,20 +380,20 @@ class RollbackLog:
     def _roll_back_place(self, changes: Sequence[RecordedChange]) -> dict[str, str]:
         """Roll back the changes at one place. Return the error messages by change name."""
         failed = {}
-        site = self._site_of(changes[0].placed.place)
+        runtime = self._runtime_of(changes[0].placed.place)
         for made in reversed(changes):
             try:
-                _restore_files(site, made.files)
+                _restore_files(runtime, made.files)
             except Exception as error:  # noqa: BLE001 (the other changes must still be rolled back)
                 failed[made.name] = f"{made.name}: {to_user_error(error).message}"
         again = {made.placed.resource.id: made for made in reversed(changes) if made.undo}
         for made in reversed(again.values()):
             try:
                 assert made.undo is not None  # noqa: S101 (chosen above)
-                made.undo(site)
+                made.undo(runtime)
             except Exception as error:  # noqa: BLE001 (as above)
                 failed[made.name] = f"{made.name}: {to_user_error(error).message}"
-                _remove_loaded_marker(site, made)
+                _remove_loaded_marker(runtime, made)
         return failed
 
 
@@ -402,30 +402,30 @@ def _affected_paths(placed: Placed) -> tuple[str, ...]:
     return (*resource.writes, *([resource.marker] if resource.marker else []))
 
 
-def _read_files_for_rollback(site: Site, paths: Iterable[str]) -> dict[str, SavedFile | None]:
+def _read_files_for_rollback(runtime: Runtime, paths: Iterable[str]) -> dict[str, SavedFile | None]:
     """Return the current state of these files, None for a missing one. Raises `HostError`."""
     wanted = sorted(paths)
     if not wanted:
         return {}
-    lines = site.host.run(["sh", "-c", _READ_FILES_SCRIPT, "kbpg-keep", *wanted]).stdout.split("\n")
+    lines = runtime.host.run(["sh", "-c", _READ_FILES_SCRIPT, "kbpg-keep", *wanted]).stdout.split("\n")
     found: dict[str, SavedFile | None] = {}
     for path, stat, content in zip(wanted, lines[::2], lines[1::2], strict=False):
         owner, _, mode = stat.partition(" ")
         found[path] = SavedFile(base64.b64decode(content), owner, int(mode, 8)) if mode else None
     if len(found) != len(wanted):
-        raise HostError(site.place, "could not read the files that are about to be changed")
+        raise HostError(runtime.place, "could not read the files that are about to be changed")
     return found
 
 
-def _restore_files(site: Site, files: Mapping[str, SavedFile | None]) -> None:
+def _restore_files(runtime: Runtime, files: Mapping[str, SavedFile | None]) -> None:
     for path, former in files.items():
         if former is None:
-            site.host.run(["rm", "-f", path])
+            runtime.host.run(["rm", "-f", path])
         else:
-            site.host.write(path, former.content, owner=former.owner, mode=former.mode)
+            runtime.host.write(path, former.content, owner=former.owner, mode=former.mode)
 
 
-def _remove_loaded_marker(site: Site, made: RecordedChange) -> None:
+def _remove_loaded_marker(runtime: Runtime, made: RecordedChange) -> None:
     """Remove the loaded marker after a failed rollback, so that the next run makes the service reload its files."""
     if made.placed.place not in (CLUSTER, CONTROLLER) and made.placed.resource.marker:
-        site.host.run(["rm", "-f", made.placed.resource.marker], check=False)
+        runtime.host.run(["rm", "-f", made.placed.resource.marker], check=False)

@@ -27,7 +27,7 @@ from kbpg.engine.facts import (
     ShellFact,
     SqlFact,
 )
-from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Site
+from kbpg.engine.model import CLUSTER, CONTROLLER, Placed, Runtime
 from kbpg.errors import HostError
 from kbpg.hosts import rest, sql
 from kbpg.hosts.host import Reader, Writer
@@ -322,19 +322,19 @@ class FactGatherer:
     def facts_for_place(self, place: str) -> Facts:
         return Facts(self.knowledge, place)
 
-    def make_site(
+    def make_runtime(
         self,
         place: str,
         hosts: Mapping[str, Writer] | None = None,
         controller: Writer | None = None,
         heed: Callable[[], None] = lambda: None,
-    ) -> Site:
-        """Return the site for a fix at `place`. `hosts` and `controller` may be recording wrappers.
+    ) -> Runtime:
+        """Return the runtime for a fix at `place`. `hosts` and `controller` may be recording wrappers.
 
-        For `heed`, see `Site`.
+        For `heed`, see `Runtime`.
         """
         note = self._note
-        return Site(
+        return Runtime(
             place,
             self.hosts if hosts is None else hosts,
             controller or self.controller,
@@ -349,14 +349,14 @@ class FactGatherer:
 # --- Sites outside an engine run ---
 
 
-def make_cluster_site(
+def make_cluster_runtime(
     context: Context,
     hosts: Mapping[str, Writer],
     controller: Writer,
     say: Callable[[str, str], None] = lambda place, text: None,
-) -> Site:
-    """Return a site for the cluster with an empty fact store. `site.for_place(host)` gives one for a host.
+) -> Runtime:
+    """Return a runtime for the cluster with an empty fact store. `runtime.for_place(host)` gives one for a host.
 
     `hosts` are the connected hosts. `say(place, text)` receives progress messages.
     """
-    return FactGatherer(context, hosts, controller, say).make_site(CLUSTER)
+    return FactGatherer(context, hosts, controller, say).make_runtime(CLUSTER)

@@ -95,7 +95,7 @@ T = TypeVar("T")
 
 
 @dataclass
-class Site:
+class Runtime:
     """The environment in which `Resource.fix` runs: hosts, facts and progress output.
 
     `place` is a host name, CLUSTER or CONTROLLER. `hosts` are all connected hosts by name, and `controller` is the
@@ -163,7 +163,7 @@ class Site:
             if name in self.hosts and (reason := self.hosts[name].connection_error()):
                 raise reason
 
-    def for_place(self, place: str) -> Site:
+    def for_place(self, place: str) -> Runtime:
         return replace(self, place=place, facts=self.facts.for_place(place))
 
 
@@ -262,7 +262,7 @@ class Change:
         return [f"{k}: {self.have.get(k, 'none')} → {self.want.get(k, 'none')}" for k in self.changed_keys()]
 
 
-Undo = Callable[["Site"], None]
+Undo = Callable[["Runtime"], None]
 """Rolls back a fix at its place. Raises `KbpgError`."""
 
 
@@ -298,7 +298,7 @@ class Resource(ABC):
         """Return the actual state."""
 
     @abstractmethod
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Remove the difference. The only place with side effects. Raises `KbpgError`."""
 
     def impact(self, change: Change, facts: Facts) -> Impact:
@@ -321,15 +321,15 @@ class Resource(ABC):
         """Return the logins that the run will newly admit. Like the notes, they are shown without a difference."""
         return ()
 
-    def plan_warnings(self, site: Site) -> list[str]:
+    def plan_warnings(self, runtime: Runtime) -> list[str]:
         """Return likely failures and side effects of the fix. Only `plan` calls this, if there is a difference."""
         return []
 
-    def failure_details(self, site: Site) -> list[str]:
+    def failure_details(self, runtime: Runtime) -> list[str]:
         """Return details that explain a failure, such as the last lines of a log."""
         return []
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         """Called before the fix: return the rollback action, if any, to run after `writes` have been restored."""
         return None
 
@@ -350,8 +350,8 @@ class Requirement(Resource):
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return self.problem(facts)
 
-    def fix(self, site: Site, change: Change) -> None:
-        raise Refused(f"the requirement {self.id} is not met", detail=self.problem(site.facts))
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        raise Refused(f"the requirement {self.id} is not met", detail=self.problem(runtime.facts))
 
 
 @dataclass(frozen=True)
@@ -409,11 +409,11 @@ class Rollout(Protocol):
         """Return the places in batches. Batches run in sequence, and the places in a batch in parallel."""
         ...
 
-    def before_change(self, site: Site, impact: Impact) -> None:
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
         """Ensure that a change with this impact is safe on the host now, or raise `KbpgError`."""
         ...
 
-    def after_change(self, site: Site, impact: Impact) -> None:
+    def after_change(self, runtime: Runtime, impact: Impact) -> None:
         """Wait until the host is healthy again and the next one can be changed, or raise `KbpgError`."""
         ...
 
@@ -426,7 +426,7 @@ class StartFailed(NotConverged):
 class RecoveringRollout(Rollout, Protocol):
     """A rollout that has its own way back from `StartFailed`. For any other, the engine rolls the stage back."""
 
-    def recover(self, site: Site, error: StartFailed) -> None:
+    def recover(self, runtime: Runtime, error: StartFailed) -> None:
         """Bring the service at this place back, and add the result to `error`. Never raises `KbpgError`."""
         ...
 
@@ -439,8 +439,8 @@ class ParallelRollout:
     def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         return [list(impacts)]
 
-    def before_change(self, site: Site, impact: Impact) -> None:
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
         pass
 
-    def after_change(self, site: Site, impact: Impact) -> None:
+    def after_change(self, runtime: Runtime, impact: Impact) -> None:
         pass

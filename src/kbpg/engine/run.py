@@ -26,7 +26,7 @@ from kbpg.engine.model import (
     RecordingWriter,
     RecoveringRollout,
     Rollout,
-    Site,
+    Runtime,
     Stage,
     StartFailed,
     Status,
@@ -118,10 +118,10 @@ def not_attempted_outcome(step: Step, found: Comparison, why: str) -> ResourceOu
     return ResourceOutcome.from_comparison(step, found, Status.NOT_ATTEMPTED, lines=(why,))
 
 
-def collect_failure_details(found: Comparison, site: Site) -> list[str]:
+def collect_failure_details(found: Comparison, runtime: Runtime) -> list[str]:
     """Return details that explain the failure of this resource. Never raises."""
     try:
-        return found.placed.resource.failure_details(site)
+        return found.placed.resource.failure_details(runtime)
     except Exception as error:  # noqa: BLE001 (an error here must not hide the original failure)
         return [f"could not collect further details: {to_user_error(error).message}"]
 
@@ -147,23 +147,25 @@ def _fix_resources_at_place(
     recorded = {name: RecordingWriter(host) for name, host in reading.hosts.items()}
     recorded[CONTROLLER] = RecordingWriter(reading.controller)
     hosts = {name: recorded[name] for name in reading.hosts}
-    site = reading.make_site(place, hosts, recorded[CONTROLLER], watch.canary.raise_on_write_outage)
+    runtime = reading.make_runtime(place, hosts, recorded[CONTROLLER], watch.canary.raise_on_write_outage)
     current = mine[0]
     impact = max(c.impact for c in mine)
     try:
-        rollout.before_change(site, impact)
+        rollout.before_change(runtime, impact)
         if impact >= Impact.SWITCHOVER and not watch.canary.verify_writes_since(time.monotonic()):
             watch.canary.raise_on_write_outage()  # leave the old primary unchanged: writes do not reach the new one
         # The canary finds no route while a port is being changed, but the service may still fail to start
         may_not_start = impact > Impact.NONE and not isinstance(rollout, (ParallelRollout, RecoveringRollout))
         made = (
-            watch.changes.save_state_before_changes(site, mine) if watch.canary.ways or may_not_start else {}
+            watch.changes.save_state_before_changes(runtime, mine)
+            if watch.canary.ways or may_not_start
+            else {}
         )
         for current in mine:
             with watch.changes.record_change(made.get(current.placed)):
-                outcomes[current.placed] = _fix_resource(step, current, site, recorded)
+                outcomes[current.placed] = _fix_resource(step, current, runtime, recorded)
         current = mine[-1]
-        rollout.after_change(site, impact)
+        rollout.after_change(runtime, impact)
     except WriteOutage:
         for rest in mine:
             outcomes.setdefault(rest.placed, not_attempted_outcome(step, rest, STOPPED_BY_WRITE_OUTAGE))
@@ -179,19 +181,19 @@ def _fix_resources_at_place(
 
 
 def _fix_resource(
-    step: Step, found: Comparison, site: Site, recorded: Mapping[str, RecordingWriter]
+    step: Step, found: Comparison, runtime: Runtime, recorded: Mapping[str, RecordingWriter]
 ) -> ResourceOutcome:
     assert found.change is not None  # noqa: S101 (only differences are fixed)
-    Progress(site.say).begin(ApplyPhase.FIX)
+    Progress(runtime.say).begin(ApplyPhase.FIX)
     started = time.monotonic()
     for host in recorded.values():
         host.ran.clear()
     try:
-        found.placed.resource.fix(site, found.change)
+        found.placed.resource.fix(runtime, found.change)
     except HostError:
         raise
     except KbpgError as error:
-        error.detail = (*error.detail, *collect_failure_details(found, site))
+        error.detail = (*error.detail, *collect_failure_details(found, runtime))
         raise
     ran = tuple(command for host in recorded.values() for command in host.ran)
     return ResourceOutcome.from_comparison(
@@ -223,7 +225,7 @@ class Run:
         *,
         watched: bool = True,
         adopting: bool = False,
-        before_switchover: Callable[[Site], None] = lambda site: None,
+        before_switchover: Callable[[Runtime], None] = lambda runtime: None,
     ) -> None:
         self._before_switchover = before_switchover
         self.context = context
@@ -233,7 +235,7 @@ class Run:
         self._known = dict(known or {})
         self._watch = WriteOutageGuard(
             WriteCanary(context, hosts if watched else {}, adopting=adopting),
-            RollbackLog(self.reading.make_site),
+            RollbackLog(self.reading.make_runtime),
         )
 
     def stages(self, steps: Sequence[Step]) -> list[StepAndStage]:
@@ -252,7 +254,7 @@ class Run:
                 status = Status.FAILED if stage.requirement and found.change else found.status
                 item = found.placed
                 warnings = (
-                    item.resource.plan_warnings(self.reading.make_site(item.place)) if found.change else []
+                    item.resource.plan_warnings(self.reading.make_runtime(item.place)) if found.change else []
                 )
                 self._record_outcome(
                     ResourceOutcome.from_comparison(step, found, status, lines=(*found.lines, *warnings))
@@ -273,7 +275,7 @@ class Run:
         compared = [self._compare_stage(stage) for _, stage in rest]
         impacts = {found.impact for stage in compared for found in stage}
         if Impact.SWITCHOVER in impacts and not self.report.has_failures:
-            self._before_switchover(self.reading.make_site(CLUSTER))
+            self._before_switchover(self.reading.make_runtime(CLUSTER))
         ahead = _items_to_prefetch(compared)
         try:
             for step in steps:
@@ -350,7 +352,7 @@ class Run:
         for failed in self.report.outcomes_with_status(Status.FAILED):
             if isinstance(failed.error, StartFailed):
                 if isinstance(stage.rollout, RecoveringRollout):
-                    stage.rollout.recover(self.reading.make_site(failed.place), failed.error)
+                    stage.rollout.recover(self.reading.make_runtime(failed.place), failed.error)
                     return True
                 rollback = self._watch.changes.roll_back_items(stage.items)
                 self._watch.add_rollback_result(failed.error, rollback)
@@ -423,11 +425,11 @@ class Run:
     ) -> ResourceOutcome:
         problem = "could not read the current state" if last.is_unknown else "did not reach the desired state"
         ran = [f"ran {command}" for command in (done.commands if done else ())]
-        site = self.reading.make_site(last.placed.place)
+        runtime = self.reading.make_runtime(last.placed.place)
         error = NotConverged(
             f"{problem}: {'; '.join(last.lines)}",
-            detail=[*ran, *collect_failure_details(last, site)],
-            hint=get_failure_hint(last, site.facts),
+            detail=[*ran, *collect_failure_details(last, runtime)],
+            hint=get_failure_hint(last, runtime.facts),
         )
         return ResourceOutcome.from_comparison(step, last, Status.FAILED, error=error)
 

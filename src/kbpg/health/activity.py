@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.cluster.replicas import find_primary
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts import sql
 from kbpg.inventory.types import METRICS_ROLE
@@ -53,21 +53,21 @@ class ActiveSession:
     statement: str
 
 
-def list_active_sessions(site: Site) -> list[ActiveSession]:
+def list_active_sessions(runtime: Runtime) -> list[ActiveSession]:
     """Return the non-idle sessions on the primary, oldest transaction first. Raises `HostError`."""
-    found = [ActiveSession(*row) for row in _query_primary(site, _SESSIONS_QUERY)]
-    behind = _client_addresses_by_backend_pid(site)
+    found = [ActiveSession(*row) for row in _query_primary(runtime, _SESSIONS_QUERY)]
+    behind = _client_addresses_by_backend_pid(runtime)
     return [replace(each, client=behind.get(each.pid, each.client)) for each in found]
 
 
-def _client_addresses_by_backend_pid(site: Site) -> dict[int, str]:
+def _client_addresses_by_backend_pid(runtime: Runtime) -> dict[int, str]:
     """Return the client address that each PgBouncer server connection is serving, by backend pid."""
     found: dict[int, str] = {}
-    for name in (name for name in site.context.proxy_names if name in site.hosts):
+    for name in (name for name in runtime.context.proxy_names if name in runtime.hosts):
         with suppress(HostError):  # the clients of an unresponsive PgBouncer stay unknown
-            clients = pgbouncer.run_show_command(site.context, site.hosts[name], "CLIENTS")
+            clients = pgbouncer.run_show_command(runtime.context, runtime.hosts[name], "CLIENTS")
             by_link = {client["ptr"]: client["addr"] for client in clients}
-            for server in pgbouncer.run_show_command(site.context, site.hosts[name], "SERVERS"):
+            for server in pgbouncer.run_show_command(runtime.context, runtime.hosts[name], "SERVERS"):
                 if server["link"] in by_link:
                     found[int(server["remote_pid"])] = f"{by_link[server['link']]} via {name}"
     return found
@@ -132,7 +132,7 @@ class StatementStats:
     text: str
 
 
-def list_top_statements(site: Site, order: str, limit: int, *, internal: bool) -> list[StatementStats]:
+def list_top_statements(runtime: Runtime, order: str, limit: int, *, internal: bool) -> list[StatementStats]:
     """`order` is a key of `STATEMENT_SORT_ORDERS`. Raises `Refused`, `HostError`.
 
     The cluster's own statements are included only with `internal`.
@@ -140,7 +140,7 @@ def list_top_statements(site: Site, order: str, limit: int, *, internal: bool) -
     hidden = "false" if internal else _INTERNAL_STATEMENTS_FILTER
     query = _STATEMENTS_QUERY.format(order=STATEMENT_SORT_ORDERS[order][0], limit=int(limit), hidden=hidden)
     try:
-        return [StatementStats(*row) for row in _query_primary(site, query)]
+        return [StatementStats(*row) for row in _query_primary(runtime, query)]
     except HostError as error:
         if "pg_stat_statements must be loaded" in error.reason:
             why = "pg_stat_statements is not in the inventory's shared_preload_libraries"
@@ -150,24 +150,24 @@ def list_top_statements(site: Site, order: str, limit: int, *, internal: bool) -
         raise Refused("the pg_stat_statements extension is not installed yet", hint="kbpg step 05") from error
 
 
-def reset_statement_stats(site: Site) -> None:
+def reset_statement_stats(runtime: Runtime) -> None:
     """Reset pg_stat_statements on the primary. Raises `HostError`."""
     from psycopg.sql import SQL
 
     sql.execute(
-        site.hosts[find_primary(site)],
-        site.context.superuser_login(),
+        runtime.hosts[find_primary(runtime)],
+        runtime.context.superuser_login(),
         SQL("select pg_stat_statements_reset()"),
     )
 
 
-def _query_primary(site: Site, query: str) -> list[tuple[Any, ...]]:
+def _query_primary(runtime: Runtime, query: str) -> list[tuple[Any, ...]]:
     """Return the rows of a query on the primary. Raises `HostError`."""
     import psycopg
 
-    host = site.hosts[find_primary(site)]
+    host = runtime.hosts[find_primary(runtime)]
     try:
-        with sql.connect(host, site.context.superuser_login()) as connection:
+        with sql.connect(host, runtime.context.superuser_login()) as connection:
             return list(sql.fetch_rows(connection, query))
     except (OSError, psycopg.Error) as error:
         raise HostError(host.name, sql.short_error_message(error)) from error

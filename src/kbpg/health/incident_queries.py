@@ -28,7 +28,7 @@ select pid, coalesce(usename::text, backend_type), coalesce(datname::text, ''), 
 """
 
 
-class Session(NamedTuple):
+class Backend(NamedTuple):
     """`since` is the start of its transaction, or else of the session. `waited` is its seconds in a lock queue."""
 
     pid: int

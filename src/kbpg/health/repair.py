@@ -16,7 +16,7 @@ from kbpg.credentials.certificate_store import require_saved_to_disk
 from kbpg.engine.compare import ProgressListener
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.lock import to_user_error
-from kbpg.engine.model import CLUSTER, CONTROLLER, Site, Status, Step
+from kbpg.engine.model import CLUSTER, CONTROLLER, Runtime, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.health.check import HOST_FAULT
@@ -82,7 +82,7 @@ RESUME_STREAMING_TIMEOUT = 30.0
 class RepairContext:
     """What repair actions need: the cluster, the listener for engine progress, and all installation steps."""
 
-    site: Site
+    runtime: Runtime
     listener: ProgressListener | None
     steps: tuple[Step, ...]
 
@@ -100,11 +100,11 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
     number = int(repair.parameters["step"])
     step = next(each for each in bench.steps if each.number == number)
     after = [each for each in bench.steps if each.number < number]
-    site = bench.site
+    runtime = bench.runtime
     if number:
-        require_saved_to_disk(site.context.pki, site.context.inventory.pki_path)
-    context = site.context.limited_to(_hosts_for_step(site, repair.host))
-    run = Run(context, site.hosts, site.controller, bench.listener)
+        require_saved_to_disk(runtime.context.pki, runtime.context.inventory.pki_path)
+    context = runtime.context.limited_to(_hosts_for_step(runtime, repair.host))
+    run = Run(context, runtime.hosts, runtime.controller, bench.listener)
     report = run.apply((step,), [*after, *access_check_steps([step], after)])
     failed = report.outcomes_with_status(Status.FAILED)
     if failed:
@@ -115,65 +115,65 @@ def _apply_step(bench: RepairContext, repair: Repair) -> str:
 
 
 def _install_host(bench: RepairContext, repair: Repair) -> str:
-    numbers = ("01", "02") if repair.host in bench.site.context.db_names else ("01", "03", "04")
+    numbers = ("01", "02") if repair.host in bench.runtime.context.db_names else ("01", "03", "04")
     return "; ".join(_apply_step(bench, replace(repair, parameters={"step": number})) for number in numbers)
 
 
-def _hosts_for_step(site: Site, host: str) -> frozenset[str]:
+def _hosts_for_step(runtime: Runtime, host: str) -> frozenset[str]:
     """Return the hosts to limit a step to: `host`, or all connected hosts. Empty means no limit."""
     if host not in (CLUSTER, CONTROLLER):
         return frozenset((host,))
-    everything = {each.name for each in site.context.inventory.hosts}
-    return frozenset(site.hosts) if everything - set(site.hosts) else frozenset()
+    everything = {each.name for each in runtime.context.inventory.hosts}
+    return frozenset(runtime.hosts) if everything - set(runtime.hosts) else frozenset()
 
 
 def _start_docker(bench: RepairContext, repair: Repair) -> str:
-    return start_docker(bench.site.hosts[repair.host])
+    return start_docker(bench.runtime.hosts[repair.host])
 
 
 def _start_container(bench: RepairContext, repair: Repair) -> str:
     name = repair.parameters["container"]
-    said = start_container(bench.site, repair.host, name)
+    said = start_container(bench.runtime, repair.host, name)
     if name == PATRONI:
-        wait_until_streaming_or_primary(bench.site, repair.host)
+        wait_until_streaming_or_primary(bench.runtime, repair.host)
     return said
 
 
-def wait_until_streaming_or_primary(site: Site, host: str) -> None:
+def wait_until_streaming_or_primary(runtime: Runtime, host: str) -> None:
     """Wait until the node is the primary or is streaming. A failure is only logged: the next diagnosis reports it."""
     try:
-        if find_primary(site) != host:
-            await_streaming(site, host, seconds=RESUME_STREAMING_TIMEOUT)
+        if find_primary(runtime) != host:
+            await_streaming(runtime, host, seconds=RESUME_STREAMING_TIMEOUT)
     except (KbpgError, NotKnown) as error:
-        site.say(f"{host}: {error}")
+        runtime.say(f"{host}: {error}")
 
 
 def _fix_data_directory_ownership(bench: RepairContext, repair: Repair) -> str:
     """Run step 01 to set owner and mode, then start Patroni if it has exited."""
-    site, host = bench.site, repair.host
-    require_no_unfinished_rebuild(site, host)
+    runtime, host = bench.runtime, repair.host
+    require_no_unfinished_rebuild(runtime, host)
     given = step_repair("01", host, repair.will)
     said = _apply_step(bench, given)
-    found = site.refresh_facts({host: (DB_CONTAINERS,)}).get(DB_CONTAINERS, host).get(PATRONI)
+    found = runtime.refresh_facts({host: (DB_CONTAINERS,)}).get(DB_CONTAINERS, host).get(PATRONI)
     if found is not None and found["State"]["Status"] != "running":
-        said += f"; {start_container(site, host, PATRONI)}"
-    wait_until_streaming_or_primary(site, host)
+        said += f"; {start_container(runtime, host, PATRONI)}"
+    wait_until_streaming_or_primary(runtime, host)
     return said
 
 
 def _reinitialize_replica(bench: RepairContext, repair: Repair) -> str:
     """Reinitialize a replica unless it recovers within `SELF_RECOVERY_DEADLINE`: the logged error may be stale."""
-    site, host = bench.site, repair.host
+    runtime, host = bench.runtime, repair.host
     try:
-        await_streaming(site, host, seconds=SELF_RECOVERY_DEADLINE)
+        await_streaming(runtime, host, seconds=SELF_RECOVERY_DEADLINE)
     except NotConverged:
-        return reinitialize(site, host)
+        return reinitialize(runtime, host)
     return f"{host} resumed streaming by itself and was not reinitialized"
 
 
 def _restart_patroni(bench: RepairContext, repair: Repair) -> str:
     said = [_apply_step(bench, repair)] if "step" in repair.parameters else []
-    return "; ".join([*said, restart_patroni(bench.site, repair.host)])
+    return "; ".join([*said, restart_patroni(bench.runtime, repair.host)])
 
 
 def _restart_postgresql(bench: RepairContext, repair: Repair) -> str:
@@ -186,33 +186,35 @@ def _reset_parameter(bench: RepairContext, repair: Repair) -> str:
     """Run ALTER SYSTEM RESET, and reload through Patroni so that it notices a pending restart."""
     from psycopg.sql import SQL, Identifier
 
-    site, name = bench.site, repair.parameters["name"]
-    host, context = site.hosts[repair.host], site.context
+    runtime, name = bench.runtime, repair.parameters["name"]
+    host, context = runtime.hosts[repair.host], runtime.context
     sql.execute(host, context.superuser_login(), SQL("ALTER SYSTEM RESET {}").format(Identifier(name)))
     request_patroni_change(context, host, "POST", "/reload", {})
     said = f"{name} on {repair.host} was reset"
-    if "restart" not in repair.parameters or not _has_pending_restart(site, repair.host):
+    if "restart" not in repair.parameters or not _has_pending_restart(runtime, repair.host):
         return said
     return f"{said}; {_restart_postgresql(bench, repair)}"
 
 
-def _has_pending_restart(site: Site, host: str) -> bool:
+def _has_pending_restart(runtime: Runtime, host: str) -> bool:
     """Return whether Patroni reports a pending restart within a few loops; it checks 1 s after a reload."""
-    node = NodeFact(site.context.inventory.ports.patroni)
-    seconds = site.context.inventory.timers.loop_wait + 5
-    return site.wait_for(node, host, seconds, lambda found: found.pending_restart)
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    seconds = runtime.context.inventory.timers.loop_wait + 5
+    return runtime.wait_for(node, host, seconds, lambda found: found.pending_restart)
 
 
 def _resume_patroni(bench: RepairContext, repair: Repair) -> str:
-    resume(bench.site)
+    resume(bench.runtime)
     return "turned off Patroni's maintenance mode"
 
 
 def _resume_wal_replay(bench: RepairContext, repair: Repair) -> str:
     from psycopg.sql import SQL
 
-    site = bench.site
-    sql.execute(site.hosts[repair.host], site.context.superuser_login(), SQL("SELECT pg_wal_replay_resume()"))
+    runtime = bench.runtime
+    sql.execute(
+        runtime.hosts[repair.host], runtime.context.superuser_login(), SQL("SELECT pg_wal_replay_resume()")
+    )
     return f"resumed WAL replay on {repair.host}"
 
 
@@ -221,9 +223,9 @@ def _resume_pooler(bench: RepairContext, repair: Repair) -> str:
 
     A global RESUME does not affect databases paused by name, and PgBouncer rejects needless commands (admin.c).
     """
-    context, host = bench.site.context, repair.host
+    context, host = bench.runtime.context, repair.host
     fact = PoolerFact(pgbouncer.console_login(context))
-    shown = bench.site.refresh_facts({host: (fact,)}).get(fact, host)
+    shown = bench.runtime.refresh_facts({host: (fact,)}).get(fact, host)
     words = ["RESUME"] if shown.state.get("paused") == "yes" else []
     for row in shown.databases:
         held = {key for key in ("paused", "disabled") if str(row.get(key, 0)) not in ("0", "", "None", "no")}
@@ -231,40 +233,40 @@ def _resume_pooler(bench: RepairContext, repair: Repair) -> str:
         words += [f"RESUME {name}"] if "paused" in held else []
         words += [f"ENABLE {name}"] if "disabled" in held else []
     for text in words:
-        pgbouncer.run_console_command(context, bench.site.hosts[host], text)
+        pgbouncer.run_console_command(context, bench.runtime.hosts[host], text)
     return f"{', '.join(words) or 'nothing left to resume'} on {host}"
 
 
 def _reconnect_pooler(bench: RepairContext, repair: Repair) -> str:
-    pooler_reconnect.reconnect_servers(bench.site.context, bench.site.hosts[repair.host])
+    pooler_reconnect.reconnect_servers(bench.runtime.context, bench.runtime.hosts[repair.host])
     return f"RECONNECT on {repair.host}"
 
 
 def _create_replication_slot(bench: RepairContext, repair: Repair) -> str:
     from psycopg.sql import SQL, Literal
 
-    site, leader, slot = bench.site, repair.parameters["leader"], repair.parameters["slot"]
-    now = find_primary(site)
+    runtime, leader, slot = bench.runtime, repair.parameters["leader"], repair.parameters["slot"]
+    now = find_primary(runtime)
     if now != leader:
         raise Refused(f"could not create the replication slot: the primary is now {now}, not {leader}")
     statement = SQL(
         "SELECT pg_create_physical_replication_slot({slot}, true) WHERE NOT EXISTS"
         " (SELECT FROM pg_replication_slots WHERE slot_name = {slot})"
     ).format(slot=Literal(slot))
-    sql.execute(site.hosts[leader], site.context.superuser_login(), statement)
-    await_streaming(site, repair.host)
+    sql.execute(runtime.hosts[leader], runtime.context.superuser_login(), statement)
+    await_streaming(runtime, repair.host)
     return f"created replication slot {slot} on {leader}"
 
 
 def _remove_raft_member(bench: RepairContext, repair: Repair) -> str:
     member = repair.parameters["member"]
-    remove_member(bench.site, member)
-    return f"removed {member} from the {consensus_store(bench.site.context).title} cluster"
+    remove_member(bench.runtime, member)
+    return f"removed {member} from the {consensus_store(bench.runtime.context).title} cluster"
 
 
 def _reset_raft_log(bench: RepairContext, repair: Repair) -> str:
-    said = reset_raft_log(bench.site, repair.host)
-    wait_until_streaming_or_primary(bench.site, repair.host)
+    said = reset_raft_log(bench.runtime, repair.host)
+    wait_until_streaming_or_primary(bench.runtime, repair.host)
     return said
 
 

@@ -10,8 +10,8 @@ from kbpg.cluster.assessment.verdict import Assessment
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
-from kbpg.engine.model import Site
-from kbpg.services.site_changes import SiteRole
+from kbpg.engine.model import Runtime
+from kbpg.inventory.topology import SiteRole
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class StatusHooks(Hooks):
     problems: Callable[[Context, Facts], Iterable[Problem]] = lambda context, facts: ()
     details: Callable[[Context, Facts], Sequence[Fact[object]]] = lambda context, facts: ()
     """What `section` also needs from the primary, given the results of `facts`."""
-    site_role: Callable[[Site], SiteRole | None] = lambda site: None
+    site_role: Callable[[Runtime], SiteRole | None] = lambda runtime: None
     """If it has paired the cluster with another, its role according to the connected hosts."""
 
 

@@ -13,7 +13,7 @@ from functools import partial
 from kbpg.credentials import certificates
 from kbpg.credentials.ca_replacement import load_new_ca
 from kbpg.credentials.certificate_store import LeafCertificate
-from kbpg.engine.model import Placed, Site, Stage, Status
+from kbpg.engine.model import Placed, Runtime, Stage, Status
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts import rest
@@ -38,27 +38,27 @@ RELOAD_TIMEOUT = 120.0
 """Seconds for Patroni to load its certificate, which it does only once it has found its restarted store."""
 
 
-def _tls_path(site: Site, name: str) -> str:
-    return f"{host_paths(site.context).patroni_dir}/{TLS_DIRECTORY}/{name}"
+def _tls_path(runtime: Runtime, name: str) -> str:
+    return f"{host_paths(runtime.context).patroni_dir}/{TLS_DIRECTORY}/{name}"
 
 
-def require_new_ca_trusted(site: Site) -> None:
+def require_new_ca_trusted(runtime: Runtime) -> None:
     """Raise `HostError` unless each node's REST API accepts a client certificate from the new CA."""
-    inventory = site.context.inventory
-    if not site.context.tls.rest_api_uses_tls:
+    inventory = runtime.context.inventory
+    if not runtime.context.tls.rest_api_uses_tls:
         return
     issuer, issuer_key = load_new_ca(inventory.pki_path)
     key = certificates.new_key()
     issued = certificates.issue_leaf_certificate(
         key, CLIENT, certificates.CLIENT_ONLY, issuer, issuer_key, datetime.now(UTC), timedelta(days=1)
     )
-    tls = ssl.create_default_context(cadata=site.context.pki.ca.decode())
+    tls = ssl.create_default_context(cadata=runtime.context.pki.ca.decode())
     certificates.load_into_ssl_context(
         tls, LeafCertificate(certificates.certificate_pem(issued), certificates.key_pem(key))
     )
 
     def request(name: str) -> None:
-        host, port = site.hosts[name], inventory.ports.patroni
+        host, port = runtime.hosts[name], inventory.ports.patroni
         try:
             with closing(rest.open_connection(host, host.address, port, rest.REQUEST_TIMEOUT, tls)) as link:
                 link.request("GET", "/liveness")
@@ -68,50 +68,50 @@ def require_new_ca_trusted(site: Site) -> None:
                 name, f"Patroni does not accept the new CA: {error}", hint="kbpg diagnose"
             ) from error
 
-    for name in site.context.db_names:
-        site.poll(TRUST_TIMEOUT, each=[name]).retry(partial(request, name), HostError)
+    for name in runtime.context.db_names:
+        runtime.poll(TRUST_TIMEOUT, each=[name]).retry(partial(request, name), HostError)
 
 
 # --- Staying in contact with a site that is behind ---
 
 
-def keep_former_certificates(site: Site) -> None:
+def keep_former_certificates(runtime: Runtime) -> None:
     """Have the nodes go on presenting their present certificates to the other site."""
-    file = FileFact(_tls_path(site, FORMER_CERTIFICATE), secret=True)
-    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (file,)))
-    for name in site.context.db_names:
+    file = FileFact(_tls_path(runtime, FORMER_CERTIFICATE), secret=True)
+    facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (file,)))
+    for name in runtime.context.db_names:
         if not facts.get_or_none(file, name):  # one from an earlier replacement is what that site trusts
-            leaf = site.context.pki.hosts[name]
+            leaf = runtime.context.pki.hosts[name]
             content = leaf.certificate + leaf.key.reveal().encode()
-            site.hosts[name].write(file.path, content, owner=OWNER, mode=0o600)
+            runtime.hosts[name].write(file.path, content, owner=OWNER, mode=0o600)
 
 
-def trust_former_ca_for_other_site(site: Site) -> None:
+def trust_former_ca_for_other_site(runtime: Runtime) -> None:
     """That site may be lost at any point, and return with its old certificates."""
-    for name in site.context.db_names if site.context.inventory.site else ():
-        site.hosts[name].write(
-            _tls_path(site, FORMER_CA), site.context.pki.former_ca, owner=OWNER, mode=0o600
+    for name in runtime.context.db_names if runtime.context.inventory.site else ():
+        runtime.hosts[name].write(
+            _tls_path(runtime, FORMER_CA), runtime.context.pki.former_ca, owner=OWNER, mode=0o600
         )
 
 
-def remove_former_file(site: Site, file: str) -> None:
-    for name in site.context.db_names:
-        site.hosts[name].run(["rm", "-f", _tls_path(site, file)])
+def remove_former_file(runtime: Runtime, file: str) -> None:
+    for name in runtime.context.db_names:
+        runtime.hosts[name].run(["rm", "-f", _tls_path(runtime, file)])
 
 
 # --- Hosts that share no CA with the controller ---
 
 
-def install_at_once(site: Site, names: Collection[str]) -> None:
+def install_at_once(runtime: Runtime, names: Collection[str]) -> None:
     """Give these hosts the new files together, and have the db hosts load them. `finish_installation` must follow.
 
     A rollout cannot do that: it needs a healthy cluster, whose hosts would reject each other meanwhile.
     """
-    context = site.context
+    context = runtime.context
     for name in names:
-        CA_RELOAD_STATE.write(context, site.hosts[name], "")
-    files = Stage("certificates", _existing_certificate_files(site, names))
-    report = Run(context, site.hosts, site.controller, watched=False).apply(
+        CA_RELOAD_STATE.write(context, runtime.hosts[name], "")
+    files = Stage("certificates", _existing_certificate_files(runtime, names))
+    report = Run(context, runtime.hosts, runtime.controller, watched=False).apply(
         [replace(PATRONI_STEP, stages=lambda context: [files])]
     )
     if report.has_failures:
@@ -123,23 +123,23 @@ def install_at_once(site: Site, names: Collection[str]) -> None:
         )
     nodes = [name for name in context.db_names if name in names]
     # etcd reads its CA only at startup
-    parallel_map(partial(_restart_containers, site, consensus_store(context).own_containers), nodes)
-    parallel_map(partial(_reload_node, site), nodes)
+    parallel_map(partial(_restart_containers, runtime, consensus_store(context).own_containers), nodes)
+    parallel_map(partial(_reload_node, runtime), nodes)
     for name in nodes:
-        _await_consensus_store(site, name)
+        _await_consensus_store(runtime, name)
 
 
-def finish_installation(site: Site, names: Collection[str], *, restart_proxies: bool) -> None:
+def finish_installation(runtime: Runtime, names: Collection[str], *, restart_proxies: bool) -> None:
     """`restart_proxies` is for a site at which the steps, which would reload them, cannot run."""
     for name in names:
-        if restart_proxies and site.context.inventory.is_proxy(name):
-            _restart_containers(site, (HAPROXY, PGBOUNCER), name)
-        CA_RELOAD_STATE.remove(site.context, site.hosts[name])
+        if restart_proxies and runtime.context.inventory.is_proxy(name):
+            _restart_containers(runtime, (HAPROXY, PGBOUNCER), name)
+        CA_RELOAD_STATE.remove(runtime.context, runtime.hosts[name])
 
 
-def _existing_certificate_files(site: Site, names: Collection[str]) -> tuple[Placed, ...]:
+def _existing_certificate_files(runtime: Runtime, names: Collection[str]) -> tuple[Placed, ...]:
     """The inventory may have services that these hosts have not got yet."""
-    stages = [stage for step in certificate_steps(site.context) for stage in step.stages(site.context)]
+    stages = [stage for step in certificate_steps(runtime.context) for stage in step.stages(runtime.context)]
     items = [item for stage in stages for item in stage.items if item.place in names]
     files = {
         (item.place, item.resource.id): item for item in items if isinstance(item.resource, CertificateFile)
@@ -147,24 +147,24 @@ def _existing_certificate_files(site: Site, names: Collection[str]) -> tuple[Pla
     queries = {
         name: [item.resource.facts[0] for item in files.values() if item.place == name] for name in names
     }
-    facts = site.refresh_facts(queries)
+    facts = runtime.refresh_facts(queries)
     return tuple(item for item in files.values() if facts.get_or_none(item.resource.facts[0], item.place))
 
 
-def _restart_containers(site: Site, containers: Sequence[str], name: str) -> None:
+def _restart_containers(runtime: Runtime, containers: Sequence[str], name: str) -> None:
     script = 'for each; do ! docker container inspect "$each" >/dev/null 2>&1 || docker restart "$each" || exit; done'
-    site.hosts[name].run(["sh", "-c", script, "sh", *containers], timeout=RELOAD_TIMEOUT)
+    runtime.hosts[name].run(["sh", "-c", script, "sh", *containers], timeout=RELOAD_TIMEOUT)
 
 
-def _await_consensus_store(site: Site, name: str) -> None:
-    if not site.wait_for(ConfigFact(site.context.inventory.ports.patroni), name, RELOAD_TIMEOUT):
+def _await_consensus_store(runtime: Runtime, name: str) -> None:
+    if not runtime.wait_for(ConfigFact(runtime.context.inventory.ports.patroni), name, RELOAD_TIMEOUT):
         raise HostError(name, "Patroni has not found its consensus store again", hint="kbpg diagnose")
 
 
-def _reload_node(site: Site, name: str) -> None:
+def _reload_node(runtime: Runtime, name: str) -> None:
     """Patroni ignores the certificate in a cycle in which it has loaded another change, so it is asked repeatedly."""
-    host, inventory = site.hosts[name], site.context.inventory
-    expected = "".join(site.context.pki.hosts[name].certificate.decode().split())
+    host, inventory = runtime.hosts[name], runtime.context.inventory
+    expected = "".join(runtime.context.pki.hosts[name].certificate.decode().split())
 
     def presents_certificate() -> bool:
         shown = rest.fetch_server_certificate(host, inventory.ports.patroni)

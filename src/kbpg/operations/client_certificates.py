@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kbpg.credentials import client_certificates as store
 from kbpg.credentials.client_certificates import ClientCertificates
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged
 from kbpg.inventory.access_rules import certificate_roles
 from kbpg.resources.client_certificates import list_contents, list_fact, list_facts, merged_with_proxies
@@ -16,24 +16,24 @@ from kbpg.services.files import FileFact
 from kbpg.services.layout import OWNER, PGBOUNCER, host_paths
 
 
-def read_known(site: Site) -> ClientCertificates:
+def read_known(runtime: Runtime) -> ClientCertificates:
     """Return what the controller and the reachable proxies know. Raises `CredentialsError`."""
-    context = site.context
-    facts = site.refresh_facts(
-        {name: list_facts(context) for name in context.proxy_names if name in site.hosts}
+    context = runtime.context
+    facts = runtime.refresh_facts(
+        {name: list_facts(context) for name in context.proxy_names if name in runtime.hosts}
     )
     return merged_with_proxies(store.load(context.inventory.pki_path), context, facts)
 
 
-def merge_into_controller(sites: Sequence[Site]) -> None:
+def merge_into_controller(runtimes: Sequence[Runtime]) -> None:
     """Save what the proxies of these sites know, so that step 04 takes it from each site to the other."""
-    for site in sites:
-        if certificate_roles(site.context.inventory):
-            store.save(site.context.inventory.pki_path, read_known(site))
+    for runtime in runtimes:
+        if certificate_roles(runtime.context.inventory):
+            store.save(runtime.context.inventory.pki_path, read_known(runtime))
 
 
 def publish(
-    site: Site,
+    runtime: Runtime,
     known: ClientCertificates,
     done: str,
     *,
@@ -44,13 +44,13 @@ def publish(
 
     Raises `NotConverged`, beginning with what is `done`, after trying all proxies. `remedy` is the command to run.
     """
-    store.save(site.context.inventory.pki_path, known)
-    failed = {name: "unreachable" for name in site.context.proxy_names if name not in site.hosts}
-    for name in (name for name in site.context.proxy_names if name in site.hosts):
+    store.save(runtime.context.inventory.pki_path, known)
+    failed = {name: "unreachable" for name in runtime.context.proxy_names if name not in runtime.hosts}
+    for name in (name for name in runtime.context.proxy_names if name in runtime.hosts):
         try:
-            _load_lists(site.for_place(name), known)
+            _load_lists(runtime.for_place(name), known)
             if disconnect:
-                _disconnect_clients(site.for_place(name), disconnect)
+                _disconnect_clients(runtime.for_place(name), disconnect)
         except (HostError, NotKnown) as error:
             failed[name] = error.reason
     if failed:
@@ -61,44 +61,44 @@ def publish(
         )
 
 
-def _load_lists(site: Site, known: ClientCertificates) -> None:
+def _load_lists(runtime: Runtime, known: ClientCertificates) -> None:
     """The marker is absent meanwhile, so that step 04 finishes an interrupted reload."""
-    context = site.context
+    context = runtime.context
     for fact in list_facts(context):
-        site.facts.get(fact)  # `known` must include what is about to be replaced
+        runtime.facts.get(fact)  # `known` must include what is about to be replaced
     marker = FileFact(host_paths(context).loaded_config_marker(PGBOUNCER))
-    loaded = site.read(marker, site.place)
-    site.host.run(["rm", "-f", marker.path])
-    for name, content in list_contents(context, site.place, known).items():
-        site.host.write(list_fact(context, name).path, content, owner=OWNER, mode=0o600)
-    since = site.host.run(["date", "+%s.%N"]).stdout.strip()
-    pgbouncer.run_console_command(context, site.host, "RELOAD")
-    log = site.host.run(["docker", "logs", "--since", since, PGBOUNCER])  # RELOAD succeeds regardless
+    loaded = runtime.read(marker, runtime.place)
+    runtime.host.run(["rm", "-f", marker.path])
+    for name, content in list_contents(context, runtime.place, known).items():
+        runtime.host.write(list_fact(context, name).path, content, owner=OWNER, mode=0o600)
+    since = runtime.host.run(["date", "+%s.%N"]).stdout.strip()
+    pgbouncer.run_console_command(context, runtime.host, "RELOAD")
+    log = runtime.host.run(["docker", "logs", "--since", since, PGBOUNCER])  # RELOAD succeeds regardless
     if "TLS configuration could not be reloaded" in log.stdout + log.stderr:
-        raise HostError(site.place, "PgBouncer could not reload its TLS files")
+        raise HostError(runtime.place, "PgBouncer could not reload its TLS files")
     if loaded and loaded.text:
-        site.host.write(marker.path, loaded.text.encode(), owner=loaded.owner, mode=loaded.mode)
-    config = {row["key"]: row["value"] for row in pgbouncer.run_show_command(context, site.host, "CONFIG")}
+        runtime.host.write(marker.path, loaded.text.encode(), owner=loaded.owner, mode=loaded.mode)
+    config = {row["key"]: row["value"] for row in pgbouncer.run_show_command(context, runtime.host, "CONFIG")}
     if certificate_roles(context.inventory) and not config.get("client_tls_ca_file"):
-        raise HostError(site.place, "PgBouncer does not have the inventory's access rules yet")
+        raise HostError(runtime.place, "PgBouncer does not have the inventory's access rules yet")
 
 
-def _disconnect_clients(site: Site, role: str) -> None:
+def _disconnect_clients(runtime: Runtime, role: str) -> None:
     """PgBouncer does not show which certificate a client has used, so all of the role's are closed."""
     import psycopg
 
     from kbpg.hosts import sql
 
     try:
-        with sql.connect(site.host, pgbouncer.console_login(site.context), pooled=True) as console:
+        with sql.connect(runtime.host, pgbouncer.console_login(runtime.context), pooled=True) as console:
             for row in pgbouncer.fetch_show_rows(console, "CLIENTS"):
                 try:
                     if row["user"] == role:
-                        pgbouncer.execute_on_console(site.host, console, f"KILL_CLIENT {int(row['id'])}")
+                        pgbouncer.execute_on_console(runtime.host, console, f"KILL_CLIENT {int(row['id'])}")
                 except psycopg.Error as error:
                     if "client not found" not in str(error):
                         raise
     except (OSError, psycopg.Error) as error:
         raise HostError(
-            site.place, f"could not disconnect {role}: {sql.short_error_message(error)}"
+            runtime.place, f"could not disconnect {role}: {sql.short_error_message(error)}"
         ) from error

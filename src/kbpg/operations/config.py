@@ -23,7 +23,7 @@ from typing import Any
 from kbpg.cluster.patroni_change import require_quorum
 from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.facts import Facts, LoginRejected, NotKnown, ShellFact, SqlFact
-from kbpg.engine.model import Site, Status, Step
+from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts.host import Output
@@ -205,18 +205,18 @@ def steps_for_settings(assignments: Sequence[SettingChange]) -> tuple[Step, ...]
     return (*access_check_steps(proxy_steps), settings.SETTINGS_STEP, *proxy_steps)
 
 
-def validate_settings(site: Site, assignments: Sequence[SettingChange]) -> dict[str, ValueValidation]:
+def validate_settings(runtime: Runtime, assignments: Sequence[SettingChange]) -> dict[str, ValueValidation]:
     """Return the primary's interpretation of each new PostgreSQL parameter value.
 
     Raises `UsageError` with all problems found, and `NotConverged` if there is no primary or no quorum.
     """
-    require_quorum(site)
-    context = site.context
+    require_quorum(runtime)
+    context = runtime.context
     values = [
         (each, each.value) for each in assignments if each.is_postgresql_setting and each.value is not None
     ]
     node, server = NodeFact(context.inventory.ports.patroni), SettingsFact(context.superuser_login())
-    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node, server, HardwareFact())))
+    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node, server, HardwareFact())))
     try:
         leader = primary_from_facts(facts, node, context.db_names)
         known = facts.get(server, leader)
@@ -227,12 +227,12 @@ def validate_settings(site: Site, assignments: Sequence[SettingChange]) -> dict[
         )
         major = context.inventory.versions.postgresql
         asked = {each.name: TrialFact(each.name, value, major) for each, value in values}
-        facts = site.refresh_facts({leader: tuple(asked.values())})
+        facts = runtime.refresh_facts({leader: tuple(asked.values())})
         found = {name: facts.get(fact, leader) for name, fact in asked.items()}
         raise_if_problems([f"{name}: {trial.refused}" for name, trial in found.items() if trial.refused])
         raise_if_problems(
             _check_preload_libraries(
-                site, leader, next((v for e, v in values if e.name == PRELOAD_SETTING), "")
+                runtime, leader, next((v for e, v in values if e.name == PRELOAD_SETTING), "")
             )
         )
         raise_if_problems(
@@ -255,14 +255,14 @@ def _describe_unknown_setting(name: str, known: Sequence[str]) -> str:
     return f"neither PostgreSQL nor Patroni has a setting of this name{suggest_similar_name(name, known)}"
 
 
-def _check_preload_libraries(site: Site, leader: str, names: str) -> list[str]:
+def _check_preload_libraries(runtime: Runtime, leader: str, names: str) -> list[str]:
     """Return a message for each library to preload that does not exist. Raises `NotKnown`."""
     if not names:
         return []
-    directory = LibraryDirectoryFact(site.context.superuser_login())
-    where = site.refresh_facts({leader: (directory,)}).get(directory, leader)
+    directory = LibraryDirectoryFact(runtime.context.superuser_login())
+    where = runtime.refresh_facts({leader: (directory,)}).get(directory, leader)
     fact = LibrariesFact(names, where)
-    found = site.refresh_facts({leader: (fact,)}).get(fact, leader)
+    found = runtime.refresh_facts({leader: (fact,)}).get(fact, leader)
     return [f"{PRELOAD_SETTING}: there is no library {name} in {where}" for name in found]
 
 
@@ -287,12 +287,12 @@ def _check_wal_keep_size(found: Mapping[str, ValueValidation]) -> list[str]:
     ]
 
 
-def correct_startup_parameters(site: Site, edit: Edit) -> bool:
+def correct_startup_parameters(runtime: Runtime, edit: Edit) -> bool:
     """In an unhealthy cluster, apply the edit if it removes a value that may be the cause. Return whether it did.
 
     The inventory then keeps the edit whatever follows: a rollback would bring the cause back.
     """
-    corrected = StartupParameters(site.context).correct(site)
+    corrected = StartupParameters(runtime.context).correct(runtime)
     if corrected:
         edit.write()
     return corrected
@@ -318,7 +318,7 @@ class ApplyResult:
 
 
 def apply_with_rollback(
-    site: Site,
+    runtime: Runtime,
     edit: Edit,
     steps: Sequence[Step],
     forth: Callable[[], Run],
@@ -340,21 +340,21 @@ def apply_with_rollback(
         edit.restore()
     except KbpgError as error:
         return ApplyResult(report, not_restored=error)
-    _await_primary(site)
+    _await_primary(runtime)
     return ApplyResult(report, back=back().apply(steps))
 
 
-def _await_primary(site: Site) -> None:
+def _await_primary(runtime: Runtime) -> None:
     """Wait for a primary, which the rollback needs. If there is none, the rollback itself reports that.
 
     A quorum is required too: by then Raft has either applied an unconfirmed change or dropped it for good.
     """
-    names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
+    names, node = runtime.context.db_names, NodeFact(runtime.context.inventory.ports.patroni)
     with suppress(HostError):
-        for _ in site.poll(PRIMARY_TIMEOUT, some=names):
+        for _ in runtime.poll(PRIMARY_TIMEOUT, some=names):
             with suppress(NotKnown, NotConverged):
-                require_quorum(site)
-                primary_from_facts(site.refresh_facts(dict.fromkeys(names, (node,))), node, names)
+                require_quorum(runtime)
+                primary_from_facts(runtime.refresh_facts(dict.fromkeys(names, (node,))), node, names)
                 return
 
 
@@ -367,12 +367,12 @@ class VerificationResult:
     problems: Sequence[str] = ()
 
 
-def verify_effective_settings(site: Site, trials: Mapping[str, ValueValidation]) -> VerificationResult:
+def verify_effective_settings(runtime: Runtime, trials: Mapping[str, ValueValidation]) -> VerificationResult:
     """Read the settings of every node and compare them with PostgreSQL's interpretation of the new values."""
-    context = site.context
+    context = runtime.context
     names = context.db_names
     server, errors = SettingsFact(context.superuser_login()), FileErrorsFact(context.superuser_login())
-    facts = site.refresh_facts(dict.fromkeys(names, (server, errors)))
+    facts = runtime.refresh_facts(dict.fromkeys(names, (server, errors)))
     problems: list[str] = []
     in_force: dict[str, dict[str, str]] = {}
     pending: dict[str, list[str]] = {}
@@ -463,14 +463,14 @@ class ConfigComparison:
         }
 
 
-def compare_config_with_inventory(site: Site, unreachable: Sequence[str] = ()) -> ConfigComparison:
+def compare_config_with_inventory(runtime: Runtime, unreachable: Sequence[str] = ()) -> ConfigComparison:
     """Read the configuration from the hosts. Raises `NotConverged` without a primary, whose view is authoritative."""
-    context = site.context
+    context = runtime.context
     ports, names = context.inventory.ports, context.db_names
     node, config = NodeFact(ports.patroni), ConfigFact(ports.patroni)
     server = SettingsFact(context.superuser_login())
     reachable = [name for name in names if name not in unreachable]
-    facts = site.refresh_facts(dict.fromkeys(reachable, (node, config, server, *sizing_facts(context))))
+    facts = runtime.refresh_facts(dict.fromkeys(reachable, (node, config, server, *sizing_facts(context))))
     try:
         leader = primary_from_facts(facts, node, reachable)
         present = facts.get(config, leader)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kbpg.cluster.consensus_members import request_member_removal, take_leadership_from
 from kbpg.cluster.pooler_pause import PauseOptions
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.operations import external_etcd, store_rebuild
@@ -24,19 +24,19 @@ from kbpg.services.raft import move_raft_directory_aside
 class StoreOperations:
     """The defaults suit a store whose members run next to Patroni. All methods raise `KbpgError`."""
 
-    site: Site
+    runtime: Runtime
 
     def plan_rebuild(self, without: tuple[str, ...]) -> RebuildPlan | Rebuild:
         """Return how to rebuild the store: by starting it empty, or by restarting the nodes one after another."""
-        if store_rebuild.has_lost_only_keys(self.site):
-            return store_rebuild.plan_rebuild(self.site, without, reset=False)
+        if store_rebuild.has_lost_only_keys(self.runtime):
+            return store_rebuild.plan_rebuild(self.runtime, without, reset=False)
         return self._plan_new_quorum(without)
 
     def _plan_new_quorum(self, without: tuple[str, ...]) -> RebuildPlan | Rebuild:
-        return store_rebuild.plan_rebuild(self.site, without, reset=True)
+        return store_rebuild.plan_rebuild(self.runtime, without, reset=True)
 
     def change_password(
-        self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Site
+        self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
     ) -> list[str]:
         """Do what a reload of Patroni does not, and return lines that describe the impact.
 
@@ -65,23 +65,23 @@ class RaftOperations(StoreOperations):
     """A member is part of Patroni's process: it stops with it, and reads the password only at startup."""
 
     def _plan_new_quorum(self, without: tuple[str, ...]) -> Rebuild:
-        return Rebuild(self.site, without)
+        return Rebuild(self.runtime, without)
 
     def change_password(
-        self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Site
+        self, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
     ) -> list[str]:
-        return rotate_raft_password(self.site, write, pause_options, proxies)
+        return rotate_raft_password(self.runtime, write, pause_options, proxies)
 
     def keep_quorum_without(self, host: str, address: str) -> None:
-        take_leadership_from(self.site, host)
-        request_member_removal(self.site, address)
+        take_leadership_from(self.runtime, host)
+        request_member_removal(self.runtime, address)
 
     def start_empty_member(self, bridge: Bridge) -> None:
-        move_raft_directory_aside(self.site.host, host_paths(bridge.old).raft_dir, directory_timestamp())
-        bridge.start_raft_voter(self.site)
+        move_raft_directory_aside(self.runtime.host, host_paths(bridge.old).raft_dir, directory_timestamp())
+        bridge.start_raft_voter(self.runtime)
 
     def keep_member_running(self, bridge: Bridge) -> None:
-        bridge.start_raft_voter(self.site)
+        bridge.start_raft_voter(self.runtime)
 
 
 class ExternalEtcdOperations(StoreOperations):
@@ -89,14 +89,14 @@ class ExternalEtcdOperations(StoreOperations):
         raise Refused("kbpg does not manage an external etcd", hint="repair it with etcd's own tools")
 
     def require_namespace_access(self, namespace: str) -> None:
-        external_etcd.require_namespace_access(self.site, namespace)
+        external_etcd.require_namespace_access(self.runtime, namespace)
 
     def delete_remote_keys(self, system_identifiers: Collection[str]) -> bool:
-        return external_etcd.delete_cluster_keys(self.site, system_identifiers)
+        return external_etcd.delete_cluster_keys(self.runtime, system_identifiers)
 
 
 STORE_OPERATIONS = {"raft": RaftOperations, "etcd": StoreOperations, EXTERNAL_ETCD: ExternalEtcdOperations}
 
 
-def store_operations(site: Site) -> StoreOperations:
-    return STORE_OPERATIONS[site.context.inventory.consensus](site)
+def store_operations(runtime: Runtime) -> StoreOperations:
+    return STORE_OPERATIONS[runtime.context.inventory.consensus](runtime)

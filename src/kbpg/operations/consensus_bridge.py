@@ -6,7 +6,7 @@ import json
 from dataclasses import dataclass
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import ABSENT, Change, Site
+from kbpg.engine.model import ABSENT, Change, Runtime
 from kbpg.resources.container import (
     Container,
     ContainerConfiguration,
@@ -31,35 +31,37 @@ class Bridge:
     old: Context
     new: Context
 
-    def write_files(self, site: Site) -> None:
+    def write_files(self, runtime: Runtime) -> None:
         stores = {each.inventory.consensus: consensus_store(each) for each in (self.old, self.new)}
         settings: dict[str, object] = {
-            "name": site.place,
+            "name": runtime.place,
             "prefix": external_etcd.key_prefix(self.old.inventory),
             "stores": list(stores),
-            **{name: store.bridge_settings(site.place) for name, store in stores.items()},
+            **{name: store.bridge_settings(runtime.place) for name, store in stores.items()},
         }
         directory = host_paths(self.old).bridge_dir
-        make_directory(site.host, directory, OWNER, 0o700)
+        make_directory(runtime.host, directory, OWNER, 0o700)
         files = {
             "bridge.py": (templates_directory() / "consensus/bridge.py").read_bytes(),
             "bridge.json": json.dumps(settings).encode(),
         }
         for name, content in files.items():
-            site.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
+            runtime.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
 
-    def start(self, site: Site) -> None:
+    def start(self, runtime: Runtime) -> None:
         tls = f"{host_paths(self.old).patroni_dir}/tls:/etc/patroni/tls:ro"
         mounts = (*consensus_store(self.old).bridge_mounts, *consensus_store(self.new).bridge_mounts)
-        self._start_container(site, BRIDGE, "run", tls, *mounts)
+        self._start_container(runtime, BRIDGE, "run", tls, *mounts)
 
-    def start_raft_voter(self, site: Site) -> None:
-        self._start_container(site, RAFT_VOTER, "vote", f"{host_paths(self.old).raft_dir}:/var/lib/raft:rw")
+    def start_raft_voter(self, runtime: Runtime) -> None:
+        self._start_container(
+            runtime, RAFT_VOTER, "vote", f"{host_paths(self.old).raft_dir}:/var/lib/raft:rw"
+        )
 
-    def execute(self, site: Site, command: str) -> None:
-        site.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, command], timeout=COMMAND_TIMEOUT)
+    def execute(self, runtime: Runtime, command: str) -> None:
+        runtime.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, command], timeout=COMMAND_TIMEOUT)
 
-    def _start_container(self, site: Site, name: str, command: str, *mounts: str) -> None:
+    def _start_container(self, runtime: Runtime, name: str, command: str, *mounts: str) -> None:
         paths, image = host_paths(self.old), patroni_image(self.new)
         spec = ContainerSpec(
             name=name,
@@ -70,4 +72,4 @@ class Bridge:
             stop_timeout=5,
         )
         config = ContainerConfiguration(name, paths.loaded_config_marker(name), "")
-        Container(spec, BRIDGE_CONTAINERS, config).fix(site, Change(ABSENT, {}))
+        Container(spec, BRIDGE_CONTAINERS, config).fix(runtime, Change(ABSENT, {}))

@@ -16,7 +16,7 @@ from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import REJOIN_TIMEOUT, restart_primary_in_place
 from kbpg.engine.context import Context
-from kbpg.engine.model import ABSENT, CONTROLLER, Change, Impact, Placed, Site, Stage
+from kbpg.engine.model import ABSENT, CONTROLLER, Change, Impact, Placed, Runtime, Stage
 from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import ConsensusName
 from kbpg.operations.consensus import store_operations
@@ -64,16 +64,16 @@ class ConsensusMigrationPhase(Phase):
 
 
 class Migration:
-    """`site` has the context of the store that `record` names, and the cluster otherwise matches it."""
+    """`runtime` has the context of the store that `record` names, and the cluster otherwise matches it."""
 
-    def __init__(self, site: Site, record: ConsensusRecord, store: ConsensusName) -> None:
-        self._site = site
+    def __init__(self, runtime: Runtime, record: ConsensusRecord, store: ConsensusName) -> None:
+        self._runtime = runtime
         self._target = store
-        self._progress = RecordedProgress(record, self._save, site.say)
-        self._old, self._new = site.context, with_store(site.context, store)
+        self._progress = RecordedProgress(record, self._save, runtime.say)
+        self._old, self._new = runtime.context, with_store(runtime.context, store)
         self._bridge = Bridge(self._old, self._new)
-        self._hosts = [name for name in site.context.db_names if name in site.hosts]
-        self._node = NodeFact(site.context.inventory.ports.patroni)
+        self._hosts = [name for name in runtime.context.db_names if name in runtime.hosts]
+        self._node = NodeFact(runtime.context.inventory.ports.patroni)
 
     def run(self) -> ConsensusRecord:
         """Return the new record. Raises `KbpgError`."""
@@ -83,59 +83,59 @@ class Migration:
             self._recover()
         else:
             ImageCheckedRollout(self._old, patroni_image(self._new)).check_image(self._at(self._hosts[0]))
-            rollout.after_change(self._site, Impact.RESTART)
+            rollout.after_change(self._runtime, Impact.RESTART)
             self._begin()
         if self._hosts != self._old.db_names:
             self._finish_without_lost_hosts()
         while unmoved := self._unmoved_hosts():
             self._progress.begin(ConsensusMigrationPhase.NEXT_NODE)
-            facts = self._site.refresh_facts(dict.fromkeys(self._hosts, rollout.facts))
+            facts = self._runtime.refresh_facts(dict.fromkeys(self._hosts, rollout.facts))
             (name,) = rollout.plan_batches(dict.fromkeys(unmoved, Impact.RESTART), facts)[0]
-            site = self._at(name)
-            rollout.before_change(site, Impact.RESTART)
+            runtime = self._at(name)
+            rollout.before_change(runtime, Impact.RESTART)
             if self._old.inventory.has_failover:
-                self._move(site)
+                self._move(runtime)
             else:
-                restart_primary_in_place(site, partial(self._move, site))
-            rollout.after_change(site, Impact.RESTART)
+                restart_primary_in_place(runtime, partial(self._move, runtime))
+            rollout.after_change(runtime, Impact.RESTART)
         self._progress.begin(ConsensusMigrationPhase.FINISH)
         self._progress.record(store=self._target, leaving=None)
         return self._progress.state
 
-    def _at(self, host: str) -> Site:
-        return self._site.for_place(host)
+    def _at(self, host: str) -> Runtime:
+        return self._runtime.for_place(host)
 
     def _save(self, record: ConsensusRecord) -> ConsensusRecord:
         record = replace(record, serial=record.serial + 1)
         for name in self._hosts:
-            CONSENSUS_STATE.write(self._old, self._site.hosts[name], record.to_text())
+            CONSENSUS_STATE.write(self._old, self._runtime.hosts[name], record.to_text())
         return record
 
     def _begin(self) -> None:
         """Start the bridges and make the reservation. Until the record is written, this can start over."""
         self._progress.begin(ConsensusMigrationPhase.START_BRIDGES, store=self._target)
-        for site in map(self._at, self._hosts):
-            site.host.run(["docker", "rm", "--force", BRIDGE, RAFT_VOTER], check=False)
-            self._bridge.write_files(site)
-            store_operations(replace(site, context=self._new)).start_empty_member(self._bridge)
-        for site in map(self._at, self._hosts):
-            self._bridge.start(site)
+        for runtime in map(self._at, self._hosts):
+            runtime.host.run(["docker", "rm", "--force", BRIDGE, RAFT_VOTER], check=False)
+            self._bridge.write_files(runtime)
+            store_operations(replace(runtime, context=self._new)).start_empty_member(self._bridge)
+        for runtime in map(self._at, self._hosts):
+            self._bridge.start(runtime)
         self._progress.begin(ConsensusMigrationPhase.SEED)
         self._bridge.execute(self._at(self._hosts[0]), "seed")
-        if problems := read_consensus(replace(self._site, context=self._new)).connectivity_problems:
+        if problems := read_consensus(replace(self._runtime, context=self._new)).connectivity_problems:
             raise NotConverged("the members of the new store are not all connected", detail=problems)
         self._progress.begin(ConsensusMigrationPhase.RECORD)
         self._progress.record(leaving=self._target)
 
     def _require_same_hosts(self) -> None:
-        facts = self._site.refresh_facts(membership_facts(self._old))
+        facts = self._runtime.refresh_facts(membership_facts(self._old))
         if unlisted := [each.address for each in find_unlisted_hosts(self._old, facts) if "db" in each.roles]:
             raise Refused(
                 f"cannot remove {', '.join(unlisted)} during the migration of the consensus store",
                 hint="list the same db hosts as before, finish the migration with kbpg apply-all (and --host, if a "
                 "host is lost), and then change them",
             )
-        asking, port = self._site.hosts[self._hosts[0]], self._old.inventory.ports.patroni
+        asking, port = self._runtime.hosts[self._hosts[0]], self._old.inventory.ports.patroni
         for host in self._old.db_hosts:
             if host.name not in self._hosts and is_listening(asking, host.address, port):
                 raise Refused(
@@ -146,22 +146,22 @@ class Migration:
     def _finish_without_lost_hosts(self) -> None:
         """A host that returns cannot become a primary: the old store's lock is taken for good."""
         names = ", ".join(name for name in self._old.db_names if name not in self._hosts)
-        self._site.say(f"finishing without {names}; writes are interrupted while the other nodes restart")
+        self._runtime.say(f"finishing without {names}; writes are interrupted while the other nodes restart")
         while unmoved := self._unmoved_hosts():
             primary = self._require_primary()
             self._move(self._at(min(unmoved, key=lambda name: name == primary)))
             self._await_moved_nodes()
-        site = self._at(self._require_primary())
-        self._bridge.write_files(site)  # an earlier kbpg may have started the migration
-        self._bridge.execute(site, "forget")
+        runtime = self._at(self._require_primary())
+        self._bridge.write_files(runtime)  # an earlier kbpg may have started the migration
+        self._bridge.execute(runtime, "forget")
 
     def _recover(self) -> None:
         """Get a primary again, if the interrupted run has left none, and let the moved nodes follow it."""
-        self._site.say("resuming the migration of the consensus store")
-        for site in map(self._at, self._hosts):
-            site.host.run(["docker", "start", BRIDGE])
-            if PATRONI not in site.refresh_facts({site.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS):
-                self._move(site)
+        self._runtime.say("resuming the migration of the consensus store")
+        for runtime in map(self._at, self._hosts):
+            runtime.host.run(["docker", "start", BRIDGE])
+            if PATRONI not in runtime.refresh_facts({runtime.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS):
+                self._move(runtime)
         if not self._await_primary(2.0 * self._old.inventory.timers.ttl):
             # A replica on the old store cannot be promoted if one on the new store has more WAL
             for name in self._unmoved_hosts():
@@ -171,8 +171,8 @@ class Migration:
 
     def _await_moved_nodes(self) -> None:
         moved = set(self._hosts) - set(self._unmoved_hosts())
-        for _ in self._site.poll(REJOIN_TIMEOUT, each=moved):
-            facts = self._site.refresh_facts(dict.fromkeys(moved, (self._node,)))
+        for _ in self._runtime.poll(REJOIN_TIMEOUT, each=moved):
+            facts = self._runtime.refresh_facts(dict.fromkeys(moved, (self._node,)))
             if all(
                 (n := facts.get_or_none(self._node, each)) and (n.receiving or n.is_primary) for each in moved
             ):
@@ -181,11 +181,13 @@ class Migration:
     def _require_primary(self) -> str:
         if primary := self._await_primary(REJOIN_TIMEOUT):
             return primary
-        detail = read_log_tail(self._site, BRIDGE, self._hosts[0])
+        detail = read_log_tail(self._runtime, BRIDGE, self._hosts[0])
         raise NotConverged("there is no primary", detail=detail, hint="kbpg diagnose")
 
     def _await_primary(self, seconds: float) -> str | None:
-        return self._site.poll(seconds, some=self._hosts).until(partial(find_primary, self._site), Refused)
+        return self._runtime.poll(seconds, some=self._hosts).until(
+            partial(find_primary, self._runtime), Refused
+        )
 
     def _patroni_container(self, name: str) -> Container:
         found = patroni_container_resources(self._new, self._new.inventory.host(name))[0].resource
@@ -194,7 +196,7 @@ class Migration:
 
     def _unmoved_hosts(self) -> list[str]:
         """Return the hosts whose Patroni does not run with the options for the new store."""
-        facts = self._site.refresh_facts(dict.fromkeys(self._hosts, (DB_CONTAINERS,)))
+        facts = self._runtime.refresh_facts(dict.fromkeys(self._hosts, (DB_CONTAINERS,)))
 
         def has_moved(name: str) -> bool:
             found = facts.get(DB_CONTAINERS, name).get(PATRONI)
@@ -205,17 +207,19 @@ class Migration:
 
         return [name for name in self._hosts if not has_moved(name)]
 
-    def _move(self, site: Site) -> None:
+    def _move(self, runtime: Runtime) -> None:
         """Restart a node on the new store. A voter has its place in Raft whenever its Patroni does not."""
-        self._progress.begin(ConsensusMigrationPhase.STOP_NODE, host=site.place, store=self._target)
-        exists = PATRONI in site.refresh_facts({site.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS)
-        with remove_container_keeping_log(site, PATRONI, PATRONI_STOP_TIMEOUT) if exists else nullcontext():
+        self._progress.begin(ConsensusMigrationPhase.STOP_NODE, host=runtime.place, store=self._target)
+        exists = PATRONI in runtime.refresh_facts({runtime.place: (DB_CONTAINERS,)}).get(DB_CONTAINERS)
+        with (
+            remove_container_keeping_log(runtime, PATRONI, PATRONI_STOP_TIMEOUT) if exists else nullcontext()
+        ):
             self._progress.begin(ConsensusMigrationPhase.START_NODE)
-            site.host.run(["docker", "rm", "--force", RAFT_VOTER], check=False)
-            store_operations(site).keep_member_running(self._bridge)
-            for file in patroni_file_resources(self._new, self._new.inventory.host(site.place)):
+            runtime.host.run(["docker", "rm", "--force", RAFT_VOTER], check=False)
+            store_operations(runtime).keep_member_running(self._bridge)
+            for file in patroni_file_resources(self._new, self._new.inventory.host(runtime.place)):
                 if file.path.endswith((".yml", NODE_ZIP)):
-                    site.host.write(
-                        file.path, file.desired_content(site.facts), owner=file.owner, mode=file.mode
+                    runtime.host.write(
+                        file.path, file.desired_content(runtime.facts), owner=file.owner, mode=file.mode
                     )
-            self._patroni_container(site.place).fix(site, Change(ABSENT, {}))
+            self._patroni_container(runtime.place).fix(runtime, Change(ABSENT, {}))

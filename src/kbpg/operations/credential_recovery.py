@@ -21,7 +21,7 @@ from kbpg.credentials.model import (
 )
 from kbpg.engine.capability import Capabilities
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Reader, Writer
 from kbpg.inventory.model import Inventory
@@ -79,15 +79,15 @@ def read_secrets_by_host(
     return found
 
 
-def read_secrets_from_hosts(site: Site) -> RecoveredSecrets:
+def read_secrets_from_hosts(runtime: Runtime) -> RecoveredSecrets:
     """Read the secrets from the connected hosts. Changes and stores nothing."""
-    inventory = site.context.inventory
-    found = read_secrets_by_host(inventory, site.hosts, site.context.capabilities)
+    inventory = runtime.context.inventory
+    found = read_secrets_by_host(inventory, runtime.hosts, runtime.context.capabilities)
     superusers = {each.roles["superuser"][0] for each in found.patroni.values() if "superuser" in each.roles}
     agreed, differing = compare_across_hosts(found.secrets)
     sources = {key: tuple(host for host, each in found.secrets.items() if key in each) for key in agreed}
     user = " or ".join(sorted(superusers))
-    verifiers = read_password_verifiers(inventory, site.hosts, user)
+    verifiers = read_password_verifiers(inventory, runtime.hosts, user)
     return RecoveredSecrets(user, agreed, sources, differing, verifiers, found.unread)
 
 

@@ -10,7 +10,7 @@ from kbpg.cluster.consensus_members import read_consensus
 from kbpg.cluster.patroni_change import response_message, send_patroni_request
 from kbpg.cluster.replicas import recovery_state_fact
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.resources.container import read_log_tail
 from kbpg.resources.wal_position import (
@@ -191,17 +191,17 @@ REJECTION_STATUSES = (400, 401, 403, 412)
 """Statuses with which Patroni rejects the request without trying (`do_POST_failover` in patroni/api.py)."""
 
 
-def read_failover_state(site: Site, host: str) -> FailoverState:
+def read_failover_state(runtime: Runtime, host: str) -> FailoverState:
     """Read the state of the cluster for a failover to `host`. Changes nothing."""
-    return replace(_read_node_roles(site, host), positions=read_wal_positions(site))
+    return replace(_read_node_roles(runtime, host), positions=read_wal_positions(runtime))
 
 
-def _read_node_roles(site: Site, host: str) -> FailoverState:
+def _read_node_roles(runtime: Runtime, host: str) -> FailoverState:
     """Return the state without the WAL positions. This is fast."""
-    context, names = site.context, site.context.db_names
+    context, names = runtime.context, runtime.context.db_names
     node, self_ = NodeFact(context.inventory.ports.patroni), recovery_state_fact(context)
-    consensus = read_consensus(site)
-    facts = site.refresh_facts(dict.fromkeys(names, (node, self_)))
+    consensus = read_consensus(runtime)
+    facts = runtime.refresh_facts(dict.fromkeys(names, (node, self_)))
     nodes = {name: _node_status_or_error(facts, node, name) for name in names}
     rows = {name: facts.get_or_none(self_, name) for name in names}
     writable = tuple(name for name, found in rows.items() if found and found[0][0] is False)
@@ -215,7 +215,7 @@ def _node_status_or_error(facts: Facts, node: NodeFact, name: str) -> NodeStatus
         return f"Patroni is not responding: {reason.reason}"
 
 
-def fail_over(site: Site, seen: FailoverState, *, accept_loss: bool) -> int:
+def fail_over(runtime: Runtime, seen: FailoverState, *, accept_loss: bool) -> int:
     """Promote `seen.host` and return its new timeline.
 
     Raises `Refused` if the earlier or the current state forbids it, or if data would be lost without `accept_loss`;
@@ -228,20 +228,20 @@ def fail_over(site: Site, seen: FailoverState, *, accept_loss: bool) -> int:
     # candidate is synchronous only for a switchover, and checks the current leader only if the request names one
     # (`is_failover_possible`, patroni/api.py).
     refusal = refusal or why_not_fail_over(
-        replace(_read_node_roles(site, seen.host), positions=seen.positions)
+        replace(_read_node_roles(runtime, seen.host), positions=seen.positions)
     )
     if refusal:
         raise refusal
-    site.say(f"promoting {seen.host} at {seen.positions[seen.host]}")
-    _request_failover(site, seen.host, seen.responding_nodes[seen.host].name or seen.host)
-    return await_promotion(site, seen.host)
+    runtime.say(f"promoting {seen.host} at {seen.positions[seen.host]}")
+    _request_failover(runtime, seen.host, seen.responding_nodes[seen.host].name or seen.host)
+    return await_promotion(runtime, seen.host)
 
 
-def _request_failover(site: Site, host: str, member: str) -> None:
+def _request_failover(runtime: Runtime, host: str, member: str) -> None:
     """Send the request to Patroni on `host`. An inconclusive response is no error: the caller polls the outcome."""
     try:
         answer = send_patroni_request(
-            site.context, site.hosts[host], "POST", "/failover", {"candidate": member}, RESPONSE_TIMEOUT
+            runtime.context, runtime.hosts[host], "POST", "/failover", {"candidate": member}, RESPONSE_TIMEOUT
         )
     except TimeoutError:
         return
@@ -256,11 +256,11 @@ def _request_failover(site: Site, host: str, member: str) -> None:
         )
 
 
-def await_promotion(site: Site, host: str) -> int:
-    context = site.context
+def await_promotion(runtime: Runtime, host: str) -> int:
+    context = runtime.context
     node, self_ = NodeFact(context.inventory.ports.patroni), recovery_state_fact(context)
-    for _ in site.poll(PROMOTION_TIMEOUT, each=[host]):
-        facts = site.refresh_facts(dict.fromkeys(context.db_names, (node, self_)))
+    for _ in runtime.poll(PROMOTION_TIMEOUT, each=[host]):
+        facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node, self_)))
         leaders = [n for n in context.db_names if (found := facts.get_or_none(node, n)) and found.is_primary]
         rows, mine = facts.get_or_none(self_, host), facts.get_or_none(node, host)
         if leaders == [host] and mine and rows and rows[0][0] is False:
@@ -271,6 +271,6 @@ def await_promotion(site: Site, host: str) -> int:
             )
     raise NotConverged(
         f"timed out after {PROMOTION_TIMEOUT:g} s waiting for {host} to become the primary",
-        detail=read_log_tail(site, PATRONI, host),
+        detail=read_log_tail(runtime, PATRONI, host),
         hint="kbpg diagnose",
     )

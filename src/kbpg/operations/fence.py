@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from kbpg.cluster.switchover import write_directly
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script
@@ -42,14 +42,14 @@ class FencePlan:
     manual: bool
 
 
-def _read_nodes(site: Site) -> tuple[dict[str, NodeStatus], dict[str, dict[str, Member]]]:
+def _read_nodes(runtime: Runtime) -> tuple[dict[str, NodeStatus], dict[str, dict[str, Member]]]:
     """Return each responding node's status, and its view of the members. All are keyed by inventory name."""
     port, names = (
-        site.context.inventory.ports.patroni,
-        {h.address: h.name for h in site.context.topology.voter_hosts},
+        runtime.context.inventory.ports.patroni,
+        {h.address: h.name for h in runtime.context.topology.voter_hosts},
     )
     node, cluster = NodeFact(port), ClusterFact(port)
-    facts = site.refresh_facts({name: (node, cluster) for name in names.values() if name in site.hosts})
+    facts = runtime.refresh_facts({name: (node, cluster) for name in names.values() if name in runtime.hosts})
     nodes = {name: found for name in names.values() if (found := facts.get_or_none(node, name))}
     return nodes, {
         n: {names.get(m.host, m.name): m for m in facts.get_or_none(cluster, n) or ()} for n in nodes
@@ -60,9 +60,9 @@ def _lock_holders(views: Mapping[str, Mapping[str, Member]]) -> set[str]:
     return {name for view in views.values() for name, member in view.items() if member.role in LEADER_ROLES}
 
 
-def plan_fencing(site: Site) -> FencePlan:
+def plan_fencing(runtime: Runtime) -> FencePlan:
     """Changes nothing. Raises `Refused`."""
-    (nodes, views), names = _read_nodes(site), site.context.topology.voters
+    (nodes, views), names = _read_nodes(runtime), runtime.context.topology.voters
     paused, holders = any(node.paused for node in nodes.values()), _lock_holders(views)
     if not holders and paused and any(node.receiving for node in nodes.values()):
         holders = (
@@ -75,7 +75,7 @@ def plan_fencing(site: Site) -> FencePlan:
     replicas = tuple(name for name in running if not nodes[name].progress.blocks_writes)
     if not replicas:
         raise Refused(f"cannot fence {primary}: no replica can take over", hint="kbpg diagnose")
-    if not site.context.inventory.has_synchronous_standby:
+    if not runtime.context.inventory.has_synchronous_standby:
         return FencePlan(primary, replicas, "replication is asynchronous", paused)
     standbys = {name for name, member in views[replicas[0]].items() if member.role.endswith("_standby")}
     # A paused Patroni does not check the quorum itself, and the view omits members whose key has expired
@@ -89,15 +89,15 @@ def plan_fencing(site: Site) -> FencePlan:
     return FencePlan(primary, replicas, "", paused)
 
 
-def request_fencing(site: Site, plan: FencePlan) -> bool:
+def request_fencing(runtime: Runtime, plan: FencePlan) -> bool:
     """Return whether the primary's Patroni has fenced it. Raises `Refused` if the cluster has changed."""
-    if (now := plan_fencing(site)).primary != plan.primary or now.loss not in ("", plan.loss):
+    if (now := plan_fencing(runtime)).primary != plan.primary or now.loss not in ("", plan.loss):
         raise Refused("nothing was changed: the cluster's state has just changed", hint="kbpg status")
-    inventory = site.context.inventory
+    inventory = runtime.context.inventory
     address = f"{inventory.host(plan.primary).address}:{inventory.ports.patroni}"
     argv = ["docker", "exec", "--interactive", PATRONI, "python3", "-", address]
     script = load_host_script("fence_primary.py").encode()
-    return site.hosts[now.replicas[0]].run(argv, stdin=script, check=False).ok
+    return runtime.hosts[now.replicas[0]].run(argv, stdin=script, check=False).ok
 
 
 def kill_container(host: Writer) -> None:
@@ -106,31 +106,33 @@ def kill_container(host: Writer) -> None:
 
 
 def _await(
-    site: Site, seconds: float, condition: Callable[[Mapping[str, NodeStatus], set[str]], bool]
+    runtime: Runtime, seconds: float, condition: Callable[[Mapping[str, NodeStatus], set[str]], bool]
 ) -> bool:
-    for _ in site.poll(seconds):
-        nodes, views = _read_nodes(site)
+    for _ in runtime.poll(seconds):
+        nodes, views = _read_nodes(runtime)
         if any(views.values()) and condition(nodes, _lock_holders(views)):
             return True
     return False
 
 
-def await_successor(site: Site, plan: FencePlan) -> str:
+def await_successor(runtime: Runtime, plan: FencePlan) -> str:
     """Return the new primary once it has committed a write. Raises `KbpgError`."""
 
     def is_released(nodes: Mapping[str, NodeStatus], holders: set[str]) -> bool:
         return plan.primary not in holders and (bool(holders) or not any(n.receiving for n in nodes.values()))
 
-    seconds = site.context.inventory.timers.ttl + PROMOTION_TIMEOUT
-    if plan.manual and _await(site, seconds, is_released) and not _lock_holders(_read_nodes(site)[1]):
-        positions = {name: found for name, found in read_wal_positions(site).items() if name in plan.replicas}
+    seconds = runtime.context.inventory.timers.ttl + PROMOTION_TIMEOUT
+    if plan.manual and _await(runtime, seconds, is_released) and not _lock_holders(_read_nodes(runtime)[1]):
+        positions = {
+            name: found for name, found in read_wal_positions(runtime).items() if name in plan.replicas
+        }
         best = most_advanced_host(positions) or plan.replicas[0]
-        fail_over(site, read_failover_state(site, best), accept_loss=bool(plan.loss))
+        fail_over(runtime, read_failover_state(runtime, best), accept_loss=bool(plan.loss))
     problem = "no replica was promoted"
-    for _ in site.poll(seconds):
-        for name in (name for name, node in _read_nodes(site)[0].items() if node.is_primary):
+    for _ in runtime.poll(seconds):
+        for name in (name for name, node in _read_nodes(runtime)[0].items() if node.is_primary):
             try:
-                write_directly(site.context, site.hosts[name])
+                write_directly(runtime.context, runtime.hosts[name])
             except HostError as error:
                 problem = f"{name} is the primary, but a test write fails: {error.reason}"
             else:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.inventory.model import Inventory
 from kbpg.secret import Secret
 
@@ -40,4 +40,4 @@ class OperationHooks(Hooks):
     secret_facts: Callable[[Inventory], Iterable[Fact[Mapping[str, Secret]]]] = lambda inventory: ()
     """The queries for its secrets on a db host, which return them by their names in the credentials file."""
     kept_by_destroy: Callable[[Context], Iterable[str]] = lambda context: ()
-    site_identity: Callable[[Site], SiteIdentity | None] = lambda site: None
+    site_identity: Callable[[Runtime], SiteIdentity | None] = lambda runtime: None

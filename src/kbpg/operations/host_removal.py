@@ -17,7 +17,7 @@ from kbpg.cluster.patroni_change import patch_dynamic_config, wake_patroni
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import switchover
 from kbpg.engine.context import Context
-from kbpg.engine.model import Impact, Site
+from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.inventory.cdc import member_slot_name
 from kbpg.inventory.hosts import DbHost, Host, ProxyHost
@@ -67,36 +67,36 @@ def with_hosts_to_remove(inventory: Inventory, hosts: Sequence[HostToRemove]) ->
 
 
 class Removal:
-    """`site` has the unlisted hosts, and `target` is the context without them. Creating this changes nothing."""
+    """`runtime` has the unlisted hosts, and `target` is the context without them. Creating this changes nothing."""
 
-    def __init__(self, site: Site, target: Context, hosts: Sequence[HostToRemove]) -> None:
+    def __init__(self, runtime: Runtime, target: Context, hosts: Sequence[HostToRemove]) -> None:
         self._target = target
-        self._footprints = uninstall.read_host_footprints(site)
+        self._footprints = uninstall.read_host_footprints(runtime)
         # Another machine may have such an address by now
         foreign = {
             line.partition(":")[0]
-            for line in uninstall.find_ownership_problems(site.context, self._footprints)
+            for line in uninstall.find_ownership_problems(runtime.context, self._footprints)
         }
         ours = {
             name: host
-            for name, host in site.hosts.items()
+            for name, host in runtime.hosts.items()
             if name in target.host_names or name not in foreign
         }
-        self._site = replace(site, hosts=ours)
+        self._runtime = replace(runtime, hosts=ours)
         self.hosts = [self._with_new_address(each) for each in hosts]
-        self._consensus = read_consensus(self._site)
-        self._member_hosts = consensus_store(site.context).member_hosts
+        self._consensus = read_consensus(self._runtime)
+        self._member_hosts = consensus_store(runtime.context).member_hosts
         self._listening: dict[str, bool] = {}
         self.primary = ""
         with suppress(Refused):
-            self.primary = find_primary(self._site)
+            self.primary = find_primary(self._runtime)
 
     def _with_new_address(self, host: HostToRemove) -> HostToRemove:
         """Notice that the machine at an old address is one of the inventory's."""
-        if host.name in self._target.host_names or host.name not in self._site.hosts:
+        if host.name in self._target.host_names or host.name not in self._runtime.hosts:
             return host
         fact = AddressesFact()
-        own = self._site.read(fact, host.name) or {}
+        own = self._runtime.read(fact, host.name) or {}
         moved = next((each.name for each in self._target.hosts if each.address in own), host.unlisted.moved)
         return replace(host, unlisted=replace(host.unlisted, moved=moved))
 
@@ -124,15 +124,15 @@ class Removal:
 
     def _is_patroni_listening(self, address: str) -> bool:
         """Ask from the primary or another db host, since kbpg may not be able to log in at `address`."""
-        asking = self.primary or next((n for n in self._target.db_names if n in self._site.hosts), "")
+        asking = self.primary or next((n for n in self._target.db_names if n in self._runtime.hosts), "")
         if address not in self._listening:
-            port, host = self._target.inventory.ports.patroni, self._site.hosts.get(asking)
+            port, host = self._target.inventory.ports.patroni, self._runtime.hosts.get(asking)
             self._listening[address] = host is not None and is_listening(host, address, port)
         return self._listening[address]
 
     def _reachable_as(self, host: HostToRemove) -> str:
         """Return the name of the connection to that machine, or "" without one."""
-        return next((name for name in (host.unlisted.moved, host.name) if name in self._site.hosts), "")
+        return next((name for name in (host.unlisted.moved, host.name) if name in self._runtime.hosts), "")
 
     # --- Planning ---
 
@@ -184,12 +184,12 @@ class Removal:
             )
 
     def _runs_without_vote(self, name: str) -> bool:
-        status = self._site.facts.get_or_none(NodeFact(self._target.inventory.ports.patroni), name)
+        status = self._runtime.facts.get_or_none(NodeFact(self._target.inventory.ports.patroni), name)
         return bool(status and status.progress.replica_only)
 
     def _nodes_with_data(self) -> list[str]:
-        node, names = NodeFact(self._target.inventory.ports.patroni), self._site.context.db_names
-        streaming = streaming_replicas(self._site.facts, node, self.primary, names)
+        node, names = NodeFact(self._target.inventory.ports.patroni), self._runtime.context.db_names
+        streaming = streaming_replicas(self._runtime.facts, node, self.primary, names)
         return [name for name in self._target.topology.voters if name == self.primary or name in streaming]
 
     def impact(self, host: HostToRemove) -> Impact:
@@ -223,7 +223,7 @@ class Removal:
         lines.append(
             "remove its containers and configuration; clients that are connected to it must reconnect"
         )
-        server = PGBACKREST_SERVER if self._site.context.inventory.is_db(host.name) else PGBACKREST
+        server = PGBACKREST_SERVER if self._runtime.context.inventory.is_db(host.name) else PGBACKREST
         if "proxy" in roles and server in self._footprints[host.name].containers:
             lines.append("warning: its backups stay on its disk, but kbpg restore no longer finds them")
         return lines
@@ -240,7 +240,7 @@ class Removal:
         if any(each.name == self.primary for each in nodes):
             self._hand_over()
         if alive and not self._target.inventory.has_failover:
-            patch_dynamic_config(self._site, self.primary, {"synchronous_mode_strict": False})
+            patch_dynamic_config(self._runtime, self.primary, {"synchronous_mode_strict": False})
         for host in sorted(
             alive, key=lambda each: each.name in self._member_leaders(self._consensus), reverse=True
         ):
@@ -251,9 +251,9 @@ class Removal:
             self._drop_slots()
 
     def _hand_over(self) -> None:
-        candidates = list_switchover_candidates(self._site, self.primary)
+        candidates = list_switchover_candidates(self._runtime, self.primary)
         best = next(each for each in candidates if each.name in self._target.topology.voters)
-        self.primary = switchover(self._site, leaving=self.primary, to=best.name).leader
+        self.primary = switchover(self._runtime, leaving=self.primary, to=best.name).leader
         if self.primary not in self._target.topology.voters:
             raise NotConverged(
                 f"{self.primary} became the primary instead", hint="run the same command again"
@@ -265,48 +265,50 @@ class Removal:
 
     def _remove_node(self, host: HostToRemove) -> None:
         """Stop Patroni, and remove its member. The last but one member must leave while it can still vote."""
-        site, address, reachable = self._site, self._member_address(host), self._reachable_as(host)
-        if find_primary(site) == host.name:
+        runtime, address, reachable = self._runtime, self._member_address(host), self._reachable_as(host)
+        if find_primary(runtime) == host.name:
             raise NotConverged(f"{host.name} has become the primary", hint="run the same command again")
-        site.say(f"{host.name}: removing {'its vote' if host.unlisted.loses_vote else 'it from the cluster'}")
-        status = read_consensus(site).responding_members.get(self.primary)
+        runtime.say(
+            f"{host.name}: removing {'its vote' if host.unlisted.loses_vote else 'it from the cluster'}"
+        )
+        status = read_consensus(runtime).responding_members.get(self.primary)
         needed = status and address in status.partners and not status.keeps_quorum_without(address)
         if reachable and needed:
-            store_operations(site).keep_quorum_without(host.name, address)
+            store_operations(runtime).keep_quorum_without(host.name, address)
         if reachable:
             stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-            site.hosts[reachable].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60, check=False)
-            site.hosts[reachable].run(["docker", "rm", "--force", "--volumes", PATRONI])
+            runtime.hosts[reachable].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60, check=False)
+            runtime.hosts[reachable].run(["docker", "rm", "--force", "--volumes", PATRONI])
             with suppress(KbpgError):  # commits may be waiting for that node
-                wake_patroni(site.context, site.hosts[self.primary])
-        request_member_removal(site, address)
+                wake_patroni(runtime.context, runtime.hosts[self.primary])
+        request_member_removal(runtime, address)
 
     def _uninstall(self, host: HostToRemove) -> None:
-        if host.unlisted.moved or host.name not in self._site.hosts:
+        if host.unlisted.moved or host.name not in self._runtime.hosts:
             return
-        site, footprint = self._site, self._footprints[host.name]
+        runtime, footprint = self._runtime, self._footprints[host.name]
         if not host.unlisted.loses_vote:
-            site.say(f"{host.name}: removing its containers and configuration")
+            runtime.say(f"{host.name}: removing its containers and configuration")
         if host.was_db:  # it would remember the former members if it were added again
             move_raft_directory_aside(
-                site.hosts[host.name], host_paths(site.context).raft_dir, directory_timestamp()
+                runtime.hosts[host.name], host_paths(runtime.context).raft_dir, directory_timestamp()
             )
-            discard_member(site.for_place(host.name))
+            discard_member(runtime.for_place(host.name))
         if host.unlisted.loses_vote:
-            site.hosts[host.name].run(["rm", "-rf", *member_directories(site.context)])
+            runtime.hosts[host.name].run(["rm", "-rf", *member_directories(runtime.context)])
             if "proxy" in host.unlisted.roles:
-                uninstall.remove_roles(site, footprint, host.unlisted.roles - {"db"})
+                uninstall.remove_roles(runtime, footprint, host.unlisted.roles - {"db"})
         elif host.name in self._target.host_names:
-            uninstall.remove_roles(site, footprint, host.unlisted.roles)
+            uninstall.remove_roles(runtime, footprint, host.unlisted.roles)
         else:
-            uninstall.remove_host(site, footprint)
+            uninstall.remove_host(runtime, footprint)
 
     def _drop_slots(self) -> None:
         """Let Patroni drop the slots now. It would recreate them until `member_slots_ttl` has passed."""
-        site, timers = self._site, self._target.inventory.timers
-        slots = RowsFact(site.context.superuser_login(), "physical slots", _SLOTS, live=True)
-        config = ConfigFact(site.context.inventory.ports.patroni)
-        facts = site.refresh_facts({self.primary: (slots, config)})
+        runtime, timers = self._runtime, self._target.inventory.timers
+        slots = RowsFact(runtime.context.superuser_login(), "physical slots", _SLOTS, live=True)
+        config = ConfigFact(runtime.context.inventory.ports.patroni)
+        facts = runtime.refresh_facts({self.primary: (slots, config)})
         settings = facts.get_or_none(config, self.primary) or {}
         found = dict(facts.get_or_none(slots, self.primary) or ())
         kept = {member_slot_name(name) for name in self._target.db_names}
@@ -314,17 +316,17 @@ class Removal:
         if not unused or not settings.get("member_slots_ttl"):
             return
         if not all(active for name, active in found.items() if name in kept):
-            site.say(
+            runtime.say(
                 f"keeping slot {', '.join(sorted(unused))} for now: a replica that is down would lose its own"
             )
             return
-        patch_dynamic_config(site, self.primary, {"member_slots_ttl": 3 * timers.loop_wait})
+        patch_dynamic_config(runtime, self.primary, {"member_slots_ttl": 3 * timers.loop_wait})
         seconds = timers.ttl + 3 * timers.loop_wait + SLOT_MARGIN
         try:
-            if site.wait_for(slots, self.primary, seconds, lambda rows: not unused & dict(rows).keys()):
+            if runtime.wait_for(slots, self.primary, seconds, lambda rows: not unused & dict(rows).keys()):
                 return
         finally:
-            patch_dynamic_config(site, self.primary, {"member_slots_ttl": timers.member_slots_ttl})
+            patch_dynamic_config(runtime, self.primary, {"member_slots_ttl": timers.member_slots_ttl})
         raise NotConverged(f"Patroni has not dropped slot {', '.join(sorted(unused))}", hint="kbpg diagnose")
 
 

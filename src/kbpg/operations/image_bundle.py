@@ -15,7 +15,7 @@ from pathlib import Path
 
 from kbpg.engine.context import Context
 from kbpg.engine.journal import tee
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused, UsageError
 from kbpg.hosts.host import Writer
 from kbpg.operations.images import cluster_images, hosts_architecture
@@ -58,9 +58,9 @@ def save(context: Context, controller: Writer, path: Path, say: Callable[[str], 
     return architecture
 
 
-def load(site: Site, path: Path) -> list[str]:
+def load(runtime: Runtime, path: Path) -> list[str]:
     """Send the file to every host that lacks one of its images, and return those hosts. Raises `KbpgError`."""
-    needed, architecture = cluster_images(site.context), hosts_architecture(site)
+    needed, architecture = cluster_images(runtime.context), hosts_architecture(runtime)
     specs = [spec for spec, _ in needed.values()]
 
     def has_all_images(host: Writer) -> bool:
@@ -85,9 +85,9 @@ def load(site: Site, path: Path) -> list[str]:
                     f"{path} does not have this inventory's {', '.join(other)}",
                     hint="run kbpg images save with the same inventory and the same version of kbpg",
                 )
-            targets = [host for host in site.hosts.values() if not has_all_images(host)]
+            targets = [host for host in runtime.hosts.values() if not has_all_images(host)]
             if targets:
-                site.say(f"sending {path} to {', '.join(host.name for host in targets)}")
+                runtime.say(f"sending {path} to {', '.join(host.name for host in targets)}")
                 chunks = iter(partial(archive.read, CHUNK), b"")
                 tee(chunks, [partial(image.load_images, host, specs, ["docker", "load"]) for host in targets])
     except OSError as error:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import CommandFailed, Refused
 from kbpg.hosts.host import Writer
 from kbpg.resources import image
@@ -54,36 +54,36 @@ def with_revision(context: Context, revision: str) -> Context:
     return replace(context, inventory=context.inventory.model_copy(update={"build": build}))
 
 
-def hosts_architecture(site: Site) -> str:
+def hosts_architecture(runtime: Runtime) -> str:
     """Return the hosts' architecture; the preflight requires the same on all. Raises `Refused` without Docker."""
-    first = site.context.inventory.first_db.name
-    if architecture := image.docker_architecture(site.hosts[first]):
+    first = runtime.context.inventory.first_db.name
+    if architecture := image.docker_architecture(runtime.hosts[first]):
         return architecture
     raise Refused(f"Docker on {first} is not installed or does not respond", hint="kbpg step 01")
 
 
-def build_revision(site: Site, revision: str, *, pull: bool) -> list[PackageChange]:
+def build_revision(runtime: Runtime, revision: str, *, pull: bool) -> list[PackageChange]:
     """Build the images of a new revision, and return how they differ from the cluster's. Raises `KbpgError`."""
-    architecture, current = hosts_architecture(site), cluster_images(site.context)
+    architecture, current = hosts_architecture(runtime), cluster_images(runtime.context)
     old = {}
     for name, (spec, hosts) in current.items():
-        host = site.hosts[hosts[0]]
+        host = runtime.hosts[hosts[0]]
         if not image.reuse_existing_images(host, [spec], architecture):
             raise Refused(
                 f"{host.name} does not have the inventory's {name}", hint="run kbpg apply-all first"
             )
         old[name] = package_versions(host, name)
-    builder, bases = image.choose_build_host(site, architecture), site.context.inventory.images
+    builder, bases = image.choose_build_host(runtime, architecture), runtime.context.inventory.images
     for base in (bases.debian, bases.python, bases.pgvector) if pull else ():
-        site.say(f"pulling {base} on {builder.name}")
+        runtime.say(f"pulling {base} on {builder.name}")
         try:
             builder.run(["docker", "pull", "--quiet", base], timeout=image.BUILD_TIMEOUT)
         except CommandFailed as error:
             error.hint = "--no-pull uses the base images that the builder already has"
             raise
-    specs = [spec for spec, _ in cluster_images(with_revision(site.context, revision)).values()]
+    specs = [spec for spec, _ in cluster_images(with_revision(runtime.context, revision)).values()]
     try:
-        image.build_images(builder, specs, site.say)
+        image.build_images(builder, specs, runtime.say)
         return [
             each
             for name in old
@@ -111,11 +111,11 @@ def _diff_package_versions(
             yield PackageChange(name, package, old.get(package, ""), new.get(package, ""))
 
 
-def previous_revision(site: Site) -> str:
+def previous_revision(runtime: Runtime) -> str:
     """Return the other revision whose images the hosts still have. Raises `Refused` if there is none."""
-    context, architecture = site.context, hosts_architecture(site)
+    context, architecture = runtime.context, hosts_architecture(runtime)
     names = [name for spec, _ in cluster_images(context).values() for name in (spec.name, spec.previous_tag)]
-    held = {name: inspect_images(host, names).values() for name, host in site.hosts.items()}
+    held = {name: inspect_images(host, names).values() for name, host in runtime.hosts.items()}
     revisions = {each.revision for images in held.values() for each in images}
     for revision in sorted(revisions - {context.inventory.build.revision}, reverse=True):
         if all(

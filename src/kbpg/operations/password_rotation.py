@@ -42,7 +42,7 @@ from kbpg.credentials import rotation, storage
 from kbpg.credentials.scram import verifier_matches
 from kbpg.engine.compare import Report
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site, Status, Step
+from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.options import Options
 from kbpg.errors import CredentialsError, HostError, KbpgError, LockHeld, NotConverged
 from kbpg.operations.consensus import store_operations
@@ -99,7 +99,7 @@ class RotationStepFailed(KbpgError):
 
 @dataclass(frozen=True)
 class RotatingSite:
-    site: Site
+    runtime: Runtime
     apply: ApplySteps
 
     def run(self, step: Step, *, watched: bool = True) -> None:
@@ -114,7 +114,7 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
     fails, and `HostError`.
     """
     source, *standbys = sites
-    progress = Progress(source.site.say)
+    progress = Progress(source.runtime.say)
 
     def run(phase: PasswordRotationPhase, step: Step) -> None:
         progress.begin(phase)
@@ -131,14 +131,14 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
     if rotation.ROTATED_SEPARATELY in names:
         for each in reversed(sites):
             write, paused = partial(_write_patroni_files, each.apply), _all_proxies(sites)
-            cost += store_operations(each.site).change_password(write, pause_options, paused)
+            cost += store_operations(each.runtime).change_password(write, pause_options, paused)
         # This is all that etcd needs. With Raft it records the files that an interrupted run did not record
         write_db_host_passwords()
     if DB_HOST_PASSWORD_KEYS & set(names):
         write_db_host_passwords()
         for each in sites:
-            _wake_all_patronis(each.site)
-    await_replay(source.site, [each.site for each in standbys])
+            _wake_all_patronis(each.runtime)
+    await_replay(source.runtime, [each.runtime for each in standbys])
     if POOLER_PASSWORD_KEY in names:
         run(PasswordRotationPhase.PGBOUNCER_FILES, steps.POOLER_FILE_STEP)
         _switch_pgbouncer_password(sites, pause_options)
@@ -147,7 +147,7 @@ def rotate(sites: Sequence[RotatingSite], names: Collection[str], pause_options:
     _switch_application_passwords(sites, names)
     run(PasswordRotationPhase.OTHER_SERVICES, steps.OTHER_SERVICES_STEP)
     progress.begin(PasswordRotationPhase.VERIFY)
-    return [*verify_passwords([each.site for each in sites], names), *cost]
+    return [*verify_passwords([each.runtime for each in sites], names), *cost]
 
 
 def application_password_keys(names: Collection[str]) -> set[str]:
@@ -155,8 +155,8 @@ def application_password_keys(names: Collection[str]) -> set[str]:
     return set(names) - DB_HOST_PASSWORD_KEYS - {POOLER_PASSWORD_KEY, rotation.ROTATED_SEPARATELY}
 
 
-def _all_proxies(sites: Sequence[RotatingSite]) -> Site:
-    return combine_sites(*(each.site for each in sites))
+def _all_proxies(sites: Sequence[RotatingSite]) -> Runtime:
+    return combine_sites(*(each.runtime for each in sites))
 
 
 def _in_replication_order(sites: Sequence[RotatingSite]) -> Iterator[RotatingSite]:
@@ -164,7 +164,7 @@ def _in_replication_order(sites: Sequence[RotatingSite]) -> Iterator[RotatingSit
     source, *standbys = sites
     yield source
     for each in standbys:
-        await_replay(source.site, [each.site], steps.REPLAY_DEADLINE)
+        await_replay(source.runtime, [each.runtime], steps.REPLAY_DEADLINE)
         yield each
 
 
@@ -178,11 +178,11 @@ def _raise_if_failed(report: Report) -> None:
         raise RotationStepFailed(report)
 
 
-def _wake_all_patronis(site: Site) -> None:
+def _wake_all_patronis(runtime: Runtime) -> None:
     """Make each Patroni load the new settings and write its password file now, instead of in its next HA cycle."""
-    for name in site.context.db_names:
+    for name in runtime.context.db_names:
         with suppress(HostError):  # it then happens up to loop_wait later
-            wake_patroni(site.context, site.hosts[name])
+            wake_patroni(runtime.context, runtime.hosts[name])
 
 
 def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: PauseOptions) -> None:
@@ -190,7 +190,7 @@ def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: Pau
 
     If an interrupted rotation has already altered the role, pausing would only prolong the login failures.
     """
-    source = sites[0].site
+    source = sites[0].runtime
     if _has_password(source, POOLER_USER, source.context.credentials.pgbouncer_password):
         for each in _in_replication_order(sites):
             each.run(steps.POOLER_PASSWORD_STEP)
@@ -204,7 +204,7 @@ def _switch_pgbouncer_password(sites: Sequence[RotatingSite], pause_options: Pau
 def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collection[str]) -> None:
     """Alter the applications' roles, and update PgBouncer for them and for the superuser."""
     source, keys = sites[0], application_password_keys(names)
-    progress = Progress(source.site.say)
+    progress = Progress(source.runtime.say)
     with ExitStack() as stack:
         paused = False
         if _needs_pause(sites, keys):
@@ -212,7 +212,7 @@ def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collecti
                 stack.enter_context(_pause_all_clients(sites, "password rotation", LENIENT_PAUSE))
                 paused = True
             except NotConverged:
-                source.site.say(
+                source.runtime.say(
                     "open transactions did not finish, so clients that wait for a pool may be disconnected"
                 )
         if keys:
@@ -221,15 +221,15 @@ def _switch_application_passwords(sites: Sequence[RotatingSite], names: Collecti
         progress.begin(PasswordRotationPhase.USERLIST)
         for each in _in_replication_order(sites):
             each.run(steps.LOGINS_STEP, watched=not paused)
-            log_in_to_pools(each.site, names)
+            log_in_to_pools(each.runtime, names)
         with suppress(NotConverged):  # a replica that lags must not hold up the writes
-            await_replay(source.site, [source.site] if paused else [], READ_POOL_TIMEOUT)
+            await_replay(source.runtime, [source.runtime] if paused else [], READ_POOL_TIMEOUT)
 
 
 def _needs_pause(sites: Sequence[RotatingSite], keys: Collection[str]) -> bool:
     """Return whether a role that has clients still has its old password."""
-    source, credentials = sites[0].site, sites[0].site.context.credentials
-    in_use = {pool.name for each in sites for pool in pools_in_use(each.site, keys)} if keys else set()
+    source, credentials = sites[0].runtime, sites[0].runtime.context.credentials
+    in_use = {pool.name for each in sites for pool in pools_in_use(each.runtime, keys)} if keys else set()
     return not all(
         _has_password(source, role_for_password_key(credentials, key), credentials.values()[key])
         for key in in_use
@@ -241,15 +241,15 @@ def _pause_all_clients(
     sites: Sequence[RotatingSite], doing: str, pause_options: PauseOptions
 ) -> Iterator[None]:
     with pause_clients(
-        _all_proxies(sites), find_primary(sites[0].site), doing, pause_options, stays=True
+        _all_proxies(sites), find_primary(sites[0].runtime), doing, pause_options, stays=True
     ) as clients:
         yield
     if problems := [f"{name}: {text}" for name, text in clients.problems.items()]:
         raise NotConverged("some PgBouncer clients may still be paused", detail=problems, hint="kbpg status")
 
 
-def _has_password(site: Site, role: str, password: Secret) -> bool:
-    found = site.read(RolesFact(site.context.superuser_login()), find_primary(site)) or {}
+def _has_password(runtime: Runtime, role: str, password: Secret) -> bool:
+    found = runtime.read(RolesFact(runtime.context.superuser_login()), find_primary(runtime)) or {}
     return verifier_matches((found.get(role) or {}).get("verifier") or "", password)
 
 

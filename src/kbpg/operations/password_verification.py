@@ -20,7 +20,7 @@ from kbpg.credentials.model import PASSWORDS, Credentials, role_password_name
 from kbpg.credentials.rotation import arguments_for_variables
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown, merge_facts
-from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
@@ -65,16 +65,19 @@ class LoginEndpoint:
     accepts: PasswordTest
 
 
-def verify_passwords(sites: Sequence[Site], names: Collection[str]) -> list[str]:
+def verify_passwords(runtimes: Sequence[Runtime], names: Collection[str]) -> list[str]:
     """Test every endpoint of the passwords `names`, and return one line per password.
 
     Raises `NotConverged` with each endpoint that, at the timeout, rejects the new password or accepts the old one.
     """
-    context = sites[0].context
+    context = runtimes[0].context
     new, old = context.credentials.values(), (context.credentials.previous or context.credentials).values()
     deadline = 2 * context.inventory.timers.loop_wait + RELOAD_MARGIN
     endpoints = [
-        endpoint for site in sites for name in names for endpoint in _endpoints_for_password(site, name)
+        endpoint
+        for runtime in runtimes
+        for name in names
+        for endpoint in _endpoints_for_password(runtime, name)
     ]
     with ThreadPoolExecutor(WORKERS) as pool:
         tried = pool.map(
@@ -128,16 +131,16 @@ POOL_LOGIN_TIMEOUT = 3.0
 """Seconds. A paused pool that has had no server yet does not finish a login, but has the keys within milliseconds."""
 
 
-def pools_in_use(site: Site, names: Collection[str]) -> list[LoginEndpoint]:
+def pools_in_use(runtime: Runtime, names: Collection[str]) -> list[LoginEndpoint]:
     """Return a login, without a query, for each pool that has clients with one of the passwords `names`."""
-    context, fact = site.context, _pools_fact(site.context)
+    context, fact = runtime.context, _pools_fact(runtime.context)
     credentials, port = context.credentials, context.inventory.ports.pgbouncer
     name_of = {role_for_password_key(credentials, name): name for name in names}
     if "POSTGRES_SUPERPASS" in names:
         name_of[credentials.superuser] = "POSTGRES_SUPERPASS"
-    facts = site.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
+    facts = runtime.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
     return [
-        _sql_endpoint(site, name_of[user], proxy, user, database, port, query="")
+        _sql_endpoint(runtime, name_of[user], proxy, user, database, port, query="")
         for proxy in context.proxy_names
         for database, user, active, waiting, *_ in facts.get_or_none(fact, proxy) or ()
         if user in name_of and (int(active) or int(waiting))
@@ -145,12 +148,12 @@ def pools_in_use(site: Site, names: Collection[str]) -> list[LoginEndpoint]:
     ]
 
 
-def log_in_to_pools(site: Site, names: Collection[str]) -> None:
+def log_in_to_pools(runtime: Runtime, names: Collection[str]) -> None:
     """Give each PgBouncer the keys of the new passwords. A failure is left for the verification to report.
 
     A role's pools share its keys, so the first login that finishes is enough.
     """
-    pools, passwords = pools_in_use(site, names), site.context.credentials.values()
+    pools, passwords = pools_in_use(runtime, names), runtime.context.credentials.values()
     ends = time.monotonic() + POOL_LOGIN_TIMEOUT
     logins = defaultdict(list)
     for pool in pools:
@@ -168,8 +171,8 @@ def _pools_fact(context: Context) -> RowsFact:
 # --- Login endpoints ---
 
 
-def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
-    context = site.context
+def _endpoints_for_password(runtime: Runtime, name: str) -> Iterator[LoginEndpoint]:
+    context = runtime.context
     ports, own = context.inventory.ports, context.credentials
     on_servers = {
         "POSTGRES_SUPERPASS": (own.superuser, _QUERY),
@@ -179,14 +182,14 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
     if name in on_servers:
         user, query = on_servers[name]
         for host in context.topology.current:
-            yield _sql_endpoint(site, name, host, user, "postgres", ports.postgresql, query)
+            yield _sql_endpoint(runtime, name, host, user, "postgres", ports.postgresql, query)
     elif name == "PATRONI_REST_PASS":
         for host in context.db_names:
             yield LoginEndpoint(
                 name,
                 host,
                 "Patroni's REST API",
-                partial(_rest_api_accepts_password, context, site.hosts[host]),
+                partial(_rest_api_accepts_password, context, runtime.hosts[host]),
             )
     elif name == "RAFT_PASS":
         for host in consensus_store(context).member_hosts:
@@ -194,14 +197,14 @@ def _endpoints_for_password(site: Site, name: str) -> Iterator[LoginEndpoint]:
                 name,
                 host,
                 consensus_store(context).title,
-                partial(_store_accepts_password, context, site.hosts[host]),
+                partial(_store_accepts_password, context, runtime.hosts[host]),
             )
     elif name == "PGBOUNCER_AUTH_PASS":
         for proxy in context.proxy_names:
-            yield _sql_endpoint(site, name, proxy, POOLER_USER, "pgbouncer", ports.pgbouncer, _CONSOLE)
-            yield _sql_endpoint(site, name, proxy, POOLER_USER, "postgres", ports.pgbouncer)
+            yield _sql_endpoint(runtime, name, proxy, POOLER_USER, "pgbouncer", ports.pgbouncer, _CONSOLE)
+            yield _sql_endpoint(runtime, name, proxy, POOLER_USER, "postgres", ports.pgbouncer)
     elif user := role_for_password_key(own, name):
-        yield from _application_role_endpoints(site, name, user)
+        yield from _application_role_endpoints(runtime, name, user)
 
 
 def role_for_password_key(own: Credentials, name: str) -> str:
@@ -210,16 +213,16 @@ def role_for_password_key(own: Credentials, name: str) -> str:
     return users.get(name, own.app_user if PASSWORDS.get(name) == "app_password" else "")
 
 
-def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[LoginEndpoint]:
+def _application_role_endpoints(runtime: Runtime, name: str, user: str) -> Iterator[LoginEndpoint]:
     """Yield the endpoints of a role: bypassing PgBouncer, and through each of the role's pools.
 
     A pool outlives its database; such pools are skipped, as are logins that the access rules reject.
     """
-    context = site.context
+    context = runtime.context
     inventory = context.inventory
     pools = _pools_fact(context)
     there = RowsFact(context.superuser_login(), "open databases", _DATABASES, live=True)
-    facts = site.refresh_facts(
+    facts = runtime.refresh_facts(
         merge_facts(dict.fromkeys(context.proxy_names, (pools,)), dict.fromkeys(context.db_names, (there,)))
     )
     existing = {row[0] for host in context.topology.current for row in facts.get_or_none(there, host) or ()}
@@ -233,11 +236,11 @@ def _application_role_endpoints(site: Site, name: str, user: str) -> Iterator[Lo
         ]
         for database, port in dict.fromkeys(routes):
             if accepts_password_on_proxy(inventory, proxy, port, user, database):
-                yield _sql_endpoint(site, name, proxy, user, database, port)
+                yield _sql_endpoint(runtime, name, proxy, user, database, port)
 
 
 def _sql_endpoint(
-    site: Site, name: str, host: str, user: str, database: str, port: int, query: str = _QUERY
+    runtime: Runtime, name: str, host: str, user: str, database: str, port: int, query: str = _QUERY
 ) -> LoginEndpoint:
 
     def accepts_password(password: Secret) -> bool:
@@ -247,10 +250,10 @@ def _sql_endpoint(
 
         try:
             return sql.accepts_password(
-                site.hosts[host],
+                runtime.hosts[host],
                 Login(user, password, database, port),
                 query,
-                pooled=port == site.context.inventory.ports.pgbouncer,
+                pooled=port == runtime.context.inventory.ports.pgbouncer,
                 replication=user == REPLICATION_USER,
                 seconds=sql.CONNECT_TIMEOUT,
             )

@@ -13,7 +13,7 @@ from typing import NoReturn
 
 from kbpg.cluster.patroni_change import UNKNOWN_OUTCOME_TIMEOUT, OutcomeUnknown, patch_dynamic_config
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import ConnectionLost, HostError, KbpgError, NotConverged
 from kbpg.resources.patroni import RELOAD_MARGIN
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY, ConfigFact, NodeFact
@@ -54,24 +54,24 @@ class PauseObservation:
     silent: Mapping[str, str]
 
 
-def pause(site: Site) -> PauseObservation:
+def pause(runtime: Runtime) -> PauseObservation:
     """Turn automatic failover off and wait until every responding node confirms it.
 
     Raises `HostError`, or `NotConverged` if at the timeout a node disagrees or none responds.
     """
-    return _set_pause_and_confirm(site, paused=True)
+    return _set_pause_and_confirm(runtime, paused=True)
 
 
-def resume(site: Site) -> PauseObservation:
+def resume(runtime: Runtime) -> PauseObservation:
     """Turn automatic failover back on and wait until every responding node confirms it. Raises like `pause`."""
-    return _set_pause_and_confirm(site, paused=False)
+    return _set_pause_and_confirm(runtime, paused=False)
 
 
-def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
+def _set_pause_and_confirm(runtime: Runtime, *, paused: bool) -> PauseObservation:
     """Make the change through any responding node; the consensus store passes it on to the others."""
-    port = site.context.inventory.ports.patroni
-    names, node, config = site.context.db_names, NodeFact(port), ConfigFact(port)
-    facts = site.refresh_facts(dict.fromkeys(names, (node, config)))
+    port = runtime.context.inventory.ports.patroni
+    names, node, config = runtime.context.db_names, NodeFact(port), ConfigFact(port)
+    facts = runtime.refresh_facts(dict.fromkeys(names, (node, config)))
     answering = [name for name in names if facts.get_or_none(node, name)]
     if not answering:
         raise NotConverged(
@@ -81,11 +81,11 @@ def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
     changed = any(facts.get(node, name).paused is not paused for name in answering)
     marked = any(UNCONFIRMED_PAUSE_KEY in (facts.get_or_none(config, name) or ()) for name in answering)
     if changed and paused:
-        _request_pause(site, answering[0])
+        _request_pause(runtime, answering[0])
     elif changed:
-        _request_resume(site, answering)
-    for _ in Poll(2 * site.context.inventory.timers.loop_wait + RELOAD_MARGIN, POLL_INTERVAL):
-        odd, silent = find_pause_mismatches(site, node, paused)
+        _request_resume(runtime, answering)
+    for _ in Poll(2 * runtime.context.inventory.timers.loop_wait + RELOAD_MARGIN, POLL_INTERVAL):
+        odd, silent = find_pause_mismatches(runtime, node, paused)
         # A node that responded earlier may be busy applying this very change
         if not (odd or silent.keys() & {*answering}):
             break
@@ -99,40 +99,40 @@ def _set_pause_and_confirm(site: Site, *, paused: bool) -> PauseObservation:
             hint="kbpg consensus status",
         )
         if changed and paused:
-            _roll_back_pause(site, answering[0], error)
+            _roll_back_pause(runtime, answering[0], error)
         raise error
     if marked or (changed and paused):
         try:
-            patch_dynamic_config(site, confirmed[0], {UNCONFIRMED_PAUSE_KEY: None})
+            patch_dynamic_config(runtime, confirmed[0], {UNCONFIRMED_PAUSE_KEY: None})
         except KbpgError as failure:
             if changed and paused:
-                _roll_back_pause(site, confirmed[-1], failure)
+                _roll_back_pause(runtime, confirmed[-1], failure)
             raise
     return PauseObservation(paused, changed, confirmed, silent)
 
 
-def _request_resume(site: Site, hosts: list[str]) -> None:
+def _request_resume(runtime: Runtime, hosts: list[str]) -> None:
     """Request it from one node after another: one that rejects it must not keep failover disabled."""
     for host in hosts:
         try:
-            patch_dynamic_config(site, host, CLEAR_PAUSE_PATCH)
+            patch_dynamic_config(runtime, host, CLEAR_PAUSE_PATCH)
             return
         except HostError as error:
             if host == hosts[-1] or isinstance(error, OutcomeUnknown):
                 raise
 
 
-def _request_pause(site: Site, host: str) -> None:
+def _request_pause(runtime: Runtime, host: str) -> None:
     """A pause whose outcome is unknown is rolled back."""
     try:
         patch_dynamic_config(
-            site, host, {"pause": True, UNCONFIRMED_PAUSE_KEY: _utc_timestamp()}, insist=False
+            runtime, host, {"pause": True, UNCONFIRMED_PAUSE_KEY: _utc_timestamp()}, insist=False
         )
     except (OutcomeUnknown, ConnectionLost) as unknown:
-        _roll_back_pause(site, host, unknown)
+        _roll_back_pause(runtime, host, unknown)
 
 
-def _roll_back_pause(site: Site, host: str, cause: KbpgError) -> NoReturn:
+def _roll_back_pause(runtime: Runtime, host: str, cause: KbpgError) -> NoReturn:
     """Roll back a pause that not every node confirmed because of `cause`, and raise an error with the result.
 
     An isolated primary demotes itself, and a paused cluster would not replace it.
@@ -140,8 +140,8 @@ def _roll_back_pause(site: Site, host: str, cause: KbpgError) -> NoReturn:
     try:
         # A new value is applied after whatever is still in the Raft log, so it proves that the log has been drained
         mark = {"pause": False, UNCONFIRMED_PAUSE_KEY: f"{_utc_timestamp()}, taken back"}
-        patch_dynamic_config(site, host, mark, patience=UNKNOWN_OUTCOME_TIMEOUT)
-        patch_dynamic_config(site, host, CLEAR_PAUSE_PATCH)
+        patch_dynamic_config(runtime, host, mark, patience=UNKNOWN_OUTCOME_TIMEOUT)
+        patch_dynamic_config(runtime, host, CLEAR_PAUSE_PATCH)
     except KbpgError as error:
         cause.detail = (f"could not roll the pause back: {error.message}", *error.detail)
         cause.hint = "once there is a quorum again, run kbpg resume"
@@ -157,10 +157,10 @@ def _utc_timestamp() -> str:
     return f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def find_pause_mismatches(site: Site, node: NodeFact, paused: bool) -> tuple[list[str], dict[str, str]]:
+def find_pause_mismatches(runtime: Runtime, node: NodeFact, paused: bool) -> tuple[list[str], dict[str, str]]:
     """Return the nodes whose pause state differs from `paused`, and the unresponsive nodes with the reason."""
-    names = site.context.db_names
-    facts = site.refresh_facts(dict.fromkeys(names, (node,)))
+    names = runtime.context.db_names
+    facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
     odd = [name for name in names if (found := facts.get_or_none(node, name)) and found.paused is not paused]
     return odd, _unresponsive_node_errors(facts, node, names)
 

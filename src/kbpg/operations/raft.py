@@ -19,7 +19,7 @@ from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.trust import OLD_SUFFIX
@@ -64,41 +64,41 @@ MEMBER_REJOIN_TIMEOUT = 60.0
 other every second (ADR 0022)."""
 
 
-def reset_raft_log(site: Site, host: str) -> str:
+def reset_raft_log(runtime: Runtime, host: str) -> str:
     """Replace the unreadable Raft log on `host` with an empty one, and return a summary.
 
     The old directory is kept, and the data directory is not touched. Raises `Refused` if the member responds, the
     host is the primary, there is no primary, or the others have no quorum (`why_not_stop_patroni`); this is checked
     before and after stopping Patroni. Also raises `HostError`, and `NotConverged` if it does not rejoin in time.
     """
-    watch = ReplicaInspector(site.context, host)
-    _require_log_resettable(site, watch, host)
-    with patroni_stopped(site, host):
-        _require_log_resettable(site, watch, host)
+    watch = ReplicaInspector(runtime.context, host)
+    _require_log_resettable(runtime, watch, host)
+    with patroni_stopped(runtime, host):
+        _require_log_resettable(runtime, watch, host)
         aside = move_raft_directory_aside(
-            site.hosts[host], host_paths(site.context).raft_dir, directory_timestamp()
+            runtime.hosts[host], host_paths(runtime.context).raft_dir, directory_timestamp()
         )
-    site.say(f"{host}: the damaged Raft log is kept in {aside}")
-    rejoin = site.poll(MEMBER_REJOIN_TIMEOUT, each=(host,))
-    if not rejoin.until(lambda: _is_connected_member(read_consensus(site), host)):
+    runtime.say(f"{host}: the damaged Raft log is kept in {aside}")
+    rejoin = runtime.poll(MEMBER_REJOIN_TIMEOUT, each=(host,))
+    if not rejoin.until(lambda: _is_connected_member(read_consensus(runtime), host)):
         raise NotConverged(
             f"timed out after {MEMBER_REJOIN_TIMEOUT:g} s waiting for {host} to rejoin Raft",
-            detail=read_log_tail(site, PATRONI, host),
+            detail=read_log_tail(runtime, PATRONI, host),
             hint="kbpg consensus status",
         )
-    gone = describe_manual_command(site, host, f"rm -rf {aside}")
+    gone = describe_manual_command(runtime, host, f"rm -rf {aside}")
     return f"{host} has rejoined Raft with a log from the other members; to remove the old log later: {gone}"
 
 
-def _require_log_resettable(site: Site, watch: ReplicaInspector, host: str) -> None:
-    seen = watch.read_state(site)
-    statuses = watch.member_statuses(site)
+def _require_log_resettable(runtime: Runtime, watch: ReplicaInspector, host: str) -> None:
+    seen = watch.read_state(runtime)
+    statuses = watch.member_statuses(runtime)
     if host in statuses:
         raise Refused(
             f"refusing to reset the Raft log on {host}: the member is responding",
             hint="kbpg consensus status",
         )
-    if why := why_not_stop_patroni(host, member_addresses(site.context)[host], seen.leaders, statuses):
+    if why := why_not_stop_patroni(host, member_addresses(runtime.context)[host], seen.leaders, statuses):
         raise Refused(f"refusing to reset the Raft log on {host}: {why}", hint="kbpg consensus status")
 
 
@@ -326,29 +326,29 @@ def patroni_container_state(containers: Mapping[str, Mapping[str, Any]] | None) 
 class Rebuild:
     """Rebuilds the Raft cluster on the connected hosts."""
 
-    def __init__(self, site: Site, without: tuple[str, ...] = ()) -> None:
-        self.site, self._context, self._without = site, site.context, without
-        self.names = [name for name in site.context.topology.voters if name in site.hosts]
-        paths = host_paths(site.context)
+    def __init__(self, runtime: Runtime, without: tuple[str, ...] = ()) -> None:
+        self.runtime, self._context, self._without = runtime, runtime.context, without
+        self.names = [name for name in runtime.context.topology.voters if name in runtime.hosts]
+        paths = host_paths(runtime.context)
         self._raft, self._config = paths.raft_dir, f"{paths.patroni_dir}/patroni.yml"
         self._secrets = f"{paths.patroni_dir}/{SECRETS_FILE}"
         self._record = FileFact(ownership_record_path(paths.base))
         self._data = DataFact(paths.data_mount)
-        self._node = NodeFact(site.context.inventory.ports.patroni)
-        self._haproxy = HaproxyFact(site.context.inventory.ports.stats)
-        self._sender = RowsFact(site.context.superuser_login(), "WAL sender host", _SENDER, live=True)
+        self._node = NodeFact(runtime.context.inventory.ports.patroni)
+        self._haproxy = HaproxyFact(runtime.context.inventory.ports.stats)
+        self._sender = RowsFact(runtime.context.superuser_login(), "WAL sender host", _SENDER, live=True)
 
     # --- Inspection ---
 
     def read_state(self) -> BeforeRebuild:
         """Read the current state, waiting a few seconds for a quorum that is about to form. Changes nothing."""
-        site = self.site
+        runtime = self.runtime
         for _ in Poll(ELECTION_TIMEOUT, POLL_INTERVAL):
-            consensus = read_consensus(site)
+            consensus = read_consensus(runtime)
             if consensus.hosts_with_quorum_and_leader:
                 break
-        note = RAFT_REBUILD_STATE.fact(site.context)
-        facts = site.refresh_facts(dict.fromkeys(self.names, (DB_CONTAINERS, note, self._record)))
+        note = RAFT_REBUILD_STATE.fact(runtime.context)
+        facts = runtime.refresh_facts(dict.fromkeys(self.names, (DB_CONTAINERS, note, self._record)))
         states, recorded, started = {}, {}, ""
         for name in self.names:
             states[name] = patroni_container_state(facts.get_or_none(DB_CONTAINERS, name))
@@ -380,18 +380,20 @@ class Rebuild:
 
         The inventory's voters know nothing of a quorum or a primary among those.
         """
-        site, context = self.site, self._context
+        runtime, context = self.runtime, self._context
         containers = (
-            (site.facts.get_or_none(DB_CONTAINERS, name) or {}).get(PATRONI, {}) for name in self.names
+            (runtime.facts.get_or_none(DB_CONTAINERS, name) or {}).get(PATRONI, {}) for name in self.names
         )
         gets_vote = any(guard_of(each.get("Config", {}).get("Cmd")) == REPLICA_GUARD for each in containers)
         if not gets_vote and not context.topology.replica_only:
             return ()
-        unlisted = find_unlisted_hosts(context, site.refresh_facts(membership_facts(context)))
+        unlisted = find_unlisted_hosts(context, runtime.refresh_facts(membership_facts(context)))
         former = {
             e.address for e in unlisted if e.loses_vote or (gets_vote and "db" in e.roles and not e.moved)
         }
-        down = [host for host in context.db_hosts if host.address in former and host.name not in site.hosts]
+        down = [
+            host for host in context.db_hosts if host.address in former and host.name not in runtime.hosts
+        ]
         if others := former - {host.address for host in down}:
             raise Refused(
                 f"cannot rebuild while roles are changing: {', '.join(sorted(others))} may still have a vote",
@@ -401,8 +403,8 @@ class Rebuild:
 
     def _read_hosts_up_in_haproxy(self) -> dict[str, frozenset[str]]:
         """Return, by responding proxy, the db hosts that HAProxy reports as up for writes or reads."""
-        proxies = [name for name in self._context.proxy_names if name in self.site.hosts]
-        facts = self.site.refresh_facts(dict.fromkeys(proxies, (self._haproxy,)))
+        proxies = [name for name in self._context.proxy_names if name in self.runtime.hosts]
+        facts = self.runtime.refresh_facts(dict.fromkeys(proxies, (self._haproxy,)))
         said = {name: facts.get_or_none(self._haproxy, name) for name in proxies}
         return {
             name: frozenset(server.name.removesuffix(OLD_SUFFIX) for server in servers if server.is_up)
@@ -412,7 +414,7 @@ class Rebuild:
 
     def _read_upstream_hosts(self, nodes: Mapping[str, NodeStatus]) -> dict[str, str]:
         """Return each connected node's upstream according to PostgreSQL, with Patroni as a fallback."""
-        facts = self.site.refresh_facts(dict.fromkeys(self.names, (self._sender,)))
+        facts = self.runtime.refresh_facts(dict.fromkeys(self.names, (self._sender,)))
         names = {str(host.address): host.name for host in self._context.inventory.db}
         found = {}
         for name in self.names:
@@ -424,12 +426,12 @@ class Rebuild:
         return found
 
     def _read_node_statuses(self) -> dict[str, NodeStatus]:
-        facts = self.site.refresh_facts(dict.fromkeys(self.names, (self._node,)))
+        facts = self.runtime.refresh_facts(dict.fromkeys(self.names, (self._node,)))
         return {name: found for name in self.names if (found := facts.get_or_none(self._node, name))}
 
     def _read_wal_positions(self, states: Mapping[str, str]) -> dict[str, WalPosition | str]:
         """Return each node's WAL position, or why it is unknown. Reading it needs Docker."""
-        facts = self.site.refresh_facts(dict.fromkeys(self.names, (self._data,)))
+        facts = self.runtime.refresh_facts(dict.fromkeys(self.names, (self._data,)))
 
         def read_host_position(name: str) -> WalPosition | str:
             found = facts.get_or_none(self._data, name)
@@ -437,7 +439,7 @@ class Rebuild:
                 return NO_DATA
             if states.get(name) == UNKNOWN:
                 return "could not read its WAL position: Docker is not responding"
-            return read_wal_position(self._context, self.site.hosts[name])
+            return read_wal_position(self._context, self.runtime.hosts[name])
 
         return self._run_on_each_host(read_host_position)
 
@@ -453,7 +455,7 @@ class Rebuild:
         """
         self.names = [name for name in self.names if name not in before.excluded_without_container]
         started = before.started if before.only_joins_remain else directory_timestamp()
-        progress = RecordedProgress(RebuildState(started), self._save, self.site.say)
+        progress = RecordedProgress(RebuildState(started), self._save, self.runtime.say)
         if before.only_joins_remain:
             leader = before.leaders[0]
         else:
@@ -465,29 +467,31 @@ class Rebuild:
                 self._start_and_join_member(name, leader, progress)
         self._restart_replica_only_nodes()
         progress.begin(RaftRebuildPhase.FINISH)
-        self._run_on_each_host(lambda name: RAFT_REBUILD_STATE.remove(self._context, self.site.hosts[name]))
+        self._run_on_each_host(
+            lambda name: RAFT_REBUILD_STATE.remove(self._context, self.runtime.hosts[name])
+        )
         return leader
 
     def _save(self, state: RebuildState) -> RebuildState:
-        RAFT_REBUILD_STATE.save(self.site, self.names, asdict(state))
+        RAFT_REBUILD_STATE.save(self.runtime, self.names, asdict(state))
         return state
 
     def _restart_replica_only_nodes(self) -> None:
         """They have the old log in memory. The cluster does not need them, so a failure is only reported."""
         restart = ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
         for name in self._context.topology.replica_only:
-            if name in self.site.hosts and name not in self._without:
-                self.site.say(f"{name}: restarting Patroni")
+            if name in self.runtime.hosts and name not in self._without:
+                self.runtime.say(f"{name}: restarting Patroni")
                 try:
-                    self.site.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60)
+                    self.runtime.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60)
                 except HostError as error:
-                    self.site.say(f"warning: could not restart Patroni on {name}: {error.reason}")
+                    self.runtime.say(f"warning: could not restart Patroni on {name}: {error.reason}")
 
     def _restart_from_most_advanced_node(
         self, progress: RecordedProgress[RebuildState], before: BeforeRebuild
     ) -> str:
         """Stop everything, choose the most advanced node, start it alone and return it."""
-        site = self.site
+        runtime = self.runtime
         progress.record()
         progress.begin(RaftRebuildPhase.STOP_NODES, hosts=", ".join(self.names))
         self._run_on_each_host(self._stop_patroni)
@@ -496,17 +500,17 @@ class Rebuild:
         if chosen is None or describe_unknown_positions(positions, self._without):
             raise self._abort_rebuild(positions, before)
         for name, position in positions.items():
-            site.say(f"{name}: {position}{', the most advanced' if name == chosen else ''}")
+            runtime.say(f"{name}: {position}{', the most advanced' if name == chosen else ''}")
         progress.begin(RaftRebuildPhase.MOVE_ASIDE)
         self._run_on_each_host(
-            lambda name: move_raft_directory_aside(site.hosts[name], self._raft, progress.state.id)
+            lambda name: move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
         )
         progress.begin(RaftRebuildPhase.START_FIRST, host=chosen)
         self._write_patroni_config(
             chosen, config_without_partners(render_full_patroni_config(self._context, chosen))
         )
-        allow_first_primary(self._context, site.hosts[chosen])
-        site.hosts[chosen].run(["docker", "start", PATRONI])
+        allow_first_primary(self._context, runtime.hosts[chosen])
+        runtime.hosts[chosen].run(["docker", "start", PATRONI])
         progress.begin(RaftRebuildPhase.AWAIT_PRIMARY)
         self._await_condition(
             chosen,
@@ -524,9 +528,9 @@ class Rebuild:
         for name in self.names:
             try:
                 if name in again:
-                    self.site.hosts[name].run(["docker", "start", PATRONI])
+                    self.runtime.hosts[name].run(["docker", "start", PATRONI])
                 if not before.started:
-                    RAFT_REBUILD_STATE.remove(self._context, self.site.hosts[name])
+                    RAFT_REBUILD_STATE.remove(self._context, self.runtime.hosts[name])
             except HostError as error:
                 left.append(f"could not return {name} to its previous state: {error.reason}")
         left.append(f"no Raft directory was moved; started again: {', '.join(again) or 'none'}")
@@ -535,10 +539,10 @@ class Rebuild:
 
     def _stop_patroni(self, name: str) -> None:
         command = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-        self.site.hosts[name].run(command, timeout=PATRONI_STOP_TIMEOUT + 60)
+        self.runtime.hosts[name].run(command, timeout=PATRONI_STOP_TIMEOUT + 60)
 
     def _write_patroni_config(self, name: str, text: str) -> None:
-        context, host = self._context, self.site.hosts[name]
+        context, host = self._context, self.runtime.hosts[name]
         former = context.credentials.previous
         if former and former.raft_password != context.credentials.raft_password:
             # After an interrupted rotation, members would start with different passwords and never connect
@@ -548,27 +552,27 @@ class Rebuild:
 
     def _is_primary_with_quorum(self, name: str) -> bool:
         node = self._read_node_statuses().get(name)
-        status = read_consensus(self.site).responding_members.get(name)
+        status = read_consensus(self.runtime).responding_members.get(name)
         return bool(node and node.is_primary and status and status.has_quorum)
 
     def _restore_full_config(self, leader: str) -> None:
         """Write every node's full configuration again. The primary reloads it and stays the primary."""
         for name in self.names:
             self._write_patroni_config(name, render_full_patroni_config(self._context, name))
-        request_patroni_change(self._context, self.site.hosts[leader], "POST", "/reload", {})
+        request_patroni_change(self._context, self.runtime.hosts[leader], "POST", "/reload", {})
 
     def _start_and_join_member(
         self, name: str, leader: str, progress: RecordedProgress[RebuildState]
     ) -> None:
-        site = self.site
-        state = patroni_container_state(site.read(DB_CONTAINERS, name))
+        runtime = self.runtime
+        state = patroni_container_state(runtime.read(DB_CONTAINERS, name))
         if state == UNKNOWN:
             raise HostError(name, "Docker is not responding", hint="run the same command again to resume")
         if state == "missing":
             raise HostError(name, f"there is no container {PATRONI}", hint="kbpg step 02 creates it")
         if state != "running":
-            move_raft_directory_aside(site.hosts[name], self._raft, progress.state.id)
-            site.hosts[name].run(["docker", "start", PATRONI])
+            move_raft_directory_aside(runtime.hosts[name], self._raft, progress.state.id)
+            runtime.hosts[name].run(["docker", "start", PATRONI])
         progress.begin(RaftRebuildPhase.JOIN, host=name, primary=leader)
         asked = time.monotonic() + AUTO_JOIN_SECONDS
         self._await_condition(
@@ -581,16 +585,16 @@ class Rebuild:
 
     def _has_joined(self, name: str, leader: str, *, add: bool) -> bool:
         address = member_addresses(self._context)[name]
-        status = read_consensus(self.site).responding_members.get(leader)
+        status = read_consensus(self.runtime).responding_members.get(leader)
         if status is None:
             return False
         if address not in status.partners and add:
             try:
-                Raft(self._context).run_command(self.site.hosts[leader], "add", address)
+                Raft(self._context).run_command(self.runtime.hosts[leader], "add", address)
             except NotKnown as error:
-                self.site.say(f"could not add {address} to Raft yet: {error.reason}")
+                self.runtime.say(f"could not add {address} to Raft yet: {error.reason}")
         try:
-            facts = self.site.refresh_facts({leader: (self._node,)})
+            facts = self.runtime.refresh_facts({leader: (self._node,)})
             streams = name in streaming_replicas(facts, self._node, leader, self._context.db_names)
         except NotKnown:
             return False
@@ -599,11 +603,11 @@ class Rebuild:
     def _await_condition(
         self, name: str, what: str, seconds: float, needed: Sequence[str], check: Callable[[], bool]
     ) -> None:
-        if self.site.poll(seconds, each=needed).until(check):
+        if self.runtime.poll(seconds, each=needed).until(check):
             return
         raise NotConverged(
             f"timed out after {seconds:g} s waiting for {name} to {what}",
-            detail=read_log_tail(self.site, PATRONI, name),
+            detail=read_log_tail(self.runtime, PATRONI, name),
             hint="run the same command again to resume",
         )
 
@@ -615,7 +619,9 @@ def unfinished(context: Context, options: Options) -> UnfinishedWork:
     """Only warn: `kbpg consensus rebuild` resumes it, and operations that are unsafe until then check again."""
 
     def warn(opening: OpeningSession) -> None:
-        if left := RAFT_REBUILD_STATE.hosts_having(context, RAFT_REBUILD_STATE.read_all(opening.make_site())):
+        if left := RAFT_REBUILD_STATE.hosts_having(
+            context, RAFT_REBUILD_STATE.read_all(opening.make_runtime())
+        ):
             where = ", ".join(left)
             opening.say(
                 f"a Raft rebuild was interrupted (state file on {where}); finish it with kbpg consensus rebuild"

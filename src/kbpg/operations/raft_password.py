@@ -43,7 +43,7 @@ from kbpg.cluster.switchover import (
 )
 from kbpg.credentials.rotation import RESUME_COMMAND
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.local import detached_script, parallel_map
 from kbpg.operations.patroni_pause import FREEZE, find_pause_mismatches
@@ -92,18 +92,18 @@ class RaftPasswordState:
         return self.new.get(host) or self.old.get(host)
 
 
-def read_raft_password_state(site: Site) -> RaftPasswordState:
+def read_raft_password_state(runtime: Runtime) -> RaftPasswordState:
     """Query every member with the new password, and then with the old one."""
-    context = site.context
+    context = runtime.context
     port, own = context.inventory.ports.raft, context.credentials.raft_password
     before = (context.credentials.previous or context.credentials).raft_password
     new, old, silent = dict[str, ConsensusMember](), dict[str, ConsensusMember](), dict[str, str]()
 
     def query_with_either_password(name: str) -> None:
         try:
-            new[name] = fetch_raft_status(site.hosts[name], port, own)
+            new[name] = fetch_raft_status(runtime.hosts[name], port, own)
         except RaftPasswordMismatch:
-            old[name] = fetch_raft_status(site.hosts[name], port, before)
+            old[name] = fetch_raft_status(runtime.hosts[name], port, before)
 
     def query_or_record_error(name: str) -> None:
         try:
@@ -198,53 +198,53 @@ class RaftPasswordPhase(Phase):
     AWAIT_PRIMARY = Begins()
 
 
-def raft_rotation_blockers(site: Site) -> list[str]:
+def raft_rotation_blockers(runtime: Runtime) -> list[str]:
     """Return why the rotation cannot start: all members must be connected, and all replicas streaming."""
-    seen = consensus_members.read_consensus(site)
+    seen = consensus_members.read_consensus(runtime)
     lines = seen.connectivity_problems
     if not seen.is_healthy and not lines:
         lines.append(
             f"the {seen.title} members do not match the inventory, or have no quorum (kbpg consensus status)"
         )
-    return lines or _describe_non_streaming_replicas(site)
+    return lines or _describe_non_streaming_replicas(runtime)
 
 
-def _describe_non_streaming_replicas(site: Site) -> list[str]:
+def _describe_non_streaming_replicas(runtime: Runtime) -> list[str]:
     try:
-        leader, streaming = _read_primary_and_replicas(site)
+        leader, streaming = _read_primary_and_replicas(runtime)
     except NotKnown as reason:
         return [reason.reason]
     return [
-        f"{n} is not streaming" for n in site.context.topology.voters if n != leader and n not in streaming
+        f"{n} is not streaming" for n in runtime.context.topology.voters if n != leader and n not in streaming
     ]
 
 
 def rotate_raft_password(
-    site: Site, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Site
+    runtime: Runtime, write: WritePatroniFiles, pause_options: PauseOptions, proxies: Runtime
 ) -> list[str]:
     """Move all members to the new password, and return lines that describe the impact.
 
     Raises `NotConverged` if the next member cannot be restarted, or `HostError`; resuming continues from there.
     """
     began, lines = time.monotonic(), list[str]()
-    while (seen := _await_member_responses(site)).old:
+    while (seen := _await_member_responses(runtime)).old:
         if not lines:
-            site.say(
+            runtime.say(
                 "automatic failover is unavailable for a minute or two, until every Raft member has the new password"
             )
-        _require_unpaused(site)
+        _require_unpaused(runtime)
         # Without a majority on either side there is no primary, until the next restart restores one
-        leader = _await_primary(site, READY_TIMEOUT) if seen.has_side_with_majority else ""
-        host = next_host_to_restart(seen, leader, member_addresses(site.context))
-        if host == leader and is_standby_leader(site, leader):
-            _restart_standby_leader_with_new_password(site, seen, leader, write)
+        leader = _await_primary(runtime, READY_TIMEOUT) if seen.has_side_with_majority else ""
+        host = next_host_to_restart(seen, leader, member_addresses(runtime.context))
+        if host == leader and is_standby_leader(runtime, leader):
+            _restart_standby_leader_with_new_password(runtime, seen, leader, write)
             lines.append(f"{host} was restarted")
         elif host == leader:
             lines.append(
-                _restart_primary_with_new_password(site, seen, leader, write, pause_options, proxies)
+                _restart_primary_with_new_password(runtime, seen, leader, write, pause_options, proxies)
             )
         else:
-            _restart_replica_with_new_password(site, seen, host, leader, write)
+            _restart_replica_with_new_password(runtime, seen, host, leader, write)
             lines.append(f"{host} was restarted")
     if seen.silent:
         raise NotConverged(
@@ -253,33 +253,33 @@ def rotate_raft_password(
             hint="kbpg diagnose",
         )
     _await_condition(
-        site, "all Raft members to reconnect", REJOIN_TIMEOUT, lambda: not raft_rotation_blockers(site)
+        runtime, "all Raft members to reconnect", REJOIN_TIMEOUT, lambda: not raft_rotation_blockers(runtime)
     )
     if lines:
         lines.append(f"automatic failover was off for {time.monotonic() - began:.0f} s")
-    for name in site.context.topology.replica_only:  # a client cannot be asked which password it has
-        await_rewind(site, name)
-        _restart_with_new_password(site, name, write)
-        await_streaming(site, name, seconds=REJOIN_TIMEOUT)
+    for name in runtime.context.topology.replica_only:  # a client cannot be asked which password it has
+        await_rewind(runtime, name)
+        _restart_with_new_password(runtime, name, write)
+        await_streaming(runtime, name, seconds=REJOIN_TIMEOUT)
         lines.append(f"{name} was restarted")
     return lines
 
 
-def _restart_with_new_password(site: Site, host: str, write: WritePatroniFiles) -> None:
+def _restart_with_new_password(runtime: Runtime, host: str, write: WritePatroniFiles) -> None:
     write(host)
-    Progress(site.say).begin(RaftPasswordPhase.RESTART_REPLICA, host=host)
+    Progress(runtime.say).begin(RaftPasswordPhase.RESTART_REPLICA, host=host)
     restart = ["docker", "restart", "-t", str(PATRONI_STOP_TIMEOUT), PATRONI]
-    site.hosts[host].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60.0)
+    runtime.hosts[host].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60.0)
 
 
-def _require_unpaused(site: Site) -> None:
+def _require_unpaused(runtime: Runtime) -> None:
     """Raise `Refused` if Patroni is paused: after a restart it would leave PostgreSQL stopped (patroni/ha.py).
 
     The pause is cluster-wide, so one node's response is enough; a node that is down may be the next to be repaired.
     Raises `NotConverged` if no node responds.
     """
-    names, node = site.context.db_names, NodeFact(site.context.inventory.ports.patroni)
-    odd, silent = find_pause_mismatches(site, node, paused=False)
+    names, node = runtime.context.db_names, NodeFact(runtime.context.inventory.ports.patroni)
+    odd, silent = find_pause_mismatches(runtime, node, paused=False)
     if odd:
         raise Refused(
             "cannot restart nodes while Patroni is paused", hint=f"kbpg resume, then {RESUME_COMMAND}"
@@ -292,77 +292,79 @@ def _require_unpaused(site: Site) -> None:
         )
 
 
-def _await_member_responses(site: Site) -> RaftPasswordState:
+def _await_member_responses(runtime: Runtime) -> RaftPasswordState:
     """Return the members' state once all of them respond, or at the timeout."""
     for _ in Poll(RESPONSE_TIMEOUT, POLL_INTERVAL):
-        seen = read_raft_password_state(site)
+        seen = read_raft_password_state(runtime)
         if not seen.silent:
             break
     return seen
 
 
-def _require_majority(site: Site, who: str, why_not: Callable[[RaftPasswordState], str | None]) -> None:
+def _require_majority(runtime: Runtime, who: str, why_not: Callable[[RaftPasswordState], str | None]) -> None:
     """Check the members just before a restart: they may have connected or failed during the waits that precede it."""
     for _ in Poll(RESPONSE_TIMEOUT, POLL_INTERVAL):
-        if not (why := why_not(read_raft_password_state(site))):
+        if not (why := why_not(read_raft_password_state(runtime))):
             return
     raise NotConverged(f"cannot restart {who}: {why}", hint="kbpg consensus status")
 
 
-def _await_primary(site: Site, seconds: float, log_of: str = "") -> str:
-    return _await_condition(site, "a primary", seconds, lambda: _read_primary_and_replicas(site)[0], log_of)
+def _await_primary(runtime: Runtime, seconds: float, log_of: str = "") -> str:
+    return _await_condition(
+        runtime, "a primary", seconds, lambda: _read_primary_and_replicas(runtime)[0], log_of
+    )
 
 
-def _await_streaming(site: Site, hosts: Collection[str], seconds: float, log_of: str = "") -> None:
+def _await_streaming(runtime: Runtime, hosts: Collection[str], seconds: float, log_of: str = "") -> None:
     def all_stream() -> bool:
-        return set(hosts) <= set(_read_primary_and_replicas(site)[1])
+        return set(hosts) <= set(_read_primary_and_replicas(runtime)[1])
 
-    _await_condition(site, f"{' and '.join(hosts)} to start streaming", seconds, all_stream, log_of)
+    _await_condition(runtime, f"{' and '.join(hosts)} to start streaming", seconds, all_stream, log_of)
 
 
 def _restart_replica_with_new_password(
-    site: Site, seen: RaftPasswordState, host: str, leader: str, write: WritePatroniFiles
+    runtime: Runtime, seen: RaftPasswordState, host: str, leader: str, write: WritePatroniFiles
 ) -> None:
     """Restart the Patroni of a replica with the new password, and wait until it streams again."""
     if leader:
-        _await_safe_to_restart(site, seen, host)
-        if host not in _read_primary_and_replicas(site)[1]:
-            await_rewind(site, host)
-        addresses = member_addresses(site.context)
-        _require_majority(site, host, lambda now: why_not_restart_replica(now, host, leader, addresses))
-    _restart_with_new_password(site, host, write)
-    Progress(site.say).begin(RaftPasswordPhase.AWAIT_REPLICA)
+        _await_safe_to_restart(runtime, seen, host)
+        if host not in _read_primary_and_replicas(runtime)[1]:
+            await_rewind(runtime, host)
+        addresses = member_addresses(runtime.context)
+        _require_majority(runtime, host, lambda now: why_not_restart_replica(now, host, leader, addresses))
+    _restart_with_new_password(runtime, host, write)
+    Progress(runtime.say).begin(RaftPasswordPhase.AWAIT_REPLICA)
     _await_condition(
-        site,
+        runtime,
         f"{host} to use the new password",
         READY_TIMEOUT,
-        lambda: host in read_raft_password_state(site).new,
+        lambda: host in read_raft_password_state(runtime).new,
         host,
     )
     if leader:
-        _await_streaming(site, [host], REJOIN_TIMEOUT, host)
+        _await_streaming(runtime, [host], REJOIN_TIMEOUT, host)
 
 
-def _await_safe_to_restart(site: Site, seen: RaftPasswordState, host: str) -> None:
+def _await_safe_to_restart(runtime: Runtime, seen: RaftPasswordState, host: str) -> None:
     """Wait until commits do not depend on `host` alone, and every replica that can stream does.
 
     A replica on the old side follows the primary that it last knew, which may have been demoted.
     """
     crossed = len(seen.new) >= seen.quorum_size
-    needed = set(seen.new if crossed else site.context.topology.voters) - {host}
+    needed = set(seen.new if crossed else runtime.context.topology.voters) - {host}
 
     def is_safe_to_restart() -> bool:
-        leader, streaming = _read_primary_and_replicas(site)
+        leader, streaming = _read_primary_and_replicas(runtime)
         if needed - {leader, *streaming}:
             return False
         kinds = {
             name: each.sync_state for name, each in streaming.items() if each.sync_state in SYNCHRONOUS_STATES
         }
-        off = site.context.inventory.cluster.synchronous == "off" or is_standby_leader(site, leader)
+        off = runtime.context.inventory.cluster.synchronous == "off" or is_standby_leader(runtime, leader)
         return off or not would_lack_synchronous_standby([*kinds], host, any_of="quorum" in kinds.values())
 
     _await_condition(
-        site,
+        runtime,
         f"the replicas other than {host} to stream and confirm commits",
         READY_TIMEOUT,
         is_safe_to_restart,
@@ -370,54 +372,56 @@ def _await_safe_to_restart(site: Site, seen: RaftPasswordState, host: str) -> No
 
 
 def _restart_standby_leader_with_new_password(
-    site: Site, seen: RaftPasswordState, leader: str, write: WritePatroniFiles
+    runtime: Runtime, seen: RaftPasswordState, leader: str, write: WritePatroniFiles
 ) -> None:
     """No client is paused: they write to the other site."""
-    _await_streaming(site, seen.new, READY_TIMEOUT)
-    _require_majority(site, f"the standby leader {leader}", why_not_restart_primary)
+    _await_streaming(runtime, seen.new, READY_TIMEOUT)
+    _require_majority(runtime, f"the standby leader {leader}", why_not_restart_primary)
     write(leader)
-    Progress(site.say).begin(RaftPasswordPhase.RESTART_REPLICA, host=leader)
-    _restart_without_releasing_lock(site, leader)
-    _await_primary(site, REJOIN_TIMEOUT, leader)
+    Progress(runtime.say).begin(RaftPasswordPhase.RESTART_REPLICA, host=leader)
+    _restart_without_releasing_lock(runtime, leader)
+    _await_primary(runtime, REJOIN_TIMEOUT, leader)
 
 
-def _restart_without_releasing_lock(site: Site, leader: str) -> None:
+def _restart_without_releasing_lock(runtime: Runtime, leader: str) -> None:
     script = detached_script(_RESTART_PRIMARY_SCRIPT, "kbpg-raft", PATRONI, _FREEZE_AND_STOP_SCRIPT)
-    site.hosts[leader].run(script, timeout=PRIMARY_STOP_TIMEOUT + 60.0)
+    runtime.hosts[leader].run(script, timeout=PRIMARY_STOP_TIMEOUT + 60.0)
 
 
 def _restart_primary_with_new_password(
-    site: Site,
+    runtime: Runtime,
     seen: RaftPasswordState,
     leader: str,
     write: WritePatroniFiles,
     pause_options: PauseOptions,
-    proxies: Site,
+    proxies: Runtime,
 ) -> str:
     """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
-    _await_streaming(site, seen.new, READY_TIMEOUT)
-    checkpoint(site, leader)
-    _require_majority(site, f"the primary {leader}", why_not_restart_primary)
-    progress = Progress(site.say)
+    _await_streaming(runtime, seen.new, READY_TIMEOUT)
+    checkpoint(runtime, leader)
+    _require_majority(runtime, f"the primary {leader}", why_not_restart_primary)
+    progress = Progress(runtime.say)
     with pause_clients(proxies, leader, "Raft password rotation", pause_options, stays=True) as clients:
         write(leader)
         progress.begin(RaftPasswordPhase.RESTART_PRIMARY, host=leader)
-        _restart_without_releasing_lock(site, leader)
+        _restart_without_releasing_lock(runtime, leader)
         progress.begin(RaftPasswordPhase.AWAIT_PRIMARY)
         leads, text = _await_primary_and_resume_clients(proxies, clients, [leader, *seen.new])
     for name, problem in clients.problems.items():
-        site.say(f"{name}: {problem}")
+        runtime.say(f"{name}: {problem}")
     if not leads:
-        _await_primary(site, REJOIN_TIMEOUT, leader)
+        _await_primary(runtime, REJOIN_TIMEOUT, leader)
     return text
 
 
-def _await_primary_and_resume_clients(site: Site, clients: PoolerPause, names: list[str]) -> tuple[str, str]:
+def _await_primary_and_resume_clients(
+    runtime: Runtime, clients: PoolerPause, names: list[str]
+) -> tuple[str, str]:
     """Wait for one of `names` to become the primary and resume clients. Return it, or "", and a summary."""
-    ends = clients.since + pause_time_limit(site.context)
-    wake_patroni_while_paused(site, names, clients, ends)
-    leads = await_first_promoted(site, names, ends, Event()) or ""
-    late = resume_when_writable(site, leads, clients, ends, {}) if leads else clients.each
+    ends = clients.since + pause_time_limit(runtime.context)
+    wake_patroni_while_paused(runtime, names, clients, ends)
+    leads = await_first_promoted(runtime, names, ends, Event()) or ""
+    late = resume_when_writable(runtime, leads, clients, ends, {}) if leads else clients.each
     seconds = time.monotonic() - clients.since
     clients.resume_clients()
     if late:
@@ -425,22 +429,24 @@ def _await_primary_and_resume_clients(site: Site, clients: PoolerPause, names: l
     return leads, f"{leads} is the primary; clients waited {seconds:.1f} s"
 
 
-def _read_primary_and_replicas(site: Site) -> tuple[str, dict[str, StreamingReplica]]:
+def _read_primary_and_replicas(runtime: Runtime) -> tuple[str, dict[str, StreamingReplica]]:
     """Return the primary and its streaming replicas. Raises `NotKnown`."""
-    node = NodeFact(site.context.inventory.ports.patroni)
-    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (node,)))
-    leader = primary_from_facts(facts, node, site.context.db_names)
-    return leader, streaming_replicas(facts, node, leader, site.context.db_names)
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (node,)))
+    leader = primary_from_facts(facts, node, runtime.context.db_names)
+    return leader, streaming_replicas(facts, node, leader, runtime.context.db_names)
 
 
-def _await_condition(site: Site, what: str, seconds: float, check: Callable[[], T], host: str = "") -> T:
+def _await_condition(
+    runtime: Runtime, what: str, seconds: float, check: Callable[[], T], host: str = ""
+) -> T:
     """Return the first true result of `check`. On timeout, raises `NotConverged` with `what` and the log of `host`.
 
     The rotation needs every member, so a lost connection to any of them raises `HostError`.
     """
-    if found := site.poll(seconds, each=site.context.topology.voters).until(check, NotKnown, HostError):
+    if found := runtime.poll(seconds, each=runtime.context.topology.voters).until(check, NotKnown, HostError):
         return found
-    detail = read_log_tail(site, PATRONI, host) if host else ()
+    detail = read_log_tail(runtime, PATRONI, host) if host else ()
     raise NotConverged(
         f"timed out after {seconds:g} s waiting for {what}", detail=detail, hint="kbpg diagnose"
     )

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kbpg.cluster.replicas import find_primary
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Impact, Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.inventory.types import LOOPBACK
@@ -30,34 +30,36 @@ setsid sh -c "sleep 1; reboot" </dev/null >/dev/null 2>&1 &
 _BOOTED = '[ ! -e "$1" ] && docker version >/dev/null 2>&1'
 
 
-def next_host_to_reboot(site: Site, remaining: list[str]) -> str:
+def next_host_to_reboot(runtime: Runtime, remaining: list[str]) -> str:
     """Return the host to reboot next: replicas, then the primary, then the proxies."""
-    primary, db = find_primary(site), site.context.db_names
+    primary, db = find_primary(runtime), runtime.context.db_names
     return min(remaining, key=lambda name: (name not in db, name == primary))
 
 
-def reboot(site: Site, links: ReconnectingHosts, *, upgrade: bool) -> None:
-    """Reboot the host of `site` if the cluster is healthy, and wait until it is again. Raises `KbpgError`."""
-    context, name = site.context, site.place
-    if upgrade and not ((found := read_system_info(site)) and found.is_debian_based):
+def reboot(runtime: Runtime, links: ReconnectingHosts, *, upgrade: bool) -> None:
+    """Reboot the host of `runtime` if the cluster is healthy, and wait until it is again. Raises `KbpgError`."""
+    context, name = runtime.context, runtime.place
+    if upgrade and not ((found := read_system_info(runtime)) and found.is_debian_based):
         raise Refused(f"{name} has no apt", hint="upgrade its packages yourself, and omit --upgrade-packages")
     node = NodeFact(context.inventory.ports.patroni)
-    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
     if any((status := facts.get_or_none(node, each)) and status.paused for each in context.db_names):
         raise Refused("Patroni is paused, and would not start PostgreSQL after a reboot", hint="kbpg resume")
     rollout = OneNodeAtATime(context)
-    _await_proxies(site)
+    _await_proxies(runtime)
     if name in context.db_names:
-        rollout.before_change(site, Impact.RESTART)
-        rollout.after_change(site, Impact.RESTART)  # a former primary must have rejoined before it shuts down
+        rollout.before_change(runtime, Impact.RESTART)
+        rollout.after_change(
+            runtime, Impact.RESTART
+        )  # a former primary must have rejoined before it shuts down
     if upgrade:
-        site.say(f"{name}: upgrading packages")
-        system.upgrade_packages(site)
-    site.say(f"{name}: rebooting")
-    site.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
+        runtime.say(f"{name}: upgrading packages")
+        system.upgrade_packages(runtime)
+    runtime.say(f"{name}: rebooting")
+    runtime.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
     _await_boot(links, name)
-    again = make_cluster_site(
-        context, links.connected_hosts, site.controller, lambda _, text: site.say(text)
+    again = make_cluster_runtime(
+        context, links.connected_hosts, runtime.controller, lambda _, text: runtime.say(text)
     ).for_place(name)
     rollout.after_change(again, Impact.RESTART)
     _await_proxies(again)
@@ -65,11 +67,14 @@ def reboot(site: Site, links: ReconnectingHosts, *, upgrade: bool) -> None:
         _reconnect_pgbouncer_to_local_haproxy(again)
 
 
-def _reconnect_pgbouncer_to_local_haproxy(site: Site) -> None:
+def _reconnect_pgbouncer_to_local_haproxy(runtime: Runtime) -> None:
     """Restart a PgBouncer that started before its HAProxy: it would stay with the proxy that reboots next."""
-    if any(row["addr"] != LOOPBACK for row in pgbouncer.run_show_command(site.context, site.host, "SERVERS")):
-        site.host.run(["docker", "restart", PGBOUNCER], timeout=s04_pgbouncer.STOP_TIMEOUT + 60)
-        _await_proxies(site)
+    if any(
+        row["addr"] != LOOPBACK
+        for row in pgbouncer.run_show_command(runtime.context, runtime.host, "SERVERS")
+    ):
+        runtime.host.run(["docker", "restart", PGBOUNCER], timeout=s04_pgbouncer.STOP_TIMEOUT + 60)
+        _await_proxies(runtime)
 
 
 def _await_boot(links: ReconnectingHosts, name: str) -> None:
@@ -84,7 +89,7 @@ def _await_boot(links: ReconnectingHosts, name: str) -> None:
     )
 
 
-def _await_proxies(site: Site) -> None:
-    for name in site.context.proxy_names:
-        s03_haproxy.primary_route_probe(site.context, name).wait_for_condition(site.for_place(name))
-        s04_pgbouncer.pgbouncer_query_probe(site.context, name).wait_for_condition(site.for_place(name))
+def _await_proxies(runtime: Runtime) -> None:
+    for name in runtime.context.proxy_names:
+        s03_haproxy.primary_route_probe(runtime.context, name).wait_for_condition(runtime.for_place(name))
+        s04_pgbouncer.pgbouncer_query_probe(runtime.context, name).wait_for_condition(runtime.for_place(name))

@@ -18,7 +18,7 @@ from kbpg.cluster.replicas import (
 )
 from kbpg.cluster.restart import await_rewind
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.host import format_ssh_command
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
@@ -36,44 +36,46 @@ IDLE_TIMEOUT = 5.0
 """Seconds for Patroni to finish another task, before it is stopped instead."""
 
 
-def reinitialize(site: Site, host: str) -> str:
+def reinitialize(runtime: Runtime, host: str) -> str:
     """Replace the data of the replica `host` with a clone of the primary, and return a summary.
 
     If Patroni responds, the old data is removed. Otherwise it is moved aside and kept.
     Raises `Refused`, `HostError`, or `NotConverged` if the replica does not start streaming.
     """
-    watch = ReplicaInspector(site.context, host)
-    seen = require_data_replaceable(site, watch, host)
-    if site.facts.get_or_none(watch.node, host) is None:
-        return reinitialize_keeping_old_data(site, host)
-    size = require_disk_space(site, seen, keep=False, then="kbpg diagnose repair")
-    site.say(f"{host}: Patroni is cloning {seen.single_primary}, {size >> 20} MB")
+    watch = ReplicaInspector(runtime.context, host)
+    seen = require_data_replaceable(runtime, watch, host)
+    if runtime.facts.get_or_none(watch.node, host) is None:
+        return reinitialize_keeping_old_data(runtime, host)
+    size = require_disk_space(runtime, seen, keep=False, then="kbpg diagnose repair")
+    runtime.say(f"{host}: Patroni is cloning {seen.single_primary}, {size >> 20} MB")
     # Patroni finds tablespaces through the data directory, which an interrupted clone does not leave
-    hidden_tablespaces = not seen.identifier and read_tablespace_locations(site, seen.single_primary)
-    if not hidden_tablespaces and _request_reinitialization(site, watch, host):
-        node = site.facts.get_or_none(watch.node, host)
+    hidden_tablespaces = not seen.identifier and read_tablespace_locations(runtime, seen.single_primary)
+    if not hidden_tablespaces and _request_reinitialization(runtime, watch, host):
+        node = runtime.facts.get_or_none(watch.node, host)
         # Patroni responds before it starts, so the old data may still be streaming
-        await_streaming(site, host, clone=size, former=node.started if node else "")
+        await_streaming(runtime, host, clone=size, former=node.started if node else "")
     else:
-        require_safe_to_stop_patroni(site, watch, watch.read_state(site))
-        with patroni_stopped(site, host):
-            seen, kept = _make_room_for_clone(site, watch, host, keep=False)
+        require_safe_to_stop_patroni(runtime, watch, watch.read_state(runtime))
+        with patroni_stopped(runtime, host):
+            seen, kept = _make_room_for_clone(runtime, watch, host, keep=False)
         if kept:
-            site.say(f"{host}: tablespace files of other data are kept in {', '.join(kept)}")
-        await_streaming(site, host, clone=size)
+            runtime.say(f"{host}: tablespace files of other data are kept in {', '.join(kept)}")
+        await_streaming(runtime, host, clone=size)
     return f"{host} was reinitialized from {seen.single_primary} and is streaming"
 
 
-def _request_reinitialization(site: Site, watch: ReplicaInspector, host: str) -> bool:
+def _request_reinitialization(runtime: Runtime, watch: ReplicaInspector, host: str) -> bool:
     """Return False if Patroni stays busy with another task, such as crash recovery.
 
     The request is never forced. Cancelling a task races with the HA loop (`AsyncExecutor.cancel`): two clones can
     then run at once, and the slower one deletes the data of the running replica.
     """
-    for _ in site.poll(IDLE_TIMEOUT, each=[host]):
-        require_data_replaceable(site, watch, host)  # again, as close to the request as possible
+    for _ in runtime.poll(IDLE_TIMEOUT, each=[host]):
+        require_data_replaceable(runtime, watch, host)  # again, as close to the request as possible
         try:
-            request_patroni_change(site.context, site.hosts[host], "POST", "/reinitialize", {"force": False})
+            request_patroni_change(
+                runtime.context, runtime.hosts[host], "POST", "/reinitialize", {"force": False}
+            )
         except PatroniRefused as error:
             if "already in progress" not in error.reason:
                 raise
@@ -83,42 +85,42 @@ def _request_reinitialization(site: Site, watch: ReplicaInspector, host: str) ->
 
 
 def _make_room_for_clone(
-    site: Site, watch: ReplicaInspector, host: str, *, keep: bool
+    runtime: Runtime, watch: ReplicaInspector, host: str, *, keep: bool
 ) -> tuple[ReplicaState, list[str]]:
     """Check once more that the data may be replaced, then move it aside or remove it. Patroni must be stopped.
 
     Returns the checked state and the directories that are kept. The data directory goes first, so that an
     interruption cannot leave a replica that starts without its tablespaces.
     """
-    path, inventory = host_paths(site.context).pgdata, site.context.inventory
+    path, inventory = host_paths(runtime.context).pgdata, runtime.context.inventory
     aside = f"{path}.broken-{directory_timestamp()}"
-    seen = require_data_replaceable(site, watch, host)
-    needed = read_tablespace_locations(site, seen.single_primary)
+    seen = require_data_replaceable(runtime, watch, host)
+    needed = read_tablespace_locations(runtime, seen.single_primary)
     if needed:
-        site.hosts[host].run(["mkdir", "-p", path])  # Patroni removes it after every failed clone
-    site.hosts[host].run(["mv", "-T", path, aside])
+        runtime.hosts[host].run(["mkdir", "-p", path])  # Patroni removes it after every failed clone
+    runtime.hosts[host].run(["mv", "-T", path, aside])
     mounts, version = inventory.postgresql.mounts, inventory.versions.postgresql
-    kept = clear_tablespaces(site.hosts[host], aside, needed, mounts, version=version, keep=keep)
+    kept = clear_tablespaces(runtime.hosts[host], aside, needed, mounts, version=version, keep=keep)
     if keep:
         return seen, [aside, *kept]
-    site.hosts[host].run(["rm", "-rf", aside], timeout=FILE_OPERATION_TIMEOUT)
+    runtime.hosts[host].run(["rm", "-rf", aside], timeout=FILE_OPERATION_TIMEOUT)
     return seen, kept
 
 
-def reinitialize_keeping_old_data(site: Site, host: str) -> str:
+def reinitialize_keeping_old_data(runtime: Runtime, host: str) -> str:
     """Move the data of the replica `host` aside, let Patroni clone the primary, and return a summary.
 
     The old data is kept as `pgdata.broken-<UTC time>`. Raises like `reinitialize`.
     """
-    watch = ReplicaInspector(site.context, host)
-    seen = require_data_replaceable(site, watch, host)
-    size = require_disk_space(site, seen, keep=True, then="kbpg diagnose repair")
-    require_safe_to_stop_patroni(site, watch, seen)
-    with patroni_stopped(site, host):
-        seen, kept = _make_room_for_clone(site, watch, host, keep=True)
-    site.say(f"{host}: the old data is kept in {', '.join(kept)}")
-    await_streaming(site, host, clone=size)
-    gone = describe_manual_command(site, host, shlex.join(["rm", "-rf", *kept]))
+    watch = ReplicaInspector(runtime.context, host)
+    seen = require_data_replaceable(runtime, watch, host)
+    size = require_disk_space(runtime, seen, keep=True, then="kbpg diagnose repair")
+    require_safe_to_stop_patroni(runtime, watch, seen)
+    with patroni_stopped(runtime, host):
+        seen, kept = _make_room_for_clone(runtime, watch, host, keep=True)
+    runtime.say(f"{host}: the old data is kept in {', '.join(kept)}")
+    await_streaming(runtime, host, clone=size)
+    gone = describe_manual_command(runtime, host, shlex.join(["rm", "-rf", *kept]))
     return (
         f"{host} was reinitialized from {seen.single_primary}; "
         f"to remove the old data when no longer needed: {gone}"
@@ -126,88 +128,97 @@ def reinitialize_keeping_old_data(site: Site, host: str) -> str:
 
 
 @contextmanager
-def patroni_stopped(site: Site, host: str) -> Iterator[None]:
+def patroni_stopped(runtime: Runtime, host: str) -> Iterator[None]:
     """Stop Patroni, if its container exists, for the duration of the context, and start it again whatever happens.
 
     Docker does not restart a container that was stopped explicitly. Raises the first error; if the start fails too,
     that is added to its details.
     """
-    there = PATRONI in _inspect_containers(site, host, DB_CONTAINERS)
+    there = PATRONI in _inspect_containers(runtime, host, DB_CONTAINERS)
     # A stop that times out may still complete later, and a plain start before that would do nothing
     again = ["restart", "--time", str(PATRONI_STOP_TIMEOUT)]
     try:
         if there:
-            _run_docker_on_patroni_container(site, host, "stop", "--time", str(PATRONI_STOP_TIMEOUT))
+            _run_docker_on_patroni_container(runtime, host, "stop", "--time", str(PATRONI_STOP_TIMEOUT))
         again = ["start"]
         yield
     except BaseException as error:
         if there:
-            _start_patroni_after_error(error, site, host, again)
+            _start_patroni_after_error(error, runtime, host, again)
         raise
     if there:
-        _run_docker_on_patroni_container(site, host, *again)
+        _run_docker_on_patroni_container(runtime, host, *again)
 
 
-def _run_docker_on_patroni_container(site: Site, host: str, *words: str) -> None:
-    site.hosts[host].run(["docker", *words, PATRONI], timeout=PATRONI_STOP_TIMEOUT + 30)
+def _run_docker_on_patroni_container(runtime: Runtime, host: str, *words: str) -> None:
+    runtime.hosts[host].run(["docker", *words, PATRONI], timeout=PATRONI_STOP_TIMEOUT + 30)
 
 
-def _start_patroni_after_error(error: BaseException, site: Site, host: str, words: Sequence[str]) -> None:
+def _start_patroni_after_error(
+    error: BaseException, runtime: Runtime, host: str, words: Sequence[str]
+) -> None:
     """Start Patroni. If that fails, add the failure to `error`."""
     try:
-        _run_docker_on_patroni_container(site, host, *words)
+        _run_docker_on_patroni_container(runtime, host, *words)
     except HostError as problem:
         if isinstance(error, KbpgError):
-            command = describe_manual_command(site, host, f"docker start {PATRONI}")
+            command = describe_manual_command(runtime, host, f"docker start {PATRONI}")
             error.detail = (
                 *error.detail,
                 f"could not start Patroni again: {problem.reason}; once that is fixed, run: {command}",
             )
 
 
-def require_data_replaceable(site: Site, watch: ReplicaInspector, host: str) -> ReplicaState:
+def require_data_replaceable(runtime: Runtime, watch: ReplicaInspector, host: str) -> ReplicaState:
     """Read and return the replica's state. Raises `Refused` if the data of `host` must not be replaced."""
-    seen = watch.read_state(site)
+    seen = watch.read_state(runtime)
     if why := why_not_replace_data(seen):
-        raise Refused(f"refusing to replace the data on {host}: {why}", hint=_manual_reinit_hint(site, host))
+        raise Refused(
+            f"refusing to replace the data on {host}: {why}", hint=_manual_reinit_hint(runtime, host)
+        )
     return seen
 
 
-def _manual_reinit_hint(site: Site, host: str) -> str:
-    path = host_paths(site.context).pgdata
+def _manual_reinit_hint(runtime: Runtime, host: str) -> str:
+    path = host_paths(runtime.context).pgdata
     command = f"docker stop {PATRONI} && mv {path} {path}.old && docker start {PATRONI}"
     return (
-        f"if you are sure that its data is not needed: {describe_manual_command(site, host, command)}; if "
+        f"if you are sure that its data is not needed: {describe_manual_command(runtime, host, command)}; if "
         "it is the most advanced "
         "copy, data that exists only there becomes unavailable"
     )
 
 
-def describe_manual_command(site: Site, host: str, command: str) -> str:
+def describe_manual_command(runtime: Runtime, host: str, command: str) -> str:
     """Return the command line that runs `command` as root on the host."""
-    inventory = site.context.inventory
+    inventory = runtime.context.inventory
     found = inventory.host(host)
     return format_ssh_command(host, str(found.address), inventory.ssh_settings_for(found), command)
 
 
-def require_safe_to_stop_patroni(site: Site, watch: ReplicaInspector, seen: ReplicaState) -> None:
-    member = member_addresses(site.context).get(seen.host, "")
-    require_no_unfinished_rebuild(site, seen.host)
-    store = consensus_store(site.context).title
-    if why := why_not_stop_patroni(seen.host, member, seen.leaders, watch.member_statuses(site), store):
+def require_safe_to_stop_patroni(runtime: Runtime, watch: ReplicaInspector, seen: ReplicaState) -> None:
+    member = member_addresses(runtime.context).get(seen.host, "")
+    require_no_unfinished_rebuild(runtime, seen.host)
+    store = consensus_store(runtime.context).title
+    if why := why_not_stop_patroni(seen.host, member, seen.leaders, watch.member_statuses(runtime), store):
         raise Refused(f"refusing to stop Patroni on {seen.host}: {why}", hint="kbpg consensus status")
 
 
-def _inspect_containers(site: Site, host: str, fact: ContainersFact) -> Mapping[str, Mapping[str, Any]]:
+def _inspect_containers(runtime: Runtime, host: str, fact: ContainersFact) -> Mapping[str, Mapping[str, Any]]:
     """Return the host's current containers, by name. Raises `HostError` if Docker does not respond."""
     try:
-        return site.refresh_facts({host: (fact,)}).get(fact, host)
+        return runtime.refresh_facts({host: (fact,)}).get(fact, host)
     except NotKnown as silence:
         raise HostError(host, silence.reason, hint="kbpg diagnose") from None
 
 
 def await_streaming(
-    site: Site, host: str, *, clone: int = 0, seconds: float = CLONE_BASE_TIMEOUT, former: str | None = None
+    runtime: Runtime,
+    host: str,
+    *,
+    clone: int = 0,
+    seconds: float = CLONE_BASE_TIMEOUT,
+    former: str | None = None,
 ) -> None:
     """Wait up to `seconds`, plus the time to copy `clone` bytes, until `host` streams from the primary.
 
@@ -216,11 +227,11 @@ def await_streaming(
     Raises `NotConverged` on timeout, with Patroni's state and last log lines, and `HostError` if the connection to
     `host` or to the last known primary is lost. Work that has started there continues.
     """
-    context = site.context
+    context = runtime.context
     node = NodeFact(context.inventory.ports.patroni)
     found, leads = None, ""
-    for _ in site.poll(seconds + clone / MIN_CLONE_RATE, each=[host]):
-        facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    for _ in runtime.poll(seconds + clone / MIN_CLONE_RATE, each=[host]):
+        facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
         found = facts.get_or_none(node, host)
         anew = former is None or (found is not None and found.started not in ("", former))
         for name in context.db_names:
@@ -230,46 +241,46 @@ def await_streaming(
             leads = name
             if anew and host in following_replicas(facts, node, name, context.db_names):
                 return
-        site.require_connected([leads])
+        runtime.require_connected([leads])
     shown = f"Patroni reports `{found.state}`" if found else "Patroni is not responding"
     if found and former and found.started == former:
         shown += ", and PostgreSQL is still running on the old data"
     raise NotConverged(
         f"{host} is not streaming yet: {shown}",
-        detail=read_log_tail(site, PATRONI, host),
+        detail=read_log_tail(runtime, PATRONI, host),
         hint="kbpg status",
     )
 
 
-def restart_patroni(site: Site, host: str) -> str:
+def restart_patroni(runtime: Runtime, host: str) -> str:
     """Restart the Patroni container of the replica `host`, and return a summary.
 
     Raises `Refused` if it is the primary, there is no primary, the quorum would be lost (`why_not_stop_patroni`) or
     a Raft rebuild is unfinished. Also raises `HostError` and `NotConverged`.
     """
-    watch = ReplicaInspector(site.context, host)
-    require_safe_to_stop_patroni(site, watch, watch.read_state(site))
-    await_rewind(site, host)
-    site.hosts[host].run(
+    watch = ReplicaInspector(runtime.context, host)
+    require_safe_to_stop_patroni(runtime, watch, watch.read_state(runtime))
+    await_rewind(runtime, host)
+    runtime.hosts[host].run(
         ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI], timeout=PATRONI_STOP_TIMEOUT + 60
     )
-    await_streaming(site, host)
+    await_streaming(runtime, host)
     return f"Patroni on {host} was restarted, and the replica is streaming"
 
 
-def start_container(site: Site, host: str, name: str) -> str:
+def start_container(runtime: Runtime, host: str, name: str) -> str:
     """Start or unpause an existing container, and return a summary.
 
     Raises `HostError`, or `Refused` for the Patroni container while a Raft rebuild is unfinished.
     """
     if name == PATRONI:
-        require_no_unfinished_rebuild(site, host)
+        require_no_unfinished_rebuild(runtime, host)
     fact = ContainersFact((name,))
-    found = _inspect_containers(site, host, fact).get(name)
+    found = _inspect_containers(runtime, host, fact).get(name)
     if found is None:
         raise HostError(host, f"there is no container {name}")
     status = str(found["State"]["Status"])
     verb = {"paused": "unpause", "restarting": "restart"}.get(status, "start")
     if status != "running":
-        site.hosts[host].run(["docker", verb, name], timeout=PATRONI_STOP_TIMEOUT + 60)
+        runtime.hosts[host].run(["docker", verb, name], timeout=PATRONI_STOP_TIMEOUT + 60)
     return f"{name} on {host} was started"

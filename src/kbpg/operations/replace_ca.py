@@ -18,7 +18,7 @@ from kbpg.credentials.certificate_store import CA_FILE, CaStage, Pki
 from kbpg.credentials.certificates import is_issued_by, parse_certificates, pki_for_inventory
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
@@ -46,12 +46,12 @@ class ReplaceCaPhase(Phase):
 class SiteSession(Protocol):
     """The command's session at one site, which holds the lock on all its hosts."""
 
-    def create_site(self, context: Context) -> Site: ...
+    def create_runtime(self, context: Context) -> Runtime: ...
 
     def mask(self, secrets: Iterable[Secret]) -> None:
         """Keep these secrets out of the journal and the output."""
 
-    def read_role(self, site: Site) -> SiteRole | None: ...
+    def read_role(self, runtime: Runtime) -> SiteRole | None: ...
 
     def record_ca(self, context: Context) -> None:
         """Record on the hosts that this is the current CA."""
@@ -80,48 +80,48 @@ class LockedSite:
     def __init__(self, name: str, role: SiteRole | None, context: Context, session: SiteSession) -> None:
         self.name = name
         self.role = role
-        self.site = session.create_site(context)
+        self.runtime = session.create_runtime(context)
         self._session = session
 
     def command(self, *words: str) -> str:
-        return format_kbpg_command(self.site.context.inventory.path, *words)
+        return format_kbpg_command(self.runtime.context.inventory.path, *words)
 
     def read_files(self) -> None:
-        context = self.site.context
+        context = self.runtime.context
         context = replace(context, pki=pki_for_inventory(context.inventory))
         self._session.mask(context.pki.private_keys())
         if context.pki.unavailable and not installed.hosts_behind(context, self.read_installed()):
-            context = installed.with_certificates_from_hosts(context, self.site.hosts, early=True)
+            context = installed.with_certificates_from_hosts(context, self.runtime.hosts, early=True)
             self._session.mask(context.pki.private_keys())
-        self.site = self._session.create_site(context)
+        self.runtime = self._session.create_runtime(context)
 
     def read_installed(self) -> Facts:
-        return self.site.refresh_facts(installed.certificate_facts(self.site.context))
+        return self.runtime.refresh_facts(installed.certificate_facts(self.runtime.context))
 
     def hosts_behind(self) -> list[str]:
-        return installed.hosts_behind(self.site.context, self.read_installed())
+        return installed.hosts_behind(self.runtime.context, self.read_installed())
 
     def record_ca(self) -> None:
-        self._session.record_ca(self.site.context)
+        self._session.record_ca(self.runtime.context)
 
     def apply(self) -> None:
-        self._session.install_certificates(self.site.context, self.role)
+        self._session.install_certificates(self.runtime.context, self.role)
 
     def catch_up(self, names: Sequence[str], *, other_is_source: bool) -> None:
-        context = self.site.context
-        Progress(self.site.say).begin(ReplaceCaPhase.CATCH_UP, hosts=", ".join(names))
+        context = self.runtime.context
+        Progress(self.runtime.say).begin(ReplaceCaPhase.CATCH_UP, hosts=", ".join(names))
         certificate_store.write(context.pki, certificate_store.load(context.inventory.pki_path))
         self.read_files()
-        operation.trust_former_ca_for_other_site(self.site)
-        operation.install_at_once(self.site, names)
+        operation.trust_former_ca_for_other_site(self.runtime)
+        operation.install_at_once(self.runtime, names)
         if context.inventory.site:
             self.role = self._await_role(other_is_source=other_is_source)
-        operation.finish_installation(self.site, names, restart_proxies=self.role is SiteRole.FENCED)
+        operation.finish_installation(self.runtime, names, restart_proxies=self.role is SiteRole.FENCED)
 
     def _await_role(self, *, other_is_source: bool) -> SiteRole:
         """A former source that has just returned needs some seconds to fence itself."""
-        for _ in self.site.poll(ROLE_TIMEOUT):
-            role = self._session.read_role(self.site)
+        for _ in self.runtime.poll(ROLE_TIMEOUT):
+            role = self._session.read_role(self.runtime)
             if role and not (other_is_source and role is SiteRole.SOURCE):
                 return role
         problem = "claims to be the source too" if role else "does not report its role"
@@ -142,7 +142,7 @@ class CaReplacement:
 
     @property
     def pki(self) -> Pki:
-        return self.locked[0].site.context.pki
+        return self.locked[0].runtime.context.pki
 
     @property
     def directory(self) -> Path:
@@ -181,7 +181,9 @@ class CaReplacement:
         certificates = [
             certificate
             for each in self.locked
-            for certificate in installed.host_certificates(each.site.context, each.read_installed()).values()
+            for certificate in installed.host_certificates(
+                each.runtime.context, each.read_installed()
+            ).values()
         ]
         expired = [each for each in certificates if each.not_valid_after_utc <= now]
         valid = [ca for ca in parse_certificates(self.pki.ca) if ca.not_valid_after_utc > now]
@@ -241,12 +243,12 @@ class CaReplacement:
         self._progress.begin(ReplaceCaPhase.TRUST)
         for each in rolling:
             each.apply()
-            operation.require_new_ca_trusted(each.site)
+            operation.require_new_ca_trusted(each.runtime)
             each.record_ca()
 
     def _confirm_without(self, down: str) -> None:
         source = self.locked[0]
-        certificates = installed.host_certificates(source.site.context, source.read_installed())
+        certificates = installed.host_certificates(source.runtime.context, source.read_installed())
         until = min(each.not_valid_after_utc for each in certificates.values())
         self._operator.warn(
             f"site {down} is down. Until this command is run again with it, it cannot replicate"
@@ -260,13 +262,13 @@ class CaReplacement:
         rolling = self.rolling_sites()
         if self.down or len(rolling) < len(self.locked):
             for each in rolling:
-                operation.keep_former_certificates(each.site)
+                operation.keep_former_certificates(each.runtime)
         files.switch_to_new_key(self.directory)
 
     def _issue(self) -> None:
         self._operator.record_pending(NEW_CA)
         for each in self.locked:
-            operation.trust_former_ca_for_other_site(each.site)
+            operation.trust_former_ca_for_other_site(each.runtime)
         self._progress.begin(ReplaceCaPhase.ISSUE)
         for each in self.rolling_sites():
             each.read_files()  # the sites share kbpg's own certificate, which the first one has saved
@@ -294,7 +296,7 @@ class CaReplacement:
         if self.down:
             return
         for each in self.locked:
-            operation.remove_former_file(each.site, file)
+            operation.remove_former_file(each.runtime, file)
 
     def _command(self, *words: str) -> str:
         return format_kbpg_command(self._inventory.path, *words)

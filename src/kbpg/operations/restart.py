@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import restart_postgresql
-from kbpg.engine.model import Impact, Site, StartFailed
+from kbpg.engine.model import Impact, Runtime, StartFailed
 from kbpg.errors import Refused
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import RestartOrder
@@ -24,12 +24,12 @@ class RestartResult:
 
 
 def restart_nodes(
-    site: Site,
+    runtime: Runtime,
     hosts: Sequence[str],
     *,
     pending: bool = False,
     without: Sequence[str] = (),
-    before_switchover: Callable[[Site], None] = lambda site: None,
+    before_switchover: Callable[[Runtime], None] = lambda runtime: None,
 ) -> RestartResult:
     """Restart PostgreSQL on these db hosts, replicas first and the primary last.
 
@@ -40,33 +40,36 @@ def restart_nodes(
 
     If there will be a switchover, `before_switchover` is called before the first restart, and may raise to cancel.
     """
-    primary = find_primary(site)
-    needed = list(dict.fromkeys([*site.context.topology.voters, *hosts]))
-    missing = [name for name in needed if name not in site.hosts]
+    primary = find_primary(runtime)
+    needed = list(dict.fromkeys([*runtime.context.topology.voters, *hosts]))
+    missing = [name for name in needed if name not in runtime.hosts]
     if missing:
         raise Refused(
             f"cannot restart while {', '.join(missing)} is unreachable: it may hold the only other copy of the data",
             hint="kbpg diagnose",
         )
     pause_options = replace(LENIENT_PAUSE, without=without)
-    node, rollout = NodeFact(site.context.inventory.ports.patroni), RestartOrder(site.context, pause_options)
-    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (node, *rollout.facts)))
+    node, rollout = (
+        NodeFact(runtime.context.inventory.ports.patroni),
+        RestartOrder(runtime.context, pause_options),
+    )
+    facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (node, *rollout.facts)))
     silent = [name for name in needed if facts.get_or_none(node, name) is None]
     if silent:
         raise Refused(
             f"cannot restart: Patroni on {' and '.join(silent)} is not responding", hint="kbpg diagnose"
         )
     chosen = [n for n in hosts if not pending or ((s := facts.get_or_none(node, n)) and s.pending_restart)]
-    in_place = PrimarySettings(site.context).pending_limit_changes(facts).shrinks
-    if primary in chosen and site.context.inventory.has_failover and not in_place:
-        before_switchover(site)
+    in_place = PrimarySettings(runtime.context).pending_limit_changes(facts).shrinks
+    if primary in chosen and runtime.context.inventory.has_failover and not in_place:
+        before_switchover(runtime)
     done = RestartResult()
     for (place,) in rollout.plan_batches(dict.fromkeys(chosen, Impact.RESTART), facts):
-        there = site.for_place(place)
+        there = runtime.for_place(place)
         try:
             rollout.before_change(there, Impact.RESTART)
             if not pending or _has_pending_restart(there, node):
-                site.say(f"{place}: restarting PostgreSQL")
+                runtime.say(f"{place}: restarting PostgreSQL")
                 done.problems |= restart_postgresql(there, pause_options)
                 done.hosts.append(place)
             rollout.after_change(there, Impact.RESTART)
@@ -77,7 +80,7 @@ def restart_nodes(
     return done
 
 
-def _has_pending_restart(site: Site, node: NodeFact) -> bool:
+def _has_pending_restart(runtime: Runtime, node: NodeFact) -> bool:
     """Return whether a restart is still pending here: a switchover has already restarted the old primary."""
-    status = site.refresh_facts({site.place: [node]}).get_or_none(node)
+    status = runtime.refresh_facts({runtime.place: [node]}).get_or_none(node)
     return status is None or status.pending_restart

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from kbpg.cluster.clone_size import require_disk_space
 from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.local import load_host_script
 from kbpg.operations import patroni_pause
@@ -44,25 +44,28 @@ class Resolution:
     size: int
 
 
-def read_branches(site: Site) -> dict[str, Branch]:
+def read_branches(runtime: Runtime) -> dict[str, Branch]:
     """Return the WAL of each node that accepts writes."""
-    fact, names = BranchFact(site.context.superuser_login()), site.context.db_names
-    facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
+    fact, names = BranchFact(runtime.context.superuser_login()), runtime.context.db_names
+    facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
     return {name: found for name in names if (found := facts.get_or_none(fact, name))}
 
 
-def plan_resolution(site: Site, primary: str) -> Resolution:
+def plan_resolution(runtime: Runtime, primary: str) -> Resolution:
     """Changes nothing. Raises `Refused`."""
-    site.context.inventory.topology.require_promotable(primary)
-    context, branches = site.context, read_branches(site)
+    runtime.context.inventory.topology.require_promotable(primary)
+    context, branches = runtime.context, read_branches(runtime)
     if primary not in branches or len(branches) < 2:
         raise Refused(
             f"cannot demote the others: {primary} is not one of several primaries",
             detail=[f"nodes known to accept writes: {', '.join(branches) or 'none'}"],
             hint="kbpg diagnose",
         )
-    node, names = NodeFact(context.inventory.ports.patroni), [n for n in context.db_names if n in site.hosts]
-    facts = site.refresh_facts(dict.fromkeys(names, (node,)))
+    node, names = (
+        NodeFact(context.inventory.ports.patroni),
+        [n for n in context.db_names if n in runtime.hosts],
+    )
+    facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
     if facts.get_or_none(node, primary) is None:
         raise Refused(
             f"cannot keep {primary} as the primary: its Patroni is not responding", hint="kbpg diagnose"
@@ -70,99 +73,101 @@ def plan_resolution(site: Site, primary: str) -> Resolution:
     staying = {primary, *streaming_replicas(facts, node, primary, names)}
     # The other primaries come last, so that an interrupted run can be repeated
     replaced = sorted((name for name in names if name not in staying), key=branches.__contains__)
-    total = size = ReplicaInspector(context, primary).read_state(site).size
+    total = size = ReplicaInspector(context, primary).read_state(runtime).size
     for name in replaced:
-        seen = replace(ReplicaInspector(context, name).read_state(site), leaders=(primary,), leader_size=size)
+        seen = replace(
+            ReplicaInspector(context, name).read_state(runtime), leaders=(primary,), leader_size=size
+        )
         if why := seen.foreign:
             raise Refused(
                 f"cannot clone {primary} to {name}: {why}", hint="fix that, and run this command again"
             )
-        total = require_disk_space(site, seen, keep=True, then="run this command again")
+        total = require_disk_space(runtime, seen, keep=True, then="run this command again")
     return Resolution(primary, branches, tuple(replaced), total)
 
 
-def resolve(site: Site, plan: Resolution) -> dict[str, list[str]]:
+def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:
     """Return the directories with the former data, by host. Raises `KbpgError`."""
-    tablespaces = read_tablespace_locations(site, plan.primary)
+    tablespaces = read_tablespace_locations(runtime, plan.primary)
     try:
-        disconnected = _pause(site, plan)
-        kept = {name: _move_data_aside(site, name, list(tablespaces)) for name in plan.replaced}
+        disconnected = _pause(runtime, plan)
+        kept = {name: _move_data_aside(runtime, name, list(tablespaces)) for name in plan.replaced}
         for name in (each for each in disconnected if each not in plan.replaced):
-            site.say(f"{name}: restarting Patroni, which has lost contact with the consensus store")
-            _restart_patroni(site, name)
-        _pass_abandoned_timelines(site, plan)
-        _await_leader_lock(site, plan.primary)
+            runtime.say(f"{name}: restarting Patroni, which has lost contact with the consensus store")
+            _restart_patroni(runtime, name)
+        _pass_abandoned_timelines(runtime, plan)
+        _await_leader_lock(runtime, plan.primary)
     except KbpgError as error:
         error.detail = (*error.detail, "Patroni may still be paused, so that it rewinds no node")
         error.hint = "kbpg diagnose"
         raise
-    patroni_pause.resume(site)
-    for name in (each for each in site.context.db_names if each in site.hosts and each != plan.primary):
-        await_streaming(site, name, clone=plan.size)
+    patroni_pause.resume(runtime)
+    for name in (each for each in runtime.context.db_names if each in runtime.hosts and each != plan.primary):
+        await_streaming(runtime, name, clone=plan.size)
     return kept
 
 
-def _pause(site: Site, plan: Resolution) -> list[str]:
+def _pause(runtime: Runtime, plan: Resolution) -> list[str]:
     """Pause Patroni, and return the nodes that do not notice. They may be why there is a split brain."""
-    inventory = site.context.inventory
+    inventory = runtime.context.inventory
     node = NodeFact(inventory.ports.patroni)
     for name in plan.branches:
         with suppress(HostError):
-            patch_dynamic_config(site, name, {"pause": True}, insist=False)
-    for _ in site.poll(inventory.timers.ttl, each=[plan.primary]):
-        running, silent = patroni_pause.find_pause_mismatches(site, node, paused=True)
+            patch_dynamic_config(runtime, name, {"pause": True}, insist=False)
+    for _ in runtime.poll(inventory.timers.ttl, each=[plan.primary]):
+        running, silent = patroni_pause.find_pause_mismatches(runtime, node, paused=True)
         if not running:
             break
-    if {*running, *silent} == set(site.context.db_names):
+    if {*running, *silent} == set(runtime.context.db_names):
         raise NotConverged("could not pause Patroni on any node")
     return running
 
 
-def _move_data_aside(site: Site, name: str, tablespaces: list[str]) -> list[str]:
+def _move_data_aside(runtime: Runtime, name: str, tablespaces: list[str]) -> list[str]:
     """After a failure Patroni stays stopped."""
-    inventory, host, path = site.context.inventory, site.hosts[name], host_paths(site.context).pgdata
+    inventory, host, path = runtime.context.inventory, runtime.hosts[name], host_paths(runtime.context).pgdata
     aside = f"{path}{DIVERGED_SUFFIX}{directory_timestamp()}"
     host.run(["sh", "-c", _STOP_AND_RENAME, path, aside], timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
-    site.say(f"{name}: stopped, and its data moved to {aside}")
+    runtime.say(f"{name}: stopped, and its data moved to {aside}")
     mounts, version = inventory.postgresql.mounts, inventory.versions.postgresql
     kept = clear_tablespaces(host, aside, tablespaces, mounts, version=version, keep=True)
-    _restart_patroni(site, name)
+    _restart_patroni(runtime, name)
     return [aside, *kept]
 
 
-def _restart_patroni(site: Site, name: str) -> None:
-    node = NodeFact(site.context.inventory.ports.patroni)
+def _restart_patroni(runtime: Runtime, name: str) -> None:
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     restart = ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-    site.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
-    if not site.wait_for(node, name, TIMEOUT, lambda found: found.paused):
-        detail = read_log_tail(site, PATRONI, name)
+    runtime.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
+    if not runtime.wait_for(node, name, TIMEOUT, lambda found: found.paused):
+        detail = read_log_tail(runtime, PATRONI, name)
         raise NotConverged(f"Patroni on {name} has not rejoined the cluster", detail=detail)
 
 
-def needs_new_timeline(site: Site, plan: Resolution) -> bool:
+def needs_new_timeline(runtime: Runtime, plan: Resolution) -> bool:
     """Disaster recovery follows the newest timeline in the archive, which must not be an abandoned one."""
     newest = max(each.timeline for name, each in plan.branches.items() if name != plan.primary)
-    return site.context.inventory.backup is not None and newest >= plan.branches[plan.primary].timeline
+    return runtime.context.inventory.backup is not None and newest >= plan.branches[plan.primary].timeline
 
 
-def _pass_abandoned_timelines(site: Site, plan: Resolution) -> None:
-    if needs_new_timeline(site, plan):
-        site.say(f"{plan.primary}: restarting PostgreSQL on a new timeline")
+def _pass_abandoned_timelines(runtime: Runtime, plan: Resolution) -> None:
+    if needs_new_timeline(runtime, plan):
+        runtime.say(f"{plan.primary}: restarting PostgreSQL on a new timeline")
         files = [
             word for each in plan.branches.values() for file in each.history_files.items() for word in file
         ]
         script = load_host_script("new-timeline.sh")
-        site.hosts[plan.primary].run(
+        runtime.hosts[plan.primary].run(
             ["docker", "exec", PATRONI, "sh", "-c", script, "sh", *files], timeout=1200
         )
 
 
-def _await_leader_lock(site: Site, primary: str) -> None:
+def _await_leader_lock(runtime: Runtime, primary: str) -> None:
     """A paused Patroni takes a free lock for a running primary, but neither starts nor promotes PostgreSQL."""
-    context, host = site.context, site.hosts[primary]
+    context, host = runtime.context, runtime.hosts[primary]
     node, cluster = NodeFact(context.inventory.ports.patroni), ClusterFact(context.inventory.ports.patroni)
-    for _ in site.poll(context.inventory.timers.ttl + TIMEOUT, each=[primary]):
-        facts = site.refresh_facts({primary: (node, cluster)})
+    for _ in runtime.poll(context.inventory.timers.ttl + TIMEOUT, each=[primary]):
+        facts = runtime.refresh_facts({primary: (node, cluster)})
         if (found := facts.get_or_none(node, primary)) is None:
             continue
         leaders = [
@@ -176,5 +181,5 @@ def _await_leader_lock(site: Site, primary: str) -> None:
             elif found.is_running and not found.is_primary and not leaders:
                 request_patroni_change(context, host, "POST", "/failover", {"candidate": found.name})
     raise NotConverged(
-        f"{primary} has not taken the leader lock", detail=read_log_tail(site, PATRONI, primary)
+        f"{primary} has not taken the leader lock", detail=read_log_tail(runtime, PATRONI, primary)
     )

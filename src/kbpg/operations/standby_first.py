@@ -13,7 +13,7 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import CLUSTER, Placed, Site, Stage, Status, Step, on_each
+from kbpg.engine.model import CLUSTER, Placed, Runtime, Stage, Status, Step, on_each
 from kbpg.engine.run import Run
 from kbpg.records.applied import APPLIED_STATE
 from kbpg.resources.databases import PrimaryResource
@@ -49,7 +49,7 @@ def steps_before_source(steps: Sequence[Step]) -> list[Step]:
     return [replace(step, stages=partial(own_stages, step)) for step in first]
 
 
-def growing_limits(source: Site) -> dict[str, int]:
+def growing_limits(source: Runtime) -> dict[str, int]:
     """Return the limits that the source's inventory raises, with their new values; none without a primary."""
     config, settings = DynamicConfig(source.context), PrimarySettings(source.context)
     facts = source.refresh_facts(dict.fromkeys(source.context.db_names, (*config.facts, *settings.facts)))
@@ -95,13 +95,13 @@ def raise_limits_step(limits: Mapping[str, int]) -> Step:
     return Step(2, "limits", "the source's new limits, with a rolling restart", stages)
 
 
-def installed_hosts(site: Site) -> frozenset[str]:
-    fact, names = APPLIED_STATE.fact(site.context), site.context.host_names
-    facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
+def installed_hosts(runtime: Runtime) -> frozenset[str]:
+    fact, names = APPLIED_STATE.fact(runtime.context), runtime.context.host_names
+    facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
     return frozenset(name for name in names if facts.get_or_none(fact, name))
 
 
-def can_precede_source(standby: Site) -> bool:
+def can_precede_source(standby: Runtime) -> bool:
     """Return whether the first steps can be applied here now: the source must admit new hosts, and set passwords."""
     context = standby.context
     facts = standby.refresh_facts(dict.fromkeys(context.db_names, record_facts(context)))

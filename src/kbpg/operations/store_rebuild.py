@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from kbpg import steps
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, Refused
 from kbpg.operations.failover import await_promotion
@@ -40,42 +40,42 @@ class RebuildPlan:
     reset: bool
 
 
-def has_lost_only_keys(site: Site) -> bool:
-    loss = StoreInspector(site.context).read_loss(site)
-    interrupted = RAFT_REBUILD_STATE.hosts_having(site.context, RAFT_REBUILD_STATE.read_all(site))
+def has_lost_only_keys(runtime: Runtime) -> bool:
+    loss = StoreInspector(runtime.context).read_loss(runtime)
+    interrupted = RAFT_REBUILD_STATE.hosts_having(runtime.context, RAFT_REBUILD_STATE.read_all(runtime))
     return bool(loss and not loss.lost and not interrupted)
 
 
-def plan_rebuild(site: Site, without: tuple[str, ...], *, reset: bool) -> RebuildPlan:
+def plan_rebuild(runtime: Runtime, without: tuple[str, ...], *, reset: bool) -> RebuildPlan:
     """Raises `Refused` if the store must not be rebuilt."""
-    seen = Rebuild(site, without).read_state()
+    seen = Rebuild(runtime, without).read_state()
     refusal = f"cannot rebuild {seen.consensus.title}"
     if reset and seen.consensus.hosts_with_quorum:
         raise Refused(f"{refusal}: it has a quorum", hint="kbpg apply-all replaces single members")
     if why := check_lost_hosts_are_excluded(seen) or check_excluded_hosts_are_down(seen):
         raise Refused(f"{refusal}: {why}")
-    return RebuildPlan(choose_first_primary(site, without), reset)
+    return RebuildPlan(choose_first_primary(runtime, without), reset)
 
 
-def rebuild(site: Site, plan: RebuildPlan) -> bool:
+def rebuild(runtime: Runtime, plan: RebuildPlan) -> bool:
     """Return whether the chosen node is the primary now; False if its Patroni is stopped. Raises `KbpgError`."""
-    prepare_empty_store(site, plan.primary, reset=plan.reset)
-    progress = Progress(site.say)
+    prepare_empty_store(runtime, plan.primary, reset=plan.reset)
+    progress = Progress(runtime.say)
     if plan.reset:
         progress.begin(StoreRebuildPhase.CREATE_MEMBERS)
-        _create_etcd_on_connected_hosts(site)
-    containers = site.read(DB_CONTAINERS, plan.primary)
+        _create_etcd_on_connected_hosts(runtime)
+    containers = runtime.read(DB_CONTAINERS, plan.primary)
     if patroni_container_state(containers) != "running":
         return False
     progress.begin(StoreRebuildPhase.AWAIT_PRIMARY)
-    await_promotion(site, plan.primary)
+    await_promotion(runtime, plan.primary)
     return True
 
 
-def _create_etcd_on_connected_hosts(site: Site) -> None:
-    inventory = site.context.inventory
-    connected = inventory.model_copy(update={"db": tuple(h for h in inventory.db if h.name in site.hosts)})
+def _create_etcd_on_connected_hosts(runtime: Runtime) -> None:
+    inventory = runtime.context.inventory
+    connected = inventory.model_copy(update={"db": tuple(h for h in inventory.db if h.name in runtime.hosts)})
     step = replace(steps.PATRONI, stages=consensus.store_stages)
-    run = Run(replace(site.context, inventory=connected), site.hosts, site.controller, watched=False)
+    run = Run(replace(runtime.context, inventory=connected), runtime.hosts, runtime.controller, watched=False)
     if errors := [each.error for each in run.apply([step]).outcomes if each.error]:
         raise NotConverged(f"could not rebuild etcd: {errors[0].message}", detail=errors[0].detail)

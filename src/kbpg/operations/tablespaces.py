@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath
 
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
 from kbpg.services.sql_facts import RowsFact
@@ -15,13 +15,13 @@ FILE_OPERATION_TIMEOUT = 3600.0
 _LOCATIONS = "select pg_tablespace_location(oid) from pg_tablespace where spcname !~ '^pg_'"
 
 
-def read_tablespace_locations(site: Site, primary: str) -> list[str]:
+def read_tablespace_locations(runtime: Runtime, primary: str) -> list[str]:
     """Return where a clone of `primary` puts its tablespaces. Raises `HostError`."""
-    if not site.context.inventory.postgresql.mounts:
+    if not runtime.context.inventory.postgresql.mounts:
         return []
-    fact = RowsFact(site.context.superuser_login(), "tablespace locations", _LOCATIONS, live=True)
+    fact = RowsFact(runtime.context.superuser_login(), "tablespace locations", _LOCATIONS, live=True)
     try:
-        return [str(row[0]) for row in site.refresh_facts({primary: (fact,)}).get(fact, primary)]
+        return [str(row[0]) for row in runtime.refresh_facts({primary: (fact,)}).get(fact, primary)]
     except NotKnown as unknown:
         raise HostError(primary, unknown.reason, hint="kbpg diagnose") from None
 

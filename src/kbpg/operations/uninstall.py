@@ -17,7 +17,7 @@ from typing import Any
 from kbpg.cluster.replicas import RoomFact
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown, merge_facts
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader, Writer
@@ -117,11 +117,11 @@ class HostFootprint:
     problem: str | None = None
 
 
-def read_host_footprints(site: Site) -> dict[str, HostFootprint]:
+def read_host_footprints(runtime: Runtime) -> dict[str, HostFootprint]:
     """Return what is installed on every connected host, by name. Changes nothing."""
-    names = [host.name for host in site.context.inventory.hosts if host.name in site.hosts]
-    facts = site.refresh_facts({name: _footprint_facts(site.context, name) for name in names})
-    return {name: _footprint_from_facts(site.context, facts, name) for name in names}
+    names = [host.name for host in runtime.context.inventory.hosts if host.name in runtime.hosts]
+    facts = runtime.refresh_facts({name: _footprint_facts(runtime.context, name) for name in names})
+    return {name: _footprint_from_facts(runtime.context, facts, name) for name in names}
 
 
 def _footprint_facts(context: Context, name: str) -> tuple[Fact[object], ...]:
@@ -304,17 +304,17 @@ class PoolFact(CallFact[tuple[int, tuple[int, ...]]]):
             raise NotKnown(f"port {self.login.port}: {sql.short_error_message(error)}") from None
 
 
-def count_connected_clients(site: Site) -> dict[str, int]:
+def count_connected_clients(runtime: Runtime) -> dict[str, int]:
     """Return the number of clients by connection path, omitting unused paths and unresponsive hosts.
 
     A session from a proxy is an HAProxy client unless a PgBouncer lists its pid. PgBouncer's server connections that
     last served kbpg still have its application_name.
     """
-    context = site.context
+    context = runtime.context
     pool = PoolFact(pgbouncer.console_login(context))
     sessions = RowsFact(context.superuser_login(), "sessions", _SESSIONS, live=True)
     wanted: dict[str, tuple[RowsFact | PoolFact, ...]] = dict.fromkeys(context.db_names, (sessions,))
-    facts = site.refresh_facts(merge_facts(wanted, dict.fromkeys(context.proxy_names, (pool,))))
+    facts = runtime.refresh_facts(merge_facts(wanted, dict.fromkeys(context.proxy_names, (pool,))))
     pools = [found for name in context.proxy_names if (found := facts.get_or_none(pool, name))]
     rows = [row for name in context.db_names for row in facts.get_or_none(sessions, name) or ()]
     proxies = {str(proxy.address) for proxy in context.inventory.proxies}
@@ -415,21 +415,23 @@ class RemovedItems:
         self.items.setdefault(host, []).append(what)
 
 
-def read_state_before_removal(site: Site) -> BeforeRemoval:
+def read_state_before_removal(runtime: Runtime) -> BeforeRemoval:
     """Read the current state. Changes nothing."""
-    context = site.context
+    context = runtime.context
     node = NodeFact(context.inventory.ports.patroni)
-    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
     nodes = {name: found for name in context.db_names if (found := facts.get_or_none(node, name))}
     leaders = tuple(name for name, found in nodes.items() if found.is_primary)
     paused = any(found.paused for found in nodes.values())
-    away = tuple(host.name for host in context.inventory.hosts if host.name not in site.hosts)
-    return BeforeRemoval(read_host_footprints(site), count_connected_clients(site), leaders, away, paused)
+    away = tuple(host.name for host in context.inventory.hosts if host.name not in runtime.hosts)
+    return BeforeRemoval(
+        read_host_footprints(runtime), count_connected_clients(runtime), leaders, away, paused
+    )
 
 
-def why_not_destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Refused | None:
+def why_not_destroy(runtime: Runtime, before: BeforeRemoval, wanted: RemovalOptions) -> Refused | None:
     """Return why the cluster must not be destroyed, or None. --force does not override the ownership check."""
-    if reasons := find_ownership_problems(site.context, before.stock):
+    if reasons := find_ownership_problems(runtime.context, before.stock):
         return Refused(
             "refusing to destroy: not everything on these hosts belongs to this cluster",
             detail=reasons,
@@ -454,17 +456,17 @@ def why_not_destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -
     return None
 
 
-def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> RemovedItems:
+def destroy(runtime: Runtime, before: BeforeRemoval, wanted: RemovalOptions) -> RemovedItems:
     """Remove what belongs to the cluster and return what was removed.
 
     Raises `Refused` (see `why_not_destroy`), or `KbpgError` with every host's failure; it can then be run again.
     """
-    if refusal := why_not_destroy(site, before, wanted):
+    if refusal := why_not_destroy(runtime, before, wanted):
         raise refusal
     removed = RemovedItems()
-    proxies = [name for name in site.context.proxy_names if name in site.hosts]
-    leaders = [name for name in before.leaders if name in site.hosts]
-    replicas = [name for name in site.context.db_names if name in site.hosts and name not in leaders]
+    proxies = [name for name in runtime.context.proxy_names if name in runtime.hosts]
+    leaders = [name for name in before.leaders if name in runtime.hosts]
+    replicas = [name for name in runtime.context.db_names if name in runtime.hosts and name not in leaders]
     # etcd and the repository server are last: a stopping node releases its lock and archives its last WAL
     phases = (
         (proxies, {*DB_ROLE_CONTAINERS, PGBACKREST_SERVER}),
@@ -473,43 +475,43 @@ def destroy(site: Site, before: BeforeRemoval, wanted: RemovalOptions) -> Remove
     )
     for names, later in phases:
         if names:
-            site.say(f"removing the containers of {', '.join(names)}")
-        _run_on_each_host(names, partial(_remove_containers, site, before.stock, removed, later))
+            runtime.say(f"removing the containers of {', '.join(names)}")
+        _run_on_each_host(names, partial(_remove_containers, runtime, before.stock, removed, later))
     names = list(dict.fromkeys([*proxies, *replicas, *leaders]))
-    _run_on_each_host(names, partial(_remove_containers, site, before.stock, removed, ()))
+    _run_on_each_host(names, partial(_remove_containers, runtime, before.stock, removed, ()))
     if wanted.with_data:
         identifiers = {each.owner.system_identifier for each in before.stock.values()}
         identifiers |= {each.data.system_identifier for each in before.stock.values() if each.data}
-        if store_operations(site).delete_remote_keys(identifiers):
+        if store_operations(runtime).delete_remote_keys(identifiers):
             removed.record_removed([*leaders, *replicas][0], "Patroni's keys in etcd")
-    site.say(f"removing {'data and configuration' if wanted.with_data else 'configuration'}")
-    _run_on_each_host(names, lambda name: _remove_files(site, name, removed, with_data=wanted.with_data))
+    runtime.say(f"removing {'data and configuration' if wanted.with_data else 'configuration'}")
+    _run_on_each_host(names, lambda name: _remove_files(runtime, name, removed, with_data=wanted.with_data))
     if not wanted.keep_images:
-        _run_on_each_host(names, lambda name: _remove_images(site, before.stock[name], removed))
+        _run_on_each_host(names, lambda name: _remove_images(runtime, before.stock[name], removed))
     return removed
 
 
-def remove_host(site: Site, footprint: HostFootprint) -> None:
+def remove_host(runtime: Runtime, footprint: HostFootprint) -> None:
     """Uninstall one host, but keep its data, backups and images. Raises `HostError`."""
     removed = RemovedItems()
-    _remove_containers(site, {footprint.host: footprint}, removed, (), footprint.host)
-    _remove_files(site, footprint.host, removed, with_data=False)
+    _remove_containers(runtime, {footprint.host: footprint}, removed, (), footprint.host)
+    _remove_files(runtime, footprint.host, removed, with_data=False)
 
 
-def remove_roles(site: Site, footprint: HostFootprint, roles: Collection[Role]) -> None:
+def remove_roles(runtime: Runtime, footprint: HostFootprint, roles: Collection[Role]) -> None:
     """Remove what a host that stays in the cluster had for these roles, except data. Raises `HostError`."""
-    paths, host = host_paths(site.context), site.hosts[footprint.host]
+    paths, host = host_paths(runtime.context), runtime.hosts[footprint.host]
     gone = [
         name
         for name in footprint.containers
         if name != HOST_METRICS and ("db" if name in DB_ROLE_CONTAINERS else "proxy") in roles
     ]
     _remove_containers(
-        site, {footprint.host: footprint}, RemovedItems(), footprint.containers.keys() - gone, host.name
+        runtime, {footprint.host: footprint}, RemovedItems(), footprint.containers.keys() - gone, host.name
     )
     if "db" in roles:
         _run_removal_script(host, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
-    own = {"db": (paths.patroni_dir, paths.etcd_dir), "proxy": _proxy_directories(site.context)}
+    own = {"db": (paths.patroni_dir, paths.etcd_dir), "proxy": _proxy_directories(runtime.context)}
     directories = [*(path for role in roles for path in own[role]), *map(paths.monitoring_service_dir, gone)]
     _remove_directories(host, *directories)
     host.run(["rm", "-f", *map(paths.loaded_config_marker, (*gone, *[PATRONI, ETCD] * ("db" in roles)))])
@@ -527,9 +529,13 @@ def _proxy_directories(context: Context) -> tuple[str, ...]:
 
 
 def _remove_containers(
-    site: Site, stock: Mapping[str, HostFootprint], removed: RemovedItems, keep: Collection[str], place: str
+    runtime: Runtime,
+    stock: Mapping[str, HostFootprint],
+    removed: RemovedItems,
+    keep: Collection[str],
+    place: str,
 ) -> None:
-    host, gone = site.hosts[place], removed.items.get(place, [])
+    host, gone = runtime.hosts[place], removed.items.get(place, [])
     for name in stock[place].containers:
         if name in keep or f"container {name}" in gone:
             continue
@@ -539,11 +545,11 @@ def _remove_containers(
         removed.record_removed(place, f"container {name}")
 
 
-def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bool) -> None:
+def _remove_files(runtime: Runtime, name: str, removed: RemovedItems, *, with_data: bool) -> None:
     """Remove the files that kbpg wrote. The ownership record and the consensus data go only with the data."""
-    paths, host = host_paths(site.context), site.hosts[name]
+    paths, host = host_paths(runtime.context), runtime.hosts[name]
     remove_retired_containers(host)
-    if revert_live_restore(site.for_place(name), paths.live_restore_state_file):
+    if revert_live_restore(runtime.for_place(name), paths.live_restore_state_file):
         removed.record_removed(name, "live-restore in Docker's daemon.json")
     host.run(
         ["sh", "-c", REMOVE_UNIT_SCRIPT, "kbpg-containers", systemd_unit_path(SHUTDOWN_UNIT), SHUTDOWN_UNIT]
@@ -551,16 +557,16 @@ def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bo
     _run_removal_script(host, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
     host.run(["rmdir", paths.backup_config_dir], check=False)
     _remove_directories(host, paths.monitoring_dir, paths.etcd_dir, paths.bridge_dir)
-    if name in site.context.proxy_names:
-        _remove_directories(host, *_proxy_directories(site.context))
-    if name not in site.context.db_names:
+    if name in runtime.context.proxy_names:
+        _remove_directories(host, *_proxy_directories(runtime.context))
+    if name not in runtime.context.db_names:
         _run_removal_script(
             host, _REMOVE_PROXY_STATE_SCRIPT, paths.state_dir, ownership_record_path(paths.base)
         )
     elif with_data:
         _run_removal_script(host, _REMOVE_LINKED_DATA_SCRIPT, paths.data_mount)
         _remove_directories(
-            host, paths.data_mount, paths.postgres_dir, *_restored_copy_tablespace_dirs(site.context)
+            host, paths.data_mount, paths.postgres_dir, *_restored_copy_tablespace_dirs(runtime.context)
         )
         removed.record_removed(name, "data")
         _remove_directories(host, paths.patroni_dir, paths.state_dir)
@@ -568,7 +574,7 @@ def _remove_files(site: Site, name: str, removed: RemovedItems, *, with_data: bo
         _remove_directories(host, paths.patroni_dir)
         _run_removal_script(host, _REMOVE_ALL_BUT_STATE_FILES_SCRIPT, paths.state_dir)
     removed.record_removed(name, "configuration")
-    if site.context.inventory.prepare.sysctls == "managed":
+    if runtime.context.inventory.prepare.sysctls == "managed":
         host.run(["rm", "-f", SYSCTLS])
     # Last, because the rules protect whatever is still running
     if remove_firewall(host):
@@ -584,9 +590,9 @@ def _remove_directories(host: Writer, *paths: str) -> None:
     _run_removal_script(host, _REMOVE_DIRECTORIES_SCRIPT, *paths)
 
 
-def _remove_images(site: Site, belongings: HostFootprint, removed: RemovedItems) -> None:
+def _remove_images(runtime: Runtime, belongings: HostFootprint, removed: RemovedItems) -> None:
     """Remove the images with kbpg's label, including superseded ones. Other images stay."""
-    host = site.hosts[belongings.host]
+    host = runtime.hosts[belongings.host]
     ours = [name for name, image in belongings.images.items() if image.inputs]
     if not belongings.images and not belongings.containers:
         return

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
-from kbpg.engine.model import Change, Impact, Requirement, Resource, Site, Want
+from kbpg.engine.model import Change, Impact, Requirement, Resource, Runtime, Want
 from kbpg.hosts.host import Output
 from kbpg.inventory import access_rules
 from kbpg.inventory.hba import CERT, EVERYWHERE, LDAP, REJECT
@@ -156,10 +156,10 @@ class PgHbaWritten(Resource):
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RELOAD if facts.get(self._fact) else Impact.NONE
 
-    def fix(self, site: Site, change: Change) -> None:
-        site.host.run(signal_container_command(PATRONI, "HUP"))
-        seconds = 2 * site.context.inventory.timers.loop_wait + RELOAD_MARGIN
-        site.wait_for(self._fact, site.place, seconds, self._matches)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        runtime.host.run(signal_container_command(PATRONI, "HUP"))
+        seconds = 2 * runtime.context.inventory.timers.loop_wait + RELOAD_MARGIN
+        runtime.wait_for(self._fact, runtime.place, seconds, self._matches)
 
     def failure_hint(self, facts: Facts) -> str:
         return "Patroni 3 replaces a pg_hba.conf that was edited by hand only at a restart: kbpg restart"

@@ -12,7 +12,7 @@ from kbpg.credentials import scram
 from kbpg.engine.canary import ADOPTION_DOWNTIME
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Resource, Site, Want
+from kbpg.engine.model import ABSENT, Change, Resource, Runtime, Want
 from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.document import is_patroni_4_or_newer
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
@@ -302,7 +302,7 @@ class AdoptedClusterRecord(HostClaim):
         identifier = str(record.get("system_identifier") or NOT_RECORDED)
         return {"cluster": str(record["cluster"]), "system_identifier": identifier}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Write the record. Raises `Refused` if the existing record or the data belongs to another cluster."""
         if change.have is not ABSENT and set(change.changed_keys()) != {"system_identifier"}:
             raise Refused(f"this host belongs to another cluster: {'; '.join(change.diff_lines())}")
@@ -311,7 +311,7 @@ class AdoptedClusterRecord(HostClaim):
                 f"this host is recorded with another system identifier: {'; '.join(change.diff_lines())}"
             )
         asked: dict[str, tuple[Fact[object], ...]] = dict.fromkeys(self._hosts, (self._node,))
-        facts = site.refresh_facts(asked | {site.place: (self._data, self._node)})
+        facts = runtime.refresh_facts(asked | {runtime.place: (self._data, self._node)})
         wanted = self.want(facts)
         assert isinstance(wanted, Mapping)  # noqa: S101 (`want` above)
         here, identifier = facts.get(self._data), str(wanted["system_identifier"])
@@ -319,7 +319,7 @@ class AdoptedClusterRecord(HostClaim):
             raise Refused(
                 f"the data directory has system identifier {here.system_identifier}, expected {identifier}"
             )
-        self._write_record(site, identifier, adopting=True)
+        self._write_record(runtime, identifier, adopting=True)
 
 
 class AdoptionDone(HostClaim):
@@ -333,8 +333,8 @@ class AdoptionDone(HostClaim):
     def have(self, facts: Facts) -> Want:
         return {"being adopted": is_adoption_in_progress(self._read_record(facts))}
 
-    def fix(self, site: Site, change: Change) -> None:
-        self._write_record(site, str(self._read_record(site.facts)["system_identifier"]))
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        self._write_record(runtime, str(self._read_record(runtime.facts)["system_identifier"]))
 
 
 class SavedOriginalConfiguration(Resource):
@@ -371,23 +371,23 @@ class SavedOriginalConfiguration(Resource):
     def _other_files(self, facts: Facts) -> list[str]:
         return sorted(n for n in facts.get(self._files) - KBPG_CONFIG_FILES if n.endswith((".yml", ".yaml")))
 
-    def plan_warnings(self, site: Site) -> list[str]:
+    def plan_warnings(self, runtime: Runtime) -> list[str]:
         return [
             "warning: an existing PgBouncer cannot be paused; its clients may wait or get errors "
             f"for up to {ADOPTION_DOWNTIME:g} s after each switchover"
         ]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Save the configuration, then remove the other files. After a `HostError` nothing has been removed."""
-        host = site.host
+        host = runtime.host
         if "saved" in change.changed_keys():
             host.run(["install", "-d", "-m", "0700", self._kept])
             shown = host.run(["docker", "inspect", self._container]).stdout
-            if site.facts.get(self._files):
+            if runtime.facts.get(self._files):
                 host.run(["cp", "-a", self._directory, f"{self._kept}/"])
             host.write(f"{self._kept}/{self._last}", shown.encode(), owner="0:0", mode=0o600)
-            site.say(f"saved the original configuration of {self._container} in {self._kept}")
-        if others := self._other_files(site.facts):
+            runtime.say(f"saved the original configuration of {self._container} in {self._kept}")
+        if others := self._other_files(runtime.facts):
             host.run(["rm", "-f", *(f"{self._directory}/{name}" for name in others)])
 
 
@@ -424,24 +424,24 @@ class SwitchoverPrerequisites(Resource):
         mode = str(config.get("synchronous_mode", False)).lower()
         return {**found, **({"synchronous": mode in ("true", "on", "quorum")} if self._synchronous else {})}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Apply the settings in the form that the primary's Patroni knows, and wait for a synchronous standby."""
-        leader = primary_from_facts(site.facts, self._node, self._context.db_names)
+        leader = primary_from_facts(runtime.facts, self._node, self._context.db_names)
         body: dict[str, object] = dict(self._timers)
         if "synchronous" in change.changed_keys():
-            new = is_patroni_4_or_newer(site.facts.get(self._node, leader).version)
+            new = is_patroni_4_or_newer(runtime.facts.get(self._node, leader).version)
             body["synchronous_mode"] = synchronous_mode(self._context.inventory) if new else True
-        previous = site.facts.get_or_none(self._config, leader)
-        patch_dynamic_config(site, leader, body)
-        await_config_refresh(site, leader, previous)
-        has_standby = partial(self._has_synchronous_standby, site, leader)
-        if self._synchronous and not site.poll(SYNCHRONOUS_DEADLINE, each=[leader]).until(has_standby):
+        previous = runtime.facts.get_or_none(self._config, leader)
+        patch_dynamic_config(runtime, leader, body)
+        await_config_refresh(runtime, leader, previous)
+        has_standby = partial(self._has_synchronous_standby, runtime, leader)
+        if self._synchronous and not runtime.poll(SYNCHRONOUS_DEADLINE, each=[leader]).until(has_standby):
             raise NotConverged(
                 f"timed out after {SYNCHRONOUS_DEADLINE:g} s waiting for a synchronous standby of {leader}"
             )
 
-    def _has_synchronous_standby(self, site: Site, leader: str) -> bool:
+    def _has_synchronous_standby(self, runtime: Runtime, leader: str) -> bool:
         found = streaming_replicas(
-            site.refresh_facts({leader: (self._node,)}), self._node, leader, self._context.db_names
+            runtime.refresh_facts({leader: (self._node,)}), self._node, leader, self._context.db_names
         )
         return any(each.sync_state in ("sync", "quorum") for each in found.values())

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.gather import gather
-from kbpg.engine.model import Change, Impact, Resource, Site, Undo, Want
+from kbpg.engine.model import Change, Impact, Resource, Runtime, Undo, Want
 from kbpg.errors import Refused
 from kbpg.hosts.host import Reader
 from kbpg.hosts.trust import OLD_SUFFIX
@@ -72,7 +72,7 @@ class HaproxyServerNames(Resource):
     id = "checks:names"
     loads = True
 
-    def __init__(self, context: Context, reload: Callable[[Site], None]) -> None:
+    def __init__(self, context: Context, reload: Callable[[Runtime], None]) -> None:
         self._inventory, self._reload = context.inventory, reload
         self._file = FileFact(haproxy_config_path(context))
         self._marker = FileFact(host_paths(context).loaded_config_marker(HAPROXY))
@@ -109,19 +109,19 @@ class HaproxyServerNames(Resource):
     def _edit(self, text: str) -> str:
         return replace_old_host_names(self._inventory, text)
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Edit HAProxy's configuration and reload it."""
-        text = self._edit(self._haproxy_config_text(site.facts)).encode()
-        site.host.run(["rm", "-f", self._marker.path])
-        site.host.write(self._file.path, text, owner=OWNER, mode=HAPROXY_CONFIG_MODE)
-        self._reload(site)
-        running = str(site.facts.get(PROXY_CONTAINERS)[HAPROXY]["Id"])
+        text = self._edit(self._haproxy_config_text(runtime.facts)).encode()
+        runtime.host.run(["rm", "-f", self._marker.path])
+        runtime.host.write(self._file.path, text, owner=OWNER, mode=HAPROXY_CONFIG_MODE)
+        self._reload(runtime)
+        running = str(runtime.facts.get(PROXY_CONTAINERS)[HAPROXY]["Id"])
         loaded = ContainerConfiguration(HAPROXY, self._marker.path, combined_digest([text])).marker_content(
             running
         )
-        site.host.write(self._marker.path, loaded, owner="0:0", mode=0o600)
+        runtime.host.write(self._marker.path, loaded, owner="0:0", mode=0o600)
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         return self._reload
 
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from kbpg.cluster.catalog import query_all_databases
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script
@@ -112,13 +112,13 @@ def describe_changes(collations: Sequence[Collation], new: Sequence[str | None])
     ]
 
 
-def require_same_collations(site: Site, primary: str, image: str) -> None:
+def require_same_collations(runtime: Runtime, primary: str, image: str) -> None:
     """Raise `Refused` if `image` would change a collation that is in use on the primary. Raises `NotKnown`.
 
     Even one replica with other collations is unsafe: its index scans miss rows, and it may be promoted.
     """
-    used = parse_collations(query_all_databases(site, primary, "collations", COLLATIONS_QUERY))
-    if used and (changes := describe_changes(used, read_image_versions(site.host, image, used))):
+    used = parse_collations(query_all_databases(runtime, primary, "collations", COLLATIONS_QUERY))
+    if used and (changes := describe_changes(used, read_image_versions(runtime.host, image, used))):
         raise Refused(
             "the new image changes collations, so index scans may miss rows; no node was changed",
             detail=changes,

@@ -12,7 +12,18 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, ShellFact
-from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, StartFailed, State, Undo, Want
+from kbpg.engine.model import (
+    ABSENT,
+    Absent,
+    Change,
+    Impact,
+    Resource,
+    Runtime,
+    StartFailed,
+    State,
+    Undo,
+    Want,
+)
 from kbpg.errors import CommandFailed, HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.document import format_exact_size
@@ -391,12 +402,14 @@ def run_command_from_inspect(container: Mapping[str, Any]) -> list[str]:
     ]
 
 
-def recreate_container(site: Site, name: str, argv: Sequence[str], marker: str, stop_timeout: int) -> None:
+def recreate_container(
+    runtime: Runtime, name: str, argv: Sequence[str], marker: str, stop_timeout: int
+) -> None:
     """Replace a container with an earlier one, from `run_command_from_inspect`."""
-    with remove_container_keeping_log(site, name, stop_timeout):
-        started = site.host.run(argv).stdout.strip()[:12]
+    with remove_container_keeping_log(runtime, name, stop_timeout):
+        started = runtime.host.run(argv).stdout.strip()[:12]
     # The marker's digest is the old one again, but the container id is new
-    site.host.run(["sed", "-i", f"s/container=.*/container={started}/", marker], check=False)
+    runtime.host.run(["sed", "-i", f"s/container=.*/container={started}/", marker], check=False)
 
 
 class Container(Resource):
@@ -428,20 +441,20 @@ class Container(Resource):
         down = isinstance(change.have, Absent) or "status" in change.changed_keys()
         return Impact.NONE if down else Impact.RESTART
 
-    def fix(self, site: Site, change: Change) -> None:
-        host, name = site.host, self.spec.name
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        host, name = runtime.host, self.spec.name
         if change.affects_only("status"):
             verb = {"paused": "unpause", "restarting": "restart"}.get(str(change.found("status")), "start")
             host.run(["docker", verb, name], timeout=self.spec.stop_timeout + 60)
             if verb == "unpause":
                 return  # it has not reread its configuration
-            container = str(site.facts.get(self._fact)[name]["Id"])
+            container = str(runtime.facts.get(self._fact)[name]["Id"])
         else:
-            argv = self.spec.docker_run_command(read_system_info(site))
+            argv = self.spec.docker_run_command(read_system_info(runtime))
             if isinstance(change.have, Absent):
                 container = host.run(argv).stdout.strip()
             else:
-                with remove_container_keeping_log(site, name, self.spec.stop_timeout):
+                with remove_container_keeping_log(runtime, name, self.spec.stop_timeout):
                     try:
                         container = host.run(argv).stdout.strip()
                     except CommandFailed as error:
@@ -451,16 +464,16 @@ class Container(Resource):
         # It has just read its configuration files, which earlier resources have written
         host.write(self.config.marker, self.config.marker_content(container), owner="0:0", mode=0o600)
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         """Return an action that recreates the container that is about to be replaced."""
-        before = site.facts.get(self._fact).get(self.spec.name)
+        before = runtime.facts.get(self._fact).get(self.spec.name)
         if before is None or change.affects_only("status"):
             return None
         argv = run_command_from_inspect(before)
-        return lambda site: recreate_container(site, self.spec.name, argv, self.config.marker, 0)
+        return lambda runtime: recreate_container(runtime, self.spec.name, argv, self.config.marker, 0)
 
-    def failure_details(self, site: Site) -> list[str]:
-        return read_log_tail(site, self.spec.name)
+    def failure_details(self, runtime: Runtime) -> list[str]:
+        return read_log_tail(runtime, self.spec.name)
 
 
 class BackgroundContainer(Container):
@@ -492,19 +505,19 @@ class RemovedContainers(Resource):
         found = [name for name, marker in self._markers.items() if facts.get(marker) is not None]
         return {"containers": " ".join(found)} if found else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Remove the markers last, so that the next run completes an interrupted removal."""
         for name in self._markers:
-            site.host.run(["docker", "rm", "--force", "--volumes", name], check=False)
-        site.host.run(["rm", "-rf", *self._directories])
+            runtime.host.run(["docker", "rm", "--force", "--volumes", name], check=False)
+        runtime.host.run(["rm", "-rf", *self._directories])
         if self._parent:
-            site.host.run(["rmdir", self._parent], check=False)
-        site.host.run(["rm", "-f", *(marker.path for marker in self._markers.values())])
+            runtime.host.run(["rmdir", self._parent], check=False)
+        runtime.host.run(["rm", "-f", *(marker.path for marker in self._markers.values())])
 
 
-def read_log_tail(site: Site, name: str, host: str | None = None) -> list[str]:
+def read_log_tail(runtime: Runtime, name: str, host: str | None = None) -> list[str]:
     """Return a heading and the log tail of a container on `host` (default: this one), without connection messages."""
-    where = site.hosts.get(host or site.place)
+    where = runtime.hosts.get(host or runtime.place)
     if where is None:
         return []
     output = where.run(docker_logs_command(name), check=False)
@@ -521,13 +534,13 @@ def read_log_tail(site: Site, name: str, host: str | None = None) -> list[str]:
 # leaves a difference that the next run fixes.
 
 
-Reload = Callable[[Site], None]
+Reload = Callable[[Runtime], None]
 
 
-def restart_container(spec: ContainerSpec, site: Site) -> None:
+def restart_container(spec: ContainerSpec, runtime: Runtime) -> None:
     """The reload of a service that reads its files only at startup."""
     seconds = spec.stop_timeout
-    site.host.run(["docker", "restart", "--time", str(seconds), spec.name], timeout=seconds + 30)
+    runtime.host.run(["docker", "restart", "--time", str(seconds), spec.name], timeout=seconds + 30)
 
 
 class LoadedConfiguration(Resource):
@@ -583,16 +596,16 @@ class LoadedConfiguration(Resource):
         """Digests of files that contain passwords are not shown."""
         return ["the configuration on disk is not loaded"]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Reload and write the marker, unless the container was just started in the same stage."""
-        facts = site.refresh_facts({site.place: self.facts})
+        facts = runtime.refresh_facts({runtime.place: self.facts})
         if self.have(facts) == self.want(facts):
             return
-        self._reload(site)
+        self._reload(runtime)
         running = self._container_id(facts) or ""
-        site.host.write(self.config.marker, self.config.marker_content(running), owner="0:0", mode=0o600)
+        runtime.host.write(self.config.marker, self.config.marker_content(running), owner="0:0", mode=0o600)
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         return self._again
 
 
@@ -694,9 +707,9 @@ class MemoryLimit(Resource):
             return []
         return ["`memory_limit` has no effect: this host's kernel has no memory cgroup"]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Set the limit unless the container just started with it. Raises `NotConverged` if it uses more."""
-        facts = site.refresh_facts({site.place: self.facts})
+        facts = runtime.refresh_facts({runtime.place: self.facts})
         if self.have(facts) == self.want(facts):
             return
         name, wanted = self._spec.name, self._spec.memory
@@ -706,21 +719,21 @@ class MemoryLimit(Resource):
             and found["State"]["Status"] == "running"
             and not 0 < found["HostConfig"]["Memory"] <= wanted
         ):
-            self._require_usage_below_limit(site)
+            self._require_usage_below_limit(runtime)
         # To Docker, 0 means "unchanged" (UpdateContainer in container/container_unix.go), so "no limit" is a value
         # that no host reaches. Set both at once: Docker rejects either if it conflicts with the other's old value.
         limit, swap = (wanted, wanted) if wanted else (UNLIMITED, 2 * UNLIMITED)
-        site.host.run(["docker", "update", f"--memory={limit}", f"--memory-swap={swap}", name])
+        runtime.host.run(["docker", "update", f"--memory={limit}", f"--memory-swap={swap}", name])
 
-    def _require_usage_below_limit(self, site: Site) -> None:
+    def _require_usage_below_limit(self, runtime: Runtime) -> None:
         """Raise `NotConverged` if the container uses more than the new limit: the kernel would kill it."""
         name = self._spec.name
         # Excludes caches, which the kernel reclaims by itself
-        shown = site.host.run(["docker", "stats", "--no-stream", "--format", "{{.MemUsage}}", name]).stdout
+        shown = runtime.host.run(["docker", "stats", "--no-stream", "--format", "{{.MemUsage}}", name]).stdout
         used = re.match(r"([0-9.]+)([KMGT]?i?B) /", shown)
         if used is None:
             raise HostError(
-                site.place, f"could not read the memory usage of {name} from Docker: {shown.strip()}"
+                runtime.place, f"could not read the memory usage of {name} from Docker: {shown.strip()}"
             )
         if float(used[1]) * _UNITS[used[2]] > self._spec.memory:
             raise NotConverged(

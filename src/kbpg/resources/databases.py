@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar
 from kbpg.credentials import scram
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Condition, Fact, Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
+from kbpg.engine.model import ABSENT, Change, Resource, Runtime, State, Want
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.sql import Login
@@ -71,10 +71,10 @@ class PrimaryResource(Resource):
     def on_primary(self, facts: Facts, fact: Fact[T]) -> T:
         return facts.get(fact, self.find_primary(facts))
 
-    def query_primary(self, site: Site, fact: RowsFact) -> Sequence[tuple[Any, ...]]:
+    def query_primary(self, runtime: Runtime, fact: RowsFact) -> Sequence[tuple[Any, ...]]:
         """Query the primary now, for data that only `fix` needs. Raises `NotKnown`."""
-        leader = self.find_primary(site.facts)
-        return site.refresh_facts({leader: (fact,)}).get(fact, leader)
+        leader = self.find_primary(runtime.facts)
+        return runtime.refresh_facts({leader: (fact,)}).get(fact, leader)
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return [*change.diff_lines(), *self.plan_notes(facts)]
@@ -82,19 +82,19 @@ class PrimaryResource(Resource):
     def is_on_standby_site(self, facts: Facts) -> bool:
         return not self._future_primary and self.on_primary(facts, self._node).is_standby_leader
 
-    def execute(self, site: Site, *statements: SQL | Composed, login: Login | None = None) -> None:
+    def execute(self, runtime: Runtime, *statements: SQL | Composed, login: Login | None = None) -> None:
         """Run statements on the primary, by default in the resource's database. Raises `HostError`."""
         from psycopg.sql import SQL
 
-        if self.is_on_standby_site(site.facts):
+        if self.is_on_standby_site(runtime.facts):
             raise HostError(
-                self.find_primary(site.facts),
+                self.find_primary(runtime.facts),
                 "this site is the standby, which gets its roles and databases from the source",
                 hint="run kbpg apply-all on the source first",
             )
         if self._future_primary:  # it has no replicas yet
             statements = (SQL("SET synchronous_commit = local"), *statements)
-        sql.execute(site.hosts[self.find_primary(site.facts)], login or self._login, *statements)
+        sql.execute(runtime.hosts[self.find_primary(runtime.facts)], login or self._login, *statements)
 
 
 class Role(PrimaryResource):
@@ -127,7 +127,7 @@ class Role(PrimaryResource):
         shown: State = {key: bool(found[key]) for key in ("login", "valid", "superuser", "replication")}
         return {**shown, "password": "matches" if same else "differs"}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier, Literal
 
         verb = SQL("CREATE") if change.have is ABSENT else SQL("ALTER")
@@ -139,7 +139,7 @@ class Role(PrimaryResource):
         # A new verifier, even for the same password, would lock out clients that PgBouncer has already authenticated
         if change.have is ABSENT or "password" in change.changed_keys():
             statement += SQL(" PASSWORD {}").format(Literal(scram.make_verifier(self._password)))
-        self.execute(site, statement)
+        self.execute(runtime, statement)
 
 
 def databases_fact(context: Context) -> RowsFact:
@@ -196,7 +196,7 @@ class Database(PrimaryResource):
             "owner": owner,
         }
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Create the database, or fix its owner and CONNECT privileges. Raises `NotConverged`."""
         from psycopg.sql import SQL, Identifier
 
@@ -205,23 +205,23 @@ class Database(PrimaryResource):
             create = SQL("CREATE DATABASE {} OWNER {} ENCODING 'UTF8' {} TEMPLATE template0")
             # By default PostgreSQL only warns about a misspelt ICU locale, and falls back to the root locale
             strict = SQL("SET icu_validation_level = error")
-            self.execute(site, strict, create.format(name, owner, locale_clause(self._locale)))
+            self.execute(runtime, strict, create.format(name, owner, locale_clause(self._locale)))
         elif "encoding" in change.changed_keys():
             raise NotConverged(
                 f"database {self._name} has the wrong encoding: {'; '.join(change.diff_lines())}",
                 hint="the encoding cannot be changed in place: dump the database, recreate it and restore the dump",
             )
         elif "owner" in change.changed_keys():
-            self._change_owner(site, str(change.found("owner")))
+            self._change_owner(runtime, str(change.found("owner")))
         if change.have is ABSENT or not change.affects_only("owner"):
             self.execute(
-                site,
+                runtime,
                 SQL("ALTER DATABASE {} ALLOW_CONNECTIONS true").format(name),
                 SQL("REVOKE CONNECT, TEMPORARY ON DATABASE {} FROM PUBLIC").format(name),
                 SQL("GRANT CONNECT, TEMPORARY ON DATABASE {} TO {}").format(name, owner),
             )
 
-    def _change_owner(self, site: Site, former: str) -> None:
+    def _change_owner(self, runtime: Runtime, former: str) -> None:
         """Transfer the database to its owner.
 
         The application database used to belong to the superuser, or to a role that someone set by hand. Such a role
@@ -230,13 +230,13 @@ class Database(PrimaryResource):
         from psycopg.sql import SQL, Identifier
 
         name = Identifier(self._name)
-        self.execute(site, SQL("ALTER DATABASE {} OWNER TO {}").format(name, Identifier(self._owner)))
+        self.execute(runtime, SQL("ALTER DATABASE {} OWNER TO {}").format(name, Identifier(self._owner)))
         cluster = self._context.inventory.cluster
         if self._name != cluster.database or former == cluster.superuser:
             return
-        self.execute(site, SQL("GRANT ALL ON DATABASE {} TO {}").format(name, Identifier(former)))
+        self.execute(runtime, SQL("GRANT ALL ON DATABASE {} TO {}").format(name, Identifier(former)))
         create = SQL("GRANT USAGE, CREATE ON SCHEMA public TO {}").format(Identifier(former))
-        self.execute(site, create, login=self._context.superuser_login(self._name))
+        self.execute(runtime, create, login=self._context.superuser_login(self._name))
 
 
 def schemas_fact(context: Context, database: str) -> RowsFact:
@@ -262,11 +262,11 @@ class Schema(PrimaryResource):
         found = dict(self.on_primary(facts, self._fact))
         return {"owner": found[self._name]} if self._name in found else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
         verb = "CREATE SCHEMA {} AUTHORIZATION {}" if change.have is ABSENT else "ALTER SCHEMA {} OWNER TO {}"
-        self.execute(site, SQL(verb).format(Identifier(self._name), Identifier(self._owner)))
+        self.execute(runtime, SQL(verb).format(Identifier(self._name), Identifier(self._owner)))
 
 
 VECTOR_DISTANCE_QUERY = """
@@ -317,13 +317,13 @@ class Extension(PrimaryResource):
             return ABSENT
         return {"version": found[self._name] if self._version else "any"}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Create the extension in schema public, or update it. The server reports one that is not available."""
         from psycopg.sql import SQL, Identifier, Literal
 
         name, version = Identifier(self._name), Literal(self._version)
         if change.have is not ABSENT:
-            self.execute(site, SQL("ALTER EXTENSION {} UPDATE TO {}").format(name, version))
+            self.execute(runtime, SQL("ALTER EXTENSION {} UPDATE TO {}").format(name, version))
             return
         role = SQL(_SET_OWNER_ROLE_SQL).format(
             owner=Literal(self._owner), name=Literal(self._name), version=version
@@ -334,7 +334,7 @@ class Extension(PrimaryResource):
         if (setup := extension_catalog(self._inventory).get(self._name)) and setup.schema:
             grant = SQL("; GRANT USAGE ON SCHEMA {} TO {}")  # in the same transaction
             create += grant.format(Identifier(setup.schema), Identifier(self._owner))
-        self.execute(site, SQL(_SET_SEARCH_PATH_SQL), role, create)
+        self.execute(runtime, SQL(_SET_SEARCH_PATH_SQL), role, create)
 
 
 # --- Privileges of PUBLIC: at most connecting, and using objects in schema public ---
@@ -382,7 +382,7 @@ class PublicPrivileges(PrimaryResource):
             "owner may create tables in schema public": owner,
         }
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
         statements: list[SQL | Composed] = []
@@ -395,7 +395,7 @@ class PublicPrivileges(PrimaryResource):
             statements.append(SQL("REVOKE TEMPORARY ON DATABASE {} FROM PUBLIC").format(on))
         if "PUBLIC may create tables in schema public" in change.changed_keys():
             statements.append(SQL("REVOKE CREATE ON SCHEMA public FROM PUBLIC"))
-        self.execute(site, *statements)
+        self.execute(runtime, *statements)
 
 
 # --- Objects that are not in the inventory ---
@@ -418,7 +418,7 @@ class UnmanagedObjects(PrimaryResource):
     def have(self, facts: Facts) -> Want:
         return {}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         raise Refused("databases and roles are never dropped")
 
     def list_databases_and_roles(self, facts: Facts) -> tuple[list[str], list[str]]:

@@ -9,7 +9,7 @@ from functools import partial
 from kbpg.credentials.model import generate_password
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
-from kbpg.engine.model import ABSENT, Absent, Change, Impact, ParallelRollout, Resource, Site, Want
+from kbpg.engine.model import ABSENT, Absent, Change, Impact, ParallelRollout, Resource, Runtime, Want
 from kbpg.errors import NotConverged, Refused
 from kbpg.resources.container import BackgroundContainer, ContainerConfiguration, ContainerSpec
 from kbpg.services import etcd
@@ -53,13 +53,13 @@ class EtcdMembership:
         counted = any(self.addresses[host] in (each.address, *each.partners) for each in views)
         return not self.has_data(facts, host) or (bool(views) and not counted)
 
-    def await_quorum(self, site: Site, hosts: Sequence[str] = ()) -> str:
+    def await_quorum(self, runtime: Runtime, hosts: Sequence[str] = ()) -> str:
         """Return a host that has a quorum, one of `hosts` if given. Raises `NotConverged`.
 
         The leader is preferred, because a follower forwards the promotion of a learner without the login.
         """
-        for _ in site.poll(DEADLINE):
-            found = self.with_quorum(site.refresh_facts(self.everywhere))
+        for _ in runtime.poll(DEADLINE):
+            found = self.with_quorum(runtime.refresh_facts(self.everywhere))
             if names := [name for name in found if not hosts or name in hosts]:
                 return max(names, key=lambda name: found[name].state == "leader")
         where = f" on {', '.join(hosts)}" if hosts else ""
@@ -67,25 +67,27 @@ class EtcdMembership:
 
 
 @contextmanager
-def administer(site: Site, host: str) -> Iterator[etcd.EtcdClient]:
+def administer(runtime: Runtime, host: str) -> Iterator[etcd.EtcdClient]:
     """Connect as root. Raises `NotConverged` for an error within the block."""
     try:
-        with etcd.connect_as_root(site.context, site.hosts[host]) as client:
+        with etcd.connect_as_root(runtime.context, runtime.hosts[host]) as client:
             yield client
     except NotKnown as error:
         raise NotConverged(f"could not change etcd on {host}: {error.reason}", hint="kbpg diagnose") from None
 
 
-def discard_member(site: Site) -> None:
+def discard_member(runtime: Runtime) -> None:
     """Remove etcd's container and data from the host."""
-    site.host.run(["docker", "rm", "--force", "--volumes", ETCD], check=False)
-    directory = host_paths(site.context).etcd_data_dir
-    site.host.run(["rm", "-rf", *(f"{directory}/{name}" for name in ("data", NEW_CLUSTER_FLAG, JOIN_FLAG))])
+    runtime.host.run(["docker", "rm", "--force", "--volumes", ETCD], check=False)
+    directory = host_paths(runtime.context).etcd_data_dir
+    runtime.host.run(
+        ["rm", "-rf", *(f"{directory}/{name}" for name in ("data", NEW_CLUSTER_FLAG, JOIN_FLAG))]
+    )
 
 
-def write_data_file(site: Site, name: str, text: str = "") -> None:
-    site.host.write(
-        f"{host_paths(site.context).etcd_data_dir}/{name}", text.encode(), owner=OWNER, mode=0o600
+def write_data_file(runtime: Runtime, name: str, text: str = "") -> None:
+    runtime.host.write(
+        f"{host_paths(runtime.context).etcd_data_dir}/{name}", text.encode(), owner=OWNER, mode=0o600
     )
 
 
@@ -109,35 +111,35 @@ class EtcdContainer(BackgroundContainer):
             return found
         return {**found, "member": not self._members.must_join(facts, facts.here)}
 
-    def fix(self, site: Site, change: Change) -> None:
-        facts = site.refresh_facts(self._members.everywhere)
-        if self._members.must_join(facts, site.place):
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        facts = runtime.refresh_facts(self._members.everywhere)
+        if self._members.must_join(facts, runtime.place):
             if self._cluster_exists(facts):
-                self._join(site)
+                self._join(runtime)
             else:
-                self._create_cluster(site)
-        elif site.place in self._members.with_quorum(facts):
-            self._require_quorum_without_this_member(site)
-            super().fix(site, change)
-            self._members.await_quorum(site, [site.place])
+                self._create_cluster(runtime)
+        elif runtime.place in self._members.with_quorum(facts):
+            self._require_quorum_without_this_member(runtime)
+            super().fix(runtime, change)
+            self._members.await_quorum(runtime, [runtime.place])
         else:
             others_have_quorum = bool(self._members.with_quorum(facts))
-            super().fix(site, change)
+            super().fix(runtime, change)
             if others_have_quorum:
-                self._replace_if_it_keeps_exiting(site)
+                self._replace_if_it_keeps_exiting(runtime)
 
-    def _replace_if_it_keeps_exiting(self, site: Site) -> None:
+    def _replace_if_it_keeps_exiting(self, runtime: Runtime) -> None:
         """etcd exits at every start if its data is corrupt, or lacks entries that it has acknowledged."""
-        for _ in site.poll(DEADLINE):
-            facts = site.refresh_facts({site.place: (self._members.status, ETCD_CONTAINER)})
-            if site.place in self._members.with_quorum(facts):
+        for _ in runtime.poll(DEADLINE):
+            facts = runtime.refresh_facts({runtime.place: (self._members.status, ETCD_CONTAINER)})
+            if runtime.place in self._members.with_quorum(facts):
                 return
             if (facts.get_or_none(ETCD_CONTAINER) or {}).get(ETCD, {}).get("RestartCount", 0) >= MAX_RESTARTS:
-                site.say(f"{site.place}: etcd does not start with its data; replacing the member")
-                self._join(site)
+                runtime.say(f"{runtime.place}: etcd does not start with its data; replacing the member")
+                self._join(runtime)
                 return
 
-    def prepare_undo(self, site: Site, change: Change) -> None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> None:
         """Do not roll back: the quorum may need this member."""
 
     def _cluster_exists(self, facts: Facts) -> bool:
@@ -146,45 +148,49 @@ class EtcdContainer(BackgroundContainer):
         except NotKnown as reason:
             raise Refused(f"cannot create etcd, because another host may have its data: {reason}") from None
 
-    def _require_quorum_without_this_member(self, site: Site) -> None:
-        for _ in site.poll(DEADLINE):
-            own = self._members.with_quorum(site.refresh_facts(self._members.everywhere)).get(site.place)
+    def _require_quorum_without_this_member(self, runtime: Runtime) -> None:
+        for _ in runtime.poll(DEADLINE):
+            own = self._members.with_quorum(runtime.refresh_facts(self._members.everywhere)).get(
+                runtime.place
+            )
             if own and (not own.partners or own.keeps_quorum_without(own.address)):
                 return
         raise NotConverged("cannot restart etcd: it would lose its quorum", hint="kbpg consensus status")
 
-    def _start(self, site: Site, peers: Iterable[str]) -> None:
-        write_data_file(site, PEERS_FILE, ",".join(f"{each}=https://{each}" for each in peers))
-        super().fix(site, Change(ABSENT, {}))
+    def _start(self, runtime: Runtime, peers: Iterable[str]) -> None:
+        write_data_file(runtime, PEERS_FILE, ",".join(f"{each}=https://{each}" for each in peers))
+        super().fix(runtime, Change(ABSENT, {}))
 
-    def _create_cluster(self, site: Site) -> None:
-        discard_member(site)
-        write_data_file(site, etcd.ROOT_PASSWORD_FILE, generate_password().reveal())
-        write_data_file(site, NEW_CLUSTER_FLAG)
-        self._start(site, [self._members.addresses[site.place]])
-        self._members.await_quorum(site, [site.place])
+    def _create_cluster(self, runtime: Runtime) -> None:
+        discard_member(runtime)
+        write_data_file(runtime, etcd.ROOT_PASSWORD_FILE, generate_password().reveal())
+        write_data_file(runtime, NEW_CLUSTER_FLAG)
+        self._start(runtime, [self._members.addresses[runtime.place]])
+        self._members.await_quorum(runtime, [runtime.place])
 
-    def _join(self, site: Site) -> None:
+    def _join(self, runtime: Runtime) -> None:
         """Replace whatever member this host had. etcd allows only one learner, so any other is removed too."""
-        address = self._members.addresses[site.place]
-        through = self._members.await_quorum(site, [n for n in self._members.addresses if n != site.place])
-        discard_member(site)
-        password = etcd.read_root_password(site.context, site.hosts[through])
-        write_data_file(site, etcd.ROOT_PASSWORD_FILE, password.reveal())
-        with administer(site, through) as client:
+        address = self._members.addresses[runtime.place]
+        through = self._members.await_quorum(
+            runtime, [n for n in self._members.addresses if n != runtime.place]
+        )
+        discard_member(runtime)
+        password = etcd.read_root_password(runtime.context, runtime.hosts[through])
+        write_data_file(runtime, etcd.ROOT_PASSWORD_FILE, password.reveal())
+        with administer(runtime, through) as client:
             for old in (each for each in client.members() if each.learner or each.address == address):
                 client.change("cluster/member/remove", {"ID": old.id})
             added = client.change(
                 "cluster/member/add", {"peerURLs": [f"https://{address}"], "isLearner": True}
             )
-            write_data_file(site, JOIN_FLAG)
-            self._start(site, (each.address for each in etcd.parse_members(added)))
+            write_data_file(runtime, JOIN_FLAG)
+            self._start(runtime, (each.address for each in etcd.parse_members(added)))
             promote = partial(client.change, "cluster/member/promote", {"ID": added["member"]["ID"]})
             try:
-                site.poll(DEADLINE).retry(promote, etcd.EtcdError)
+                runtime.poll(DEADLINE).retry(promote, etcd.EtcdError)
             except etcd.EtcdError:
                 raise NotConverged(f"etcd has not caught up with {through} after {DEADLINE:g} s") from None
-        self._members.await_quorum(site, [site.place])
+        self._members.await_quorum(runtime, [runtime.place])
 
 
 class OneMemberAtATime(ParallelRollout):
@@ -222,15 +228,15 @@ class EtcdUser(Resource):
             raise NotKnown("etcd is not responding, or has no quorum")
         return {"Patroni can log in": any(known)}
 
-    def fix(self, site: Site, change: Change) -> None:
-        host = EtcdMembership(site.context).await_quorum(site)
-        root = etcd.read_root_password(site.context, site.hosts[host])
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        host = EtcdMembership(runtime.context).await_quorum(runtime)
+        root = etcd.read_root_password(runtime.context, runtime.hosts[host])
         logins = {
             etcd.ROOT: (etcd.ROOT, root),
             etcd.PATRONI_ROLE: (etcd.patroni_user(self._password), self._password),
         }
         keys = {"permType": "READWRITE", "key": etcd.ROOT_KEY, "range_end": etcd.ROOT_KEY_END}
-        with administer(site, host) as client:
+        with administer(runtime, host) as client:
             roles, users = (
                 client.query(f"auth/{kind}/list").get(f"{kind}s", ()) for kind in ("role", "user")
             )
@@ -263,11 +269,11 @@ class NoFormerEtcdUsers(Resource):
         done = self._context.scope.is_limited or any(file and file.text == self._user for file in files)
         return ABSENT if done else {"users": "not checked"}
 
-    def fix(self, site: Site, change: Change) -> None:
-        host = EtcdMembership(site.context).await_quorum(site)
-        with administer(site, host) as client:
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        host = EtcdMembership(runtime.context).await_quorum(runtime)
+        with administer(runtime, host) as client:
             for user in client.query("auth/user/list")["users"]:
                 if user.startswith(f"{etcd.PATRONI_ROLE}-") and user != self._user:
                     client.change("auth/user/delete", {"name": user})
-        for name in (each for each in self._context.topology.voters if each in site.hosts):
-            site.hosts[name].write(self._file.path, self._user.encode(), owner=OWNER, mode=0o600)
+        for name in (each for each in self._context.topology.voters if each in runtime.hosts):
+            runtime.hosts[name].write(self._file.path, self._user.encode(), owner=OWNER, mode=0o600)

@@ -7,7 +7,7 @@ from typing import Any
 
 from kbpg.cluster.catalog import query_all_databases
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
 from kbpg.inventory.extensions import extension_catalog, extension_libraries
@@ -31,15 +31,15 @@ def preloaded_libraries(config: Mapping[str, Any]) -> dict[str, str]:
     return split_libraries(parameters.get(PRELOAD_SETTING, ""))
 
 
-def _installed_extensions(site: Site, primary: str) -> list[tuple[Any, ...]]:
-    return query_all_databases(site, primary, "installed extensions", _INSTALLED_QUERY)
+def _installed_extensions(runtime: Runtime, primary: str) -> list[tuple[Any, ...]]:
+    return query_all_databases(runtime, primary, "installed extensions", _INSTALLED_QUERY)
 
 
 def require_safe_preload_change(
-    site: Site, primary: str, before: Collection[str], after: Collection[str]
+    runtime: Runtime, primary: str, before: Collection[str], after: Collection[str]
 ) -> None:
     """Raise `Refused` if a node lacks a library that an extension adds, or an extension needs one that is removed."""
-    inventory = site.context.inventory
+    inventory = runtime.context.inventory
     added = [name for name in extension_libraries(inventory) if name in after and name not in before]
     removed = {
         name
@@ -48,8 +48,8 @@ def require_safe_preload_change(
     }
     try:
         if added:
-            _require_libraries_on_every_node(site, added)
-        installed = _installed_extensions(site, primary) if removed else []
+            _require_libraries_on_every_node(runtime, added)
+        installed = _installed_extensions(runtime, primary) if removed else []
     except NotKnown as error:
         raise Refused(
             f"could not check whether {PRELOAD_SETTING} can be changed: {error.reason}",
@@ -63,11 +63,11 @@ def require_safe_preload_change(
         )
 
 
-def _require_libraries_on_every_node(site: Site, libraries: Collection[str]) -> None:
-    fact = RowsFact(site.context.superuser_login(), "libraries", _LIBRARIES_QUERY, live=True)
-    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (fact,)))
-    for host in site.context.db_names:
-        if site.context.inventory.topology.delay_of(host) and facts.get_or_none(fact, host) is None:
+def _require_libraries_on_every_node(runtime: Runtime, libraries: Collection[str]) -> None:
+    fact = RowsFact(runtime.context.superuser_login(), "libraries", _LIBRARIES_QUERY, live=True)
+    facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (fact,)))
+    for host in runtime.context.db_names:
+        if runtime.context.inventory.topology.delay_of(host) and facts.get_or_none(fact, host) is None:
             continue  # it gets kbpg's password late
         if missing := [name for name in libraries if (f"{name}.so",) not in facts.get(fact, host)]:
             raise Refused(
@@ -83,10 +83,10 @@ def list_extension_files(host: Writer, image: str) -> set[str]:
 
 
 def require_extensions_in_image(
-    site: Site, primary: str, host: Writer, image: str, libraries: Collection[str]
+    runtime: Runtime, primary: str, host: Writer, image: str, libraries: Collection[str]
 ) -> None:
     """Raise `Refused` if `image` lacks an installed extension or one of `libraries`. Raises `NotKnown`."""
-    installed = _installed_extensions(site, primary)
+    installed = _installed_extensions(runtime, primary)
     files = list_extension_files(host, image)
     missing = [
         *(

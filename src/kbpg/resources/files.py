@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
-from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Site, State, Want
+from kbpg.engine.model import ABSENT, Absent, Change, Impact, Resource, Runtime, State, Want
 from kbpg.hosts.host import CombinedQueries, Output
 from kbpg.secret import Secret
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact, batch_stat_script, content_digest, make_directory
@@ -99,12 +99,12 @@ class DataDirectoryOwner(Resource):
         others = stranger if found.stranger else "none"
         return {"owner": found.owner, "mode": f"{found.mode:04o}", "file with wrong owner": others}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Reset owner and mode. Symbolic links are not followed, so external tablespaces are not changed."""
         if not change.affects_only("mode"):
-            site.host.run(["chown", "-R", "-h", self._owner, self._path], timeout=CHOWN_TIMEOUT)
+            runtime.host.run(["chown", "-R", "-h", self._owner, self._path], timeout=CHOWN_TIMEOUT)
         if "mode" in change.changed_keys():
-            site.host.run(["chmod", self.MODE, self._path])
+            runtime.host.run(["chmod", self.MODE, self._path])
 
 
 # --- Directories ---
@@ -173,9 +173,9 @@ class Directory(Resource):
         found = facts.get(self._fact)
         return {"owner": found[0], "mode": f"{found[1]:04o}"} if found else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Create the directory, or set its owner and mode. Its content is not changed."""
-        make_directory(site.host, self.path, self.owner, self.mode)
+        make_directory(runtime.host, self.path, self.owner, self.mode)
 
 
 # --- Files ---
@@ -184,7 +184,7 @@ class Directory(Resource):
 MAX_DIFF_LINES = 40
 """The most lines of a file's diff that a plan shows."""
 
-ContentValidator = Callable[[Site, bytes], None]
+ContentValidator = Callable[[Runtime, bytes], None]
 Content = bytes | Callable[[Facts], bytes]
 Sources = Sequence[tuple[str, Fact[object]]]
 
@@ -277,17 +277,17 @@ class File(Resource):
             + more
         )
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         if isinstance(change.want, Absent):
-            site.host.run(["rm", "-f", self.path])
+            runtime.host.run(["rm", "-f", self.path])
             return
         if change.affects_only("owner", "mode"):
-            site.host.run(["chown", self.owner, self.path])
-            site.host.run(["chmod", f"{self.mode:04o}", self.path])
+            runtime.host.run(["chown", self.owner, self.path])
+            runtime.host.run(["chmod", f"{self.mode:04o}", self.path])
             return
-        content = self.desired_content(site.facts)
+        content = self.desired_content(runtime.facts)
         if self._check:
-            self._check(site, content)
+            self._check(runtime, content)
         if self.marker:
-            site.host.run(["rm", "-f", self.marker])
-        site.host.write(self.path, content, owner=self.owner, mode=self.mode)
+            runtime.host.run(["rm", "-f", self.marker])
+        runtime.host.write(self.path, content, owner=self.owner, mode=self.mode)

@@ -20,7 +20,7 @@ from ipaddress import (
 from typing import Any
 
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
-from kbpg.engine.model import ABSENT, Absent, Change, Resource, Site, Undo, Want
+from kbpg.engine.model import ABSENT, Absent, Change, Resource, Runtime, Undo, Want
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.access_rules import direct_networks
@@ -503,27 +503,27 @@ class FirewallRules(Resource):
         )
         return [line for line in [*unified][2:] if not line.startswith("@@")]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         if isinstance(change.want, Absent):
-            remove_rules(site)
+            remove_rules(runtime)
             return
-        load_rules(site, self._content)
+        load_rules(runtime, self._content)
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         """Return an action that reloads the kernel's current rules, or removes the table if there are none."""
-        before = site.host.run(["sh", "-c", _SET_PATH + f"nft list table inet {TABLE}"], check=False)
+        before = runtime.host.run(["sh", "-c", _SET_PATH + f"nft list table inet {TABLE}"], check=False)
         if not before.ok:
             return remove_rules
         anew = f"add table inet {TABLE}\ndelete table inet {TABLE}\n{before.stdout}"
-        return lambda site: load_rules(site, anew.encode())
+        return lambda runtime: load_rules(runtime, anew.encode())
 
 
-def remove_rules(site: Site) -> None:
+def remove_rules(runtime: Runtime) -> None:
     """Delete kbpg's table, which opens every port again."""
-    site.host.run(["sh", "-c", REMOVE_RULES_SCRIPT, "kbpg-firewall", GUARD_FILE_PREFIX])
+    runtime.host.run(["sh", "-c", REMOVE_RULES_SCRIPT, "kbpg-firewall", GUARD_FILE_PREFIX])
 
 
-def load_rules(site: Site, content: bytes, seconds: float = GUARD_SECONDS) -> None:
+def load_rules(runtime: Runtime, content: bytes, seconds: float = GUARD_SECONDS) -> None:
     """Load the rules on the host, and confirm them with a separate command.
 
     Raises `CommandFailed` if nft rejects them, in which case nothing has changed, and `NotConverged` if the host
@@ -531,11 +531,11 @@ def load_rules(site: Site, content: bytes, seconds: float = GUARD_SECONDS) -> No
     """
     token = secrets.token_hex(4)
     argv = ["sh", "-c", _LOAD_SCRIPT, "kbpg-firewall", GUARD_FILE_PREFIX, token, f"{seconds:g}"]
-    loaded = site.host.run(argv, stdin=content, check=False)
+    loaded = runtime.host.run(argv, stdin=content, check=False)
     if not loaded.ok:
-        raise CommandFailed(site.place, "nft -f (firewall rules)", loaded.status, loaded.stderr)
+        raise CommandFailed(runtime.place, "nft -f (firewall rules)", loaded.status, loaded.stderr)
     # If this command arrives, SSH still works
-    confirmed = site.host.run(
+    confirmed = runtime.host.run(
         ["sh", "-c", _CONFIRM_SCRIPT, "kbpg-firewall", f"{GUARD_FILE_PREFIX}.{token}"], check=False
     )
     if not confirmed.ok:
@@ -627,12 +627,12 @@ class SystemdUnit(Resource):
             "now": found.active,
         }
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Write, enable and start the unit, or remove it. Starting the firewall unit reloads its rules atomically."""
         path = self._fact.path
         if isinstance(change.want, Absent):
-            site.host.run(["sh", "-c", REMOVE_UNIT_SCRIPT, "remove", path, self._name])
+            runtime.host.run(["sh", "-c", REMOVE_UNIT_SCRIPT, "remove", path, self._name])
             return
-        site.host.write(path, self._content or b"", owner="0:0", mode=0o644)
-        site.host.run(["systemctl", "daemon-reload"])
-        site.host.run(["systemctl", "enable", "--now", self._name])
+        runtime.host.write(path, self._content or b"", owner="0:0", mode=0o644)
+        runtime.host.run(["systemctl", "daemon-reload"])
+        runtime.host.run(["systemctl", "enable", "--now", self._name])

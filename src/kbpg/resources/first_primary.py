@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactsByHost, NotKnown
-from kbpg.engine.model import Change, Resource, Site, Want
+from kbpg.engine.model import Change, Resource, Runtime, Want
 from kbpg.errors import Refused
 from kbpg.hosts.host import Writer
 from kbpg.local import parallel_map
@@ -67,8 +67,8 @@ class StoreInspector:
             host.name: tuple(filter(None, facts)) for host in context.inventory.topology.voter_hosts
         }
 
-    def read_loss(self, site: Site) -> StoreLoss | None:
-        return self.find_loss(site.refresh_facts(self.facts))
+    def read_loss(self, runtime: Runtime) -> StoreLoss | None:
+        return self.find_loss(runtime.refresh_facts(self.facts))
 
     def find_loss(self, facts: Facts) -> StoreLoss | None:
         nodes = [name for name in self.facts if self._has_node(facts, name)]
@@ -103,14 +103,14 @@ class StoreInspector:
         return True
 
 
-def choose_first_primary(site: Site, without: Collection[str] = ()) -> str:
+def choose_first_primary(runtime: Runtime, without: Collection[str] = ()) -> str:
     """Return the only node that may become the primary. Changes nothing.
 
     Raises `Refused` if another node may be ahead of it, unless that one is in `without`.
     """
-    context, node = site.context, NodeFact(site.context.inventory.ports.patroni)
-    _require_all_nodes_listed(site)
-    facts = site.refresh_facts(dict.fromkeys(context.db_names, (node,)))
+    context, node = runtime.context, NodeFact(runtime.context.inventory.ports.patroni)
+    _require_all_nodes_listed(runtime)
+    facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
     primaries = [n for n in context.db_names if (status := facts.get_or_none(node, n)) and status.is_primary]
     if len(primaries) > 1:
         raise Refused(f"{' and '.join(primaries)} are both running as the primary", hint="kbpg diagnose")
@@ -118,9 +118,9 @@ def choose_first_primary(site: Site, without: Collection[str] = ()) -> str:
         return primaries[0]
     voters = context.topology.voters
     positions = {
-        n: found for n, found in read_wal_positions(site).items() if n in voters and found != NO_DATA
+        n: found for n, found in read_wal_positions(runtime).items() if n in voters and found != NO_DATA
     }
-    if len(positions) == 1 and positions.keys() <= site.hosts.keys():
+    if len(positions) == 1 and positions.keys() <= runtime.hosts.keys():
         return next(iter(positions))
     lines = [f"{name}: {position}" for name, position in positions.items()]
     if unknown := [
@@ -133,7 +133,7 @@ def choose_first_primary(site: Site, without: Collection[str] = ()) -> str:
         why = "the nodes have different system identifiers" if chosen else "no node has readable data"
         raise Refused(f"cannot choose the primary: {why}", detail=lines, hint="kbpg diagnose")
     for line in lines:
-        site.say(line)
+        runtime.say(line)
     return chosen
 
 
@@ -146,8 +146,10 @@ def _may_be_ahead(hosts: list[str], detail: list[str]) -> Refused:
     )
 
 
-def _require_all_nodes_listed(site: Site) -> None:
-    unlisted_hosts = find_unlisted_hosts(site.context, site.refresh_facts(membership_facts(site.context)))
+def _require_all_nodes_listed(runtime: Runtime) -> None:
+    unlisted_hosts = find_unlisted_hosts(
+        runtime.context, runtime.refresh_facts(membership_facts(runtime.context))
+    )
     if demoted := [each.address for each in unlisted_hosts if each.loses_vote]:
         raise Refused(
             f"cannot choose the primary: {', '.join(demoted)} is replica-only in the inventory, but still has a vote",
@@ -167,33 +169,33 @@ def allow_first_primary(context: Context, host: Writer) -> None:
     host.write(host_paths(context).first_primary_file, prefix, owner=OWNER, mode=0o600)
 
 
-def prepare_empty_store(site: Site, chosen: str, *, reset: bool) -> None:
+def prepare_empty_store(runtime: Runtime, chosen: str, *, reset: bool) -> None:
     """Ensure that only `chosen` can get the lock. With `reset`, the members' data is moved aside first."""
-    context, store, when = site.context, consensus_store(site.context), directory_timestamp()
-    names = [host.name for host in context.inventory.db if host.name in site.hosts]
-    stopped = _nodes_to_stop(site, names, store.nodes_to_stop_for_reset if reset else ())
+    context, store, when = runtime.context, consensus_store(runtime.context), directory_timestamp()
+    names = [host.name for host in context.inventory.db if host.name in runtime.hosts]
+    stopped = _nodes_to_stop(runtime, names, store.nodes_to_stop_for_reset if reset else ())
     stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-    parallel_map(lambda name: site.hosts[name].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60), stopped)
-    progress = Progress(site.say)
+    parallel_map(lambda name: runtime.hosts[name].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60), stopped)
+    progress = Progress(runtime.say)
     for name in names:
         progress.begin(StoreRebuildPhase.RESET_HOST)
-        site.hosts[name].run(["rm", "-f", host_paths(context).first_primary_file])
+        runtime.hosts[name].run(["rm", "-f", host_paths(context).first_primary_file])
         if (
             reset
             and not context.inventory.topology.is_replica_only(name)
-            and (aside := store.reset_member(site.hosts[name], when))
+            and (aside := store.reset_member(runtime.hosts[name], when))
         ):
-            site.say(f"{name}: the old {store.title} data is kept in {aside}")
+            runtime.say(f"{name}: the old {store.title} data is kept in {aside}")
     progress.begin(StoreRebuildPhase.ALLOW_PRIMARY, host=chosen)
-    allow_first_primary(context, site.hosts[chosen])
+    allow_first_primary(context, runtime.hosts[chosen])
     for name in set(stopped) - set(context.db_names):  # the other cluster of an upgrade, which no step starts
-        site.hosts[name].run(["docker", "start", PATRONI])
+        runtime.hosts[name].run(["docker", "start", PATRONI])
 
 
-def _nodes_to_stop(site: Site, names: list[str], always: Collection[str]) -> list[str]:
+def _nodes_to_stop(runtime: Runtime, names: list[str], always: Collection[str]) -> list[str]:
     """A node that an earlier kbpg started has no guard. It is safe only if it is the primary, or follows it."""
-    node = NodeFact(site.context.inventory.ports.patroni)
-    facts = site.refresh_facts(dict.fromkeys(names, (DB_CONTAINERS, node)))
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    facts = runtime.refresh_facts(dict.fromkeys(names, (DB_CONTAINERS, node)))
     statuses = {name: status for name in names if (status := facts.get_or_none(node, name))}
     serving = any(each.is_primary for each in statuses.values())
     safe = {name for name, each in statuses.items() if serving and (each.is_primary or each.receiving)}
@@ -230,16 +232,16 @@ class FirstPrimary(Resource):
     def plan_notes(self, facts: Facts) -> list[str]:
         return consensus_store(self._context).warnings
 
-    def fix(self, site: Site, change: Change) -> None:
-        loss, context = self._inspector.read_loss(site), site.context
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        loss, context = self._inspector.read_loss(runtime), runtime.context
         if loss is None:
             return
-        if loss.lost and (down := [name for name in self._inspector.facts if name not in site.hosts]):
+        if loss.lost and (down := [name for name in self._inspector.facts if name not in runtime.hosts]):
             raise _may_be_ahead(down, [str(loss), f"{', '.join(down)}: host is unreachable"])
-        chosen = choose_first_primary(site)
+        chosen = choose_first_primary(runtime)
         excluded = [name for name in context.topology.voters if name not in context.scope]
         if chosen in excluded or (loss.lost and excluded):
             raise Refused(
                 f"{loss}, and {chosen} must be the primary", hint="run kbpg apply-all without --host"
             )
-        prepare_empty_store(site, chosen, reset=bool(loss.lost))
+        prepare_empty_store(runtime, chosen, reset=bool(loss.lost))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, Change, Resource, Site, Want
+from kbpg.engine.model import ABSENT, Change, Resource, Runtime, Want
 from kbpg.resources.files import ListingFact
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import PATRONI
@@ -57,6 +57,6 @@ class RemovedFormerScripts(Resource):
         scripts = self._unused_scripts(facts)
         return {"files": " ".join(scripts)} if scripts else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
-        paths = [f"{self._listing.path}/{name}" for name in self._unused_scripts(site.facts)]
-        site.host.run(["rm", "-f", *paths])
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        paths = [f"{self._listing.path}/{name}" for name in self._unused_scripts(runtime.facts)]
+        runtime.host.run(["rm", "-f", *paths])

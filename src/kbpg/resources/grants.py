@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import Change, Site, Want
+from kbpg.engine.model import Change, Runtime, Want
 from kbpg.inventory.model import Inventory, OwnDatabase
 from kbpg.resources.databases import PrimaryResource, schemas_fact
 from kbpg.services.sql_facts import RowsFact
@@ -223,18 +223,18 @@ class DatabaseGrant(PrimaryResource):
     def plan_notes(self, facts: Facts) -> list[str]:
         return self._dependent_grants(self.on_primary(facts, self.given)).describe()
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
-        given = [row for row in self.query_primary(site, self.given) if row[2] == self._database]
+        given = [row for row in self.query_primary(runtime, self.given) if row[2] == self._database]
         passed = self._dependent_grants(given)
-        have = passed.without_retained("database", self._current_privileges(site.facts))
+        have = passed.without_retained("database", self._current_privileges(runtime.facts))
         target = SQL("ON DATABASE {}").format(Identifier(self._database))
         statements = _grant_and_revoke_statements(
             self._wanted, have, target, Identifier(self._role), cascade=passed.cascade
         )
         self.execute(
-            site,
+            runtime,
             *statements,
             *_revoke_as_grantor_statements(given, self._role, {"database": self._wanted}, passed),
         )
@@ -309,13 +309,13 @@ class SchemaGrant(PrimaryResource):
             right if n == total else f"{right} on {n} of {total}" for right, n in counts if n > 0
         )
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Grant missing privileges and revoke excess ones. Correct privileges are never revoked, even briefly."""
         from psycopg.sql import SQL, Identifier
 
-        rows = self.on_primary(site.facts, self._fact)
+        rows = self.on_primary(runtime.facts, self._fact)
         schema, role = Identifier(self._schema), Identifier(self._role)
-        given = [row for row in self.query_primary(site, self.given) if row[1] == self._schema]
+        given = [row for row in self.query_primary(runtime, self.given) if row[1] == self._schema]
         passed = self._dependent_grants(given)
         cascade, on_schema = passed.cascade, self._current_privileges(rows, "schema")
         statements = _grant_and_revoke_statements(
@@ -332,7 +332,7 @@ class SchemaGrant(PrimaryResource):
             statements += _grant_and_revoke_statements(
                 self._wanted[kind], held, target, role, partly=True, cascade=cascade
             )
-            statements += self._per_object_revoke_statements(site, kind, kept)
+            statements += self._per_object_revoke_statements(runtime, kind, kept)
             for creator in self._creators:
                 before = SQL("ALTER DEFAULT PRIVILEGES FOR ROLE {} IN SCHEMA {} ").format(
                     Identifier(creator), schema
@@ -343,11 +343,11 @@ class SchemaGrant(PrimaryResource):
                 )
                 statements += [before + each for each in changes]
         self.execute(
-            site, *statements, *_revoke_as_grantor_statements(given, self._role, self._wanted, passed)
+            runtime, *statements, *_revoke_as_grantor_statements(given, self._role, self._wanted, passed)
         )
 
     def _per_object_revoke_statements(
-        self, site: Site, kind: str, kept: Mapping[str, set[str]]
+        self, runtime: Runtime, kind: str, kept: Mapping[str, set[str]]
     ) -> list[Composed]:
         """For privileges that the role keeps on some objects, return a REVOKE for each other object in the schema."""
         from psycopg.sql import Identifier
@@ -358,7 +358,7 @@ class SchemaGrant(PrimaryResource):
             _build_privilege_statement(
                 "REVOKE", [right], _on_clause(kind, schema, name), "FROM", Identifier(self._role)
             )
-            for of, schema, name, grantee, right in self.query_primary(site, self.held)
+            for of, schema, name, grantee, right in self.query_primary(runtime, self.held)
             if (of, schema, grantee) == (kind, self._schema, self._role)
             and right in kept
             and name not in kept[right]
@@ -444,13 +444,13 @@ class OwnerAccess(PrimaryResource):
                 shown[self._state_key(name, schema, kind)] = "all" if whole else _format_privileges(held)
         return shown
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Grant the missing default privileges, and privileges on the existing objects of the same creators."""
         from psycopg.sql import SQL, Identifier
 
         statements: list[SQL | Composed] = []
-        owner, made = Identifier(self._owner), self.query_primary(site, self.made)
-        for name, schema in self._creator_schema_pairs(site.facts):
+        owner, made = Identifier(self._owner), self.query_primary(runtime, self.made)
+        for name, schema in self._creator_schema_pairs(runtime.facts):
             where = SQL(" IN SCHEMA {}").format(Identifier(schema)) if schema else SQL("")
             for kind, counts_as in self._object_kinds(schema).items():
                 if self._state_key(name, schema, kind) not in change.changed_keys():
@@ -465,7 +465,7 @@ class OwnerAccess(PrimaryResource):
                 if there:
                     every = SQL("ON {} {}").format(SQL(GRANT_KEYWORDS[counts_as]), SQL(", ").join(there))
                     statements.append(_build_privilege_statement("GRANT", ["ALL"], every, "TO", owner))
-        self.execute(site, *statements)
+        self.execute(runtime, *statements)
 
 
 def _on_clause(kind: str, schema: str, name: str) -> Composed:

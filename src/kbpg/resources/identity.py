@@ -13,7 +13,7 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Site, Want
+from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Runtime, Want
 from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.model import Inventory
 from kbpg.services.data_directory import DataFact, Ownership, ownership_record_path, parse_json_object
@@ -113,8 +113,8 @@ class RemovedFile(Resource):
     def have(self, facts: Facts) -> Want:
         return ABSENT if facts.get(self._fact) is None else {"file": "present"}
 
-    def fix(self, site: Site, change: Change) -> None:
-        site.host.run(["rm", "-f", self._path])
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        runtime.host.run(["rm", "-f", self._path])
 
 
 # --- The cluster record ---
@@ -169,11 +169,11 @@ class ClusterRecord(Resource):
                 hint=f"if that cluster no longer exists, check {self._path} and remove it",
             )
 
-    def _write_record(self, site: Site, identifier: str, **more: object) -> None:
+    def _write_record(self, runtime: Runtime, identifier: str, **more: object) -> None:
         record: dict[str, object] = {**self._names, "system_identifier": identifier, **more}
         if identifier:  # the ports may change until the cluster is initialized
             record["ports"] = self._ports
-        site.host.write(self._path, (json.dumps(record) + "\n").encode(), owner="0:0", mode=0o600)
+        runtime.host.write(self._path, (json.dumps(record) + "\n").encode(), owner="0:0", mode=0o600)
 
 
 class NotBlockedByPreRestoreData(Requirement):
@@ -209,10 +209,10 @@ class HostClaim(ClusterRecord):
         record = self._read_record(facts)
         return {"cluster": str(record["cluster"])} if "cluster" in record else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Write the claim. Raises `Refused` if the host has another cluster's record."""
         self._require_same_cluster(change)
-        self._write_record(site, "")
+        self._write_record(runtime, "")
 
 
 class RecordedSystemIdentifier(ClusterRecord):
@@ -240,13 +240,13 @@ class RecordedSystemIdentifier(ClusterRecord):
             "ports": _format_ports(ports) if isinstance(ports, dict) else NOT_RECORDED,
         }
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Add what is missing. Raises `Refused` if a different identifier or port is recorded."""
         assert isinstance(change.have, Mapping)  # noqa: S101 (`have` above)
         assert isinstance(change.want, Mapping)  # noqa: S101 (`want` above)
         identifier = str(change.want["system_identifier"])
         if identifier == NOT_REPORTED:
-            identifier = self._await_identifier(site)
+            identifier = self._await_identifier(runtime)
         if change.have["system_identifier"] not in (NOT_RECORDED, identifier):
             raise Refused(
                 f"the data on this host belongs to another cluster: {'; '.join(change.diff_lines())}"
@@ -255,13 +255,13 @@ class RecordedSystemIdentifier(ClusterRecord):
             raise Refused(
                 f"ports cannot be changed after the cluster is created: {'; '.join(change.diff_lines())}"
             )
-        self._write_record(site, identifier)
+        self._write_record(runtime, identifier)
 
-    def _await_identifier(self, site: Site) -> str:
+    def _await_identifier(self, runtime: Runtime) -> str:
         """Patroni reports none during its bootstrap. Without replicas, no earlier stage waits for that to end."""
-        primary = primary_from_facts(site.facts, self._node, self._hosts)
-        for _ in site.poll(BOOTSTRAP_TIMEOUT, each=[primary]):
-            node = site.read(self._node, primary)
+        primary = primary_from_facts(runtime.facts, self._node, self._hosts)
+        for _ in runtime.poll(BOOTSTRAP_TIMEOUT, each=[primary]):
+            node = runtime.read(self._node, primary)
             if node and node.is_running and node.system_identifier:
                 return node.system_identifier
         raise NotConverged(f"{primary} does not report its system identifier", hint="kbpg diagnose")

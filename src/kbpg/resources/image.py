@@ -16,7 +16,7 @@ from functools import partial
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.journal import tee
-from kbpg.engine.model import Change, Resource, Site, Want
+from kbpg.engine.model import Change, Resource, Runtime, Want
 from kbpg.errors import CommandFailed, HostError, KbpgError
 from kbpg.hosts.host import Writer
 from kbpg.local import parallel_map
@@ -128,39 +128,39 @@ class Images(Resource):
     def _connected_hosts(self, facts: Facts) -> list[str]:
         return [host for host in self.hosts if not facts.is_host_disconnected(self._fact, host)]
 
-    def plan_warnings(self, site: Site) -> list[str]:
+    def plan_warnings(self, runtime: Runtime) -> list[str]:
         """Return the sources that the build host cannot reach, if no machine has the images yet."""
-        names = self._connected_hosts(site.facts)
-        architecture = cpu_architecture(site.facts, names[0])
+        names = self._connected_hosts(runtime.facts)
+        architecture = cpu_architecture(runtime.facts, names[0])
         try:
-            held = [site.facts.get_or_none(self._fact, name) or {} for name in names]
-            held.append(inspect_images(site.controller, self._fact.names))
+            held = [runtime.facts.get_or_none(self._fact, name) or {} for name in names]
+            held.append(inspect_images(runtime.controller, self._fact.names))
             if any(all(s.matches(each.get(s.name), architecture) for s in self.specs) for each in held):
                 return []
-            source = choose_build_host(site, architecture)
-            missing = unreachable_sources(source, site.context.inventory)
+            source = choose_build_host(runtime, architecture)
+            missing = unreachable_sources(source, runtime.context.inventory)
         except KbpgError as error:
             return [f"warning: {error.message}"]
         lines = [f"warning: the build on {source.name} cannot fetch {each}" for each in missing]
         return [*lines, f"hint: {_NEEDS_INTERNET_HINT}"] if lines else []
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Reuse a matching previous image, build if no host has one, and send it to the hosts that lack it."""
-        hosts = [site.hosts[name] for name in self._connected_hosts(site.facts)]
-        architecture = cpu_architecture(site.facts, hosts[0].name)
+        hosts = [runtime.hosts[name] for name in self._connected_hosts(runtime.facts)]
+        architecture = cpu_architecture(runtime.facts, hosts[0].name)
         provided = parallel_map(lambda host: reuse_existing_images(host, self.specs, architecture), hosts)
         lacking = [host for host, has in zip(hosts, provided, strict=True) if not has]
         if not lacking:
             return
         source = next((host for host in hosts if host not in lacking), None)
-        if reuse_existing_images(site.controller, self.specs, architecture):
-            source = site.controller
+        if reuse_existing_images(runtime.controller, self.specs, architecture):
+            source = runtime.controller
         elif source is None:
-            source = choose_build_host(site, architecture)
-            build_images(source, self.specs, site.say)
+            source = choose_build_host(runtime, architecture)
+            build_images(source, self.specs, runtime.say)
         if targets := [host for host in lacking if host is not source]:
             names = ", ".join(host.name for host in targets)
-            site.say(f"sending {', '.join(self._fact.names)} from {source.name} to {names}")
+            runtime.say(f"sending {', '.join(self._fact.names)} from {source.name} to {names}")
             self._send_images(source, targets)
 
     def _send_images(self, source: Writer, targets: Sequence[Writer]) -> None:
@@ -226,15 +226,15 @@ def docker_architecture(host: Writer) -> str:
     return output.stdout.strip() if output.ok else ""
 
 
-def choose_build_host(site: Site, architecture: str) -> Writer:
+def choose_build_host(runtime: Runtime, architecture: str) -> Writer:
     """Return where to build: the controller if its Docker has the hosts' architecture, else the first db host.
 
     Raises `KbpgError` if `build.on` names a build host that cannot be used.
     """
-    on, first = site.context.inventory.build.on, site.context.inventory.db[0].name
-    own = "" if on == "first_db" else docker_architecture(site.controller)
+    on, first = runtime.context.inventory.build.on, runtime.context.inventory.db[0].name
+    own = "" if on == "first_db" else docker_architecture(runtime.controller)
     if own and architecture in ("", own):
-        return site.controller
+        return runtime.controller
     if on == "controller" and own:
         raise KbpgError(
             f"the controller's Docker builds {own} images, but the hosts are {architecture}",
@@ -245,8 +245,8 @@ def choose_build_host(site: Site, architecture: str) -> Writer:
             "cannot build images on the controller: Docker is not available",
             hint="start Docker, or set build.on: first_db in the inventory",
         )
-    if first not in site.hosts:
+    if first not in runtime.hosts:
         raise HostError(
             first, "is not connected, but the images must be built there", hint=_BUILD_HOST_DOWN_HINT
         )
-    return site.hosts[first]
+    return runtime.hosts[first]

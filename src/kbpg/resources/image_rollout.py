@@ -10,7 +10,7 @@ from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.startup import require_startable
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Site, Want
+from kbpg.engine.model import Change, Impact, Runtime, Want
 from kbpg.errors import Refused
 from kbpg.resources.collations import ALLOW_COMMAND, require_same_collations
 from kbpg.resources.container import recreate_container, run_command_from_inspect
@@ -40,41 +40,44 @@ class ImageCheckedRollout(OneNodeAtATime):
         self._checked = False
         self._working: Mapping[str, Any] | None = None
 
-    def before_change(self, site: Site, impact: Impact) -> None:
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
         """Raises `Refused` if the image does not fit, or if that cannot be determined."""
         if not self._checked:
-            self.check_image(site)
+            self.check_image(runtime)
             self._checked = True
-        status, containers = site.facts.get_or_none(self._node), site.facts.get_or_none(DB_CONTAINERS) or {}
+        status, containers = (
+            runtime.facts.get_or_none(self._node),
+            runtime.facts.get_or_none(DB_CONTAINERS) or {},
+        )
         self._working = containers.get(PATRONI) if status and status.is_running else None
-        super().before_change(site, impact)
+        super().before_change(runtime, impact)
 
-    def _roll_back(self, site: Site, previous: Mapping[str, Any] | None = None) -> list[str]:
+    def _roll_back(self, runtime: Runtime, previous: Mapping[str, Any] | None = None) -> list[str]:
         """Also give the node its previous container back. Nodes that run with the new one keep it."""
         context = self._context
         if not self._working or self._adopting or context.sibling:  # it would not fit the host's files
-            return super()._roll_back(site, previous)
+            return super()._roll_back(runtime, previous)
         marker = host_paths(context).loaded_config_marker(PATRONI)
         argv = run_command_from_inspect(self._working)
-        recreate_container(site, PATRONI, argv, marker, PATRONI_STOP_TIMEOUT)
-        site.wait_for(self._node, site.place, JOIN_DEADLINE)
-        return [f"the container on {site.place}", *super()._roll_back(site, previous)]
+        recreate_container(runtime, PATRONI, argv, marker, PATRONI_STOP_TIMEOUT)
+        runtime.wait_for(self._node, runtime.place, JOIN_DEADLINE)
+        return [f"the container on {runtime.place}", *super()._roll_back(runtime, previous)]
 
-    def check_image(self, site: Site) -> None:
+    def check_image(self, runtime: Runtime) -> None:
         try:
-            primary = find_primary(site)
+            primary = find_primary(runtime)
         except Refused:
             return  # a new cluster, or one that must be started first
         config = ConfigFact(self._context.inventory.ports.patroni)
         try:
-            facts = site.refresh_facts({primary: (DB_CONTAINERS, config)})
+            facts = runtime.refresh_facts({primary: (DB_CONTAINERS, config)})
             running = facts.get(DB_CONTAINERS, primary).get(PATRONI)
             if running and (running["Config"].get("Labels") or {}).get(LABEL_INPUTS) == self._image.inputs:
                 return
             if not self._allow_collation_change:
-                require_same_collations(site, primary, self._image.name)
+                require_same_collations(runtime, primary, self._image.name)
             libraries = preloaded_libraries(facts.get(config, primary))
-            require_extensions_in_image(site, primary, site.host, self._image.name, libraries)
+            require_extensions_in_image(runtime, primary, runtime.host, self._image.name, libraries)
         except NotKnown as error:
             if not self._allow_collation_change:
                 raise Refused(
@@ -123,17 +126,19 @@ class NoObsoleteLibraries(DynamicConfig):
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.SWITCHOVER
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Raises `Refused` first if the rollout would: the cluster would be left with a harmful restart pending."""
-        primary = find_primary(site)
+        primary = find_primary(runtime)
         try:
-            require_extensions_in_image(site, primary, site.hosts[primary], self._image.name, ())
+            require_extensions_in_image(runtime, primary, runtime.hosts[primary], self._image.name, ())
         except NotKnown as error:
             raise Refused(
                 f"could not list the installed extensions: {error.reason}", hint="kbpg diagnose"
             ) from error
-        containers = site.refresh_facts({primary: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, primary) or {}
+        containers = (
+            runtime.refresh_facts({primary: (DB_CONTAINERS,)}).get_or_none(DB_CONTAINERS, primary) or {}
+        )
         labels = containers.get(PATRONI, {}).get("Config", {}).get("Labels") or {}
         if labels.get(LABEL_INPUTS) == self._image.inputs:  # no new image will bring a missing library
-            require_startable(site, [primary], {PRELOAD_SETTING: preload_setting(self._context.inventory)})
-        super().fix(site, change)
+            require_startable(runtime, [primary], {PRELOAD_SETTING: preload_setting(self._context.inventory)})
+        super().fix(runtime, change)

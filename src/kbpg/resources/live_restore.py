@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import PurePosixPath
 
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
-from kbpg.engine.model import Change, Resource, Site, State, Want
+from kbpg.engine.model import Change, Resource, Runtime, State, Want
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.services.daemon_json import UnreadableDaemonJson, parse_settings, update_setting
@@ -153,18 +153,18 @@ class LiveRestore(Resource):
             "without a restart)"
         ]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Record the original value, set the option and reload. Restores the file before raising `NotConverged`."""
-        facts = site.refresh_facts({site.place: self.facts})
+        facts = runtime.refresh_facts({runtime.place: self.facts})
         found = facts.get(DaemonFileFact())
         if found is None:
             raise NotConverged("Docker is not running", hint="on the host: `systemctl status docker`")
         if facts.get(FileFact(self._note)) is None:
-            site.host.write(self._note, _serialize_original_setting(found), owner="0:0", mode=0o600)
-        site.host.run(["mkdir", "-p", str(PurePosixPath(found.path).parent)])
-        _write_daemon_json(site, found, update_setting(found.content or b"", SETTING_NAME, True))
-        if not _reload_daemon(site, found, True):
-            _write_daemon_json(site, found, found.content)
+            runtime.host.write(self._note, _serialize_original_setting(found), owner="0:0", mode=0o600)
+        runtime.host.run(["mkdir", "-p", str(PurePosixPath(found.path).parent)])
+        _write_daemon_json(runtime, found, update_setting(found.content or b"", SETTING_NAME, True))
+        if not _reload_daemon(runtime, found, True):
+            _write_daemon_json(runtime, found, found.content)
             raise NotConverged(
                 f"Docker did not load {SETTING_NAME} from {found.path}; the file was restored",
                 hint="on the host: `journalctl -u docker -n 20`; or set prepare.live_restore: off to skip this",
@@ -186,26 +186,26 @@ def _serialize_original_setting(found: DaemonFile) -> bytes:
     return json.dumps({"file": bool((found.content or b"").strip()), SETTING_NAME: before}).encode() + b"\n"
 
 
-def _write_daemon_json(site: Site, found: DaemonFile, content: bytes | None) -> None:
+def _write_daemon_json(runtime: Runtime, found: DaemonFile, content: bytes | None) -> None:
     if content is None:
-        site.host.run(["rm", "-f", found.path])
+        runtime.host.run(["rm", "-f", found.path])
     else:
-        site.host.write(found.path, content, owner=found.owner, mode=found.mode)
+        runtime.host.write(found.path, content, owner=found.owner, mode=found.mode)
 
 
-def _reload_daemon(site: Site, found: DaemonFile, wanted: bool) -> bool:
+def _reload_daemon(runtime: Runtime, found: DaemonFile, wanted: bool) -> bool:
     """Reload the daemon, and return whether the setting then has the expected value."""
     argv = ["sh", "-c", _RELOAD_SCRIPT, "reload", str(found.pid), json.dumps(wanted), str(RELOAD_TIMEOUT)]
-    return site.host.run(argv, timeout=RELOAD_TIMEOUT + 60, check=False).ok
+    return runtime.host.run(argv, timeout=RELOAD_TIMEOUT + 60, check=False).ok
 
 
-def revert_live_restore(site: Site, note: str) -> bool:
+def revert_live_restore(runtime: Runtime, note: str) -> bool:
     """Restore the setting that the state file `note` records, and return whether there was one. Idempotent.
 
     The daemon is first reloaded with `false`: it would keep a setting that is merely removed from the file, and the
     host's containers would stay stopped after its next restart. Raises `HostError` if that reload fails.
     """
-    facts = site.refresh_facts({site.place: (FileFact(note), DaemonFileFact(), SystemFact())})
+    facts = runtime.refresh_facts({runtime.place: (FileFact(note), DaemonFileFact(), SystemFact())})
     noted, found = facts.get_or_none(FileFact(note)), facts.get_or_none(DaemonFileFact())
     if noted is None or noted.text is None or found is None:
         return False
@@ -216,14 +216,14 @@ def revert_live_restore(site: Site, note: str) -> bool:
     except (ValueError, LookupError, TypeError):
         return False  # An invalid file is left for the administrator to fix
     if before[SETTING_NAME] is not True:
-        _write_daemon_json(site, found, off)
-        if not _reload_daemon(site, found, False):
-            _write_daemon_json(site, found, found.content)
+        _write_daemon_json(runtime, found, off)
+        if not _reload_daemon(runtime, found, False):
+            _write_daemon_json(runtime, found, found.content)
             raise HostError(
-                site.place,
+                runtime.place,
                 f"Docker did not turn off {SETTING_NAME} after a reload; {found.path} was left unchanged",
                 hint="see `journalctl -u docker -n 20` on the host, then run the command again",
             )
-    _write_daemon_json(site, found, restored if before["file"] or parse_settings(restored) else None)
-    site.host.run(["rm", "-f", note])
+    _write_daemon_json(runtime, found, restored if before["file"] or parse_settings(restored) else None)
+    runtime.host.run(["rm", "-f", note])
     return True

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from kbpg.engine.facts import Facts, NotKnown, ShellFact
-from kbpg.engine.model import Change, Resource, Site, Want
+from kbpg.engine.model import Change, Resource, Runtime, Want
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.model import ICU_PREFIX, Inventory
@@ -114,8 +114,8 @@ class ImageLocales(Resource):
         more = f" and {len(there) - MAX_LOCALES_SHOWN} more" if len(there) > MAX_LOCALES_SHOWN else ""
         return [*lines, f"available locales: {', '.join(there[:MAX_LOCALES_SHOWN])}{more}"]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         raise NotConverged(
-            "; ".join(self.diff(change, site.facts)),
+            "; ".join(self.diff(change, runtime.facts)),
             hint="set build.packages: [locales-all] in the inventory to add all locales to the image",
         )

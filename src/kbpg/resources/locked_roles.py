@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import Change, Site, Want
+from kbpg.engine.model import Change, Runtime, Want
 from kbpg.inventory.access_rules import restricted_roles
 from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RowsFact
@@ -51,12 +51,14 @@ class RuleMarkers(_MarkedRoles):
     def have(self, facts: Facts) -> Want:
         return {name: not marked for name, marked in self._differences(facts).items()}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
         mark, unmark = SQL(f"ALTER ROLE {{}} SET {MARKER} = 'on'"), SQL(f"ALTER ROLE {{}} RESET {MARKER}")
-        differences = self._differences(site.facts).items()
-        self.execute(site, *((mark if on else unmark).format(Identifier(name)) for name, on in differences))
+        differences = self._differences(runtime.facts).items()
+        self.execute(
+            runtime, *((mark if on else unmark).format(Identifier(name)) for name, on in differences)
+        )
 
 
 class LockedRoles(_MarkedRoles):
@@ -93,10 +95,13 @@ class LockedRoles(_MarkedRoles):
             if name not in groups
         ]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
         self.execute(
-            site,
-            *(SQL("ALTER ROLE {} NOLOGIN").format(Identifier(name)) for name in self._unlocked(site.facts)),
+            runtime,
+            *(
+                SQL("ALTER ROLE {} NOLOGIN").format(Identifier(name))
+                for name in self._unlocked(runtime.facts)
+            ),
         )

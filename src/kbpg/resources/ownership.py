@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, ShellFact
-from kbpg.engine.model import Change, Resource, Site, Want
+from kbpg.engine.model import Change, Resource, Runtime, Want
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
 from kbpg.resources.files import CHOWN_TIMEOUT, other_owner_test
@@ -69,23 +69,25 @@ class ServiceFilesOwner(Resource):
     def have(self, facts: Facts) -> Want:
         return {"file with wrong owner": facts.get(self._fact) or "none"}
 
-    def fix(self, site: Site, change: Change) -> None:
-        self.reset_owner(site)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        self.reset_owner(runtime)
 
-    def reset_owner(self, site: Site) -> None:
+    def reset_owner(self, runtime: Runtime) -> None:
         """Missing entries are no error; the engine verifies the result. A reload makes the archiver retry now."""
         script = f"chown -R -h {OWNER} {self._fact.patterns}; docker exec {PATRONI} pg_ctl reload"
-        site.host.run(["sh", "-c", script], timeout=CHOWN_TIMEOUT, check=False)
+        runtime.host.run(["sh", "-c", script], timeout=CHOWN_TIMEOUT, check=False)
 
 
-def repair_service_file_owners(site: Site) -> None:
+def repair_service_file_owners(runtime: Runtime) -> None:
     """Apply `ServiceFilesOwner` on the db hosts that respond, for an operation that cannot wait for step 01."""
     resources = {
-        name: ServiceFilesOwner(site.context, name) for name in site.context.db_names if name in site.hosts
+        name: ServiceFilesOwner(runtime.context, name)
+        for name in runtime.context.db_names
+        if name in runtime.hosts
     }
-    facts = site.refresh_facts({name: each.facts for name, each in resources.items()})
+    facts = runtime.refresh_facts({name: each.facts for name, each in resources.items()})
     for name, resource in resources.items():
         if path := facts.get_or_none(resource.facts[0], name):
-            site.say(f"{name}: restoring the owner of {path}")
+            runtime.say(f"{name}: restoring the owner of {path}")
             with suppress(HostError):
-                resource.reset_owner(site.for_place(name))
+                resource.reset_owner(runtime.for_place(name))

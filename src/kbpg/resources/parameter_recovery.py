@@ -11,7 +11,7 @@ from kbpg.cluster.restart import REJOIN_TIMEOUT
 from kbpg.cluster.startup import FAILED_STATES, read_startup_error
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Site, Want
+from kbpg.engine.model import Change, Impact, Runtime, Want
 from kbpg.resources.patroni import DynamicConfig, build_config_patch, flatten_config
 from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact
@@ -44,11 +44,11 @@ def _as_config(parameters: Mapping[str, Any]) -> dict[str, Any]:
     return {"postgresql": {"parameters": dict(parameters)}}
 
 
-def _await_running(site: Site, hosts: Collection[str], seconds: float) -> list[str]:
+def _await_running(runtime: Runtime, hosts: Collection[str], seconds: float) -> list[str]:
     """Wait for a primary, and for PostgreSQL to run on `hosts`. Return those on which it does."""
-    node, names = NodeFact(site.context.inventory.ports.patroni), site.context.db_names
-    for _ in site.poll(seconds, each=hosts):
-        facts = site.refresh_facts(dict.fromkeys(names, (node,)))
+    node, names = NodeFact(runtime.context.inventory.ports.patroni), runtime.context.db_names
+    for _ in runtime.poll(seconds, each=hosts):
+        facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
         statuses = {name: found for name in names if (found := facts.get_or_none(node, name))}
         running = [name for name in hosts if name in statuses and statuses[name].is_running]
         if len(running) == len(hosts) and any(each.is_primary for each in statuses.values()):
@@ -129,57 +129,63 @@ class StartupParameters(DynamicConfig):
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RELOAD
 
-    def prepare_undo(self, site: Site, change: Change) -> None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> None:
         return None
 
-    def fix(self, site: Site, change: Change) -> None:
-        self.correct(site)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        self.correct(runtime)
 
-    def _refresh(self, site: Site) -> Facts:
-        return site.refresh_facts(dict.fromkeys(self._context.db_names, self.facts))
+    def _refresh(self, runtime: Runtime) -> Facts:
+        return runtime.refresh_facts(dict.fromkeys(self._context.db_names, self.facts))
 
-    def correct(self, site: Site) -> bool:
+    def correct(self, runtime: Runtime) -> bool:
         """Apply the corrections, and return whether any was kept. Raises `KbpgError`."""
-        self._tried, facts = True, self._refresh(site)
-        errors = {name: e[0] for name in self._stopped_nodes(facts) if (e := read_startup_error(site, name))}
+        self._tried, facts = True, self._refresh(runtime)
+        errors = {
+            name: e[0] for name in self._stopped_nodes(facts) if (e := read_startup_error(runtime, name))
+        }
         patch = self.corrections(facts, everything=bool(errors))
         if not patch:
             return False
         certain, before = self.corrections(facts, everything=False), _parameters(self._current_config(facts))
         for name, error in errors.items():
-            site.say(f"{name}: {error}")
-        site.say(f"correcting {', '.join(patch)}")
-        self._require_startable(site, patch)
-        self._send_patch(site, _as_config(patch))
+            runtime.say(f"{name}: {error}")
+        runtime.say(f"correcting {', '.join(patch)}")
+        self._require_startable(runtime, patch)
+        self._send_patch(runtime, _as_config(patch))
         seconds = NEXT_ATTEMPT_TIMEOUT + 4 * self._context.inventory.timers.loop_wait
-        if not errors or _await_running(site, errors, seconds) or not self._fail_as_before(site, errors):
+        if (
+            not errors
+            or _await_running(runtime, errors, seconds)
+            or not self._fail_as_before(runtime, errors)
+        ):
             return True
         if useless := {name: before.get(name) for name in patch if name not in certain}:
-            site.say(f"PostgreSQL still does not start: restoring {', '.join(useless)}")
-            self._send_patch(site, _as_config(useless))
+            runtime.say(f"PostgreSQL still does not start: restoring {', '.join(useless)}")
+            self._send_patch(runtime, _as_config(useless))
         return bool(certain)
 
-    def _fail_as_before(self, site: Site, errors: Mapping[str, str]) -> bool:
+    def _fail_as_before(self, runtime: Runtime, errors: Mapping[str, str]) -> bool:
         """A node that stays in the state `starting` has got further, and is replaying WAL."""
         failing = set()
-        for _ in site.poll(5 + 2 * self._context.inventory.timers.loop_wait):
-            facts = site.refresh_facts(dict.fromkeys(errors, (self._node,)))
+        for _ in runtime.poll(5 + 2 * self._context.inventory.timers.loop_wait):
+            facts = runtime.refresh_facts(dict.fromkeys(errors, (self._node,)))
             for name in errors:
                 if (status := facts.get_or_none(self._node, name)) and status.state in FAILED_STATES:
                     failing.add(name)
             if len(failing) == len(errors):
-                return all(error in read_startup_error(site, name) for name, error in errors.items())
+                return all(error in read_startup_error(runtime, name) for name, error in errors.items())
         return False
 
     def roll_back(
-        self, site: Site, unapplied: Sequence[Sequence[Any]], previous: Mapping[str, Any] | None
+        self, runtime: Runtime, unapplied: Sequence[Sequence[Any]], previous: Mapping[str, Any] | None
     ) -> list[str]:
-        """Return all nodes to the parameters with which `site.place` last ran, and return the names of those changed.
+        """Return all nodes to the parameters with which `runtime.place` last ran. Return the names of those changed.
 
         `unapplied` was read there before it was stopped. `previous` is the configuration that this run replaced.
         """
-        site.refresh_facts(dict.fromkeys(self._context.db_names, (self._node, self._config)))
-        config = self._current_config(site.facts)
+        runtime.refresh_facts(dict.fromkeys(self._context.db_names, (self._node, self._config)))
+        config = self._current_config(runtime.facts)
         local = [name for name, _, _, altered in unapplied if altered]
         running = {row[0]: row[1] for row in unapplied if row[0] not in (*local, "port", "listen_addresses")}
         values = {
@@ -187,23 +193,23 @@ class StartupParameters(DynamicConfig):
         }
         patch = build_config_patch(config, previous) if previous else _as_config(values) if values else {}
         if local:
-            self._disable_alter_system_settings(site, local)
+            self._disable_alter_system_settings(runtime, local)
         # A running server clears pending_restart when it reads its own value again, but not when the line is removed
         pinned = {
             name: running.get(name) if value is None else value for name, value in _parameters(patch).items()
         }
         if pinned != _parameters(patch) and self._context.inventory.has_failover:
-            self._send_patch(site, _as_config(pinned))
-            _await_running(site, [site.place], REJOIN_TIMEOUT)
+            self._send_patch(runtime, _as_config(pinned))
+            _await_running(runtime, [runtime.place], REJOIN_TIMEOUT)
         if patch:
-            self._send_patch(site, patch)
+            self._send_patch(runtime, patch)
         return [*_parameters(patch), *(f"{name} (ALTER SYSTEM)" for name in local)]
 
-    def _disable_alter_system_settings(self, site: Site, names: Sequence[str]) -> None:
+    def _disable_alter_system_settings(self, runtime: Runtime, names: Sequence[str]) -> None:
         """Comment them out on every node that has not applied them either."""
-        path, facts = f"{host_paths(self._context).pgdata}/postgresql.auto.conf", self._refresh(site)
+        path, facts = f"{host_paths(self._context).pgdata}/postgresql.auto.conf", self._refresh(runtime)
         for host in self._context.db_names:
             own = [row[0] for row in facts.get_or_none(self._unapplied, host) or () if row[3]]
-            if pattern := "|".join(re.escape(name) for name in names if host == site.place or name in own):
-                site.hosts[host].run(["sed", "-i", "-E", f"s/^({pattern}) *=/# &/I", path])
-                request_patroni_change(self._context, site.hosts[host], "POST", "/reload", {})
+            if pattern := "|".join(re.escape(name) for name in names if host == runtime.place or name in own):
+                runtime.hosts[host].run(["sed", "-i", "-E", f"s/^({pattern}) *=/# &/I", path])
+                request_patroni_change(self._context, runtime.hosts[host], "POST", "/reload", {})

@@ -12,7 +12,7 @@ from kbpg.cluster.restart import restart_postgresql
 from kbpg.cluster.startup import require_startable
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Requirement, Resource, Site, State, Undo, Value, Want
+from kbpg.engine.model import Change, Impact, Requirement, Resource, Runtime, State, Undo, Value, Want
 from kbpg.errors import NotConverged
 from kbpg.inventory.prediction import Fault, predict_recovery_time
 from kbpg.inventory.services import UNPATCHED_MIN_TTL
@@ -400,61 +400,65 @@ class DynamicConfig(Resource):
         shrinks = compare_standby_limits(in_force, wanted).shrinks & differing
         return Impact.RESTART if shrinks else Impact.SWITCHOVER
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """PATCH the difference, then wait until every node has applied it."""
         names = self._context.db_names
-        leader = primary_from_facts(site.facts, self._node, names)
-        current, desired = self._current_config(site.facts), self._desired_config(site.facts)
-        require_safe_preload_change(site, leader, preloaded_libraries(current), preloaded_libraries(desired))
+        leader = primary_from_facts(runtime.facts, self._node, names)
+        current, desired = self._current_config(runtime.facts), self._desired_config(runtime.facts)
+        require_safe_preload_change(
+            runtime, leader, preloaded_libraries(current), preloaded_libraries(desired)
+        )
         body = build_config_patch(current, desired)
-        self._require_startable(site, body.get("postgresql", {}).get("parameters") or {})
-        if not site.facts.get(self._node, leader).pending_restart:
+        self._require_startable(runtime, body.get("postgresql", {}).get("parameters") or {})
+        if not runtime.facts.get(self._node, leader).pending_restart:
             self.replaced = current
-        self._send_patch(site, body)
+        self._send_patch(runtime, body)
 
-    def _require_startable(self, site: Site, changes: Mapping[str, Any]) -> None:
+    def _require_startable(self, runtime: Runtime, changes: Mapping[str, Any]) -> None:
         """Patroni ignores unknown names, so those of the inventory count only if PostgreSQL has confirmed them."""
-        known = site.facts.get_or_none(self.present, self._config_host(site.facts)) if self._own else None
+        known = (
+            runtime.facts.get_or_none(self.present, self._config_host(runtime.facts)) if self._own else None
+        )
         checked = {n: v if n not in self._own or (n,) in (known or ()) else None for n, v in changes.items()}
         if any(value is not None for value in checked.values()):
-            require_startable(site, self._context.db_names, checked)
+            require_startable(runtime, self._context.db_names, checked)
 
-    def _send_patch(self, site: Site, body: Mapping[str, Any]) -> None:
-        leader = self._config_host(site.facts)
-        previous, before = site.facts.get(self._config, leader), self._read_config_load_times(site)
-        patch_dynamic_config(site, leader, body)
+    def _send_patch(self, runtime: Runtime, body: Mapping[str, Any]) -> None:
+        leader = self._config_host(runtime.facts)
+        previous, before = runtime.facts.get(self._config, leader), self._read_config_load_times(runtime)
+        patch_dynamic_config(runtime, leader, body)
         if "parameters" in body.get("postgresql", ()):
-            self._wait_for_reload(site, before)
+            self._wait_for_reload(runtime, before)
         else:
-            await_config_refresh(site, leader, previous)
+            await_config_refresh(runtime, leader, previous)
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         """Return an action that reverts the PATCH, whether Raft has already committed it or does so later.
 
         Writes may have stopped because there is no primary, so it waits for one as long as a failover may take.
         """
-        body = build_config_patch(self._desired_config(site.facts), self._current_config(site.facts))
+        body = build_config_patch(self._desired_config(runtime.facts), self._current_config(runtime.facts))
 
-        def revert_config(site: Site) -> None:
+        def revert_config(runtime: Runtime) -> None:
             names = self._context.db_names
-            for _ in site.poll(
+            for _ in runtime.poll(
                 predict_recovery_time(self._context.inventory, Fault.POWER).worst_case_seconds, some=names
             ):
-                facts = site.refresh_facts(dict.fromkeys(names, (self._node,)))
+                facts = runtime.refresh_facts(dict.fromkeys(names, (self._node,)))
                 if any(_is_primary(facts, self._node, name) for name in names):
                     break
-            patch_dynamic_config(site, primary_from_facts(facts, self._node, names), body)
+            patch_dynamic_config(runtime, primary_from_facts(facts, self._node, names), body)
 
         return revert_config
 
-    def _read_config_load_times(self, site: Site) -> dict[str, object]:
+    def _read_config_load_times(self, runtime: Runtime) -> dict[str, object]:
         """Return when each node's PostgreSQL last read its configuration."""
-        facts = site.refresh_facts(dict.fromkeys(self._context.db_names, (self._load,)))
+        facts = runtime.refresh_facts(dict.fromkeys(self._context.db_names, (self._load,)))
         return {
             name: (facts.get_or_none(self._load, name) or ((None,),))[0][0] for name in self._context.db_names
         }
 
-    def _wait_for_reload(self, site: Site, before: Mapping[str, object]) -> None:
+    def _wait_for_reload(self, runtime: Runtime, before: Mapping[str, object]) -> None:
         """Wait until every node has reloaded, and Patroni has noticed any pending restart.
 
         Patroni acts in its next loop, and checks for pending restarts 1 s after the reload
@@ -463,11 +467,11 @@ class DynamicConfig(Resource):
         the connection to a node is lost.
         """
         seconds = 2 * self._context.inventory.timers.loop_wait + RELOAD_MARGIN
-        away = _unreachable_excluded_hosts(self._context, site.facts)
+        away = _unreachable_excluded_hosts(self._context, runtime.facts)
         names = [name for name in self._context.db_names if name not in away]
         wanted = dict.fromkeys(names, (self._load, self._node))
-        for _ in site.poll(seconds, each=wanted):
-            facts = site.refresh_facts(wanted)
+        for _ in runtime.poll(seconds, each=wanted):
+            facts = runtime.refresh_facts(wanted)
             if all(self._has_reloaded(facts, name, before[name]) for name in wanted):
                 return
 
@@ -554,11 +558,11 @@ class PendingRestart(Resource):
             f"a replica cannot lower {names} until the primary has been restarted: run again without --host"
         )
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Restart PostgreSQL through Patroni, unless a switchover has already restarted it."""
-        status = site.refresh_facts({site.place: [self._node]}).get_or_none(self._node)
+        status = runtime.refresh_facts({runtime.place: [self._node]}).get_or_none(self._node)
         if status is None or status.pending_restart:
-            restart_postgresql(site)
+            restart_postgresql(runtime)
 
 
 def restart_impact(facts: Facts, node: NodeFact) -> Impact:
@@ -621,8 +625,8 @@ class NoLeftoverPgBouncerPause(Resource):
         left = self.read_leftover_pause(facts)
         return ["an earlier kbpg run paused PgBouncer and did not resume it:", *(left.lines if left else ())]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Resume PgBouncer if the guard could not, and remove the state file."""
-        left = self.read_leftover_pause(site.facts)
-        if why := clear_leftover_pause(site, site.place, resume=left is None or not left.was_resumed):
+        left = self.read_leftover_pause(runtime.facts)
+        if why := clear_leftover_pause(runtime, runtime.place, resume=left is None or not left.was_resumed):
             raise NotConverged(why, hint="fix Docker on that host, then run kbpg again")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.engine.context import Context
 from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Resource, Site, Want
+from kbpg.engine.model import Change, Impact, Resource, Runtime, Want
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
@@ -88,8 +88,8 @@ class NoRejectedServerConnections(Resource):
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RELOAD
 
-    def fix(self, site: Site, change: Change) -> None:
-        reconnect_servers(site.context, site.host)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        reconnect_servers(runtime.context, runtime.host)
 
     def failure_hint(self, facts: Facts) -> str:
         return "PostgreSQL still has the previous rules: run kbpg apply-all without --host, at the source site first"

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown, ShellFact
-from kbpg.engine.model import Change, Resource, Site, Want
+from kbpg.engine.model import Change, Resource, Runtime, Want
 from kbpg.errors import PreflightFailed
 from kbpg.hosts.host import Output
 from kbpg.inventory.document import format_exact_size
@@ -924,10 +924,10 @@ class Preflight(Resource):
         problem = check_blocked_ports(self._build_subject(facts))
         return [f"{problem.text}: {'; '.join(problem.detail)}", problem.hint] if problem else []
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Only the administrator can fix these problems. Raises `PreflightFailed`."""
         raise PreflightFailed(
-            f"{site.place} failed the preflight checks", detail=self.diff(change, site.facts)
+            f"{runtime.place} failed the preflight checks", detail=self.diff(change, runtime.facts)
         )
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from kbpg.cluster.restart import CloneAwareTimeout, WaitTimeout
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import Change, Have, Resource, Site, State, Unknown, Want
+from kbpg.engine.model import Change, Have, Resource, Runtime, State, Unknown, Want
 from kbpg.errors import NotConverged
 
 Sources = Sequence[tuple[str, Fact[object]]]
@@ -32,7 +32,7 @@ class Probe(Resource):
         sources: Sources,
         *,
         deadline: float,
-        evidence_of: Callable[[Site], list[str]] | None = None,
+        evidence_of: Callable[[Runtime], list[str]] | None = None,
         remarks_of: Callable[[Facts], list[str]] | None = None,
         clones: bool = False,
     ) -> None:
@@ -53,23 +53,23 @@ class Probe(Resource):
     def plan_notes(self, facts: Facts) -> list[str]:
         return self._remarks_of(facts) if self._remarks_of else []
 
-    def fix(self, site: Site, change: Change) -> None:
-        self.wait_for_condition(site)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        self.wait_for_condition(runtime)
 
-    def wait_for_condition(self, site: Site) -> None:
+    def wait_for_condition(self, runtime: Runtime) -> None:
         """Poll until the condition holds.
 
         Raises `NotConverged` with the last observed state on timeout, and `HostError` if a connection is lost.
         """
-        patience = CloneAwareTimeout(site, self._deadline) if self._clones else WaitTimeout(self._deadline)
+        patience = CloneAwareTimeout(runtime, self._deadline) if self._clones else WaitTimeout(self._deadline)
         by_host: dict[str, list[Fact[object]]] = {}
         for host, fact in self._sources:
             by_host.setdefault(host, []).append(fact)
         have: Have = Unknown("not checked yet")
-        for _ in site.poll(each=by_host, over=patience.has_expired):
-            site.refresh_facts(by_host)
+        for _ in runtime.poll(each=by_host, over=patience.has_expired):
+            runtime.refresh_facts(by_host)
             try:
-                have = self._see(site.facts)
+                have = self._see(runtime.facts)
             except NotKnown as reason:
                 have = Unknown(reason.reason)
             if have == self._wanted:
@@ -77,5 +77,5 @@ class Probe(Resource):
         seen = "; ".join(Change(have, self._wanted).diff_lines())
         raise NotConverged(f"timed out after {patience.seconds:g} s: {seen}")
 
-    def failure_details(self, site: Site) -> list[str]:
-        return self._evidence_of(site) if self._evidence_of else []
+    def failure_details(self, runtime: Runtime) -> list[str]:
+        return self._evidence_of(runtime) if self._evidence_of else []

@@ -12,7 +12,7 @@ from kbpg.credentials import scram
 from kbpg.credentials.model import role_password_name
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Site, State, Want
+from kbpg.engine.model import ABSENT, Change, Requirement, Resource, Runtime, State, Want
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts import sql
 from kbpg.hosts.sql import AUTHENTICATION_FAILED, NO_LOGGING_SETTINGS
@@ -71,12 +71,12 @@ class AuthQuery(PrimaryResource):
         rows = self.on_primary(facts, self._fact)
         return _auth_function_state(*rows[0]) if len(rows) == 1 else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Recreate the schema and the function in one transaction."""
         from psycopg.sql import SQL
 
         text = render("sql/pgbouncer_auth.sql.j2", inventory=self._context.inventory)
-        self.execute(site, SQL(f"BEGIN; {text}; COMMIT"))
+        self.execute(runtime, SQL(f"BEGIN; {text}; COMMIT"))
 
 
 def _auth_function_state(
@@ -144,16 +144,16 @@ class NoPasswordsInStatStatements(Resource):
         rows = ((name, facts.get_or_none(fact) or ()) for name, fact in self._facts.items())
         return [(name, str(schema), int(count)) for name, found in rows for schema, count in found]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Reset the statistics of these statements only. Raises `HostError`."""
         from psycopg.sql import SQL, Identifier, Literal
 
-        database, schema, _ = max(self._count_by_database(site.facts), key=lambda found: found[2])
+        database, schema, _ = max(self._count_by_database(runtime.facts), key=lambda found: found[2])
         forget = SQL(
             "SELECT {0}.pg_stat_statements_reset(userid, dbid, queryid)"
             " FROM {0}.pg_stat_statements WHERE query ~* {1}"
         ).format(Identifier(schema), Literal(PASSWORD_STATEMENT_PATTERN))
-        sql.execute(site.host, self._context.superuser_login(database), forget)
+        sql.execute(runtime.host, self._context.superuser_login(database), forget)
 
 
 # --- pg_rewind's role reads the primary's files through four functions ---
@@ -189,12 +189,12 @@ class RewindPrivileges(PrimaryResource):
         (row,) = self.on_primary(facts, self._fact)
         return {"pg_rewind functions granted": sum(1 for allowed in row if allowed)}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
         grant = "GRANT EXECUTE ON FUNCTION {} TO {{}}"
         role = Identifier(self._role)
-        self.execute(site, *(SQL(grant.format(function)).format(role) for function in REWIND_FUNCTIONS))
+        self.execute(runtime, *(SQL(grant.format(function)).format(role) for function in REWIND_FUNCTIONS))
 
 
 # --- Session defaults of roles and databases ---
@@ -284,7 +284,7 @@ class SessionDefaults(PrimaryResource):
             else found
         )
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier, Literal
 
         names = change.changed_keys()
@@ -301,17 +301,17 @@ class SessionDefaults(PrimaryResource):
             values = _parse_name_list(name, value) if name in _LIST_SETTINGS else [value]
             written = SQL(", ").join(Literal(each) for each in values)
             statements.append(alter + SQL("SET {} TO {}").format(setting, written))
-        self.execute(site, *statements)
+        self.execute(runtime, *statements)
         if _TRACKED_SETTINGS.intersection(names) and not self._future_primary:
-            _reconnect_pgbouncers(site)
+            _reconnect_pgbouncers(runtime)
 
 
-def _reconnect_pgbouncers(site: Site) -> None:
-    for name in (name for name in site.context.proxy_names if name in site.hosts):
+def _reconnect_pgbouncers(runtime: Runtime) -> None:
+    for name in (name for name in runtime.context.proxy_names if name in runtime.hosts):
         try:
-            reconnect_servers(site.context, site.hosts[name])
+            reconnect_servers(runtime.context, runtime.hosts[name])
         except HostError as error:
-            site.say(f"{error.message}; its new clients get the old settings until kbpg reconnect")
+            runtime.say(f"{error.message}; its new clients get the old settings until kbpg reconnect")
 
 
 def format_setting_value(name: str, value: Setting) -> str | None:
@@ -420,7 +420,7 @@ class ManagedRole(PrimaryResource):
     def _build_state(self, login: bool, limit: str | int, rights: str, valid: bool = True) -> dict[str, Any]:
         return {"login": login, "connection limit": limit, "attributes": rights, "valid": valid}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Create or alter the role. Raises `NotConverged` rather than replace a password that kbpg does not know."""
         from psycopg.sql import SQL, Identifier, Literal
 
@@ -441,7 +441,7 @@ class ManagedRole(PrimaryResource):
             options.append(SQL("PASSWORD {}").format(Literal(scram.make_verifier(self._password))))
         verb = SQL("CREATE") if change.have is ABSENT else SQL("ALTER")
         self.execute(
-            site, SQL("{} ROLE {} WITH {}").format(verb, Identifier(self.name), SQL(" ").join(options))
+            runtime, SQL("{} ROLE {} WITH {}").format(verb, Identifier(self.name), SQL(" ").join(options))
         )
 
 
@@ -463,11 +463,11 @@ class RoleBeforeMemberships(PrimaryResource):
             return ABSENT
         return {} if self._role.login else {"login": bool(found["login"])}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
         verb = SQL("CREATE" if change.have is ABSENT else "ALTER")
-        self.execute(site, SQL("{} ROLE {} NOLOGIN").format(verb, Identifier(self._role.name)))
+        self.execute(runtime, SQL("{} ROLE {} NOLOGIN").format(verb, Identifier(self._role.name)))
 
 
 class NoMetricsRole(PrimaryResource):
@@ -486,12 +486,12 @@ class NoMetricsRole(PrimaryResource):
     def have(self, facts: Facts) -> Want:
         return {"role": METRICS_ROLE} if METRICS_ROLE in self.on_primary(facts, self._roles) else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Drop the role and its database privileges. Its sessions continue until the exporters are removed."""
         from psycopg.sql import SQL, Identifier
 
         name = Identifier(METRICS_ROLE)
-        self.execute(site, SQL("DROP OWNED BY {}").format(name), SQL("DROP ROLE {}").format(name))
+        self.execute(runtime, SQL("DROP OWNED BY {}").format(name), SQL("DROP ROLE {}").format(name))
 
 
 def _unknown_password_message(name: str) -> str:
@@ -595,12 +595,12 @@ class Membership(PrimaryResource):
                 return sorted(row[6])
         raise NotKnown(f"waiting for role {self._name} to be created")
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Grant missing memberships, and revoke excess ones whoever granted them."""
         from psycopg.sql import SQL, Identifier
 
-        have, role = self._current_groups(site.facts), Identifier(self._name)
-        given = self.query_primary(site, self.given)
+        have, role = self._current_groups(runtime.facts), Identifier(self._name)
+        given = self.query_primary(runtime, self.given)
         kept = {} if self._cascade else self._dependent_memberships(given)
         grant, revoke = SQL("GRANT {} TO {}"), SQL("REVOKE {} FROM {}")
         last = SQL(" CASCADE") if self._cascade else SQL("")
@@ -612,7 +612,7 @@ class Membership(PrimaryResource):
             for member, group, grantor in given
             if member == self._name and group in less
         ]
-        self.execute(site, *statements)
+        self.execute(runtime, *statements)
 
 
 def _membership_state(names: Sequence[str]) -> State:
@@ -648,7 +648,7 @@ class SuperuserAccess(PrimaryResource):
             raise
         return {"password": "accepted"}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Set the verifier, without expiry, through the socket, where the container's user is the superuser.
 
         The statement is not logged. It also works on data that was restored while an upgrade had made it read-only.
@@ -660,10 +660,10 @@ class SuperuserAccess(PrimaryResource):
         statement = SQL("ALTER ROLE {} WITH LOGIN PASSWORD {} VALID UNTIL 'infinity'").format(
             Identifier(self._name), Literal(scram.make_verifier(self._password))
         )
-        port = str(site.context.inventory.ports.postgresql)
+        port = str(runtime.context.inventory.ports.postgresql)
         psql = ["psql", "-X", "-q", "-v", "ON_ERROR_STOP=1", "-U", self._name, "-p", port]
         psql += ["-d", "postgres", "-f", "-"]
-        site.hosts[self.find_primary(site.facts)].run(
+        runtime.hosts[self.find_primary(runtime.facts)].run(
             ["docker", "exec", "--interactive", "--user", str(CONTAINER_UID), PATRONI, *psql],
             stdin=f"{preamble}{statement.as_string()};\n".encode(),
         )

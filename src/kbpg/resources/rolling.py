@@ -18,7 +18,7 @@ from kbpg.cluster.switchover import switchover
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.lock import to_user_error
-from kbpg.engine.model import Impact, Site, StartFailed
+from kbpg.engine.model import Impact, Runtime, StartFailed
 from kbpg.errors import KbpgError, NotConverged
 from kbpg.resources.parameter_recovery import StartupParameters, unapplied_parameters_fact
 from kbpg.resources.patroni import DynamicConfig, PrimarySettings
@@ -84,66 +84,66 @@ class OneNodeAtATime:
         status = facts.get_or_none(self._node, host)
         return bool(status and status.is_primary)
 
-    def before_change(self, site: Site, impact: Impact) -> None:
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
         """Before a restart, require that all other nodes are healthy, and switch over. Raises `NotConverged`."""
         if impact < Impact.RESTART:
             return
         fact = unapplied_parameters_fact(self._context)
-        rows = site.refresh_facts({site.place: (fact,)}).get_or_none(fact) or ()
+        rows = runtime.refresh_facts({runtime.place: (fact,)}).get_or_none(fact) or ()
         # A rollback is for all nodes, so it must not spread a replica's own values
-        own = node_parameters(self._context.inventory, site.place)
+        own = node_parameters(self._context.inventory, runtime.place)
         self._unapplied = [row for row in rows if row[0] not in own]
         if not self._context.inventory.has_failover:
             return
-        self._require_safe_restart(site)
+        self._require_safe_restart(runtime)
         self._joining = False
-        if self._is_primary(site.facts, site.place):
-            self._prepare_primary_restart(site)
-        elif not is_receiving_wal(site.facts, self._node, site.place):
-            await_rewind(site, site.place)
+        if self._is_primary(runtime.facts, runtime.place):
+            self._prepare_primary_restart(runtime)
+        elif not is_receiving_wal(runtime.facts, self._node, runtime.place):
+            await_rewind(runtime, runtime.place)
 
-    def _require_safe_restart(self, site: Site) -> None:
+    def _require_safe_restart(self, runtime: Runtime) -> None:
         """Wait for as long as all blockers may resolve by themselves. Raises `NotConverged`."""
         began = time.monotonic()
-        joining = CloneAwareTimeout(site, JOIN_DEADLINE) if self._joining else None
+        joining = CloneAwareTimeout(runtime, JOIN_DEADLINE) if self._joining else None
         blockers: list[Problem] = []
 
         def has_expired() -> bool:
             patience = min(problem.kind.settles_within for problem in blockers)
             return joining.has_expired() if joining else time.monotonic() - began >= patience
 
-        for _ in site.poll(each=self._context.db_names, over=has_expired):
-            facts = site.refresh_facts(self._facts_by_db_host())
-            if not (blockers := assess(self._context, facts, self._ask).restart_blockers(site.place)):
+        for _ in runtime.poll(each=self._context.db_names, over=has_expired):
+            facts = runtime.refresh_facts(self._facts_by_db_host())
+            if not (blockers := assess(self._context, facts, self._ask).restart_blockers(runtime.place)):
                 return
         raise NotConverged(
             f"cannot restart this node safely: {'; '.join(map(str, blockers))}",
             hint="repair the other nodes first: kbpg diagnose",
         )
 
-    def _prepare_primary_restart(self, site: Site) -> None:
+    def _prepare_primary_restart(self, runtime: Runtime) -> None:
         """Switch over to another node, so that this one can be restarted."""
-        problems = switchover(site, leaving=site.place, pause_options=self._manner).problems
+        problems = switchover(runtime, leaving=runtime.place, pause_options=self._manner).problems
         for name, problem in problems.items():
-            site.say(f"{name}: {problem}")
+            runtime.say(f"{name}: {problem}")
         self.problems |= problems
 
-    def after_change(self, site: Site, impact: Impact) -> None:
+    def after_change(self, runtime: Runtime, impact: Impact) -> None:
         """After a restart, wait for a healthy cluster; after a start, for the node's member port."""
         if impact < Impact.RESTART:
-            if site.place in self._members:
-                self._wait_for_member_port(site)
+            if runtime.place in self._members:
+                self._wait_for_member_port(runtime)
             return
-        self._wait_until_healthy(site)
+        self._wait_until_healthy(runtime)
 
-    def recover(self, site: Site, error: StartFailed) -> None:
+    def recover(self, runtime: Runtime, error: StartFailed) -> None:
         """Roll back what kept this node from starting, and add the result to `error`."""
         try:
-            if not (undone := self._roll_back(site)):
+            if not (undone := self._roll_back(runtime)):
                 return
             error.detail = (*error.detail, f"rolled back: {', '.join(undone)}")
-            self._wait_until_healthy(site, fail_early=False)
-            self._restart_pending_nodes(site)
+            self._wait_until_healthy(runtime, fail_early=False)
+            self._restart_pending_nodes(runtime)
         except (KbpgError, NotKnown) as problem:
             error.detail = (*error.detail, f"the rollback did not finish: {to_user_error(problem).message}")
             error.hint = "correct the inventory, then run kbpg apply-all"
@@ -151,48 +151,48 @@ class OneNodeAtATime:
             error.detail = (*error.detail, "PostgreSQL is running on every node again")
             error.hint = "correct the value, or prepare the hosts for it"
 
-    def _roll_back(self, site: Site, previous: Mapping[str, Any] | None = None) -> list[str]:
+    def _roll_back(self, runtime: Runtime, previous: Mapping[str, Any] | None = None) -> list[str]:
         """Return what was rolled back."""
         if not self._unapplied:
             return []
-        site.say(f"PostgreSQL did not start on {site.place}: rolling the parameters back on all nodes")
-        return StartupParameters(self._context).roll_back(site, self._unapplied, previous)
+        runtime.say(f"PostgreSQL did not start on {runtime.place}: rolling the parameters back on all nodes")
+        return StartupParameters(self._context).roll_back(runtime, self._unapplied, previous)
 
-    def _restart_pending_nodes(self, site: Site) -> None:
+    def _restart_pending_nodes(self, runtime: Runtime) -> None:
         """Restart the nodes that did start with parameters that have been rolled back."""
         order = RestartOrder(self._context, self._manner)
-        facts = site.refresh_facts(order._facts_by_db_host())
+        facts = runtime.refresh_facts(order._facts_by_db_host())
         names = [name for name in self._context.db_names if name not in self._context.db_names_outside_limit]
         for (place,) in order.plan_batches(dict.fromkeys(names, Impact.RESTART), facts):
             if facts.get(self._node, place).pending_restart:
-                there = site.for_place(place)
+                there = runtime.for_place(place)
                 order.before_change(there, Impact.RESTART)
                 restart_postgresql(there, self._manner)
                 order.after_change(there, Impact.RESTART)
 
-    def _wait_until_healthy(self, site: Site, *, fail_early: bool = True) -> None:
+    def _wait_until_healthy(self, runtime: Runtime, *, fail_early: bool = True) -> None:
         """Raises `NotConverged` on timeout and, with `fail_early`, `StartFailed` if this node does not start."""
         # Replay lag is left to the next restart's check, which knows whether it matters
         ask, problems = replace(self._ask, postgres=None), list[str]()
         wanted = dict.fromkeys(
             self._context.db_names, tuple(f for f in self.facts if f != self._ask.postgres)
         )
-        for _ in site.poll(REJOIN_TIMEOUT, each=self._context.db_names):
-            health = assess(self._context, site.refresh_facts(wanted), ask)
-            problems = [str(problem) for problem in health.blocking_for(site.place, Blocks.OTHER_NODES)]
+        for _ in runtime.poll(REJOIN_TIMEOUT, each=self._context.db_names):
+            health = assess(self._context, runtime.refresh_facts(wanted), ask)
+            problems = [str(problem) for problem in health.blocking_for(runtime.place, Blocks.OTHER_NODES)]
             if not problems:
                 return
             if fail_early:
-                raise_if_start_keeps_failing(site)
+                raise_if_start_keeps_failing(runtime)
         raise NotConverged(
             f"timed out after {REJOIN_TIMEOUT:g} s waiting for the cluster to be healthy: {'; '.join(problems)}"
         )
 
-    def _wait_for_member_port(self, site: Site) -> None:
+    def _wait_for_member_port(self, runtime: Runtime) -> None:
         """A timeout is not an error: the probe that follows reports it, with the node's log."""
         for _ in Poll(LISTEN_DEADLINE, 0.05):
             with suppress(ConnectionError, TimeoutError):
-                site.host.open_tcp(self._store.member_port).close()
+                runtime.host.open_tcp(self._store.member_port).close()
                 return
 
     def _facts_by_db_host(self) -> dict[str, Sequence[Fact[object]]]:
@@ -217,18 +217,18 @@ class OneProxyAtATime:
         alone = [[place] for place in impacts if place not in together]
         return [together, *alone] if together else alone
 
-    def before_change(self, site: Site, impact: Impact) -> None:
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
         """Nothing is required: a proxy that is down may be the one being repaired."""
 
-    def after_change(self, site: Site, impact: Impact) -> None:
+    def after_change(self, runtime: Runtime, impact: Impact) -> None:
         """Wait until the proxy is serving. Raises `StartFailed`."""
         if impact < Impact.RESTART:
             return
-        probe = self._serves(site.place)
+        probe = self._serves(runtime.place)
         try:
-            probe.wait_for_condition(site)
+            probe.wait_for_condition(runtime)
         except NotConverged as error:
-            raise StartFailed(error.message, detail=probe.failure_details(site)) from error
+            raise StartFailed(error.message, detail=probe.failure_details(runtime)) from error
 
 
 class RestartOrder(OneNodeAtATime):
@@ -251,14 +251,14 @@ class RestartOrder(OneNodeAtATime):
         self._leader = PrimarySettings(context)
         self.facts = (*self.facts, *self._leader.facts)
 
-    def before_change(self, site: Site, impact: Impact) -> None:
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
         """Raises `Refused` instead of stopping a node that is known not to start again."""
-        if (status := site.facts.get_or_none(self._node)) and status.is_running:
-            require_startable(site, [site.place], {})
-        super().before_change(site, impact)
+        if (status := runtime.facts.get_or_none(self._node)) and status.is_running:
+            require_startable(runtime, [runtime.place], {})
+        super().before_change(runtime, impact)
 
-    def _roll_back(self, site: Site, previous: Mapping[str, Any] | None = None) -> list[str]:
-        return super()._roll_back(site, self._config.replaced if self._config else previous)
+    def _roll_back(self, runtime: Runtime, previous: Mapping[str, Any] | None = None) -> list[str]:
+        return super()._roll_back(runtime, self._config.replaced if self._config else previous)
 
     def plan_batches(self, impacts: Mapping[str, Impact], facts: Facts) -> Sequence[Sequence[str]]:
         """Return the hosts one by one; a host may appear twice."""
@@ -269,13 +269,13 @@ class RestartOrder(OneNodeAtATime):
         replicas = [wave for wave in order if wave not in leader]
         return [*(replicas if shift.grows else []), *leader, *replicas]
 
-    def _prepare_primary_restart(self, site: Site) -> None:
+    def _prepare_primary_restart(self, runtime: Runtime) -> None:
         """Announce a restart in place, or switch over and wait for the old primary to stream: demotion takes time."""
-        shrinks = sorted(self._leader.pending_limit_changes(site.facts).shrinks)
+        shrinks = sorted(self._leader.pending_limit_changes(runtime.facts).shrinks)
         if shrinks:
-            site.say(
-                f"restarting the primary {site.place} without a switchover to lower {', '.join(shrinks)}"
+            runtime.say(
+                f"restarting the primary {runtime.place} without a switchover to lower {', '.join(shrinks)}"
             )
             return
-        super()._prepare_primary_restart(site)
-        self._wait_until_healthy(site)
+        super()._prepare_primary_restart(runtime)
+        self._wait_until_healthy(runtime)

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kbpg.engine.facts import Facts, ShellFact
-from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
+from kbpg.engine.model import ABSENT, Change, Resource, Runtime, State, Want
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.resources.firewall import RulesFact
@@ -34,35 +34,35 @@ _APT = (
 )
 
 
-def install_packages(site: Site, packages: Sequence[str]) -> None:
+def install_packages(runtime: Runtime, packages: Sequence[str]) -> None:
     """Install packages from the host's own sources, skipping optional ones that its release does not have.
 
     Raises `CommandFailed`, after waiting up to 300 s for another apt process to finish.
     """
-    _run_apt_get(site, "update")
-    known = site.host.run(["apt-cache", "search", "--names-only", "^(" + "|".join(packages) + ")$"]).stdout
+    _run_apt_get(runtime, "update")
+    known = runtime.host.run(["apt-cache", "search", "--names-only", "^(" + "|".join(packages) + ")$"]).stdout
     there = {line.split(" ", 1)[0] for line in known.splitlines()}
     # The first package is required: if the release lacks it, let apt-get report that.
     wanted = [name for name in packages if name in there or name == packages[0]]
-    _run_apt_get(site, "install", "--no-install-recommends", *wanted)
+    _run_apt_get(runtime, "install", "--no-install-recommends", *wanted)
 
 
-def upgrade_packages(site: Site) -> None:
+def upgrade_packages(runtime: Runtime) -> None:
     """Upgrade all packages, new kernels included; none is removed. Raises `CommandFailed`."""
-    _run_apt_get(site, "update")
-    _run_apt_get(site, "upgrade", "--with-new-pkgs", timeout=UPGRADE_TIMEOUT)
+    _run_apt_get(runtime, "update")
+    _run_apt_get(runtime, "upgrade", "--with-new-pkgs", timeout=UPGRADE_TIMEOUT)
 
 
-def _run_apt_get(site: Site, *words: str, timeout: float = APT_TIMEOUT) -> None:
+def _run_apt_get(runtime: Runtime, *words: str, timeout: float = APT_TIMEOUT) -> None:
     argv = [*_APT, *words]
     for _ in Poll(LOCK_DEADLINE, INTERVAL):
-        output = site.host.run(argv, timeout=timeout, check=False)
+        output = runtime.host.run(argv, timeout=timeout, check=False)
         if output.ok:
             return
         if not is_apt_lock_error(output):
             break
     said = output.stderr or output.stdout
-    raise CommandFailed(site.place, f"apt-get {' '.join(words)}", output.status, said)
+    raise CommandFailed(runtime.place, f"apt-get {' '.join(words)}", output.status, said)
 
 
 def is_apt_lock_error(output: Output) -> bool:
@@ -70,14 +70,14 @@ def is_apt_lock_error(output: Output) -> bool:
     return "Could not get lock" in output.stderr or "Unable to lock" in output.stderr
 
 
-def start_service(site: Site, service: str, answers: str, *, deadline: float = START_DEADLINE) -> None:
+def start_service(runtime: Runtime, service: str, answers: str, *, deadline: float = START_DEADLINE) -> None:
     """Start and enable a service, and wait until the shell command `answers` succeeds.
 
     Raises `NotConverged` after `deadline` seconds, with the command's output and the service's log.
     """
-    systemd = site.host.run(["test", "-d", "/run/systemd/system"], check=False).ok
+    systemd = runtime.host.run(["test", "-d", "/run/systemd/system"], check=False).ok
     argv = ["systemctl", "enable", "--now", service] if systemd else ["service", service, "start"]
-    started = site.host.run(argv, check=False)
+    started = runtime.host.run(argv, check=False)
     # Poll on the host: one round trip and one journal entry
     wait = (
         "n=0; until said=$({} 2>&1); do n=$((n+1)); "
@@ -85,7 +85,7 @@ def start_service(site: Site, service: str, answers: str, *, deadline: float = S
     )
     argument = str(int(deadline * 2))
     waiting = ["sh", "-c", wait.format(answers), "wait", argument]
-    output = site.host.run(waiting, timeout=deadline * 2 + 30, check=False)
+    output = runtime.host.run(waiting, timeout=deadline * 2 + 30, check=False)
     if output.ok:
         return
     log = (
@@ -93,7 +93,7 @@ def start_service(site: Site, service: str, answers: str, *, deadline: float = S
         if systemd
         else ["tail", "-n", "5", f"/var/log/{service}.log"]
     )
-    told = [each.stdout + each.stderr for each in (started, output, site.host.run(log, check=False))]
+    told = [each.stdout + each.stderr for each in (started, output, runtime.host.run(log, check=False))]
     raise NotConverged(
         f"{service} was installed, but did not respond within {deadline:g} s",
         detail=[line for text in told for line in text.strip().splitlines()],
@@ -127,17 +127,17 @@ class Docker(Resource):
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return ["install docker.io" if change.have is ABSENT else "install apparmor, which this Docker needs"]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Install Docker and wait for the daemon. The client is a separate package since Debian 13."""
         if change.have is ABSENT:
-            site.say("installing Docker")
-            system = read_system_info(site)
+            runtime.say("installing Docker")
+            system = read_system_info(runtime)
             more = ["apparmor"] if system and not system.apparmor else []
-            install_packages(site, ["docker.io", "docker-cli", *more])
-            start_service(site, "docker", "docker version")
+            install_packages(runtime, ["docker.io", "docker-cli", *more])
+            start_service(runtime, "docker", "docker version")
         else:
-            site.say("installing AppArmor")
-            install_packages(site, ["apparmor"])
+            runtime.say("installing AppArmor")
+            install_packages(runtime, ["apparmor"])
 
 
 class DockerAtBoot(Resource):
@@ -152,9 +152,9 @@ class DockerAtBoot(Resource):
     def have(self, facts: Facts) -> Want:
         return {"at boot": "disabled" if facts.get(SystemFact()).docker_disabled else "enabled"}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Enable the unit; nothing is restarted."""
-        site.host.run(["systemctl", "enable", "docker.service"])
+        runtime.host.run(["systemctl", "enable", "docker.service"])
 
 
 class TimeService(Resource):
@@ -172,10 +172,10 @@ class TimeService(Resource):
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return ["install and start chrony"]
 
-    def fix(self, site: Site, change: Change) -> None:
-        site.say("installing chrony")
-        install_packages(site, ["chrony"])
-        start_service(site, "chrony", "chronyc -n tracking")
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        runtime.say("installing chrony")
+        install_packages(runtime, ["chrony"])
+        start_service(runtime, "chrony", "chronyc -n tracking")
 
 
 class Nftables(Resource):
@@ -193,9 +193,9 @@ class Nftables(Resource):
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return ["install nftables"]
 
-    def fix(self, site: Site, change: Change) -> None:
-        site.say("installing nftables")
-        install_packages(site, ["nftables"])
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        runtime.say("installing nftables")
+        install_packages(runtime, ["nftables"])
 
 
 # --- Kernel settings: set in /proc/sys, and saved in a file for the next boot ---
@@ -288,9 +288,9 @@ class Sysctls(Resource):
     def have(self, facts: Facts) -> Want:
         return dict(facts.get(self._fact))
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Write directly to /proc/sys, since `sysctl` may not be installed."""
         wanted: State = change.want if isinstance(change.want, Mapping) else {}
         for name in change.changed_keys():
             path = "/proc/sys/" + name.replace(".", "/")
-            site.host.run(["tee", path], stdin=f"{wanted[name]}\n".encode())
+            runtime.host.run(["tee", path], stdin=f"{wanted[name]}\n".encode())

@@ -17,7 +17,7 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown, ShellFact
-from kbpg.engine.model import ABSENT, Change, Impact, Site, Undo, Want
+from kbpg.engine.model import ABSENT, Change, Impact, Runtime, Undo, Want
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
 from kbpg.resources.files import File
@@ -115,10 +115,10 @@ class AuthUserEntry(File):
         content = "matches" if same else "differs"
         return {"content": content, "owner": found.owner, "mode": f"{found.mode:04o}"}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Write the file. Raises `NotConverged` if the verifiers cannot be read from the primary."""
         try:
-            super().fix(site, change)
+            super().fix(runtime, change)
         except NotKnown as reason:
             raise NotConverged(f"could not write {self.path}: {reason.reason}", hint="kbpg status") from None
 
@@ -183,20 +183,20 @@ class UserlistVerifiers(AuthUserEntry):
         same = listed.others == content_digest(self._render_verifier_lines(facts), secret=True)
         return {"verifiers": "match" if same else "differ"}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Write the file and reload PgBouncer, then restore the marker, which the write removes, if there was one."""
-        before = site.refresh_facts({site.place: (self._loaded, PROXY_CONTAINERS)})
-        super().fix(site, change)
+        before = runtime.refresh_facts({runtime.place: (self._loaded, PROXY_CONTAINERS)})
+        super().fix(runtime, change)
         if not is_container_running(before.get(PROXY_CONTAINERS), PGBOUNCER):
             return
-        _reload_pgbouncer(site)
+        _reload_pgbouncer(runtime)
         loaded = before.get(self._loaded)
         if loaded is not None and loaded.text is not None:
-            site.host.write(self._loaded.path, loaded.text.encode(), owner=loaded.owner, mode=loaded.mode)
+            runtime.host.write(self._loaded.path, loaded.text.encode(), owner=loaded.owner, mode=loaded.mode)
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         return _reload_pgbouncer
 
 
-def _reload_pgbouncer(site: Site) -> None:
-    site.host.run(signal_container_command(PGBOUNCER, "HUP"))
+def _reload_pgbouncer(runtime: Runtime) -> None:
+    runtime.host.run(signal_container_command(PGBOUNCER, "HUP"))

@@ -14,7 +14,7 @@ from typing import Any
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import ABSENT, Change, Site, Want
+from kbpg.engine.model import ABSENT, Change, Runtime, Want
 from kbpg.errors import HostError
 from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RowsFact
@@ -86,15 +86,15 @@ class RecordedVersions(PrimaryResource):
         noted = parse_versions(self.on_primary(facts, self._fact)).noted
         return _versions_state(noted[-1]) if noted else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Append the running versions to the history. Raises `HostError`."""
         from psycopg.sql import SQL, Identifier, Literal
 
-        found = parse_versions(self.query_primary(site, self._fact))
+        found = parse_versions(self.query_primary(runtime, self._fact))
         text = " ".join([found.cluster, *(each.serialize() for each in (*found.noted, found.now))])
         name = SQL(".").join(map(Identifier, HISTORY_SETTING.split(".")))
         self.execute(
-            site,
+            runtime,
             SQL("SET synchronous_commit = local"),  # no replica may be there to wait for
             SQL("ALTER DATABASE postgres SET {} = {}").format(name, Literal(text)),
         )
@@ -118,10 +118,10 @@ class VersionsRecordedBeforeUpdate(RecordedVersions):
         except NotKnown:
             return {}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Ignore a failed write, for example on a full disk: it must not prevent repairing the nodes."""
         try:
-            super().fix(site, change)
+            super().fix(runtime, change)
         except (HostError, NotKnown):
             self._given_up = True
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError
 from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script, parallel_map
@@ -85,20 +85,20 @@ def read_wal_position(context: Context, host: Writer) -> WalPosition | str:
         return f"could not read its WAL position: {str(error).splitlines()[0]}"
 
 
-def read_wal_positions(site: Site) -> dict[str, WalPosition | str]:
+def read_wal_positions(runtime: Runtime) -> dict[str, WalPosition | str]:
     """Return each node's WAL position, or why it is unknown. May take minutes (`TIMEOUT`)."""
-    data = DataFact(host_paths(site.context).data_mount)
-    facts = site.refresh_facts(dict.fromkeys(site.context.db_names, (data,)))
+    data = DataFact(host_paths(runtime.context).data_mount)
+    facts = runtime.refresh_facts(dict.fromkeys(runtime.context.db_names, (data,)))
 
     def read_host_position(name: str) -> WalPosition | str:
-        if name not in site.hosts:
+        if name not in runtime.hosts:
             return "host is unreachable"
         found = facts.get_or_none(data, name)
         if found is not None and not found.present:
             return NO_DATA
-        return read_wal_position(site.context, site.hosts[name])
+        return read_wal_position(runtime.context, runtime.hosts[name])
 
-    names = site.context.db_names
+    names = runtime.context.db_names
     return dict(zip(names, parallel_map(read_host_position, names), strict=True))
 
 

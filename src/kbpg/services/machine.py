@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kbpg.engine.facts import CallFact, Facts, NotKnown, ShellFact
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.hosts.host import Output, Reader
 from kbpg.local import load_host_script
 from kbpg.services.data_directory import parse_json_object
@@ -156,10 +156,12 @@ def cpu_architecture(facts: Facts, host: str) -> str:
     return ARCHITECTURES.get(system.machine, "") if system else ""
 
 
-def read_system_info(site: Site) -> System | None:
+def read_system_info(runtime: Runtime) -> System | None:
     """Return the `System` of the site's host, reading it again if it is not cached; None if it cannot be read."""
     fact = SystemFact()
-    return site.facts.get_or_none(fact) or site.refresh_facts({site.place: (fact,)}).get_or_none(fact)
+    return runtime.facts.get_or_none(fact) or runtime.refresh_facts({runtime.place: (fact,)}).get_or_none(
+        fact
+    )
 
 
 def _parse_docker_daemon(said: dict[str, str], info: dict[str, Any]) -> DockerDaemon:

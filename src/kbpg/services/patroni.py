@@ -129,7 +129,7 @@ STALLS = {
 
 
 @dataclass(frozen=True)
-class Progress:
+class ProbeReport:
     """What a node's probes report (node/monitor.py). `stall` is a key of `STALLS`, or "".
 
     `no_failover` is why a stalled primary does not fence itself, and `fenced` why it has. `delay` is the seconds by
@@ -182,7 +182,7 @@ class NodeStatus:
     name: str = ""
     started: str = ""
     failsafe: bool = False
-    progress: Progress = Progress()
+    progress: ProbeReport = ProbeReport()
     replay_paused: bool = False
     received_lsn: int = 0
 
@@ -247,8 +247,8 @@ class NodeFact(RestFact[NodeStatus]):
             failsafe=bool(body.get("failsafe_mode_is_active")),
             replay_paused=bool(body.get("xlog", {}).get("paused")),
             received_lsn=int(body.get("xlog", {}).get("received_location") or 0),
-            progress=Progress(
-                **{k: v for k, v in body.get("kbpg", {}).items() if k in Progress.__annotations__}
+            progress=ProbeReport(
+                **{k: v for k, v in body.get("kbpg", {}).items() if k in ProbeReport.__annotations__}
             ),
         )
 

@@ -38,7 +38,7 @@ from kbpg.services.state_file import RAFT_REBUILD_STATE
 from kbpg.wait import Poll
 
 if TYPE_CHECKING:
-    from kbpg.engine.model import Site
+    from kbpg.engine.model import Runtime
 
 
 # --- The state file of a Raft rebuild ---
@@ -49,20 +49,20 @@ def rebuild_start_time(note: FileState | None) -> str:
     return str(parse_json_object(note.text).get("id") or "") if note else ""
 
 
-def require_no_unfinished_rebuild(site: Site, host: str) -> None:
+def require_no_unfinished_rebuild(runtime: Runtime, host: str) -> None:
     """Raise `Refused` if a rebuild is unfinished, because Patroni on `host` must not be started then.
 
     A state file on any db host counts, since it may be the only one left (`operations/raft.py`). Raises `HostError`
     if `host` itself cannot be checked.
     """
-    facts = site.refresh_facts(RAFT_REBUILD_STATE.facts_by_host(site.context))
-    if left := RAFT_REBUILD_STATE.hosts_having(site.context, facts):
+    facts = runtime.refresh_facts(RAFT_REBUILD_STATE.facts_by_host(runtime.context))
+    if left := RAFT_REBUILD_STATE.hosts_having(runtime.context, facts):
         raise Refused(
             f"cannot start Patroni on {host}: a Raft rebuild is unfinished (state file on {', '.join(left)})",
             hint="kbpg consensus rebuild",
         )
     try:
-        facts.get(RAFT_REBUILD_STATE.fact(site.context), host)
+        facts.get(RAFT_REBUILD_STATE.fact(runtime.context), host)
     except NotKnown as silence:
         raise HostError(host, silence.reason, hint="kbpg diagnose") from None
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script
@@ -42,25 +42,25 @@ setsid timeout 900 nice -n 19 sh -c "$@" >/dev/null 2>&1 </dev/null &
 
 
 @contextlib.contextmanager
-def remove_container_keeping_log(site: Site, container: str, seconds: int) -> Iterator[None]:
+def remove_container_keeping_log(runtime: Runtime, container: str, seconds: int) -> Iterator[None]:
     """Stop and rename a container before the block, and save its log afterwards, even if the block raises.
 
     The container gets `seconds` to stop cleanly, and its data is kept. Raises `HostError` if it could not be removed.
     """
     script = ["sh", "-c", _STOP_AND_RENAME, "kbpg-take-away", container, str(seconds)]
-    site.host.run(script, timeout=seconds + 30)
+    runtime.host.run(script, timeout=seconds + 30)
     try:
         yield
     finally:
         # An unreachable host is reported elsewhere
         with contextlib.suppress(HostError):
             words = (
-                host_paths(site.context).saved_logs_dir,
+                host_paths(runtime.context).saved_logs_dir,
                 str(MAX_TOTAL_BYTES),
                 str(MIN_FREE_BYTES),
                 str(MAX_LINES),
             )
-            site.host.run(
+            runtime.host.run(
                 ["sh", "-c", _RUN_IN_BACKGROUND, "kbpg-pack-logs", _SAVE_LOGS, "kbpg-pack-logs", *words],
                 check=False,
             )

@@ -8,9 +8,8 @@ from dataclasses import asdict, dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
-from kbpg.inventory.topology import SiteRole as SiteRole
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.state_file import StateFile
 
@@ -54,24 +53,26 @@ def pending_changes(context: Context, facts: Facts) -> list[SharedChange]:
     return list(dict.fromkeys(found))
 
 
-def read_pending_changes(site: Site) -> list[SharedChange]:
-    return pending_changes(site.context, PENDING_STATE.read_all(site))
+def read_pending_changes(runtime: Runtime) -> list[SharedChange]:
+    return pending_changes(runtime.context, PENDING_STATE.read_all(runtime))
 
 
-def record_pending(site: Site, change: SharedChange) -> list[HostError]:
+def record_pending(runtime: Runtime, change: SharedChange) -> list[HostError]:
     """Add it on the connected db hosts, and return the errors of those that could not store it."""
-    return _save(site, dict.fromkeys((*read_pending_changes(site), change)))
+    return _save(runtime, dict.fromkeys((*read_pending_changes(runtime), change)))
 
 
-def clear_pending(site: Site, finished: SharedChange) -> list[HostError]:
-    found = read_pending_changes(site)
+def clear_pending(runtime: Runtime, finished: SharedChange) -> list[HostError]:
+    found = read_pending_changes(runtime)
     left = [each for each in found if not each.is_included_in(finished)]
-    return _save(site, left) if left != found else []
+    return _save(runtime, left) if left != found else []
 
 
-def _save(site: Site, changes: Iterable[SharedChange]) -> list[HostError]:
-    names = [name for name in site.context.db_names if name in site.hosts]
-    return PENDING_STATE.save(site, names, {"changes": [_to_json(each) for each in changes]}, optional=names)
+def _save(runtime: Runtime, changes: Iterable[SharedChange]) -> list[HostError]:
+    names = [name for name in runtime.context.db_names if name in runtime.hosts]
+    return PENDING_STATE.save(
+        runtime, names, {"changes": [_to_json(each) for each in changes]}, optional=names
+    )
 
 
 def _to_json(change: SharedChange) -> dict[str, object]:

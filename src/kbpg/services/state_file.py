@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactsByHost
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
 from kbpg.services.files import FileFact
@@ -34,10 +34,10 @@ class StateFile:
             context.proxy_names if self.on_proxies else context.db_names, (self.fact(context),)
         )
 
-    def read_all(self, site: Site) -> Facts:
+    def read_all(self, runtime: Runtime) -> Facts:
         """Read the file on every connected host that may have it."""
-        wanted = self.facts_by_host(site.context)
-        return site.refresh_facts({name: wanted[name] for name in wanted if name in site.hosts})
+        wanted = self.facts_by_host(runtime.context)
+        return runtime.refresh_facts({name: wanted[name] for name in wanted if name in runtime.hosts})
 
     def hosts_having(self, context: Context, facts: Facts) -> list[str]:
         """Return the hosts that are known to have the file."""
@@ -51,30 +51,35 @@ class StateFile:
         host.run(["rm", "-f", self.path(context)])
 
     def save(
-        self, site: Site, names: Iterable[str], state: Mapping[str, object], *, optional: Collection[str] = ()
+        self,
+        runtime: Runtime,
+        names: Iterable[str],
+        state: Mapping[str, object],
+        *,
+        optional: Collection[str] = (),
     ) -> list[HostError]:
         """Write JSON on these hosts, in order. Raises `HostError`, but returns the errors of `optional` hosts."""
         errors = []
         for name in names:
             try:
-                self.write(site.context, _connected_host(site, name), json.dumps(state) + "\n")
+                self.write(runtime.context, _connected_host(runtime, name), json.dumps(state) + "\n")
             except HostError as error:
                 if name not in optional:
                     raise
                 errors.append(error)
         return errors
 
-    def clear(self, site: Site, names: Iterable[str], *, optional: Collection[str] = ()) -> None:
+    def clear(self, runtime: Runtime, names: Iterable[str], *, optional: Collection[str] = ()) -> None:
         """Remove the file from these hosts, in order. Raises `HostError`, except for the `optional` hosts."""
         for name in names:
             with suppress(HostError) if name in optional else nullcontext():
-                self.remove(site.context, _connected_host(site, name))
+                self.remove(runtime.context, _connected_host(runtime, name))
 
 
-def _connected_host(site: Site, name: str) -> Writer:
-    if name not in site.hosts:
+def _connected_host(runtime: Runtime, name: str) -> Writer:
+    if name not in runtime.hosts:
         raise HostError(name, "is unreachable")
-    return site.hosts[name]
+    return runtime.hosts[name]
 
 
 RESTORE_STATE = StateFile("restore.json")

@@ -133,7 +133,7 @@ def open_session(
         if needs.takes_lock:
             finish_unfinished_work(serving, files.unfinished, interrupted)
             if context.sibling:  # an interrupted cutover may have ended either way
-                upgrade_state = opening.make_site().refresh_facts(UPGRADE_STATE.facts_by_host(installed))
+                upgrade_state = opening.make_runtime().refresh_facts(UPGRADE_STATE.facts_by_host(installed))
                 context = serving_context(installed, upgrade_state)
 
         session = Session(

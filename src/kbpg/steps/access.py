@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Resource, Site, Stage, Want, on_each
+from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Resource, Runtime, Stage, Want, on_each
 from kbpg.inventory.access_rules import pooler_only_roles, restricted_roles
 from kbpg.resources.access import AccessLimits, ImageSupportsLdap, PgHbaWritten, PoolerCanPresentCertificate
 from kbpg.resources.locked_roles import LockedRoles
@@ -73,15 +73,15 @@ class PoolerPresentsCertificate(Resource):
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RELOAD
 
-    def fix(self, site: Site, change: Change) -> None:
-        context = site.context
-        ini = site.facts.get(self._ini)
-        bundle = own_certificate_file(context, context.inventory.host(site.place))
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        context = runtime.context
+        ini = runtime.facts.get(self._ini)
+        bundle = own_certificate_file(context, context.inventory.host(runtime.place))
         text = (ini and ini.text) or ""
-        site.host.write(bundle.path, bundle.desired_content(site.facts), owner=OWNER, mode=bundle.mode)
+        runtime.host.write(bundle.path, bundle.desired_content(runtime.facts), owner=OWNER, mode=bundle.mode)
         if CERTIFICATE_SETTING not in text:
             text = text.replace(
                 "\n[pgbouncer]\n", f"\n[pgbouncer]\n{render('pgbouncer/own_certificate.ini.j2')}", 1
             )
-            site.host.write(self._ini.path, text.encode(), owner=OWNER, mode=0o600)
-        reload_while_paused(site, lambda: pgbouncer.run_console_command(context, site.host, "RELOAD"))
+            runtime.host.write(self._ini.path, text.encode(), owner=OWNER, mode=0o600)
+        reload_while_paused(runtime, lambda: pgbouncer.run_console_command(context, runtime.host, "RELOAD"))

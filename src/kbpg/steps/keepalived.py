@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Site, Stage, State, on_each
+from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, Placed, Runtime, Stage, State, on_each
 from kbpg.inventory.hosts import Host
 from kbpg.resources.container import (
     Container,
@@ -121,10 +121,10 @@ def _resources(context: Context, host: Host, address: str) -> _ProxyResources:
     )
 
 
-def _reload(site: Site) -> None:
+def _reload(runtime: Runtime) -> None:
     """Reload; the address stays where it is. A stopped keepalived is started by the next stage."""
-    if is_container_running(site.facts.get_or_none(KEEPALIVED_CONTAINER), KEEPALIVED):
-        site.host.run(signal_container_command(KEEPALIVED, "HUP"))
+    if is_container_running(runtime.facts.get_or_none(KEEPALIVED_CONTAINER), KEEPALIVED):
+        runtime.host.run(signal_container_command(KEEPALIVED, "HUP"))
 
 
 class KeepalivedRemoved(RemovedContainers):
@@ -141,10 +141,10 @@ class KeepalivedRemoved(RemovedContainers):
     def diff(self, change: Change, facts: Facts) -> list[str]:
         return ["remove: clients can no longer connect to the virtual IP address"]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Stop it first: a killed keepalived would leave the address on the interface."""
-        site.host.run(["docker", "stop", KEEPALIVED], timeout=STOP_TIMEOUT + 30, check=False)
-        super().fix(site, change)
+        runtime.host.run(["docker", "stop", KEEPALIVED], timeout=STOP_TIMEOUT + 30, check=False)
+        super().fix(runtime, change)
 
 
 def _one_holder_probe(context: Context, address: str) -> Probe:
@@ -157,10 +157,10 @@ def _one_holder_probe(context: Context, address: str) -> Probe:
                 facts.get(AddressesFact(), name)
         return {"proxies with the address": len(found)}
 
-    def collect_logs(site: Site) -> list[str]:
+    def collect_logs(runtime: Runtime) -> list[str]:
         hint = "every proxy takes the address if a firewall blocks VRRP (IP protocol 112) between them"
-        logs = [f"{name}: {line}" for name in names for line in read_log_tail(site, KEEPALIVED, name)]
-        return [*logs, *[hint] * (len(holders(context, site.facts)) > 1)]
+        logs = [f"{name}: {line}" for name in names for line in read_log_tail(runtime, KEEPALIVED, name)]
+        return [*logs, *[hint] * (len(holders(context, runtime.facts)) > 1)]
 
     return Probe(
         f"one proxy has {address}",
@@ -186,5 +186,7 @@ def _reachable_probe(context: Context, address: str) -> Probe:
         read_state,
         [(name, fact) for name in names],
         deadline=ELECTION_DEADLINE,
-        evidence_of=lambda site: ["most cloud networks need a load balancer instead: see docs/virtual-ip.md"],
+        evidence_of=lambda runtime: [
+            "most cloud networks need a load balancer instead: see docs/virtual-ip.md"
+        ],
     )

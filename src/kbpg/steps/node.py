@@ -18,7 +18,7 @@ from kbpg.credentials.certificate_store import CA_FILE, LeafCertificate
 from kbpg.credentials.certificates import common_name, load_user_leaf, parse_certificates
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, NotKnown
-from kbpg.engine.model import Change, Impact, Placed, Site, State, Undo
+from kbpg.engine.model import Change, Impact, Placed, Runtime, State, Undo
 from kbpg.errors import CredentialsError, HostError
 from kbpg.hosts import rest
 from kbpg.hosts.trust import BUNDLE, CERTIFICATE, KEY, TLS_DIRECTORY, certificate_directory
@@ -189,12 +189,12 @@ def cluster_healthy_probe(context: Context) -> Probe:
             [f"{streaming}; {', '.join(missing)} {is_or_are(missing)} excluded by --host"] if missing else []
         )
 
-    def collect_node_logs(site: Site) -> list[str]:
+    def collect_node_logs(runtime: Runtime) -> list[str]:
         lines = []
         for name in names:
-            found = site.facts.get_or_none(node, name)
+            found = runtime.facts.get_or_none(node, name)
             shown = f"{found.role}, {found.state}" if found else "Patroni is not responding"
-            lines += [f"{name}: {shown}", *(f"  {line}" for line in read_log_tail(site, PATRONI, name))]
+            lines += [f"{name}: {shown}", *(f"  {line}" for line in read_log_tail(runtime, PATRONI, name))]
         return lines
 
     title = f"1 leader, {len(names) - 1} streaming"
@@ -249,13 +249,16 @@ class NodeContainer(Container):
         impact = super().impact(change, facts)
         return impact if impact < Impact.RESTART else restart_impact(facts, self._node)
 
-    def fix(self, site: Site, change: Change) -> None:
-        if site.context.inventory.has_failover or self.impact(change, site.facts) is not Impact.SWITCHOVER:
-            super().fix(site, change)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        if (
+            runtime.context.inventory.has_failover
+            or self.impact(change, runtime.facts) is not Impact.SWITCHOVER
+        ):
+            super().fix(runtime, change)
         else:
-            restart_primary_in_place(site, partial(super().fix, site, change))
+            restart_primary_in_place(runtime, partial(super().fix, runtime, change))
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
         """Do not roll back: during a write outage, do not restart a node that may be needed to end it."""
         return None
 
@@ -462,7 +465,7 @@ def _startup_settings_digest(context: Context, host: Host) -> str:
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()[:12]
 
 
-def _reload_patroni(context: Context, site: Site) -> None:
+def _reload_patroni(context: Context, runtime: Runtime) -> None:
     """Make Patroni reload its files. Raises `HostError`, with its log if it is not responding.
 
     A starting Patroni does not respond until it has a quorum, which may need the other nodes. It has already read
@@ -471,25 +474,26 @@ def _reload_patroni(context: Context, site: Site) -> None:
     tini, the container's PID 1, forwards.
     """
     try:
-        request_patroni_change(context, site.host, "POST", "/reload", {})
+        request_patroni_change(context, runtime.host, "POST", "/reload", {})
     except PatroniUnauthorized:
-        site.host.run(signal_container_command(PATRONI, "HUP"))
+        runtime.host.run(signal_container_command(PATRONI, "HUP"))
     except HostError as error:
         if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-            site.host.run(signal_container_command(PATRONI, "HUP"))
+            runtime.host.run(signal_container_command(PATRONI, "HUP"))
         elif isinstance(error.__cause__, OSError) and (
-            _started_after_files_written(context, site) or site.host.run(IS_START_DELAYED, check=False).ok
+            _started_after_files_written(context, runtime)
+            or runtime.host.run(IS_START_DELAYED, check=False).ok
         ):
             return
         else:
-            error.detail = (*error.detail, *read_log_tail(site, PATRONI))
+            error.detail = (*error.detail, *read_log_tail(runtime, PATRONI))
             raise
     # Patroni reloads PostgreSQL only if its settings have changed, not for a renewed certificate
-    site.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
-    _wait_for_rest_tls(context, site)
+    runtime.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
+    _wait_for_rest_tls(context, runtime)
 
 
-def _reload_after_rollback(context: Context, site: Site) -> None:
+def _reload_after_rollback(context: Context, runtime: Runtime) -> None:
     """Make Patroni and PostgreSQL reload the rolled-back files, including the certificate. Raises `HostError`.
 
     This uses a signal, because Patroni may have a different password by now. It loads a certificate only in a cycle
@@ -497,22 +501,22 @@ def _reload_after_rollback(context: Context, site: Site) -> None:
     """
     port = context.inventory.ports.patroni
     path = f"{host_paths(context).patroni_dir}/tls/{CERTIFICATE}"
-    wanted = "".join(site.host.run(["cat", path]).stdout.split())
+    wanted = "".join(runtime.host.run(["cat", path]).stdout.split())
     one_round = context.inventory.timers.loop_wait + HA_LOOP_MARGIN
 
     def presents_certificate() -> bool:
-        shown = rest.fetch_server_certificate(site.host, port)
+        shown = rest.fetch_server_certificate(runtime.host, port)
         return shown is None or "".join(shown.split()) in wanted
 
-    site.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
+    runtime.host.run(["docker", "exec", PATRONI, "sh", "-c", RELOAD_POSTGRESQL])
     for _ in Poll(3 * one_round + TLS_MARGIN, 0):
-        site.host.run(signal_container_command(PATRONI, "HUP"))
+        runtime.host.run(signal_container_command(PATRONI, "HUP"))
         if Poll(one_round, 0.2).until(presents_certificate, OSError):
             return
-    raise HostError(site.place, "Patroni's REST API did not reload its previous certificate")
+    raise HostError(runtime.place, "Patroni's REST API did not reload its previous certificate")
 
 
-def _wait_for_rest_tls(context: Context, site: Site) -> None:
+def _wait_for_rest_tls(context: Context, runtime: Runtime) -> None:
     """Wait until the REST API applies its TLS settings, in Patroni's next HA loop cycle. Raises `HostError`.
 
     Also wait for a new certificate: Patroni closes its port to load it, and requests fail meanwhile. It does not load
@@ -524,7 +528,9 @@ def _wait_for_rest_tls(context: Context, site: Site) -> None:
     for _ in Poll(2 * one_round + TLS_MARGIN, 0.2):
         try:
             problem = _describe_stale_tls(
-                context, site.place, rest.fetch_server_certificate(site.host, context.inventory.ports.patroni)
+                context,
+                runtime.place,
+                rest.fetch_server_certificate(runtime.host, context.inventory.ports.patroni),
             )
             if not problem:
                 return
@@ -534,9 +540,9 @@ def _wait_for_rest_tls(context: Context, site: Site) -> None:
             problem = str(error) or type(error).__name__
         now = time.monotonic()
         if problem == STALE_CERTIFICATE and now - asked > one_round:
-            site.host.run(signal_container_command(PATRONI, "HUP"))
+            runtime.host.run(signal_container_command(PATRONI, "HUP"))
             asked = now
-    raise HostError(site.place, f"Patroni's REST API did not apply its new settings: {problem}")
+    raise HostError(runtime.place, f"Patroni's REST API did not apply its new settings: {problem}")
 
 
 def _describe_stale_tls(context: Context, host: str, shown: str | None) -> str:
@@ -547,9 +553,9 @@ def _describe_stale_tls(context: Context, host: str, shown: str | None) -> str:
     return "" if not shown or "".join(shown.split()) in own else STALE_CERTIFICATE
 
 
-def _started_after_files_written(context: Context, site: Site) -> bool:
+def _started_after_files_written(context: Context, runtime: Runtime) -> bool:
     """Return whether the container was started after its files were written, by the host's own clock."""
-    paths = [file.path for file in patroni_file_resources(context, context.inventory.host(site.place))]
-    written = site.host.run(["stat", "-c", "%.Y", *paths]).stdout.split()
-    started = str(site.facts.get(DB_CONTAINERS)[PATRONI]["State"]["StartedAt"])
+    paths = [file.path for file in patroni_file_resources(context, context.inventory.host(runtime.place))]
+    written = runtime.host.run(["stat", "-c", "%.Y", *paths]).stdout.split()
+    started = str(runtime.facts.get(DB_CONTAINERS)[PATRONI]["State"]["StartedAt"])
     return datetime.fromisoformat(started).timestamp() > max(map(float, written))

@@ -18,7 +18,7 @@ from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.credentials.model import NO_EXTRA_SECRETS, ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, LocalFact
-from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Requirement, Resource, Site, Stage, Want
+from kbpg.engine.model import ABSENT, CONTROLLER, Change, Placed, Requirement, Resource, Runtime, Stage, Want
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.types import CA
 from kbpg.resources.files import DirectoryFact
@@ -132,9 +132,9 @@ class PkiFiles(Resource):
             for state in ("missing", "outdated")
         }
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Write the missing and outdated files."""
-        write(self._pki, site.facts.get(self._fact))
+        write(self._pki, runtime.facts.get(self._fact))
 
 
 def certificate_requirement_stages(context: Context) -> Iterator[Stage]:
@@ -284,9 +284,9 @@ class CredentialsFile(Resource):
         found = facts.get(self._fact)
         return {} if found is None or found.for_shells else {"encoding": text}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Write the file, keeping its existing entries."""
-        found = site.facts.get(self._fact)
+        found = runtime.facts.get(self._fact)
         file.write(self._path, file.render(self._context.credentials, found))
 
 

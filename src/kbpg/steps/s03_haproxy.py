@@ -11,7 +11,7 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Site, Stage, StartFailed, State
+from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Runtime, Stage, StartFailed, State
 from kbpg.errors import HostError, LockLost
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory.hosts import Host
@@ -145,17 +145,17 @@ class HaproxyContainer(Container):
     Otherwise its clients would get errors.
     """
 
-    def fix(self, site: Site, change: Change) -> None:
-        facts = site.facts
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        facts = runtime.facts
         if self.impact(change, facts) < Impact.RESTART or not is_container_running(
             facts.get_or_none(PROXY_CONTAINERS), PGBOUNCER
         ):
-            super().fix(site, change)
+            super().fix(runtime, change)
             return
-        with PoolerPause(site, [site.place], "a restart of HAProxy", lenient=True) as clients:
+        with PoolerPause(runtime, [runtime.place], "a restart of HAProxy", lenient=True) as clients:
             clients.pause()
-            super().fix(site, change)
-            site.wait_for(HEALTH_CHECKS_DONE, site.place, PAUSED_CHECK_TIMEOUT)
+            super().fix(runtime, change)
+            runtime.wait_for(HEALTH_CHECKS_DONE, runtime.place, PAUSED_CHECK_TIMEOUT)
 
 
 def _container_spec(context: Context) -> ContainerSpec:
@@ -198,20 +198,20 @@ def required_open_files(connections: int) -> int:
     return 2 * connections + 200
 
 
-def _validate_config(context: Context, site: Site, content: bytes) -> None:
+def _validate_config(context: Context, runtime: Runtime, content: bytes) -> None:
     """Validate a new configuration with `haproxy -c` before the running HAProxy sees it.
 
     The check runs in the existing container if that is up to date, which saves 0.3 s, or else in a temporary
     container without a network. Raises `StartFailed` with HAProxy's output.
     """
     image = haproxy_image(context)
-    running = site.facts.get(PROXY_CONTAINERS).get(HAPROXY)
+    running = runtime.facts.get(PROXY_CONTAINERS).get(HAPROXY)
     spec = _container_spec(context)
     beside = running is not None and spec.actual_state(running) == spec.expected_state()
     files = f"--volume={host_paths(context).haproxy_dir}:/etc/haproxy:ro"
     apart = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, files, image.name]
     argv = ["docker", "exec", "--interactive", HAPROXY] if beside else apart
-    output = site.host.run([*argv, "haproxy", "-c", "-f", "/dev/stdin"], stdin=content, check=False)
+    output = runtime.host.run([*argv, "haproxy", "-c", "-f", "/dev/stdin"], stdin=content, check=False)
     if not output.ok:
         said = (output.stdout + output.stderr).strip().splitlines()[-8:]
         raise StartFailed("HAProxy rejected the new configuration", detail=said)
@@ -222,7 +222,7 @@ def _reload_command(context: Context, anyway: bool) -> list[str]:
     return ["docker", "exec", HAPROXY, "sh", "-c", SAVE_SERVER_STATE + RENAME_SERVERS + both + RELOAD]
 
 
-def reload_haproxy_config(context: Context, site: Site) -> None:
+def reload_haproxy_config(context: Context, runtime: Runtime) -> None:
     """Reload without dropping connections, then make the PgBouncers reconnect.
 
     The old worker keeps its connections but stops checking servers (haproxy issue 3330), so PgBouncer connections
@@ -234,41 +234,43 @@ def reload_haproxy_config(context: Context, site: Site) -> None:
     ends = time.monotonic() + RELOAD_DEADLINE
     for _ in Poll(math.inf, 0.2):
         late = time.monotonic() > ends
-        output = site.host.run(_reload_command(context, anyway=late), check=False, timeout=30.0)
+        output = runtime.host.run(_reload_command(context, anyway=late), check=False, timeout=30.0)
         if "Success=1" in output.stdout:
             break
         if late or "Success=0" in output.stdout:
             said = (output.stdout + output.stderr).strip().splitlines()[-8:]
-            raise StartFailed("could not reload HAProxy", detail=[*said, *read_log_tail(site, HAPROXY)])
+            raise StartFailed("could not reload HAProxy", detail=[*said, *read_log_tail(runtime, HAPROXY)])
     for name in context.proxy_names:
-        if name in site.hosts and is_container_running(
-            site.facts.get_or_none(PROXY_CONTAINERS, name), PGBOUNCER
+        if name in runtime.hosts and is_container_running(
+            runtime.facts.get_or_none(PROXY_CONTAINERS, name), PGBOUNCER
         ):
-            _reconnect_pgbouncer(context, site, name)
+            _reconnect_pgbouncer(context, runtime, name)
 
 
-def _reconnect_pgbouncer(context: Context, site: Site, name: str) -> None:
+def _reconnect_pgbouncer(context: Context, runtime: Runtime, name: str) -> None:
     """Reconnect the PgBouncer on `name` if it uses this site's HAProxy. For errors, see `reload_haproxy_config`."""
-    mine = name == site.place
+    mine = name == runtime.place
     try:
         pooler_reconnect.reconnect_servers(
-            context, site.hosts[name], through=LOOPBACK if mine else site.host.address
+            context, runtime.hosts[name], through=LOOPBACK if mine else runtime.host.address
         )
     except HostError as error:
         if pgbouncer.has_invalid_certificate(error):
             return
         if mine or isinstance(error, LockLost):
             raise
-        site.say(f"{error.message}; its connections through {site.place} remain on the old HAProxy worker")
+        runtime.say(
+            f"{error.message}; its connections through {runtime.place} remain on the old HAProxy worker"
+        )
 
 
 class _PrimaryRouteProbe(Probe):
     """Waits for HAProxy's first health checks, so that the probe does not reach the primary merely by chance."""
 
-    def wait_for_condition(self, site: Site) -> None:
+    def wait_for_condition(self, runtime: Runtime) -> None:
         ((proxy, _),) = self._sources
-        site.wait_for(HEALTH_CHECKS_DONE, proxy, ROUTE_DEADLINE)
-        super().wait_for_condition(site)
+        runtime.wait_for(HEALTH_CHECKS_DONE, proxy, ROUTE_DEADLINE)
+        super().wait_for_condition(runtime)
 
 
 def primary_route_probe(context: Context, proxy: str) -> Probe:

@@ -10,7 +10,7 @@ from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Site, Stage, StartFailed, State, on_each
+from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Runtime, Stage, StartFailed, State, on_each
 from kbpg.errors import HostError
 from kbpg.hosts.trust import BUNDLE
 from kbpg.inventory import access_rules
@@ -147,16 +147,16 @@ def own_certificate_file(context: Context, host: Host) -> File:
     return next(file for file in directory.tls_files() if file.path.endswith(BUNDLE))
 
 
-def _validate_config(site: Site, content: bytes) -> None:
+def _validate_config(runtime: Runtime, content: bytes) -> None:
     """Have a second PgBouncer read the file: a reload only logs an error, which would then stop the next start.
 
     PgBouncer has no check mode, but exits when it has no address to listen on. Raises `StartFailed`.
     """
-    if not is_container_running(site.facts.get_or_none(PROXY_CONTAINERS), PGBOUNCER):
+    if not is_container_running(runtime.facts.get_or_none(PROXY_CONTAINERS), PGBOUNCER):
         return
     script = 'cat >"$0" && pgbouncer "$0" 2>&1; rm -f "$0"'
     argv = ["docker", "exec", "--interactive", PGBOUNCER, "sh", "-c", script, "/run/pgbouncer/new.ini"]
-    output = site.host.run(
+    output = runtime.host.run(
         argv, stdin=content + b"\n[pgbouncer]\nlisten_addr =\nunix_socket_dir =\n", check=False
     )
     if "cannot load config file" in output.stdout or "TLS setup failed" in output.stdout:
@@ -208,7 +208,7 @@ def required_open_files(inventory: Inventory) -> int:
     return max_pgbouncer_connections(inventory) + 200
 
 
-def _reload_pgbouncer(context: Context, site: Site) -> None:
+def _reload_pgbouncer(context: Context, runtime: Runtime) -> None:
     """Reload, and reopen every server connection once its transaction has ended. Raises `HostError`.
 
     A connection keeps the password and TLS mode that it was opened with. If a TLS setting changes, a reload closes
@@ -216,46 +216,48 @@ def _reload_pgbouncer(context: Context, site: Site) -> None:
     No connection is opened during a PAUSE, so in that case the reload is done while paused.
     """
     try:
-        current = _current_server_tls(context, site)
+        current = _current_server_tls(context, runtime)
     except HostError as error:
         if not pgbouncer.needs_reload_to_log_in(error):
             raise
-        _reload_and_wait_for_sslmode(context, site)  # the console cannot be used for a pause
+        _reload_and_wait_for_sslmode(context, runtime)  # the console cannot be used for a pause
         return
     desired = _ServerTls(
         sslmode=context.tls.pgbouncer_server_sslmode,
         presents_certificate=bool(access_rules.pooler_only_roles(context.inventory)),
     )
     if current == desired:
-        site.host.run(signal_container_command(PGBOUNCER, "HUP"))
-        pooler_reconnect.reconnect_servers(context, site.host)
+        runtime.host.run(signal_container_command(PGBOUNCER, "HUP"))
+        pooler_reconnect.reconnect_servers(context, runtime.host)
         return
-    reload_while_paused(site, partial(_reload_and_wait_for_sslmode, context, site))
+    reload_while_paused(runtime, partial(_reload_and_wait_for_sslmode, context, runtime))
 
 
-def reload_while_paused(site: Site, reload: Callable[[], None]) -> None:
+def reload_while_paused(runtime: Runtime, reload: Callable[[], None]) -> None:
     for _ in range(PAUSE_ATTEMPTS):
-        with PoolerPause(site, [site.place], "a change of tls", lenient=True) as clients:
+        with PoolerPause(runtime, [runtime.place], "a change of tls", lenient=True) as clients:
             if clients.pause():
                 reload()
                 return
-    site.say("open transactions did not finish, so some clients may see an error")
+    runtime.say("open transactions did not finish, so some clients may see an error")
     reload()
 
 
-def _reload_and_wait_for_sslmode(context: Context, site: Site) -> None:
+def _reload_and_wait_for_sslmode(context: Context, runtime: Runtime) -> None:
     """Reload, and wait until the new server_tls_sslmode is in effect. Raises `HostError`."""
-    site.host.run(signal_container_command(PGBOUNCER, "HUP"))
+    runtime.host.run(signal_container_command(PGBOUNCER, "HUP"))
     for _ in Poll(RELOAD_DEADLINE, 0.05):
         try:
-            if _current_server_tls(context, site).sslmode == context.tls.pgbouncer_server_sslmode:
-                pooler_reconnect.reconnect_servers(context, site.host)
+            if _current_server_tls(context, runtime).sslmode == context.tls.pgbouncer_server_sslmode:
+                pooler_reconnect.reconnect_servers(context, runtime.host)
                 return
         except HostError as error:
             if not pgbouncer.needs_reload_to_log_in(error):
                 raise
     raise HostError(
-        site.place, "PgBouncer did not load its new configuration", detail=read_log_tail(site, PGBOUNCER)
+        runtime.place,
+        "PgBouncer did not load its new configuration",
+        detail=read_log_tail(runtime, PGBOUNCER),
     )
 
 
@@ -267,8 +269,8 @@ class _ServerTls:
     presents_certificate: bool
 
 
-def _current_server_tls(context: Context, site: Site) -> _ServerTls:
-    config = {row["key"]: row["value"] for row in pgbouncer.run_show_command(context, site.host, "CONFIG")}
+def _current_server_tls(context: Context, runtime: Runtime) -> _ServerTls:
+    config = {row["key"]: row["value"] for row in pgbouncer.run_show_command(context, runtime.host, "CONFIG")}
     return _ServerTls(
         sslmode=str(config.get("server_tls_sslmode", "")),
         presents_certificate=bool(config.get(CERTIFICATE_SETTING)),

@@ -23,7 +23,7 @@ from kbpg.engine.model import (
     Impact,
     Placed,
     Resource,
-    Site,
+    Runtime,
     Stage,
     State,
     Step,
@@ -66,7 +66,7 @@ CREDENTIALS = "".join(
 DATABASES = ("db-1", "db-2", "db-3")
 PROXIES = ("proxy-1", "proxy-2")
 
-Fix = Callable[[Site, Change], None]
+Fix = Callable[[Runtime, Change], None]
 
 
 @dataclass
@@ -81,15 +81,15 @@ class Scenario:
     def fails(self, place: str, resource: str) -> None:
         """Make a resource's fix fail, by running a real command that fails."""
         script = "echo 'no space left on device' >&2; exit 3"
-        self.broken[place, resource] = lambda site, change: _run(site, "sh", "-c", script)
+        self.broken[place, resource] = lambda runtime, change: _run(runtime, "sh", "-c", script)
 
     def does_nothing(self, place: str, resource: str) -> None:
         """Make a resource's fix have no effect."""
-        self.broken[place, resource] = lambda site, change: _run(site, "true")
+        self.broken[place, resource] = lambda runtime, change: _run(runtime, "true")
 
 
-def _run(site: Site, *argv: str) -> None:
-    site.host.run(argv)
+def _run(runtime: Runtime, *argv: str) -> None:
+    runtime.host.run(argv)
 
 
 class Thing(Resource):
@@ -116,14 +116,14 @@ class Thing(Resource):
             return [f"-maxconn {change.have['max']}", f"+maxconn {change.want['max']}"]  # type: ignore[index]
         return lines
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         broken = self._scenario.broken.get((self._place, self.id))
         if broken:
-            broken(site, change)
+            broken(runtime, change)
         else:
             self._scenario.states[self._place, self.id] = self._want
 
-    def failure_details(self, site: Site) -> list[str]:
+    def failure_details(self, runtime: Runtime) -> list[str]:
         if not self.id.startswith("container:"):
             return []
         return ["last lines of the container's log:", "  FATAL:  data directory has invalid permissions"]

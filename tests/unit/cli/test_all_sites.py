@@ -21,7 +21,7 @@ from kbpg.credentials import client_certificates as store
 from kbpg.credentials.certificate_store import load as load_certificates
 from kbpg.credentials.certificate_store import write as write_certificates
 from kbpg.credentials.certificates import pki_for_inventory
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Stage, Step
 from kbpg.engine.options import Options
 from kbpg.errors import NotConverged, Unreachable
@@ -88,7 +88,7 @@ class Pair:
 
     def pending(self, name="a"):
         context, _ = read_context(Options(chosen=Path(name, "inventory.yaml"), capabilities=CAPABILITIES))
-        site = make_cluster_site(context, self.hosts, LocalHost())
+        site = make_cluster_runtime(context, self.hosts, LocalHost())
         return [" ".join(each.command) for each in read_pending_changes(site)]
 
 
@@ -287,7 +287,7 @@ def test_revocation_fails_if_the_inventory_lacks_an_installed_proxy(pair, revoke
 
 def test_a_pending_ca_is_stored_as_earlier_releases_spell_it(pair):
     context, _ = read_context(Options(chosen=Path("a/inventory.yaml"), capabilities=CAPABILITIES))
-    site = make_cluster_site(context, pair.hosts, LocalHost())
+    site = make_cluster_runtime(context, pair.hosts, LocalHost())
     record_pending(site, NEW_CA)
     assert '"--finish"' in PENDING_STATE.read_all(site).get_or_none(PENDING_STATE.fact(context), "a-db").text
     assert pair.pending() == ["credentials replace-ca finish"]

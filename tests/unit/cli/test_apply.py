@@ -21,7 +21,7 @@ from kbpg.cli.apply import APPLY_ALL_NEEDS
 from kbpg.cli.install import STEP_NEEDS
 from kbpg.cli.plan import PLAN_NEEDS
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import AccessDenied, InputError, Unreachable
 from kbpg.services.consensus_record import ConsensusRecord
 from kbpg.steps import all_steps
@@ -255,7 +255,7 @@ def test_plan_as_json(whole: Any, capsys: Capture) -> None:
 def test_a_password_in_the_log_of_a_container_that_fails_is_masked(
     whole: Any, capsys: Capture, monkeypatch: pytest.MonkeyPatch, form: tuple[str, ...]
 ) -> None:
-    def evidence(self: Thing, site: Site) -> list[str]:
+    def evidence(self: Thing, runtime: Runtime) -> list[str]:
         return [f"ERROR: ALTER ROLE kb_app PASSWORD '{PASSWORD}-b'"]
 
     monkeypatch.setattr(Thing, "failure_details", evidence)

@@ -40,7 +40,7 @@ class Cluster:
         assert (options.accept_new_host_keys, prompt) == (False, None)
         return {name: self.host(name) for name in names if self.reachable}, {}
 
-    def site(self, session, console):
+    def runtime(self, session, console):
         given = session.context
 
         def facts(name):
@@ -64,7 +64,7 @@ class Cluster:
 
         return looking(session.hosts, given, facts)
 
-    def switchover(self, site, leaving, to):
+    def switchover(self, runtime, leaving, to):
         self.primary = to
         self.events.append(f"switchover to {to}")
         return SimpleNamespace(leader=to)
@@ -81,10 +81,10 @@ def cluster(monkeypatch, tmp_path):
         Options(chosen=tmp_path / "inventory.yaml", accept_new_host_keys=True, capabilities=CAPABILITIES)
     )
     monkeypatch.setattr(command, "connect_all", fake.connect)
-    monkeypatch.setattr(command, "site_for_session", fake.site)
+    monkeypatch.setattr(command, "runtime_for_session", fake.runtime)
     monkeypatch.setattr(command, "confirm_switchover", lambda *_: fake.events.append("confirm"))
     for name, value in {
-        "uninstall.read_host_footprints": lambda site: {name: name for name in site.hosts},
+        "uninstall.read_host_footprints": lambda runtime: {name: name for name in runtime.hosts},
         "uninstall.find_ownership_problems": lambda *_: fake.foreign,
         "uninstall.remove_host": lambda _, name: fake.events.append(f"uninstall {name}"),
         "request_member_removal": lambda _, address: fake.events.append(f"remove member {address}"),

@@ -348,7 +348,7 @@ def test_same_settings_write_nothing(alice, bob, hosts):
 def test_failed_run_is_recorded_only_if_it_changed_something(alice, bob, scenario):
     alice.edit(failover="tolerant")
     del scenario.states["proxy-1", CONFIGURATION]
-    scenario.broken["proxy-1", CONFIGURATION] = lambda site, change: None
+    scenario.broken["proxy-1", CONFIGURATION] = lambda runtime, change: None
     alice.kbpg("apply-all", 1)
     assert [each["result"] for each in alice.history()] == ["applied"] * 2
     del scenario.states["db-1", "container:patroni"]

@@ -27,7 +27,7 @@ def test_only_a_terminal_is_asked(monkeypatch, capsys, warning, terminal, yes, a
     stdin = io.StringIO(f"{answer}\n")
     stdin.isatty = lambda: terminal
     monkeypatch.setattr(sys, "stdin", stdin)
-    monkeypatch.setattr(unlogged, "switchover_warning", lambda site: warning)
+    monkeypatch.setattr(unlogged, "switchover_warning", lambda runtime: warning)
     options, result = Options(yes=yes, capabilities=CAPABILITIES), "continues"
     with Console.from_options(options) as console:
         try:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import DATABASES, PROXIES, context, site
+from tests.fakes.small_cluster import DATABASES, PROXIES, context, runtime
 
 from kbpg.cluster import replicas as module
 from kbpg.cluster.replicas import (
@@ -20,7 +20,7 @@ from kbpg.cluster.replicas import (
     list_switchover_candidates,
 )
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused, UsageError
 from kbpg.hosts.host import Output
 from kbpg.services.patroni import NodeFact, NodeStatus
@@ -40,7 +40,7 @@ def there(
     silent: str = "",
     servers: Mapping[str, object] | None = None,
     replay: tuple[str, str, int, int] | None = None,
-) -> Site:
+) -> Runtime:
     """Return a cluster whose primary, db-1, reports these replicas."""
     answers: dict[str, Mapping[str, object]] = {
         name: {NODE.key: NotKnown("no answer") if name == silent else REPLICA} for name in DATABASES
@@ -50,7 +50,7 @@ def there(
         fact = RowsFact(CONTEXT.superuser_login(), "replay", module._REPLAY, live=True)
         answers["db-2"] = {**answers["db-2"], fact.key: (replay,)}
     answers |= {name: {SERVERS.key: found} for name, found in (servers or {}).items()}
-    return site("cluster", {n: FakeHost(n) for n in (*DATABASES, *PROXIES)}, answers)
+    return runtime("cluster", {n: FakeHost(n) for n in (*DATABASES, *PROXIES)}, answers)
 
 
 def well(name: str, lag: int | None = 0, *, state: str = "streaming", sync: str = "quorum") -> Row:
@@ -148,7 +148,7 @@ def test_asynchronous_replica_is_eligible_within_the_lag_limit() -> None:
     off = CONTEXT.inventory.cluster.model_copy(update={"synchronous": "off"})
     inventory = CONTEXT.inventory.model_copy(update={"cluster": off})
 
-    def asynchronous(lag: int) -> Site:
+    def asynchronous(lag: int) -> Runtime:
         return replace(there(well("db-2", lag, sync="async")), context=replace(CONTEXT, inventory=inventory))
 
     limit = inventory.timers.maximum_lag_on_failover
@@ -276,7 +276,7 @@ def test_invalid_haproxy_output_raises_not_known(output: Output) -> None:
 # --- candidates that become eligible soon ----------------------------------------------------------------
 
 
-def looks(monkeypatch: pytest.MonkeyPatch, *views: tuple[Row, ...]) -> tuple[Site, list[int]]:
+def looks(monkeypatch: pytest.MonkeyPatch, *views: tuple[Row, ...]) -> tuple[Runtime, list[int]]:
     """Return a cluster that shows each view in turn, repeating the last, and the number of polls."""
     monkeypatch.setattr(module, "candidate_timeout", lambda _: 30.0)
     scenario, looked = there(*views[0]), list[int]()
@@ -338,7 +338,7 @@ def test_wait_for_a_synchronous_standby_times_out(monkeypatch: pytest.MonkeyPatc
 
 
 def test_find_primary_fails_without_a_primary() -> None:
-    scenario = site(
+    scenario = runtime(
         "cluster", {n: FakeHost(n) for n in DATABASES}, {n: {NODE.key: REPLICA} for n in DATABASES}
     )
     with pytest.raises(Refused, match="could not find the primary: there is no primary"):

@@ -13,14 +13,14 @@ from typing import Any
 
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import DATABASES, PROXIES, site
+from tests.fakes.small_cluster import DATABASES, PROXIES, runtime
 
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import operate
 from kbpg.cluster import restart as module
 from kbpg.cluster.restart import restart_postgresql
 from kbpg.cluster.switchover import ProxyWriteProbe, SwitchoverResult
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.operations import restart
 from kbpg.operations.restart import RestartResult, restart_nodes
@@ -47,10 +47,10 @@ def node(*, leads: bool) -> NodeStatus:
     return NodeStatus("running", role, 1, "4.1.5", "7", False, True, not leads, ())
 
 
-def cluster(said: list[str]) -> Site:
+def cluster(said: list[str]) -> Runtime:
     answers = {name: {NodeFact(8008).key: node(leads=name == "db-1")} for name in DATABASES}
     hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
-    return site("cluster", hosts, answers, said=said)
+    return runtime("cluster", hosts, answers, said=said)
 
 
 @pytest.fixture
@@ -96,13 +96,13 @@ def test_problems_of_all_restarts_and_switchovers_are_merged(
     handed_over = SwitchoverResult(
         "db-1", "db-2", problems={"px-1": "could not write to db-2 through this proxy: refused"}
     )
-    monkeypatch.setattr(rolling, "switchover", lambda site, leaving, pause_options: handed_over)
+    monkeypatch.setattr(rolling, "switchover", lambda runtime, leaving, pause_options: handed_over)
     for gate in ("_require_safe_restart", "_wait_until_healthy"):
         monkeypatch.setattr(rolling.OneNodeAtATime, gate, lambda *_: None)
     monkeypatch.setattr(
         rolling.PrimarySettings, "pending_limit_changes", lambda *_: SimpleNamespace(shrinks=[], grows=[])
     )
-    monkeypatch.setattr(restart, "find_primary", lambda site: "db-1")
+    monkeypatch.setattr(restart, "find_primary", lambda runtime: "db-1")
     monkeypatch.setattr(rolling, "require_startable", lambda *_: None)
     done = restart_nodes(cluster([]), DATABASES)
     assert done.hosts == ["db-2", "db-3", "db-1"]
@@ -117,11 +117,11 @@ def test_command_fails_if_a_proxy_passes_no_write(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     @contextmanager
-    def opened(*_: object) -> Iterator[tuple[Any, Site]]:
+    def opened(*_: object) -> Iterator[tuple[Any, Runtime]]:
         found = cluster([])
         yield found, found
 
-    monkeypatch.setattr(operate, "_open_session_and_site", opened)
+    monkeypatch.setattr(operate, "_open_session_and_runtime", opened)
     monkeypatch.setattr(operate, "_require_proxies_reachable", lambda *_: None)
     monkeypatch.setattr(operate, "restart_nodes", lambda *_, **__: RestartResult(["db-2", "db-1"], problems))
     assert operate.restart_postgresql(Options(capabilities=CAPABILITIES), (), (), pending=False) == code

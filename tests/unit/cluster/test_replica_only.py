@@ -12,7 +12,7 @@ from kbpg.engine.facts import Facts, FactStore, LoginRejected
 from kbpg.errors import Refused
 from kbpg.operations.failover import FailoverState
 from kbpg.resources.wal_position import WalPosition
-from kbpg.services.patroni import NodeFact, NodeStatus, Progress, StreamingReplica
+from kbpg.services.patroni import NodeFact, NodeStatus, ProbeReport, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
 
 NODE = NodeStatus("running", "replica", 2, "4.1.5", "7", False, False, True, ())
@@ -26,7 +26,7 @@ def health(roles=(REPLICA, DELAYED), receiving=True, paused=False, **progress):
     replicas = tuple(StreamingReplica(name, "streaming", state) for name, state in states.items())
     behind = (ReplicationConnection("h5", "streaming", "async", 1 << 30, 3600.0),)
     for number in range(1, 5):
-        node = replace(NODE, progress=Progress(replica_only=number == 4))
+        node = replace(NODE, progress=ProbeReport(replica_only=number == 4))
         store.put(
             f"h{number}",
             {ask.node.key: node, ask.postgres.key: PostgresStatus(number > 1, "16", True, False, behind)},
@@ -40,7 +40,7 @@ def health(roles=(REPLICA, DELAYED), receiving=True, paused=False, **progress):
         timeline=1,
         receiving=receiving,
         replay_paused=paused,
-        progress=Progress(replica_only=True, **progress),
+        progress=ProbeReport(replica_only=True, **progress),
     )
     store.put("h5", {ask.node.key: late, ask.postgres.key: LoginRejected("password authentication failed")})
     return assess(context, Facts(store, ""), ask)

@@ -2,7 +2,7 @@
 
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import DATABASES, context, site
+from tests.fakes.small_cluster import DATABASES, context, runtime
 
 from kbpg.cluster import rewinds
 from kbpg.errors import Refused
@@ -11,7 +11,7 @@ from kbpg.errors import Refused
 def cluster(*addresses):
     rows = tuple((str(address),) for address in addresses)
     answers = {"db-1": {rewinds.rewind_clients_fact(context()).key: rows}}
-    return site("cluster", {name: FakeHost(name) for name in DATABASES}, answers)
+    return runtime("cluster", {name: FakeHost(name) for name in DATABASES}, answers)
 
 
 def test_only_a_running_rewind_refuses_the_switchover(monkeypatch):

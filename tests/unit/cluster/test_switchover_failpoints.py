@@ -41,10 +41,10 @@ class SwitchoverSimulation(Simulation):
             "await_replicas_eligible",
             "checkpoint",
             "wake_patroni_while_paused",
-            choose_switchover_candidate=lambda site, leaving, to: SimpleNamespace(name=to),
+            choose_switchover_candidate=lambda runtime, leaving, to: SimpleNamespace(name=to),
             request_patroni_change=lambda *words: self.promote(words[4]["candidate"]),
         )
-        monkeypatch.setattr(switchover, "_leaves_recovery", lambda site, name, over: name == self.primary)
+        monkeypatch.setattr(switchover, "_leaves_recovery", lambda runtime, name, over: name == self.primary)
         monkeypatch.setattr(
             switchover,
             "write_through_proxy",
@@ -102,11 +102,11 @@ def cluster(monkeypatch):
 
 def kill_and_resume(cluster, phase, *, paused, primary):
     with cluster.killed_at(phase):
-        switchover.switchover(cluster.site(), leaving="db-1", to="db-2")
+        switchover.switchover(cluster.runtime(), leaving="db-1", to="db-2")
     assert (bool(cluster.paused), cluster.primary) == (paused, primary)
-    clear_leftover_pauses(cluster.site())
+    clear_leftover_pauses(cluster.runtime())
     assert (cluster.paused, cluster.hosts_with(PAUSE_STATE)) == (set(), [])
-    done = switchover.switchover(cluster.site(), leaving=primary, to="db-3")
+    done = switchover.switchover(cluster.runtime(), leaving=primary, to="db-3")
     assert (done.leader, done.problems, cluster.paused, cluster.violations) == ("db-3", {}, set(), [])
 
 

@@ -12,14 +12,14 @@ from contextlib import contextmanager
 
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import DATABASES, PROXIES, context, site
+from tests.fakes.small_cluster import DATABASES, PROXIES, context, runtime
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import switchover as module
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import Candidate
 from kbpg.cluster.switchover import ProxyWriteProbe, SwitchoverResult, switchover
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import ConnectionLost, HostError, LockLost, NotConverged
 from kbpg.services.consensus import member_status_fact
 from kbpg.services.quorum import ConsensusMember
@@ -94,7 +94,7 @@ class Scenario:
         if self.answer:
             raise self.answer
 
-    def lead(self, site: Site, names: Sequence[str], ends: float, stop: object) -> str | None:
+    def lead(self, runtime: Runtime, names: Sequence[str], ends: float, stop: object) -> str | None:
         assert list(names) == ["db-2", "db-3"]
         until(lambda: len(self.asked) >= 4, "four requests")
         if self.answer and self.ends:
@@ -111,7 +111,7 @@ class Scenario:
 
     def run(self, to: str = "") -> SwitchoverResult:
         hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
-        return switchover(site("cluster", hosts, said=self.said), leaving="db-1", to=to)
+        return switchover(runtime("cluster", hosts, said=self.said), leaving="db-1", to=to)
 
 
 def test_switchover_is_requested_after_clients_are_paused(scenario: Scenario) -> None:
@@ -142,7 +142,7 @@ def test_clients_are_not_paused_without_a_quorum(scenario: Scenario, monkeypatch
     alone = {member_status_fact(context()).key: ConsensusMember(None, False, 1, 9, 9, {})}
     hosts = {name: FakeHost(name) for name in (*DATABASES, *PROXIES)}
     with pytest.raises(NotConverged, match="nothing was changed: Raft has no quorum"):
-        switchover(site("cluster", hosts, dict.fromkeys(DATABASES, alone)), leaving="db-1")
+        switchover(runtime("cluster", hosts, dict.fromkeys(DATABASES, alone)), leaving="db-1")
     assert scenario.asked == []
 
 

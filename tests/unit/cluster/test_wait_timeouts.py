@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 import pytest
-from tests.fakes.small_cluster import DATABASES, knowing, site
+from tests.fakes.small_cluster import DATABASES, knowing, runtime
 
 from kbpg.cluster.replicas import MIN_CLONE_RATE, RoomFact
 from kbpg.cluster.restart import CloneAwareTimeout, WaitTimeout
 from kbpg.engine.facts import Fact
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.services.patroni import CLONING_STATE, NodeFact, NodeStatus
 
 NODE = NodeFact(8008)
@@ -30,14 +30,14 @@ class Scenario:
         for name in DATABASES:
             self.become(name, "running", "primary" if name == "db-1" else "replica")
         clock.now = 1000.0
-        self.wait = CloneAwareTimeout(self.site, DEADLINE)
+        self.wait = CloneAwareTimeout(self.runtime, DEADLINE)
 
     @property
-    def site(self) -> Site:
+    def runtime(self) -> Runtime:
         def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
             self.looks += [fact.key for facts in wanted.values() for fact in facts]
 
-        found = site("cluster", {}, self.answers, look=look, said=self.said)
+        found = runtime("cluster", {}, self.answers, look=look, said=self.said)
         found.facts = knowing(self.answers, "cluster")
         return found
 
@@ -47,7 +47,7 @@ class Scenario:
     def over_at(self, seconds: float, state: str) -> bool:
         """Return whether the wait has timed out after this many seconds, with db-3 in that state."""
         self.become("db-3", state)
-        self.wait._site = self.site
+        self.wait._runtime = self.runtime
         self.clock.now = 1000.0 + seconds
         return self.wait.has_expired()
 

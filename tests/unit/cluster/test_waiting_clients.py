@@ -15,7 +15,7 @@ from typing import Any
 import psycopg
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import PROXIES, site
+from tests.fakes.small_cluster import PROXIES, runtime
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
 from kbpg.cluster import pooler_pause
@@ -28,7 +28,7 @@ from kbpg.cluster.pooler_pause import (
     pause_clients,
     proxies_with_running_pgbouncer,
 )
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged
 from kbpg.hosts import sql
 from kbpg.services import pgbouncer
@@ -105,12 +105,12 @@ def impatient(consoles: Consoles, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pooler_pause, "TRANSACTION_TIMEOUT", 0.2)
 
 
-def there(said: list[str] | None = None, **containers: object) -> Site:
+def there(said: list[str] | None = None, **containers: object) -> Runtime:
     shown = {name: {PROXY_CONTAINERS.key: containers.get(name[-1:], RUNNING)} for name in PROXIES}
-    return site("cluster", {name: FakeHost(name) for name in PROXIES}, shown, said=said)
+    return runtime("cluster", {name: FakeHost(name) for name in PROXIES}, shown, said=said)
 
 
-def told(scenario: Site, proxy: str) -> bytes:
+def told(scenario: Runtime, proxy: str) -> bytes:
     """Return the messages sent to a proxy's guard, without heartbeats."""
     host = scenario.hosts[proxy]
     assert isinstance(host, FakeHost)
@@ -118,7 +118,7 @@ def told(scenario: Site, proxy: str) -> bytes:
     return b"".join(watch.sent for watch in host.watches).replace(b".", b"")
 
 
-def ends_with(scenario: Site, proxy: str, word: str) -> None:
+def ends_with(scenario: Runtime, proxy: str, word: str) -> None:
     """Make a proxy's guard print this before it exits."""
     host = scenario.hosts[proxy]
     assert isinstance(host, FakeHost)

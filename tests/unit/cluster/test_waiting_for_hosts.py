@@ -6,10 +6,10 @@ from collections.abc import Callable, Collection
 
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import DATABASES, context, site
+from tests.fakes.small_cluster import DATABASES, context, runtime
 
 from kbpg.cluster import replicas, switchover
-from kbpg.engine.model import Change, Site
+from kbpg.engine.model import Change, Runtime
 from kbpg.errors import ConnectionLost, KbpgError, NotConverged
 from kbpg.health import repair
 from kbpg.operations import config, failover, raft, raft_password, reinit
@@ -41,16 +41,16 @@ def status(name: str, leader: str, *streams: str) -> NodeStatus:
     return NodeStatus("running", role, 1, "4.1.5", "7", False, False, False, replicas)
 
 
-def there(leader: str, *gone: str, look: Callable[[], object] = lambda: None) -> Site:
+def there(leader: str, *gone: str, look: Callable[[], object] = lambda: None) -> Runtime:
     """Return a cluster whose primary is `leader` (none if empty). Disconnected hosts report nothing."""
     known = {name: {NODE.key: status(name, leader)} for name in DATABASES if name not in gone}
-    return site("db-1", lost(*gone), known, look=lambda wanted: look())
+    return runtime("db-1", lost(*gone), known, look=lambda wanted: look())
 
 
 # --- common behaviour --------------------------------------------------------------------------------
 
 
-def looked(there: Site, seconds: float, each: Collection[str] = (), some: Collection[str] = ()) -> int:
+def looked(there: Runtime, seconds: float, each: Collection[str] = (), some: Collection[str] = ()) -> int:
     return sum(1 for _ in there.poll(seconds, each=each, some=some))
 
 
@@ -91,11 +91,11 @@ def test_poll_yields_once_before_reporting_a_lost_host() -> None:
 # --- individual waits --------------------------------------------------------------------------------
 
 
-def clone(where: Site) -> object:
+def clone(where: Runtime) -> object:
     return reinit.await_streaming(where, "db-2", seconds=LONG)
 
 
-WAITS: dict[str, tuple[Callable[[Site], object], str, tuple[str, ...]]] = {
+WAITS: dict[str, tuple[Callable[[Runtime], object], str, tuple[str, ...]]] = {
     "a clone": (clone, "db-1", ("db-2",)),
     "a failover": (lambda where: failover.await_promotion(where, "db-2"), "", ("db-2",)),
     "a rebuild": (

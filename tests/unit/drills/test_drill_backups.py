@@ -17,8 +17,8 @@ from kbpg.backup.drills.backups import ClockReading, primary_if_no_restore_lefto
 from kbpg.backup.operations import restore_resume, restore_undo
 from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.drills.workload import Attempt, AttemptOutcome
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, Refused
 from kbpg.hosts.host import Output
 
@@ -112,21 +112,21 @@ def test_repository_outage_detection_is_reported(
 def order(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The operations on the cluster, in order. db-2 is the primary."""
     found: list[str] = []
-    monkeypatch.setattr(backups, "find_primary", lambda site: "db-2")
+    monkeypatch.setattr(backups, "find_primary", lambda runtime: "db-2")
     monkeypatch.setattr(
-        restore_resume, "resolve_interrupted_restore", lambda site: found.append("end what was begun")
+        restore_resume, "resolve_interrupted_restore", lambda runtime: found.append("end what was begun")
     )
-    monkeypatch.setattr(restore_undo, "discard_pre_restore_data", lambda site: found.append("discard"))
-    monkeypatch.setattr(backups, "undo_last_restore", lambda site: found.append("go back"))
-    monkeypatch.setattr(backups, "switchover", lambda site, leaving: found.append(f"{leaving} hands over"))
+    monkeypatch.setattr(restore_undo, "discard_pre_restore_data", lambda runtime: found.append("discard"))
+    monkeypatch.setattr(backups, "undo_last_restore", lambda runtime: found.append("go back"))
+    monkeypatch.setattr(backups, "switchover", lambda runtime, leaving: found.append(f"{leaving} hands over"))
     return found
 
 
-def site(*names: str) -> Site:
+def runtime(*names: str) -> Runtime:
     hosts = {name: FakeHost(name) for name in names}
     for host in hosts.values():
         host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
-    return make_cluster_site(context(), hosts, FakeHost("here"))
+    return make_cluster_runtime(context(), hosts, FakeHost("here"))
 
 
 @pytest.mark.parametrize(
@@ -147,19 +147,19 @@ def test_revert_returns_to_the_pre_restore_data(
     kept: dict[str, list[str]],
     done: list[str],
 ) -> None:
-    monkeypatch.setattr(restore_undo, "list_pre_restore_data", lambda site: kept)
-    revert_restore_drill(site("db-1", "db-2", "db-3"), target)
+    monkeypatch.setattr(restore_undo, "list_pre_restore_data", lambda runtime: kept)
+    revert_restore_drill(runtime("db-1", "db-2", "db-3"), target)
     assert order == ["end what was begun", *done, "discard"]
 
 
 def test_nothing_is_discarded_while_a_db_host_is_unreachable(order: list[str]) -> None:
     with pytest.raises(KbpgError, match="could not connect to db-1"):
-        revert_restore_drill(site("db-2", "db-3"), "db-1")
+        revert_restore_drill(runtime("db-2", "db-3"), "db-1")
     assert order == []
 
 
 def test_drill_is_refused_while_earlier_pre_restore_data_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(restore_undo, "list_pre_restore_data", lambda site: {"db-3": ["20261224T000000Z"]})
+    monkeypatch.setattr(restore_undo, "list_pre_restore_data", lambda runtime: {"db-3": ["20261224T000000Z"]})
     ground = DrillCluster(
         context(), cast("Any", type("Links", (), {"connected_hosts": {}})), FakeHost("here"), print
     )

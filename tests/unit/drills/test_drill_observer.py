@@ -75,6 +75,6 @@ def test_soak_waits_for_every_node(third: object, problem: str) -> None:
     nodes = node("primary", "db-1", "db-2", "db-3"), node("replica", "db-2"), third
     for name, status in zip(context().db_names, nodes, strict=True):
         known.put(name, {fact.key: status})
-    site = SimpleNamespace(refresh_facts=lambda _: Facts(known, "cluster"))
-    ground: Any = SimpleNamespace(context=context(), site=site)
+    runtime = SimpleNamespace(refresh_facts=lambda _: Facts(known, "cluster"))
+    ground: Any = SimpleNamespace(context=context(), runtime=runtime)
     assert cluster._replication_problem(ground).partition(":")[0] == problem

@@ -87,9 +87,9 @@ class Cluster:
         return {"leader": "db-1", "backup": "label", "schema": "restored"}
 
     def prove(self, sites, names):
-        (site,) = sites
-        assert site.context.credentials == self.context.credentials
-        assert site.context.credentials.previous.app_password != self.context.credentials.app_password
+        (runtime,) = sites
+        assert runtime.context.credentials == self.context.credentials
+        assert runtime.context.credentials.previous.app_password != self.context.credentials.app_password
         if self.defect == "password":
             raise NotConverged("", detail=["the old password is still accepted"])
 

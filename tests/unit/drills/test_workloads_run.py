@@ -97,7 +97,7 @@ def cluster(monkeypatch, tmp_path):
         "cli.workloads.wait_until_healthy": Mock(),
         "drills.host_faults.is_lab_inventory": lambda _: True,
         "drills.observer.find_primary": lambda _: "db-1",
-        "drills.observer.make_cluster_site": lambda *_: Mock(read=lambda *_: Disk("/", fake.free)),
+        "drills.observer.make_cluster_runtime": lambda *_: Mock(read=lambda *_: Disk("/", fake.free)),
         "drills.run.recreate_drill_database": lambda _: setattr(fake, "database", "created"),
         "drills.undo._drop_drill_database": fake.drop_database,
         "drills.workloads.cluster.sql.execute": Mock(),

@@ -20,7 +20,17 @@ from kbpg.engine import canary
 from kbpg.engine import run as run_module
 from kbpg.engine.canary import Route, WriteCanary
 from kbpg.engine.compare import Report
-from kbpg.engine.model import CLUSTER, CONTROLLER, Change, Impact, ParallelRollout, Site, Stage, Status, Undo
+from kbpg.engine.model import (
+    CLUSTER,
+    CONTROLLER,
+    Change,
+    Impact,
+    ParallelRollout,
+    Runtime,
+    Stage,
+    Status,
+    Undo,
+)
 from kbpg.errors import WriteOutage
 from kbpg.hosts.host import Output
 
@@ -35,8 +45,8 @@ class Kept(Value):
         self.writes, self.marker, self.loads = (path(name),), marker and path(marker), loads
         self.loaded_again: list[str] = []
 
-    def prepare_undo(self, site: Site, change: Change) -> Undo | None:
-        return (lambda site: self.loaded_again.append(site.place)) if self.loads else None
+    def prepare_undo(self, runtime: Runtime, change: Change) -> Undo | None:
+        return (lambda runtime: self.loaded_again.append(runtime.place)) if self.loads else None
 
 
 @dataclass
@@ -111,15 +121,15 @@ def only_failure(report: Report) -> WriteOutage:
     return failed.error
 
 
-def waits(site: Site) -> None:
+def waits(runtime: Runtime) -> None:
     """Poll for ten seconds, like a fix that waits for something."""
-    for _ in site.poll(10):
-        site.refresh_facts({})
+    for _ in runtime.poll(10):
+        runtime.refresh_facts({})
 
 
 def test_change_that_breaks_writes_is_rolled_back_and_the_run_stops(clock: Clock, cluster: Cluster) -> None:
     put(cluster.hosts["db-1"], early="old", bad="old")
-    slow = Value("slow", fix=lambda site, change: waits(site))
+    slow = Value("slow", fix=lambda runtime, change: waits(runtime))
     report = cluster.apply(
         stage(("db-1", Kept("bad"))), stage(("db-2", slow)), stage(("db-3", Value("later")))
     )
@@ -137,10 +147,10 @@ def test_change_that_breaks_writes_is_rolled_back_and_the_run_stops(clock: Clock
 
 
 def test_later_quick_changes_do_not_hide_an_outage(clock: Clock, cluster: Cluster) -> None:
-    def slow(site: Site, change: Change) -> None:
+    def slow(runtime: Runtime, change: Change) -> None:
         clock.sleep(LONGEST_GAP / 5)
         put(cluster.hosts["db-2"], **{names[len(done)]: "new"})
-        done.append(site.place)
+        done.append(runtime.place)
 
     done: list[str] = []
     names = [f"v{number}" for number in range(30)]
@@ -158,7 +168,7 @@ def test_writes_are_verified_after_the_last_change(cluster: Cluster) -> None:
 
 def test_earlier_harmless_changes_are_kept(clock: Clock, cluster: Cluster) -> None:
     pause = Value(
-        "pause", fix=lambda site, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
+        "pause", fix=lambda runtime, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
     )
     report = cluster.apply(
         stage(("db-1", Kept("good"))), stage(("db-1", pause)), stage(("db-2", Kept("bad")))
@@ -174,7 +184,7 @@ def test_reloaded_files_are_restored_and_reloaded_again(clock: Clock, cluster: C
     put(cluster.hosts["db-1"], file="old", marker="was loaded")
     file = Kept("file", marker="marker")
     pause = Value(
-        "pause", fix=lambda site, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
+        "pause", fix=lambda runtime, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
     )
     reload = Kept("bad", marker="marker", loads=True)
     report = cluster.apply(stage(("db-1", file)), stage(("db-1", pause)), stage(("db-1", reload)))
@@ -191,7 +201,7 @@ class Started(Value):
 
 def test_files_of_a_restarted_service_are_kept_once_writes_succeeded(clock: Clock, cluster: Cluster) -> None:
     pause = Value(
-        "pause", fix=lambda site, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
+        "pause", fix=lambda runtime, change: (clock.sleep(0.3), put(cluster.hosts["db-1"], pause="new"))[0]
     )
     file = Kept("file", marker="marker")
     first = stage(("db-1", file), ("db-1", Started("started")))
@@ -227,11 +237,11 @@ class Waits(ParallelRollout):
     def __init__(self, cluster: Cluster, clock: Clock) -> None:
         self._cluster, self._clock = cluster, clock
 
-    def before_change(self, site: Site, impact: Impact) -> None:
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
         put(self._cluster.hosts["db-1"], bad="new")
         ends = self._clock.now + 3 * LONGEST_GAP
         while self._clock.now < ends:
-            site.refresh_facts({})
+            runtime.refresh_facts({})
             self._clock.sleep(0.01)
         put(self._cluster.hosts["db-1"], bad="old")
 

@@ -29,8 +29,8 @@ from kbpg.engine.facts import (
     ShellFact,
     SqlFact,
 )
-from kbpg.engine.gather import gather, make_cluster_site
-from kbpg.engine.model import CONTROLLER, Site
+from kbpg.engine.gather import gather, make_cluster_runtime
+from kbpg.engine.model import CONTROLLER, Runtime
 from kbpg.errors import ConnectionLost
 from kbpg.hosts.host import Output, Reader
 from kbpg.hosts.sql import Login
@@ -125,39 +125,39 @@ def test_lost_host_makes_only_its_own_facts_unknown() -> None:
     assert reason(knowledge, "db-9", a) == "db-9 is not connected"
 
 
-Places = Callable[[dict[str, CountingHost]], Site]
-"""Creates a `Site`, outside a run or inside one."""
+Places = Callable[[dict[str, CountingHost]], Runtime]
+"""Creates a `Runtime`, outside a run or inside one."""
 
 
-def _of_run(on: dict[str, CountingHost]) -> Site:
-    return run(on).reading.make_site("db-1")
+def _of_run(on: dict[str, CountingHost]) -> Runtime:
+    return run(on).reading.make_runtime("db-1")
 
 
-def _of_operation(on: dict[str, CountingHost]) -> Site:
-    return make_cluster_site(context(), on, FakeHost("controller"))
+def _of_operation(on: dict[str, CountingHost]) -> Runtime:
+    return make_cluster_runtime(context(), on, FakeHost("controller"))
 
 
 @pytest.mark.parametrize("place", [_of_run, _of_operation])
 def test_previous_result_stays_available_during_a_refresh(place: Places) -> None:
     """Fixes on other hosts read it concurrently, and must not find it missing."""
     scenario, a, b = hosts(["db-1"]), ValueFact("a"), ValueFact("b")
-    site = place(scenario)
+    runtime = place(scenario)
     meanwhile: list[str | None] = []
 
     def answer(host: FakeHost, question: Any) -> Output:
-        meanwhile.append(site.facts.get_or_none(a, "db-1"))
+        meanwhile.append(runtime.facts.get_or_none(a, "db-1"))
         return answer_value(host, question)
 
     put(scenario["db-1"], a="1", b="1")
     scenario["db-1"].answers = {ValueFact: answer}
-    site.refresh_facts({"db-1": [a, b]})
+    runtime.refresh_facts({"db-1": [a, b]})
     put(scenario["db-1"], a="2", b="2")
-    facts = site.refresh_facts({"db-1": [a]})
+    facts = runtime.refresh_facts({"db-1": [a]})
     assert meanwhile == [None, None, "1"]
     assert (facts.get(a, "db-1"), facts.get(b, "db-1")) == ("2", "1")
     put(scenario["db-1"], a="?")
     with pytest.raises(NotKnown, match="waits for something"):
-        site.refresh_facts({"db-1": [a]}).get(a, "db-1")
+        runtime.refresh_facts({"db-1": [a]}).get(a, "db-1")
 
 
 # --- the controller, other protocols -----------------------------------------------------------------

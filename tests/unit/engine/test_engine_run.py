@@ -34,7 +34,7 @@ from kbpg.engine.model import (
     ParallelRollout,
     Placed,
     Resource,
-    Site,
+    Runtime,
     Stage,
     Status,
     Step,
@@ -62,22 +62,22 @@ def content(host: FakeHost, name: str) -> str | None:
     return found.content.decode() if found else None
 
 
-def doing(*actions: Callable[[Site], object]) -> Callable[[Site, Change], None]:
-    def fix(site: Site, change: Change) -> None:
+def doing(*actions: Callable[[Runtime], object]) -> Callable[[Runtime, Change], None]:
+    def fix(runtime: Runtime, change: Change) -> None:
         for action in actions:
-            action(site)
+            action(runtime)
 
     return fix
 
 
-def write(name: str, value: str, at: str | None = None) -> Callable[[Site], object]:
-    return lambda site: site.hosts[at or site.place].write(
+def write(name: str, value: str, at: str | None = None) -> Callable[[Runtime], object]:
+    return lambda runtime: runtime.hosts[at or runtime.place].write(
         path(name), value.encode(), owner="0:0", mode=0o644
     )
 
 
-def raising(error: Exception) -> Callable[[Site], object]:
-    def action(site: Site) -> None:
+def raising(error: Exception) -> Callable[[Runtime], object]:
+    def action(runtime: Runtime) -> None:
         raise error
 
     return action
@@ -289,14 +289,14 @@ def test_lost_connection_is_reported_as_the_cause_of_a_failure(place: str) -> No
 class Mute(Value):
     """A resource whose evidence cannot be collected."""
 
-    def failure_details(self, site: Site) -> list[str]:
+    def failure_details(self, runtime: Runtime) -> list[str]:
         raise Unreachable("db-1", "the connection is lost")
 
 
 @pytest.mark.parametrize(
     "fix", [doing(raising(KbpgError("broke"))), doing()], ids=["fails", "changes nothing"]
 )
-def test_error_collecting_details_does_not_hide_the_failure(fix: Callable[[Site, Change], None]) -> None:
+def test_error_collecting_details_does_not_hide_the_failure(fix: Callable[[Runtime, Change], None]) -> None:
     scenario = hosts(["db-1", "db-2"])
     report = run(scenario).apply([step(stage(("db-1", Mute("bad", fix=fix)), ("db-2", Value("good"))))])
     error = only(report, Status.FAILED).error
@@ -503,8 +503,8 @@ class Here(Resource):
     def have(self, facts: Facts) -> Want:
         return {"done": facts.get(self.fact)}
 
-    def fix(self, site: Site, change: Change) -> None:
-        assert site.controller.name == "controller"
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        assert runtime.controller.name == "controller"
         self.done.append(1)
 
 
@@ -522,9 +522,9 @@ class OnFirst(Value):
     def have(self, facts: Facts) -> Want:
         return {"value": facts.get(self.fact, "db-1") or "none"}
 
-    def fix(self, site: Site, change: Change) -> None:
-        self.places.append(site.place)
-        write(self.name, self.wanted, "db-1")(site)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        self.places.append(runtime.place)
+        write(self.name, self.wanted, "db-1")(runtime)
 
 
 def test_cluster_facts_are_queried_on_db_hosts_only() -> None:
@@ -625,11 +625,11 @@ def test_refresh_during_a_fix_queries_only_the_named_facts() -> None:
     seen, unseen = ValueFact("seen"), ValueFact("unseen")
     looked: list[str | None] = []
 
-    def fix(site: Site, change: Change) -> None:
+    def fix(runtime: Runtime, change: Change) -> None:
         put(scenario["db-2"], seen="2", unseen="2")
-        facts = site.refresh_facts({"db-2": [seen]})
+        facts = runtime.refresh_facts({"db-2": [seen]})
         looked.extend([facts.get(seen, "db-2"), facts.get(unseen, "db-2")])
-        write("a", "new")(site)
+        write("a", "new")(runtime)
 
     others = [("db-2", Value("seen", "1")), ("db-2", Value("unseen", "1"))]
     run(scenario).apply([step(stage(*others), stage(("db-1", Value("a", fix=fix))))])
@@ -672,19 +672,19 @@ class Ordered:
         self.impacts = dict(impacts)
         return [[name for name in wave if name in impacts] for wave in self.order]
 
-    def before_change(self, site: Site, impact: Impact) -> None:
-        self._event(f"before {site.place} {impact}")
+    def before_change(self, runtime: Runtime, impact: Impact) -> None:
+        self._event(f"before {runtime.place} {impact}")
 
-    def after_change(self, site: Site, impact: Impact) -> None:
-        self._event(f"after {site.place} {impact}")
+    def after_change(self, runtime: Runtime, impact: Impact) -> None:
+        self._event(f"after {runtime.place} {impact}")
 
     def _event(self, event: str) -> None:
         self.events.append(event)
         if event.rsplit(" ", 1)[0] in self.fails:
             raise self.fails[event.rsplit(" ", 1)[0]]
 
-    def note(self, name: str) -> Callable[[Site], object]:
-        return lambda site: self.events.append(f"fix {site.place} {name}")
+    def note(self, name: str) -> Callable[[Runtime], object]:
+        return lambda runtime: self.events.append(f"fix {runtime.place} {name}")
 
 
 def rolled(rollout: Ordered, scenario: dict[str, CountingHost]) -> Report:
@@ -743,7 +743,7 @@ def test_fix_in_a_later_batch_gets_the_facts_that_an_earlier_batch_also_used() -
         def required_facts(self, place, context):
             return [*super().required_facts(place, context), ("db-1", shared)]
 
-    fix = doing(lambda site: seen.append(site.facts.get_or_none(shared, "db-1")), write("a", "new"))
+    fix = doing(lambda runtime: seen.append(runtime.facts.get_or_none(shared, "db-1")), write("a", "new"))
     items = tuple(Placed(place, Derived("a", fix=fix)) for place in ("px-1", "px-2"))
     assert (
         not run(scenario).apply([step(Stage("proxies", items, Ordered([["px-1"], ["px-2"]])))]).has_failures
@@ -798,7 +798,7 @@ class Watching(NullListener):
 def test_listener_is_notified_in_order() -> None:
     watching = Watching()
     scenario = hosts(["db-1"])
-    value = Value("a", fix=doing(lambda site: site.say("sending"), write("a", "new")))
+    value = Value("a", fix=doing(lambda runtime: runtime.say("sending"), write("a", "new")))
     bad = Value("b", fix=doing(raising(KbpgError("broke"))))
     steps = [
         step(stage(("db-1", value), title="first"), stage(("db-1", bad), title="second")),
@@ -826,12 +826,12 @@ def test_recording_writer_delegates_to_the_host_and_records_only_changes() -> No
     scenario["db-1"].programs["cat"] = lambda host, argv, stdin: Output(0, "text")
     seen: list[object] = []
 
-    def fix(site: Site, change: Change) -> None:
-        host = site.host
+    def fix(runtime: Runtime, change: Change) -> None:
+        host = runtime.host
         seen.append(host.read([ValueFact("a")])["value:a"].status)
         seen.append(b"".join(host.stream(["cat", "x"])))
         seen.append((host.name, host.address))
-        write("a", "new")(site)
+        write("a", "new")(runtime)
 
     changed = only(run(scenario).apply([step(stage(("db-1", Value("a", fix=fix))))]), Status.CHANGED)
     assert seen == [44, b"text", ("db-1", "127.0.0.1")]

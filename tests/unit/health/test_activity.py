@@ -49,8 +49,8 @@ def test_client_address_is_resolved_through_pgbouncer(monkeypatch: pytest.Monkey
         "CLIENTS": [{"ptr": "0x1", "addr": "192.0.2.77"}],
         "SERVERS": [{"link": "0x1", "remote_pid": 7}, {"link": "", "remote_pid": 8}],
     }
-    monkeypatch.setattr(activity, "_query_primary", lambda site, query: [row])
+    monkeypatch.setattr(activity, "_query_primary", lambda runtime, query: [row])
     monkeypatch.setattr(activity.pgbouncer, "run_show_command", lambda context, host, what: answers[what])
-    site: Any = SimpleNamespace(context=SimpleNamespace(proxy_names=["proxy-1"]), hosts={"proxy-1": None})
-    (found,) = activity.list_active_sessions(site)
+    runtime: Any = SimpleNamespace(context=SimpleNamespace(proxy_names=["proxy-1"]), hosts={"proxy-1": None})
+    (found,) = activity.list_active_sessions(runtime)
     assert found.client == "192.0.2.77 via proxy-1"

@@ -15,7 +15,7 @@ from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.engine.facts import FactTimeout, LoginRejected
-from kbpg.engine.model import Impact, Site
+from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import NotConverged
 from kbpg.health.acceptance.check import CheckOutcome
 from kbpg.health.diagnose import all_checks
@@ -23,7 +23,7 @@ from kbpg.health.status import build_status, status_queries
 from kbpg.monitoring.report.metrics import metrics_from_diagnosis
 from kbpg.resources.rolling import OneNodeAtATime
 from kbpg.services.haproxy import DirectUsageFact
-from kbpg.services.patroni import Progress, StreamingReplica
+from kbpg.services.patroni import ProbeReport, StreamingReplica
 
 FIRST, SECOND, THIRD = (f"192.0.2.{number}:7000" for number in (1, 2, 3))
 
@@ -68,8 +68,8 @@ TIMEOUT = FactTimeout("no response within 2 s")
 BOTH, OTHER, NONE = {"db-2", "db-3"}, {"db-2"}, set()
 FAULTS = {
     "stalled replay": (lambda s: s.lag("db-3", 8192, 45.0), "replica-lag", OTHER),
-    "hung disk": (change("db-1", "node", progress=Progress("disk", 9)), "primary-stalled", BOTH),
-    "hung receiver": (change("db-3", "node", progress=Progress("receiver", 9)), "node-stalled", OTHER),
+    "hung disk": (change("db-1", "node", progress=ProbeReport("disk", 9)), "primary-stalled", BOTH),
+    "hung receiver": (change("db-3", "node", progress=ProbeReport("receiver", 9)), "node-stalled", OTHER),
     "lock queue": (change("db-1", "postgres", lock_waiters=9), "lock-queue", NONE),
     "no connections": (change("db-1", "postgres", connections=(565, 565)), "connections-full", NONE),
     "leak": (lambda s: s.say("proxy-1", DirectUsageFact(8404), LEAK), "direct-connections-full", NONE),
@@ -141,13 +141,15 @@ def verdicts(scenario, diagnosis):
 @pytest.fixture
 def refused_restarts(clock, monkeypatch):
     monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 60.0)
-    monkeypatch.setattr("kbpg.resources.rolling.await_rewind", lambda site, host: None)
+    monkeypatch.setattr("kbpg.resources.rolling.await_rewind", lambda runtime, host: None)
 
     def is_refused(scenario, node):
         facts = scenario.snapshot().facts.for_place(node)
-        site = Site(node, {}, FakeHost("controller"), scenario.context, facts, lambda wanted: None, print)
+        runtime = Runtime(
+            node, {}, FakeHost("controller"), scenario.context, facts, lambda wanted: None, print
+        )
         try:
-            OneNodeAtATime(scenario.context).before_change(site, Impact.RESTART)
+            OneNodeAtATime(scenario.context).before_change(runtime, Impact.RESTART)
         except NotConverged:
             return True
         return False

@@ -7,16 +7,16 @@ from tests.fakes.health_scenario import GB, Scenario
 
 from kbpg.health.finding import Severity
 from kbpg.health.incident_queries import (
+    Backend,
     DiskContentsFact,
     DiskEntry,
     OldTable,
     Prepared,
-    Session,
     UsedSequence,
 )
 from kbpg.health.queries import DiskUsage
 from kbpg.services.haproxy import DirectUsageFact
-from kbpg.services.patroni import Progress
+from kbpg.services.patroni import ProbeReport
 
 DATA = "/opt/keybuzz/postgres/data"
 
@@ -34,11 +34,11 @@ def only(scenario, expected):
 
 
 def session(pid, application="shop", state="active", **more):
-    return Session(pid, "kb_app", "keybuzz", application, state, "2026-01-01 00:00:00+00", **more)
+    return Backend(pid, "kb_app", "keybuzz", application, state, "2026-01-01 00:00:00+00", **more)
 
 
 def test_a_hung_postmaster_explains_every_failing_route(scenario):
-    scenario.change("db-1", scenario.ask.node, progress=Progress("postmaster", 9, no_failover="it is off"))
+    scenario.change("db-1", scenario.ask.node, progress=ProbeReport("postmaster", 9, no_failover="it is off"))
     scenario.mute("db-1")
     for view in (scenario.ask.views.primary, scenario.ask.views.pooled):
         scenario.silence("proxy-1", view)
@@ -48,13 +48,13 @@ def test_a_hung_postmaster_explains_every_failing_route(scenario):
 
 def test_no_failover_is_suggested_if_all_disks_hang(scenario):
     for name in scenario.context.db_names:
-        scenario.change(name, scenario.ask.node, progress=Progress("disk", 30))
+        scenario.change(name, scenario.ask.node, progress=ProbeReport("disk", 30))
     first = scenario.diagnose().findings[0]
     assert (first.id, "dmesg" in first.remedy) == ("primary-stalled", True)
 
 
 def test_a_past_fencing_is_only_a_notice(scenario):
-    scenario.change("db-2", scenario.ask.node, progress=Progress(fencings=1))
+    scenario.change("db-2", scenario.ask.node, progress=ProbeReport(fencings=1))
     found = scenario.diagnose()
     assert found.healthy
     assert found.findings_with_ids("primary-fenced")
@@ -122,7 +122,7 @@ def test_a_sequence_near_its_limit(scenario, used, severity):
     ],
 )
 def test_a_full_data_volume(scenario, name, is_file, remedy):
-    scenario.change("db-1", scenario.ask.node, progress=Progress("full", 2))
+    scenario.change("db-1", scenario.ask.node, progress=ProbeReport("full", 2))
     scenario.say(
         "db-1", scenario.ask.usage_on_db, [DiskUsage("/opt/keybuzz", GB, GB), DiskUsage(DATA, 99 * GB, 0)]
     )

@@ -4,7 +4,7 @@ import pytest
 from tests.fakes.health_scenario import Scenario
 
 from kbpg.health.finding import Severity
-from kbpg.services.patroni import Progress
+from kbpg.services.patroni import ProbeReport
 
 
 def findings(scenario):
@@ -24,7 +24,7 @@ def test_releases_with_faults_in_synchronous_replication(version, reported):
 
 def test_the_remedy_promotes_the_node_with_the_later_timeline():
     scenario = Scenario()
-    waiting = Progress(later_timeline="192.0.2.3 has timeline 2, and this node only 1")
+    waiting = ProbeReport(later_timeline="192.0.2.3 has timeline 2, and this node only 1")
     scenario.change(
         "db-1", scenario.ask.node, role="replica", replicas=(), progress=waiting, received_lsn=900
     )

@@ -10,7 +10,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
 from kbpg.engine.facts import Fact, Facts, FactStore
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.health import repair
 from kbpg.health.finding import Action, Repair
 from kbpg.services import pgbouncer
@@ -55,9 +55,9 @@ def test_every_paused_or_disabled_pgbouncer_database_is_resumed(
 
     hosts, controller = {"proxy-1": FakeHost("proxy-1")}, FakeHost("controller")
     facts = Facts(knowledge, "cluster")
-    site = Site("cluster", hosts, controller, here, facts, look, lambda text: None)
+    runtime = Runtime("cluster", hosts, controller, here, facts, look, lambda text: None)
     what = repair.perform_repair(
-        repair.RepairContext(site, None, ()), Repair(Action.RESUME_POOLER, "proxy-1", "resume")
+        repair.RepairContext(runtime, None, ()), Repair(Action.RESUME_POOLER, "proxy-1", "resume")
     )
     assert given == said
     assert what == f"{', '.join(said) or 'nothing left to resume'} on proxy-1"

@@ -18,7 +18,7 @@ from tests.unit.hosts.test_rest_plaintext import Listener
 from kbpg.credentials.certificate_store import LeafCertificate, Pki
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.hosts import rest
 from kbpg.hosts.controller import LocalHost
@@ -136,8 +136,8 @@ def test_certificate_that_is_never_applied_is_an_error(pki: Pki, monkeypatch: py
     assert host.reloads > 1
 
 
-def site_at(scenario: Context, host: Writer) -> Site:
+def site_at(scenario: Context, host: Writer) -> Runtime:
     knowledge = FactStore()
-    return Site(
+    return Runtime(
         "db-1", {"db-1": host}, LocalHost(), scenario, Facts(knowledge, "db-1"), lambda wanted: None, print
     )

@@ -62,9 +62,11 @@ class ImportSimulation(Simulation):
 
     def importer(self, **options):
         """Return what a new command would work with."""
-        site = self.site()
-        state = find_import(self.context, read_state_files(site))
-        return Importer(site, state or Import("1", "app", False, 1, None, dict(SOURCE.parameters)), **options)
+        runtime = self.runtime()
+        state = find_import(self.context, read_state_files(runtime))
+        return Importer(
+            runtime, state or Import("1", "app", False, 1, None, dict(SOURCE.parameters)), **options
+        )
 
     def start(self):
         importer = self.importer()

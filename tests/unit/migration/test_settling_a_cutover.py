@@ -14,7 +14,7 @@ OPEN, CLOSED, DOWN = True, False, None
 
 
 class Clusters(RecordedProgress):
-    """Stands for `Sides`. The site of a cluster is its major version."""
+    """Stands for `Sides`. The runtime of a cluster is its major version."""
 
     server = None
 
@@ -26,7 +26,7 @@ class Clusters(RecordedProgress):
             Upgrade("1", False, *sides, serving=16, phase=CUTTING_OVER), lambda state: state, print
         )
 
-    def site(self, major):
+    def runtime(self, major):
         return major
 
     def call(self, major, request):
@@ -37,7 +37,7 @@ class Clusters(RecordedProgress):
 
 
 def settle(clusters, monkeypatch):
-    monkeypatch.setattr(cutover, "await_primary", lambda site: "db")
+    monkeypatch.setattr(cutover, "await_primary", lambda runtime: "db")
     monkeypatch.setattr(cutover, "route_to", lambda sides, major, primary: setattr(clusters, "routed", major))
     cutover.settle(clusters)
 

@@ -78,7 +78,7 @@ def test_the_end_is_pending_while_the_standby_is_down(sites, end, major):
     assert set(sites.data.values()) == {major}
     assert "may lack the commits" in sites.refusal("site promote")
     assert sites.refusal("site switchover", sites.context)
-    assert sites.findings(sites.site())["upgrade-in-progress"].remedy.endswith(f"upgrade {end}")
+    assert sites.findings(sites.runtime())["upgrade-in-progress"].remedy.endswith(f"upgrade {end}")
     sites.down = set()
     with pytest.raises(Refused):
         sites.upgrade(UNDO if end == FINISH else FINISH)
@@ -89,8 +89,8 @@ def test_the_end_is_pending_while_the_standby_is_down(sites, end, major):
 def test_both_sites_report_what_is_missing_from_the_cutover_on(sites):
     def missing():
         found = (
-            sites.findings(site).get("upgrade-protection-missing")
-            for site in (sites.site(), sites.standby_site())
+            sites.findings(runtime).get("upgrade-protection-missing")
+            for runtime in (sites.runtime(), sites.standby_site())
         )
         return [each and re.findall(r"(late|reports|far) (?:cannot|serves)", each.seen) for each in found]
 
@@ -99,7 +99,7 @@ def test_both_sites_report_what_is_missing_from_the_cutover_on(sites):
     with sites.killed_at(UpgradePhase.CLONE):
         sites.upgrade(LIVE)
     assert missing() == [["reports", "late", "far"], ["far"]]
-    assert sites.findings(sites.site())["upgrade-protection-missing"].remedy.endswith("--to 17")
+    assert sites.findings(sites.runtime())["upgrade-protection-missing"].remedy.endswith("--to 17")
     sites.upgrade(LIVE)
     assert missing() == [["far"], ["far"]]
     sites.upgrade(FINISH)
@@ -111,7 +111,7 @@ def test_an_upgrade_in_place_is_refused(sites):
         sites.upgrade(IN_PLACE)
     alone = sites.context.inventory.model_copy(update={"site": None})
     with pytest.raises(Refused, match="in place with replica-only hosts"):
-        plan_upgrade(sites.site(sites.context.with_effective_inventory(alone)), None, 17, in_place=True)
+        plan_upgrade(sites.runtime(sites.context.with_effective_inventory(alone)), None, 17, in_place=True)
 
 
 def test_no_cutover_begins_while_a_host_of_the_standby_is_down(sites):
@@ -164,10 +164,12 @@ def test_replica_only_hosts_do_not_count_towards_the_majority_that_has_the_state
 
 def test_a_site_without_its_peer_ignores_the_state_of_that_ones_upgrade(sites):
     sites.upgrade(LIVE)
-    site = sites.standby_site()
-    assert find_upgrade(site.context, read_state_files(site))
-    alone = site.context.with_effective_inventory(site.context.inventory.model_copy(update={"site": None}))
-    assert find_upgrade(alone, read_state_files(site)) is None
+    runtime = sites.standby_site()
+    assert find_upgrade(runtime.context, read_state_files(runtime))
+    alone = runtime.context.with_effective_inventory(
+        runtime.context.inventory.model_copy(update={"site": None})
+    )
+    assert find_upgrade(alone, read_state_files(runtime)) is None
 
 
 def test_the_check_announces_each_gap_with_an_estimate(sites, monkeypatch, capsys):

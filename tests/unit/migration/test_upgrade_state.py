@@ -69,10 +69,10 @@ def test_a_killed_cutover_is_seen_as_it_has_ended(open_version, serving):
     ("columns", "functions", "found"), [([(1,)], "0", 1), ([(1,)], "1", 0), ([], "0", 0)]
 )
 def test_an_image_that_would_reject_pg_attver_is_an_obstacle(columns, functions, found):
-    site, builder = Mock(), Mock()
-    site.refresh_facts().get.return_value = columns
+    runtime, builder = Mock(), Mock()
+    runtime.refresh_facts().get.return_value = columns
     builder.run.return_value = Output(0, f"{functions}\n")
-    obstacles = [*minor_release_obstacles(site, "db-1", builder, "image")]
+    obstacles = [*minor_release_obstacles(runtime, "db-1", builder, "image")]
     assert [each.blocking and "pg_attver" in each.problem for each in obstacles] == [True] * found
 
 

@@ -29,7 +29,7 @@ def files_of(host):
 
 
 @pytest.fixture
-def site(tmp_path, monkeypatch):
+def runtime(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("kbpg.services.pgbouncer.run_console_command", lambda *_: None)
     config = [{"key": "client_tls_ca_file", "value": "set"}]
@@ -47,29 +47,29 @@ def site(tmp_path, monkeypatch):
     return found
 
 
-def test_a_proxy_that_missed_a_revocation_learns_of_it_even_from_an_outdated_checkout(site):
-    outdated, directory = ClientCertificates(frozenset({OLD})), site.context.inventory.pki_path
-    publish(site, outdated, "issued")
+def test_a_proxy_that_missed_a_revocation_learns_of_it_even_from_an_outdated_checkout(runtime):
+    outdated, directory = ClientCertificates(frozenset({OLD})), runtime.context.inventory.pki_path
+    publish(runtime, outdated, "issued")
     with pytest.raises(NotConverged, match="revoked, but this is not in effect on px-1"):
-        publish(replace(site, hosts={"px-2": site.hosts["px-2"]}), REVOKED, "revoked")
+        publish(replace(runtime, hosts={"px-2": runtime.hosts["px-2"]}), REVOKED, "revoked")
     assert store.load(directory) == ClientCertificates(frozenset({NEW}), frozenset({OLD}))
 
-    answers = {name: files_of(host) for name, host in site.hosts.items()}
+    answers = {name: files_of(host) for name, host in runtime.hosts.items()}
     facts = knowing({**answers, "controller": {StoredClientsFact(directory).key: outdated}}, "px-1")
-    assert ClientCertificateList(site.context, "px-1", TRUSTED_FILE).desired_content(facts) == NEW.pem
+    assert ClientCertificateList(runtime.context, "px-1", TRUSTED_FILE).desired_content(facts) == NEW.pem
 
 
-def test_a_failed_reload_is_reported_and_left_for_step_04(site):
-    site.hosts["px-1"].programs["docker"] = lambda *_: Output(
+def test_a_failed_reload_is_reported_and_left_for_step_04(runtime):
+    runtime.hosts["px-1"].programs["docker"] = lambda *_: Output(
         0, "", "TLS configuration could not be reloaded"
     )
     with pytest.raises(NotConverged, match="not in effect on px-1"):
-        publish(site, REVOKED, "revoked")
-    assert [MARKER in host.files for host in site.hosts.values()] == [False, True]
+        publish(runtime, REVOKED, "revoked")
+    assert [MARKER in host.files for host in runtime.hosts.values()] == [False, True]
 
 
-def test_neither_a_ca_nor_a_hosts_certificate_becomes_trusted(site):
-    pki = site.context.pki
+def test_neither_a_ca_nor_a_hosts_certificate_becomes_trusted(runtime):
+    pki = runtime.context.pki
     assert store.parse_bundle((pki.ca + pki.hosts["px-1"].certificate + NEW.pem).decode()) == {NEW}
 
 
@@ -77,7 +77,7 @@ def test_neither_a_ca_nor_a_hosts_certificate_becomes_trusted(site):
     ("mode", "adopting", "refused"),
     [("disable", False, True), ("verify-ca", True, True), ("verify-ca", False, False)],
 )
-def test_rules_wait_until_pgbouncer_can_present_a_certificate(site, mode, adopting, refused):
-    requirement = PoolerCanPresentCertificate(site.context, adopting=adopting)
+def test_rules_wait_until_pgbouncer_can_present_a_certificate(runtime, mode, adopting, refused):
+    requirement = PoolerCanPresentCertificate(runtime.context, adopting=adopting)
     ini = FileState("", 0, "", f"[pgbouncer]\nserver_tls_sslmode = {mode}\n")
     assert bool(requirement.problem(knowing({"px-1": {requirement.facts[0].key: ini}}, "px-1"))) is refused

@@ -17,7 +17,7 @@ from tests.fakes.small_cluster import (
     hosts,
     put,
     run,
-    site,
+    runtime,
     stage,
     step,
 )
@@ -286,7 +286,7 @@ def asked(
     for each in wanted:
         fact = TrialFact(each.name, each.value or "", 16)
         answers["db-1"][fact.key] = trials.get(each.name, ValueValidation(text="1"))
-    return config.validate_settings(site("cluster", hosts(), answers), wanted)
+    return config.validate_settings(runtime("cluster", hosts(), answers), wanted)
 
 
 def test_postgresql_settings_are_validated_on_the_primary_but_timers_are_not() -> None:
@@ -415,7 +415,7 @@ def applied(
     def made() -> Run:
         return run(there)
 
-    return config.apply_with_rollback(site("cluster", there, leader), edited, steps, made, made)
+    return config.apply_with_rollback(runtime("cluster", there, leader), edited, steps, made, made)
 
 
 def test_successful_change_stays_in_the_inventory(file: Path) -> None:
@@ -467,7 +467,7 @@ def verified(changes: dict[str, ServerSetting], errors: tuple[str, ...] = ()) ->
         FileErrorsFact(CONTEXT.superuser_login()).key: errors,
     }
     return config.verify_effective_settings(
-        site("cluster", hosts(), answers), {"work_mem": ValueValidation(text="4096")}
+        runtime("cluster", hosts(), answers), {"work_mem": ValueValidation(text="4096")}
     )
 
 

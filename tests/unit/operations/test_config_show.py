@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, site
+from tests.fakes.small_cluster import DATABASES, context, hosts, knowing, runtime
 
 from kbpg.cli.config import format_settings_comparison
 from kbpg.cli.console import to_plain_text
@@ -48,7 +48,7 @@ def answers(changed: dict[str, Any] | None = None, leader: str = "db-2") -> dict
 
 
 def seen(found: dict[str, dict[str, object]]) -> ConfigComparison:
-    return compare_config_with_inventory(site("cluster", hosts(), found))
+    return compare_config_with_inventory(runtime("cluster", hosts(), found))
 
 
 def test_cluster_that_matches_the_inventory() -> None:

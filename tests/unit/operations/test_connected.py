@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.fakes.small_cluster import PROXIES, site
+from tests.fakes.small_cluster import PROXIES, runtime
 
 from kbpg.operations.uninstall import _SESSIONS, PoolFact, count_connected_clients
 from kbpg.services import pgbouncer
@@ -23,7 +23,7 @@ from kbpg.services.sql_facts import RowsFact
 def test_a_client_of_haproxy_is_counted(
     from_proxy: list[int], servers: list[int], through: dict[str, int]
 ) -> None:
-    there = site("cluster", {})
+    there = runtime("cluster", {})
     address = str(there.context.inventory.proxies[0].address)
     sessions = RowsFact(there.context.superuser_login(), "sessions", _SESSIONS, live=True)
     pool = PoolFact(pgbouncer.console_login(there.context))
@@ -31,4 +31,4 @@ def test_a_client_of_haproxy_is_counted(
         "db-1": {sessions.key: tuple((address, False, pid) for pid in from_proxy)},
         PROXIES[0]: {pool.key: (0, tuple(servers))},
     }
-    assert count_connected_clients(site("cluster", {}, answers)) == through
+    assert count_connected_clients(runtime("cluster", {}, answers)) == through

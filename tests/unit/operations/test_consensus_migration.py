@@ -109,12 +109,12 @@ class Cluster:
     def plan_batches(self, impacts, facts):
         return [[name] for name in sorted(impacts, key=lambda name: name == self.primary)]
 
-    def before_change(self, site, impact):
-        if site.place == self.primary:
-            self.primary = next(name for name in DATABASES if name != site.place)
+    def before_change(self, runtime, impact):
+        if runtime.place == self.primary:
+            self.primary = next(name for name in DATABASES if name != runtime.place)
             self.events.append("switchover")
 
-    def after_change(self, site, impact):
+    def after_change(self, runtime, impact):
         assert len(self.running) == len(DATABASES)
 
     # The command

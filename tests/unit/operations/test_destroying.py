@@ -19,8 +19,8 @@ from tests.unit.operations.test_ownership import container
 from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import destroy as command
 from kbpg.cli.console import Console
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import CommandFailed, KbpgError
 from kbpg.hosts.host import Output
@@ -100,8 +100,8 @@ class Scenario:
             raise KeyboardInterrupt
         return Output(0, "abc\n" if argv[0] == "images" else "")
 
-    def site(self) -> Site:
-        return make_cluster_site(self.context, self.hosts, FakeHost("controller"))
+    def runtime(self) -> Runtime:
+        return make_cluster_runtime(self.context, self.hosts, FakeHost("controller"))
 
     def files(self, name: str) -> set[str]:
         base = self.base(name)
@@ -135,27 +135,27 @@ KEPT = {
 
 
 def test_data_and_ownership_record_are_kept_by_default(scenario: Scenario) -> None:
-    removed = destroy(scenario.site(), before(), RemovalOptions())
+    removed = destroy(scenario.runtime(), before(), RemovalOptions())
     assert all(scenario.files(name) == KEPT for name in DATABASES)
     assert not any(scenario.base(name).exists() for name in PROXIES)
     assert removed.items["db-1"] == ["container patroni", "configuration"]
 
 
 def test_with_data_nothing_is_left(scenario: Scenario) -> None:
-    removed = destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+    removed = destroy(scenario.runtime(), before(), RemovalOptions(with_data=True))
     assert not any(scenario.base(name).exists() for name in (*DATABASES, *PROXIES))
     assert removed.items["db-3"] == ["container patroni", "data", "configuration"]
 
 
 def test_former_containers_with_unarchived_logs_are_removed(scenario: Scenario) -> None:
-    destroy(scenario.site(), before(), RemovalOptions())
+    destroy(scenario.runtime(), before(), RemovalOptions())
     asked = {host for host, did in scenario.did if did == "ps name=kbpg-former-"}
     assert asked == {*DATABASES, *PROXIES}
 
 
 def test_firewall_rules_are_removed_regardless_of_the_inventory(scenario: Scenario) -> None:
     scenario.firewalled = ("db-1",)
-    removed = destroy(scenario.site(), before(), RemovalOptions())
+    removed = destroy(scenario.runtime(), before(), RemovalOptions())
     assert removed.items["db-1"] == ["container patroni", "configuration", "firewall rules"]
     assert "firewall rules" not in removed.items["db-2"]
 
@@ -163,7 +163,7 @@ def test_firewall_rules_are_removed_regardless_of_the_inventory(scenario: Scenar
 def test_foreign_files_in_the_base_directory_are_kept(scenario: Scenario) -> None:
     for name in ("db-1", "px-1"):
         (scenario.base(name) / "notes").write_text("mine")
-    destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+    destroy(scenario.runtime(), before(), RemovalOptions(with_data=True))
     assert scenario.files("db-1") == scenario.files("px-1") == {"notes"}
 
 
@@ -178,7 +178,7 @@ def test_a_link_out_of_the_data_directory_is_removed_and_not_followed(
     (scenario.base("px-1") / "kbpg/loaded").rmdir()
     (scenario.base("px-1") / "kbpg").rmdir()
     (scenario.base("px-1") / "kbpg").symlink_to(elsewhere)
-    destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+    destroy(scenario.runtime(), before(), RemovalOptions(with_data=True))
     assert (elsewhere / "precious").exists()
 
 
@@ -187,7 +187,7 @@ def test_only_the_data_is_removed_from_a_symlinked_disk(scenario: Scenario, tmp_
     data.rename(disk)
     data.symlink_to(disk)
     (disk / "precious").write_text("1")
-    destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+    destroy(scenario.runtime(), before(), RemovalOptions(with_data=True))
     assert [path.name for path in disk.iterdir()] == ["precious"]
     assert not scenario.base("db-1").exists()
 
@@ -203,7 +203,7 @@ def test_spooled_wal_and_restored_copies_are_data(scenario: Scenario, linked: bo
     for directory in (*ours, mount / "other"):
         directory.mkdir(parents=True)
         (directory / "file").write_text("1")
-    destroy(scenario.site(), before(), RemovalOptions(with_data=with_data))
+    destroy(scenario.runtime(), before(), RemovalOptions(with_data=with_data))
     assert [each.exists() for each in ours] == [not with_data] * 3
     assert (mount / "other/file").exists()
 
@@ -212,12 +212,12 @@ def test_passwords_saved_before_adoption_are_removed(scenario: Scenario) -> None
     old = scenario.base("db-1") / "kbpg/before-adoption"
     old.mkdir()
     (old / "patroni.json").write_text('{"Env": ["PASSWORD=secret"]}')
-    destroy(scenario.site(), before(), RemovalOptions())
+    destroy(scenario.runtime(), before(), RemovalOptions())
     assert scenario.files("db-1") == KEPT
 
 
 def test_stop_order_is_proxies_then_replicas_then_primary(scenario: Scenario) -> None:
-    destroy(scenario.site(), before(), RemovalOptions())
+    destroy(scenario.runtime(), before(), RemovalOptions())
     stopped = [host for host, did in scenario.did if did.startswith("stop")]
     assert set(stopped[:4]) == set(PROXIES)
     assert set(stopped[4:6]) == {"db-1", "db-3"}
@@ -225,49 +225,49 @@ def test_stop_order_is_proxies_then_replicas_then_primary(scenario: Scenario) ->
 
 
 def test_only_kbpg_images_are_removed(scenario: Scenario) -> None:
-    destroy(scenario.site(), before(), RemovalOptions())
+    destroy(scenario.runtime(), before(), RemovalOptions())
     removed = {did for host, did in scenario.did if host == "px-1" and did.startswith("rmi")}
     assert removed == {"rmi kbpg-haproxy:latest", "rmi abc"}
     scenario.did.clear()
-    destroy(scenario.site(), before(), RemovalOptions(keep_images=True))
+    destroy(scenario.runtime(), before(), RemovalOptions(keep_images=True))
     assert not any(did.startswith("rmi") for _, did in scenario.did)
 
 
 def test_a_run_that_was_killed_is_finished_by_the_next(scenario: Scenario) -> None:
     scenario.dies_at = ("db-3", "stop patroni")
     with pytest.raises(KeyboardInterrupt):
-        destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+        destroy(scenario.runtime(), before(), RemovalOptions(with_data=True))
     assert scenario.files("db-2") >= KEPT
     scenario.dies_at = None
     left = {name: replace(b, containers={}) for name, b in before().stock.items() if name in PROXIES}
-    destroy(scenario.site(), before(stock={**before().stock, **left}), RemovalOptions(with_data=True))
-    destroy(scenario.site(), before(stock={**before().stock, **left}), RemovalOptions(with_data=True))
+    destroy(scenario.runtime(), before(stock={**before().stock, **left}), RemovalOptions(with_data=True))
+    destroy(scenario.runtime(), before(stock={**before().stock, **left}), RemovalOptions(with_data=True))
     assert not any(scenario.base(name).exists() for name in (*DATABASES, *PROXIES))
 
 
 def test_failing_host_is_reported_and_does_not_block_the_others(scenario: Scenario) -> None:
     scenario.fails = "db-1"
     with pytest.raises(CommandFailed, match="db-1: "):
-        destroy(scenario.site(), before(), RemovalOptions(with_data=True))
+        destroy(scenario.runtime(), before(), RemovalOptions(with_data=True))
     assert not scenario.base("db-2").exists()
     assert scenario.files("db-1") >= KEPT
 
 
 def test_several_host_failures_are_one_error(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(site: Site, stock: object, removed: object, keep: object, place: str) -> None:
+    def fail(runtime: Runtime, stock: object, removed: object, keep: object, place: str) -> None:
         raise CommandFailed(place, "docker rm", 1, "busy")
 
     monkeypatch.setattr(uninstall, "_remove_containers", fail)
     with pytest.raises(KbpgError, match="2 hosts failed") as caught:
-        destroy(scenario.site(), before(), RemovalOptions())
+        destroy(scenario.runtime(), before(), RemovalOptions())
     assert caught.value.hint == "run the same command again"
 
 
 def ordered(scenario: Scenario, monkeypatch: pytest.MonkeyPatch, *seen: BeforeRemoval) -> None:
     """Run the command. Each poll returns the next entry of `seen`."""
     looks = iter(seen)
-    monkeypatch.setattr(uninstall, "read_state_before_removal", lambda site: next(looks))
-    monkeypatch.setattr(command, "site_for_session", lambda session, console: scenario.site())
+    monkeypatch.setattr(uninstall, "read_state_before_removal", lambda runtime: next(looks))
+    monkeypatch.setattr(command, "runtime_for_session", lambda session, console: scenario.runtime())
     session = cast(Session, SimpleNamespace(context=scenario.context))
     with Console(mask=str) as console:
         command._confirm_and_destroy(
@@ -292,7 +292,7 @@ def test_clients_that_connect_before_confirmation_block_the_destroy(
 
 
 def refused(scenario: Scenario, found: BeforeRemoval, **wanted: bool) -> str:
-    refusal = why_not_destroy(scenario.site(), found, RemovalOptions(**wanted))
+    refusal = why_not_destroy(scenario.runtime(), found, RemovalOptions(**wanted))
     return refusal.message if refusal else ""
 
 
@@ -315,5 +315,5 @@ def test_force_does_not_override_ownership_problems(scenario: Scenario) -> None:
         scenario, found, force=True, with_data=True
     )
     with pytest.raises(KbpgError):
-        destroy(scenario.site(), found, RemovalOptions(with_data=True, force=True))
+        destroy(scenario.runtime(), found, RemovalOptions(with_data=True, force=True))
     assert not scenario.did

@@ -27,7 +27,7 @@ FENCED = SiteReport(fenced=True, peer_writable=True)
 def destroy(tmp_path, monkeypatch):
     """Return a function that returns whether the data was deleted. Each of its `readings` has the nodes' reports."""
     inventory = load(write_inventories(tmp_path)[0])
-    for name in ("site_for_session", "uninstall", "format_removal_plan"):
+    for name in ("runtime_for_session", "uninstall", "format_removal_plan"):
         monkeypatch.setattr(command, name, MagicMock())
     monkeypatch.setattr(command, "why_not_destroy", lambda *_: None)
 

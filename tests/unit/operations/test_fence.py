@@ -6,15 +6,15 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.health_scenario import Scenario
 
-from kbpg.engine.model import CLUSTER, Site
+from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.errors import Refused
 from kbpg.operations.fence import FencePlan, plan_fencing, request_fencing
-from kbpg.services.patroni import Progress
+from kbpg.services.patroni import ProbeReport
 
 SYNC = "quorum_standby"
 
 
-def site(roles=("leader", SYNC, SYNC), down=(), **status):
+def runtime(roles=("leader", SYNC, SYNC), down=(), **status):
     scenario = Scenario()
     for name in scenario.context.db_names:
         view = zip(scenario.get(name, scenario.ask.cluster), roles, strict=True)
@@ -22,7 +22,7 @@ def site(roles=("leader", SYNC, SYNC), down=(), **status):
         scenario.change(name, scenario.ask.node, **status)
     for name in down:
         scenario.silence(name, scenario.ask.node)
-    return Site(
+    return Runtime(
         CLUSTER,
         {},
         FakeHost("controller"),
@@ -35,7 +35,9 @@ def site(roles=("leader", SYNC, SYNC), down=(), **status):
 
 @pytest.mark.parametrize("paused", [False, True])
 def test_the_primary_need_not_respond(paused):
-    assert plan_fencing(site(down=["db-1"], paused=paused)) == FencePlan("db-1", ("db-2", "db-3"), "", paused)
+    assert plan_fencing(runtime(down=["db-1"], paused=paused)) == FencePlan(
+        "db-1", ("db-2", "db-3"), "", paused
+    )
 
 
 @pytest.mark.parametrize(
@@ -47,15 +49,15 @@ def test_the_primary_need_not_respond(paused):
     ],
 )
 def test_possible_loss_is_named(state, loss):
-    assert plan_fencing(site(**state)).loss == loss
+    assert plan_fencing(runtime(**state)).loss == loss
 
 
-@pytest.mark.parametrize("state", [{"down": ["db-2", "db-3"]}, {"progress": Progress("disk", 30)}])
+@pytest.mark.parametrize("state", [{"down": ["db-2", "db-3"]}, {"progress": ProbeReport("disk", 30)}])
 def test_a_primary_that_cannot_be_replaced_is_not_fenced(state):
     with pytest.raises(Refused, match="no replica can take over"):
-        plan_fencing(site(**state))
+        plan_fencing(runtime(**state))
 
 
 def test_a_primary_that_was_promoted_during_the_prompt_is_not_fenced():
     with pytest.raises(Refused, match="has just changed"):
-        request_fencing(site(roles=(SYNC, "leader", SYNC)), plan_fencing(site()))
+        request_fencing(runtime(roles=(SYNC, "leader", SYNC)), plan_fencing(runtime()))

@@ -8,7 +8,7 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import KbpgError
 from kbpg.operations import image_bundle
 
@@ -22,7 +22,7 @@ from kbpg.operations import image_bundle
     ],
 )
 def test_an_unsuitable_file_is_refused(tmp_path, monkeypatch, architecture, truncated, message):
-    monkeypatch.setattr(image_bundle, "hosts_architecture", lambda site: "amd64")
+    monkeypatch.setattr(image_bundle, "hosts_architecture", lambda runtime: "amd64")
     (tmp_path / image_bundle.MANIFEST).write_text(json.dumps({"architecture": architecture, "images": {}}))
     (tmp_path / image_bundle.ARCHIVE).write_bytes(b"x" * 50_000)
     path = tmp_path / "images.tar"
@@ -33,4 +33,4 @@ def test_an_unsuitable_file_is_refused(tmp_path, monkeypatch, architecture, trun
         os.truncate(path, 25_000)
 
     with pytest.raises(KbpgError, match=message):
-        image_bundle.load(make_cluster_site(context(), {}, FakeHost("controller")), path)
+        image_bundle.load(make_cluster_runtime(context(), {}, FakeHost("controller")), path)

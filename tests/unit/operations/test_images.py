@@ -5,7 +5,7 @@ from tests.fakes.fake_docker import image, with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import InventoryError, Refused
 from kbpg.operations import images
 from kbpg.steps import images as specs
@@ -51,12 +51,12 @@ def site_with(tags):
             found["Config"]["Labels"]["kbpg.revision"] = revision
             for host in needing:
                 hosts[host].images[tagged] = found
-    return make_cluster_site(current, hosts, FakeHost("controller"))
+    return make_cluster_runtime(current, hosts, FakeHost("controller"))
 
 
 @pytest.fixture(autouse=True)
 def _amd64(monkeypatch):
-    monkeypatch.setattr(images, "hosts_architecture", lambda site: "amd64")
+    monkeypatch.setattr(images, "hosts_architecture", lambda runtime: "amd64")
 
 
 def test_a_rollback_finds_the_previous_revision_also_after_half_an_update():
@@ -67,6 +67,6 @@ def test_a_rollback_finds_the_previous_revision_also_after_half_an_update():
 
 
 def test_a_rollback_that_would_need_a_build_is_refused():
-    site = site_with(lambda name: {"latest": "new"} | ({"previous": "old"} if "patroni" in name else {}))
+    runtime = site_with(lambda name: {"latest": "new"} | ({"previous": "old"} if "patroni" in name else {}))
     with pytest.raises(Refused, match="no complete set"):
-        images.previous_revision(site)
+        images.previous_revision(runtime)

@@ -63,7 +63,7 @@ def test_maintenance_mode_lists_confirming_and_unconfirmed_nodes() -> None:
 def test_resume_tries_the_next_node_if_one_rejects_it(monkeypatch):
     accepted = []
 
-    def patch(site, host, body):
+    def patch(runtime, host, body):
         if host == "db-1":
             raise PatroniUnauthorized(host, "HTTP 401")
         accepted.append(host)

@@ -10,7 +10,7 @@ import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.hosts.host import Output
 from kbpg.operations.uninstall import HostFootprint, find_ownership_problems, read_host_footprints
 from kbpg.services.data_directory import DataState, Ownership
@@ -96,8 +96,8 @@ def test_the_routes_of_a_proxy_are_read_from_its_configuration() -> None:
             FileFact: lambda host, question: Output(0, f"0:0 644\n{config}"),
         },
     )
-    site = make_cluster_site(CONTEXT, {"px-1": proxy}, FakeHost("c"))
-    assert read_host_footprints(site)["px-1"].routes == {"192.0.2.1", "2001:db8::1"}
+    runtime = make_cluster_runtime(CONTEXT, {"px-1": proxy}, FakeHost("c"))
+    assert read_host_footprints(runtime)["px-1"].routes == {"192.0.2.1", "2001:db8::1"}
 
 
 def test_images_of_other_major_versions_belong_to_the_cluster() -> None:
@@ -113,5 +113,5 @@ def test_images_of_other_major_versions_belong_to_the_cluster() -> None:
             FileFact: lambda host, question: Output(44, ""),
         },
     )
-    site = make_cluster_site(CONTEXT, {"px-1": proxy}, FakeHost("c"))
-    assert list(read_host_footprints(site)["px-1"].images) == tags
+    runtime = make_cluster_runtime(CONTEXT, {"px-1": proxy}, FakeHost("c"))
+    assert list(read_host_footprints(runtime)["px-1"].images) == tags

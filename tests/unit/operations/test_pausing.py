@@ -14,7 +14,7 @@ from tests.fakes.patroni_server import Served, replica, served
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.cluster import patroni_change
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.operations import patroni_pause, raft_password
 from kbpg.services.patroni import UNCONFIRMED_PAUSE_KEY
@@ -40,17 +40,23 @@ def patched(node: dict[str, Any], body: dict[str, Any]) -> None:
         node.pop(key, None) if value is None else node.update({key: value})
 
 
-def site(hosts: dict[str, FakeHost]) -> Any:
-    return make_cluster_site(context(), hosts, FakeHost("controller"))
+def runtime(hosts: dict[str, FakeHost]) -> Any:
+    return make_cluster_runtime(context(), hosts, FakeHost("controller"))
 
 
 def test_pause_and_resume() -> None:
     scenario = Served({name: replica() for name in DATABASES})
     obeying(scenario)
     with served(scenario) as hosts:
-        assert patroni_pause.pause(site(hosts)) == patroni_pause.PauseObservation(True, True, DATABASES, {})
-        assert patroni_pause.pause(site(hosts)) == patroni_pause.PauseObservation(True, False, DATABASES, {})
-        assert patroni_pause.resume(site(hosts)) == patroni_pause.PauseObservation(False, True, DATABASES, {})
+        assert patroni_pause.pause(runtime(hosts)) == patroni_pause.PauseObservation(
+            True, True, DATABASES, {}
+        )
+        assert patroni_pause.pause(runtime(hosts)) == patroni_pause.PauseObservation(
+            True, False, DATABASES, {}
+        )
+        assert patroni_pause.resume(runtime(hosts)) == patroni_pause.PauseObservation(
+            False, True, DATABASES, {}
+        )
     assert scenario.asked == [
         ("db-1", "PATCH", "/config", {"pause": True, UNCONFIRMED_PAUSE_KEY: ANY}),
         ("db-1", "PATCH", "/config", {UNCONFIRMED_PAUSE_KEY: None}),
@@ -63,7 +69,7 @@ def test_unresponsive_and_unconnected_nodes_are_reported() -> None:
     obeying(scenario)
     with served(scenario) as hosts:
         del hosts["db-3"]
-        seen = patroni_pause.pause(site(hosts))
+        seen = patroni_pause.pause(runtime(hosts))
     assert seen.confirmed == ("db-2",)
     assert seen.silent == {
         "db-1": "db-1: Patroni returned HTTP 503 without a node status",
@@ -79,7 +85,7 @@ def test_pause_is_rolled_back_if_a_node_does_not_apply_it(monkeypatch: pytest.Mo
         served(scenario) as hosts,
         pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back") as caught,
     ):
-        patroni_pause.pause(site(hosts))
+        patroni_pause.pause(runtime(hosts))
     assert caught.value.detail == ("db-3 did not confirm that Patroni is paused",)
     assert not any("pause" in node or UNCONFIRMED_PAUSE_KEY in node for node in scenario.nodes.values())
 
@@ -102,7 +108,7 @@ def test_node_that_stops_responding_is_unconfirmed(
 
     scenario.act = act
     with served(scenario) as hosts:
-        seen = set_(site(hosts))
+        seen = set_(runtime(hosts))
     assert seen.confirmed == ("db-1", "db-2")
     assert list(seen.silent) == ["db-3"]
 
@@ -120,7 +126,9 @@ def test_briefly_unresponsive_node_is_waited_for(clock: Clock) -> None:
 
     scenario.act = act
     with served(scenario) as hosts:
-        assert patroni_pause.pause(site(hosts)) == patroni_pause.PauseObservation(True, True, DATABASES, {})
+        assert patroni_pause.pause(runtime(hosts)) == patroni_pause.PauseObservation(
+            True, True, DATABASES, {}
+        )
 
 
 def test_pause_is_rolled_back_if_no_node_confirms(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -136,7 +144,7 @@ def test_pause_is_rolled_back_if_no_node_confirms(monkeypatch: pytest.MonkeyPatc
         served(scenario) as hosts,
         pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back") as caught,
     ):
-        patroni_pause.pause(site(hosts))
+        patroni_pause.pause(runtime(hosts))
     assert caught.value.detail[0] == "no node confirmed that Patroni is paused"
 
 
@@ -144,15 +152,15 @@ def test_rotation_requires_a_node_to_confirm_that_patroni_is_not_paused() -> Non
     """A node that is down does not block the rotation. A paused node does, and so does no response at all."""
     scenario = Served({"db-2": replica()})
     with served(scenario) as hosts:
-        raft_password._require_unpaused(site(hosts))
+        raft_password._require_unpaused(runtime(hosts))
         scenario.nodes["db-3"] = replica(pause=True)
         with pytest.raises(Refused, match="cannot restart nodes while Patroni is paused"):
-            raft_password._require_unpaused(site(hosts))
+            raft_password._require_unpaused(runtime(hosts))
         scenario.nodes.clear()
         with pytest.raises(
             NotConverged, match="could not determine whether Patroni is paused: no node responded"
         ):
-            raft_password._require_unpaused(site(hosts))
+            raft_password._require_unpaused(runtime(hosts))
 
 
 def test_pause_fails_if_no_patroni_responds() -> None:
@@ -160,7 +168,7 @@ def test_pause_fails_if_no_patroni_responds() -> None:
         served(Served({})) as hosts,
         pytest.raises(NotConverged, match="not responding on any host") as caught,
     ):
-        patroni_pause.pause(site(hosts))
+        patroni_pause.pause(runtime(hosts))
     assert len(caught.value.detail) == 3
 
 
@@ -170,7 +178,7 @@ def test_rejected_pause_suggests_raft_status() -> None:
         served(scenario) as hosts,
         pytest.raises(HostError, match="rejected PATCH /config with HTTP 502") as caught,
     ):
-        patroni_pause.pause(site(hosts))
+        patroni_pause.pause(runtime(hosts))
     assert caught.value.hint == "kbpg consensus status"
 
 
@@ -224,7 +232,7 @@ def test_no_request_is_sent_without_a_quorum(
     before = raft.paused
     with served(raft.scenario) as hosts:
         with pytest.raises(KbpgError) as caught:
-            set_(site(hosts))
+            set_(runtime(hosts))
         raft.comes_back()
     assert raft.paused is before
     assert caught.value.message == "nothing was changed: Raft has no quorum"
@@ -236,7 +244,7 @@ def test_an_election_is_waited_for(clock: Clock, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(patroni_change, "ELECTION_TIMEOUT", 30.0)
     with served(raft.scenario) as hosts:
         clock.after(0.3, raft.comes_back)
-        assert patroni_pause.pause(site(hosts)).confirmed == DATABASES
+        assert patroni_pause.pause(runtime(hosts)).confirmed == DATABASES
     assert raft.scenario.asked[0][2:] == ("/config", {"pause": True, UNCONFIRMED_PAUSE_KEY: ANY})
 
 
@@ -248,7 +256,7 @@ def test_pause_that_raft_did_not_confirm_is_rolled_back(
     with served(raft.scenario) as hosts:
         clock.after(0.5, raft.comes_back)
         with pytest.raises(NotConverged, match="confirmed the pause, so it was rolled back"):
-            patroni_pause.pause(site(hosts))
+            patroni_pause.pause(runtime(hosts))
     assert not raft.paused
     assert UNCONFIRMED_PAUSE_KEY not in raft.scenario.nodes["db-3"]
 
@@ -258,7 +266,7 @@ def test_resume_is_retried_until_raft_confirms_it(clock: Clock, monkeypatch: pyt
     raft.scenario.nodes = {name: replica(pause=True) for name in DATABASES}
     with served(raft.scenario) as hosts:
         clock.after(0.5, raft.comes_back)
-        assert patroni_pause.resume(site(hosts)).confirmed == DATABASES
+        assert patroni_pause.resume(runtime(hosts)).confirmed == DATABASES
     assert not raft.paused
 
 
@@ -270,7 +278,7 @@ def test_pause_applied_after_its_command_failed_is_marked_unconfirmed(
     raft = Consensus(monkeypatch, quorum=False, seen=True)
     with served(raft.scenario) as hosts:
         with pytest.raises(HostError, match="may take effect later") as caught:
-            patroni_pause.pause(site(hosts))
+            patroni_pause.pause(runtime(hosts))
         assert "<" not in "".join(caught.value.lines())
         assert caught.value.detail == (
             "could not roll the pause back: nothing was changed: Raft has no quorum",
@@ -279,7 +287,7 @@ def test_pause_applied_after_its_command_failed_is_marked_unconfirmed(
         raft.comes_back()
         assert UNCONFIRMED_PAUSE_KEY in raft.scenario.nodes["db-3"]
         # An explicit pause request now confirms it
-        assert patroni_pause.pause(site(hosts)).confirmed == DATABASES
+        assert patroni_pause.pause(runtime(hosts)).confirmed == DATABASES
     assert raft.paused
     assert UNCONFIRMED_PAUSE_KEY not in raft.scenario.nodes["db-3"]
 
@@ -290,5 +298,5 @@ def test_request_is_not_sent_to_an_isolated_member(monkeypatch: pytest.MonkeyPat
     alone = ConsensusMember(None, False, 1, 9, 9, {})
     monkeypatch.setattr(RaftFact, "fetch", lambda _, host: alone if host.name == "db-1" else raft.status())
     with served(raft.scenario) as hosts:
-        patroni_pause.pause(site(hosts))
+        patroni_pause.pause(runtime(hosts))
     assert {host for host, *_ in raft.scenario.asked} == {"db-2"}

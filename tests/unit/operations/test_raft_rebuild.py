@@ -20,7 +20,7 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.cli import consensus as raft_commands
 from kbpg.cli.console import to_plain_text
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
@@ -116,7 +116,7 @@ class Cluster:
         else:
             self.joined.append(host.name)
 
-    def site(self) -> Site:
+    def runtime(self) -> Runtime:
         knowledge = FactStore()
 
         def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
@@ -124,7 +124,7 @@ class Cluster:
                 knowledge.put(name, self._seen(name))
 
         proxies = {name: FakeHost(name, "192.0.2.11") for name in self.proxies}
-        return Site(
+        return Runtime(
             "cluster",
             {name: host for name, host in (self.hosts | proxies).items() if name not in self.gone},
             FakeHost("c"),
@@ -178,7 +178,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 
 def test_most_advanced_node_starts_alone_and_the_others_join_it(cluster: Cluster) -> None:
-    assert Rebuild(cluster.site()).run(LOST) == "db-2"
+    assert Rebuild(cluster.runtime()).run(LOST) == "db-2"
     assert cluster.joined == ["db-1", "db-3"]
     words = [what for _, what in cluster.journal]
     first_start = words.index("docker start")
@@ -188,7 +188,7 @@ def test_most_advanced_node_starts_alone_and_the_others_join_it(cluster: Cluster
 
 
 def test_rebuild_restores_the_full_configuration_and_removes_the_state_file(cluster: Cluster) -> None:
-    Rebuild(cluster.site()).run(LOST)
+    Rebuild(cluster.runtime()).run(LOST)
     for name, host in cluster.hosts.items():
         assert host.files[CONFIG].content.decode() == render_full_patroni_config(CONTEXT, name)
         assert (host.files[CONFIG].owner, host.files[CONFIG].mode) == ("999:999", 0o600)
@@ -196,7 +196,7 @@ def test_rebuild_restores_the_full_configuration_and_removes_the_state_file(clus
 
 
 def test_raft_is_moved_aside_and_data_is_not_touched(cluster: Cluster) -> None:
-    Rebuild(cluster.site()).run(LOST)
+    Rebuild(cluster.runtime()).run(LOST)
     for host in cluster.hosts.values():
         moves = [words for words in host.journal if words[0] in ("mv", "rm", "install", "chown", "chmod")]
         assert [words[2] for words in moves if words[0] == "mv"] == [PATHS.raft_dir]
@@ -215,15 +215,15 @@ def test_rebuild_killed_at_any_step_is_finished_by_the_next_run(
 ) -> None:
     cluster.dies_after = (where, what)
     with pytest.raises(HostError, match="killed here"):
-        Rebuild(cluster.site()).run(LOST)
+        Rebuild(cluster.runtime()).run(LOST)
     cluster.dies_after = None
     for host in cluster.hosts.values():
         notes = [json.loads(file.content)["id"] for path, file in host.files.items() if path == NOTE]
         assert notes or what == "rm"
-    before = Rebuild(cluster.site()).read_state()
+    before = Rebuild(cluster.runtime()).read_state()
     if what != "rm":
         assert before.started
-        assert Rebuild(cluster.site()).run(before) == "db-2"
+        assert Rebuild(cluster.runtime()).run(before) == "db-2"
     assert cluster.leader == "db-2"
     assert sorted(cluster.joined) == ["db-1", "db-3"]
     assert {host.files[CONFIG].content.decode() for host in cluster.hosts.values()} == {
@@ -232,7 +232,7 @@ def test_rebuild_killed_at_any_step_is_finished_by_the_next_run(
 
 
 def assert_resumes(cluster: Cluster) -> None:
-    work = Rebuild(cluster.site())
+    work = Rebuild(cluster.runtime())
     before = work.read_state()
     assert why_not_rebuild(before) is None
     assert (work.run(before), cluster.joined) == ("db-2", ["db-1", "db-3"])
@@ -244,7 +244,7 @@ def assert_resumes(cluster: Cluster) -> None:
 @every_phase(RaftRebuildPhase)
 def test_rebuild_is_resumed_from_every_failpoint(cluster: Cluster, phase: RaftRebuildPhase) -> None:
     with killed_at(phase, cluster.hosts.values()):
-        Rebuild(cluster.site()).run(LOST)
+        Rebuild(cluster.runtime()).run(LOST)
     released_format = rb'\{"id": "\d{8}T\d{6}Z", "doing": "kbpg consensus rebuild"\}\n'
     assert all(re.fullmatch(released_format, host.files[NOTE].content) for host in cluster.hosts.values())
     assert_resumes(cluster)
@@ -270,7 +270,7 @@ def test_unreadable_data_after_the_stop_aborts_and_restarts_the_containers(
     unreadable(monkeypatch, "db-2")
     monkeypatch.setattr(cluster, "_start", lambda host: None)  # with the partners that they had
     with pytest.raises(Refused, match="cannot rebuild Raft: db-2: could not read its WAL position") as caught:
-        Rebuild(cluster.site()).run(LOST)
+        Rebuild(cluster.runtime()).run(LOST)
     assert "no Raft directory was moved; started again: db-1, db-2, db-3" in caught.value.detail
     words = [what for _, what in cluster.journal]
     assert words == ["docker stop"] * 3 + ["docker start", "rm"] * 3
@@ -283,7 +283,7 @@ def test_abort_keeps_stopped_containers_and_an_earlier_state_file(
     unreadable(monkeypatch, "db-2")
     before = replace(LOST, started="20261123T135809Z", states=dict.fromkeys(DATABASES, "exited"))
     with pytest.raises(Refused) as caught:
-        Rebuild(cluster.site()).run(before)
+        Rebuild(cluster.runtime()).run(before)
     assert "no Raft directory was moved; started again: none" in caught.value.detail
     assert all(NOTE in host.files for host in cluster.hosts.values())
 
@@ -293,7 +293,7 @@ def test_excluded_node_stays_stopped_and_the_next_best_becomes_primary(
 ) -> None:
     unreadable(monkeypatch, "db-2")
     before = replace(LOST, positions={**POSITIONS, "db-2": "no pg_control"}, without=("db-2",))
-    assert Rebuild(cluster.site(), ("db-2",)).run(before) == "db-3"
+    assert Rebuild(cluster.runtime(), ("db-2",)).run(before) == "db-3"
     assert cluster.joined == ["db-1"]
     assert ("db-2", "docker stop") in cluster.journal
 
@@ -303,18 +303,18 @@ def test_node_without_data_does_not_block_the_rebuild(
 ) -> None:
     unreadable(monkeypatch, "db-1")
     cluster.data["db-1"] = DataState(PATHS.pgdata, present=False)
-    assert Rebuild(cluster.site()).read_state().positions["db-1"] == NO_DATA
-    assert Rebuild(cluster.site()).run(LOST) == "db-2"
+    assert Rebuild(cluster.runtime()).read_state().positions["db-1"] == NO_DATA
+    assert Rebuild(cluster.runtime()).run(LOST) == "db-2"
     assert cluster.joined == ["db-1", "db-3"]
 
 
 def test_host_with_unresponsive_docker_is_reported_and_can_be_excluded(cluster: Cluster) -> None:
     cluster.mute = "db-3"
-    seen = Rebuild(cluster.site()).read_state()
+    seen = Rebuild(cluster.runtime()).read_state()
     assert seen.states == {"db-1": "running", "db-2": "running", "db-3": "unknown"}
     assert seen.positions["db-3"] == "could not read its WAL position: Docker is not responding"
     assert "--without db-3" in (why_not_rebuild(seen) or "")
-    work = Rebuild(cluster.site(), ("db-3",))
+    work = Rebuild(cluster.runtime(), ("db-3",))
     before = work.read_state()
     assert why_not_rebuild(before) is None
     assert "stop Patroni and PostgreSQL on db-1, db-2" in to_plain_text(
@@ -326,9 +326,9 @@ def test_host_with_unresponsive_docker_is_reported_and_can_be_excluded(cluster: 
 
 
 def test_docker_failure_during_the_rebuild_is_a_host_error(cluster: Cluster) -> None:
-    before, cluster.mute = Rebuild(cluster.site()).read_state(), "db-3"
+    before, cluster.mute = Rebuild(cluster.runtime()).read_state(), "db-3"
     with pytest.raises(HostError, match="db-3: Docker is not responding") as caught:
-        Rebuild(cluster.site()).run(before)
+        Rebuild(cluster.runtime()).run(before)
     assert caught.value.hint == "run the same command again to resume"
 
 
@@ -344,7 +344,7 @@ def ordered(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, meanwhile: Callab
         return True
 
     monkeypatch.setattr(raft_commands, "open_session_with_spinner", working)
-    monkeypatch.setattr(raft_commands, "site_for_session", lambda *_: cluster.site())
+    monkeypatch.setattr(raft_commands, "runtime_for_session", lambda *_: cluster.runtime())
     monkeypatch.setattr(raft_commands, "_prompt_for_confirmation_word", typed)
     raft_commands.rebuild_store(Options(capabilities=CAPABILITIES), ())
 
@@ -365,7 +365,7 @@ def test_primary_lost_before_confirmation_refuses_the_rebuild(
 ) -> None:
     cluster.dies_after = ("db-2", "docker start")
     with pytest.raises(HostError, match="killed here"):
-        Rebuild(cluster.site()).run(LOST)
+        Rebuild(cluster.runtime()).run(LOST)
     cluster.journal.clear()
 
     def dies() -> None:
@@ -381,7 +381,7 @@ def cut_off(cluster: Cluster, **seen: Any) -> BeforeRebuild:
     cluster.gone = ("db-1", "db-2")
     for name, value in seen.items():
         setattr(cluster, name, value)
-    return Rebuild(cluster.site(), cluster.gone).read_state()
+    return Rebuild(cluster.runtime(), cluster.gone).read_state()
 
 
 def test_proxies_are_asked_whether_excluded_hosts_are_up(cluster: Cluster) -> None:
@@ -418,5 +418,5 @@ def test_replica_that_is_still_streaming_blocks_the_rebuild(
 
 
 def test_plan_requires_no_power_off_if_all_hosts_are_reachable(cluster: Cluster) -> None:
-    before = Rebuild(cluster.site()).read_state()
+    before = Rebuild(cluster.runtime()).read_state()
     assert "powered off" not in to_plain_text(raft_commands.format_rebuild_plan(before))

@@ -5,7 +5,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.engine.facts import Facts, FactStore
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 from kbpg.operations.reboot import next_host_to_reboot, reboot
 from kbpg.services.patroni import NodeFact
@@ -19,15 +19,17 @@ def site_with(primary, **status):
         role = "primary" if name == primary else "replica"
         store.put(name, {NODE.key: NODE.parse(200, {"state": "running", "role": role, **status})})
     hosts = {name: FakeHost(name) for name in DATABASES}
-    return Site(place, hosts, FakeHost("controller"), context(), Facts(store, place), lambda _: None, print)
+    return Runtime(
+        place, hosts, FakeHost("controller"), context(), Facts(store, place), lambda _: None, print
+    )
 
 
 @pytest.mark.parametrize("primary", DATABASES)
 def test_replicas_are_rebooted_first_then_the_primary_then_the_proxies(primary):
-    site = site_with(primary)
-    proxy, replica = site.context.proxy_names[0], next(name for name in DATABASES if name != primary)
-    assert next_host_to_reboot(site, [proxy, primary, replica]) == replica
-    assert next_host_to_reboot(site, [proxy, primary]) == primary
+    runtime = site_with(primary)
+    proxy, replica = runtime.context.proxy_names[0], next(name for name in DATABASES if name != primary)
+    assert next_host_to_reboot(runtime, [proxy, primary, replica]) == replica
+    assert next_host_to_reboot(runtime, [proxy, primary]) == primary
 
 
 def test_paused_cluster_is_not_rebooted():

@@ -16,7 +16,7 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials import scram
 from kbpg.credentials.file import parse, render
 from kbpg.credentials.model import BACKUP_KEY, ExtraSecrets, generate
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.inventory import load
@@ -93,7 +93,7 @@ def remains(
         else FakeHost(name, answers={PoolerInUseFact: _userlist})
         for name in only
     }
-    return read_secrets_from_hosts(make_cluster_site(CONTEXT, hosts, FakeHost("c")))
+    return read_secrets_from_hosts(make_cluster_runtime(CONTEXT, hosts, FakeHost("c")))
 
 
 def _userlist(host: FakeHost, question: object) -> Output:
@@ -170,7 +170,7 @@ def test_lost_connection_does_not_abort_the_recovery() -> None:
         "db-1": FakeHost("db-1", answers=answers, programs={"docker": lost}),
         "px-1": FakeHost("px-1", answers={PoolerInUseFact: _userlist}),
     }
-    seen = read_secrets_from_hosts(make_cluster_site(CONTEXT, hosts, FakeHost("c")))
+    seen = read_secrets_from_hosts(make_cluster_runtime(CONTEXT, hosts, FakeHost("c")))
     assert why_not_recover(CONTEXT, seen) is None
     assert not seen.verifiers
 
@@ -260,8 +260,8 @@ def test_a_host_with_both_roles_has_the_passwords_of_both() -> None:
         PoolerInUseFact: _userlist,
     }
     hosts = {"one": FakeHost("one", answers=answers, programs={"docker": lambda *_: Output(1, "")})}
-    site = make_cluster_site(replace(CONTEXT, inventory=inventory), hosts, FakeHost("c"))
-    assert read_secrets_from_hosts(site).missing_keys == []
+    runtime = make_cluster_runtime(replace(CONTEXT, inventory=inventory), hosts, FakeHost("c"))
+    assert read_secrets_from_hosts(runtime).missing_keys == []
     assert read_passwords_from_hosts(inventory, hosts, CAPABILITIES).values.keys() >= {
         "RAFT_PASS",
         "PGBOUNCER_AUTH_PASS",

@@ -17,7 +17,7 @@ from tests.fakes.steps import ALL_STEPS
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import CommandFailed, CommandTimeout, HostError, NotConverged, Refused
 from kbpg.health import repair as acts
 from kbpg.health.finding import Action, Repair
@@ -61,7 +61,7 @@ class Cluster:
     """The start time of db-2's postmaster at each poll. The last one repeats."""
     hosts: dict[str, FakeHost] = field(default_factory=dict)
 
-    def site(self) -> Site:
+    def runtime(self) -> Runtime:
         return looking(self.hosts, CONTEXT, self.seen)
 
     def seen(self, name: str) -> dict[str, object]:
@@ -122,7 +122,7 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_data_is_moved_between_stop_and_start_and_kept(cluster: Cluster) -> None:
-    said = reinitialize_keeping_old_data(cluster.site(), "db-2")
+    said = reinitialize_keeping_old_data(cluster.runtime(), "db-2")
     assert cluster.did() == ["docker stop", "mv -T", "docker start"]
     _, _, old, new = next(words for words in cluster.hosts["db-2"].journal if words[0] == "mv")
     assert old == PATHS.pgdata
@@ -134,7 +134,7 @@ def test_data_is_moved_between_stop_and_start_and_kept(cluster: Cluster) -> None
 
 def test_data_with_a_damaged_pg_control_is_identified_by_the_ownership_record(cluster: Cluster) -> None:
     cluster.data = DataState(PATHS.pgdata, True, "16", "", readable=False)
-    reinitialize_keeping_old_data(cluster.site(), "db-2")
+    reinitialize_keeping_old_data(cluster.runtime(), "db-2")
     assert cluster.did() == ["docker stop", "mv -T", "docker start"]
 
 
@@ -144,12 +144,12 @@ def test_data_with_a_damaged_pg_control_is_kept_without_a_matching_record(
 ) -> None:
     cluster.data, cluster.record = DataState(PATHS.pgdata, True, "16", "", readable=False), record
     with pytest.raises(Refused, match="refusing to replace the data on db-2"):
-        reinitialize_keeping_old_data(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.runtime(), "db-2")
     assert cluster.did() == []
 
 
 def test_without_patroni_the_data_is_moved_aside(cluster: Cluster) -> None:
-    reinitialize(cluster.site(), "db-2")
+    reinitialize(cluster.runtime(), "db-2")
     assert "mv -T" in cluster.did()
 
 
@@ -178,7 +178,7 @@ def test_reinit_of_a_streaming_replica_waits_for_the_new_postmaster(
     cluster: Cluster, asked: list[object], before: list[str], after: list[str]
 ) -> None:
     cluster.started = [*before, *after, "a look too many"]
-    assert reinitialize(cluster.site(), "db-2") == "db-2 was reinitialized from db-1 and is streaming"
+    assert reinitialize(cluster.runtime(), "db-2") == "db-2 was reinitialized from db-1 and is streaming"
     assert asked == [("POST", "/reinitialize", {"force": False})]
     assert cluster.started == ["a look too many"]
 
@@ -193,10 +193,10 @@ def test_a_busy_patroni_is_asked_again_or_stopped_but_never_forced(
             raise PatroniRefused("db-2", "HTTP 503: restarting after failure already in progress")
 
     monkeypatch.setattr(reinit, "request_patroni_change", request)
-    monkeypatch.setattr(Site, "poll", lambda *arguments, **options: iter(range(2)))
+    monkeypatch.setattr(Runtime, "poll", lambda *arguments, **options: iter(range(2)))
     monkeypatch.setattr(reinit, "await_streaming", lambda *arguments, **options: None)
     cluster.hosts["db-2"].programs["rm"] = lambda *arguments: Output(0, "", "")
-    reinitialize(cluster.site(), "db-2")
+    reinitialize(cluster.runtime(), "db-2")
     assert asked == [{"force": False}] * 2
     commands = [" ".join(each[:2]) for each in cluster.hosts["db-2"].journal[1:]]
     assert commands == ["docker stop", "mv -T", "rm -rf", "docker start"] * stopped
@@ -205,7 +205,7 @@ def test_a_busy_patroni_is_asked_again_or_stopped_but_never_forced(
 def test_replica_still_running_on_its_old_data_is_an_error(cluster: Cluster, asked: list[object]) -> None:
     cluster.started = [OLD]
     with pytest.raises(NotConverged) as failed:
-        reinit.await_streaming(cluster.site(), "db-2", seconds=0, former=OLD)
+        reinit.await_streaming(cluster.runtime(), "db-2", seconds=0, former=OLD)
     assert failed.value.message == (
         "db-2 is not streaming yet: Patroni reports `running`, and PostgreSQL is still running on the old data"
     )
@@ -216,7 +216,7 @@ def test_reinit_is_refused_unless_another_node_is_primary(cluster: Cluster, lead
     cluster.leader, cluster.answers = leader, True
     for act in (reinitialize, reinitialize_keeping_old_data):
         with pytest.raises(Refused) as refused:
-            act(cluster.site(), "db-2")
+            act(cluster.runtime(), "db-2")
         assert "docker stop" in (refused.value.hint or "")
         assert "data that exists only there becomes unavailable" in (refused.value.hint or "")
     assert cluster.did() == []
@@ -225,7 +225,7 @@ def test_reinit_is_refused_unless_another_node_is_primary(cluster: Cluster, lead
 def test_insufficient_disk_space_is_refused_before_anything_stops(cluster: Cluster) -> None:
     cluster.free = GB
     with pytest.raises(Refused, match="free"):
-        reinitialize_keeping_old_data(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.runtime(), "db-2")
     assert cluster.did() == []
 
 
@@ -239,7 +239,7 @@ def test_primary_lost_meanwhile_keeps_the_data_and_restarts_the_node(cluster: Cl
 
     cluster.hosts["db-2"].programs["docker"] = losing
     with pytest.raises(Refused, match="no healthy primary"):
-        reinitialize_keeping_old_data(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.runtime(), "db-2")
     assert cluster.did() == ["docker stop", "docker start"]
     assert PATHS.pgdata in cluster.hosts["db-2"].directories
 
@@ -259,7 +259,7 @@ def failing(cluster: Cluster, *broken: str) -> None:
 def test_stop_timeout_does_not_leave_the_node_stopped(cluster: Cluster) -> None:
     failing(cluster, "stop")
     with pytest.raises(CommandTimeout, match="docker stop"):
-        reinitialize_keeping_old_data(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.runtime(), "db-2")
     assert cluster.did() == ["docker stop", "docker restart"]
     assert PATHS.pgdata in cluster.hosts["db-2"].directories
 
@@ -268,7 +268,7 @@ def test_failed_start_is_reported_with_the_original_error(cluster: Cluster) -> N
     failing(cluster, "start")
     cluster.hosts["db-2"].programs["mv"] = lambda host, argv, stdin: Output(1, "", "read-only file system")
     with pytest.raises(CommandFailed, match="mv") as caught:
-        reinitialize_keeping_old_data(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.runtime(), "db-2")
     assert caught.value.detail[0] == "read-only file system"
     assert caught.value.detail[1].startswith("could not start Patroni again: `docker start` timed out")
     assert "docker start patroni" in caught.value.detail[1]
@@ -281,40 +281,40 @@ def test_unresponsive_docker_does_not_hide_the_original_error(cluster: Cluster) 
 
     cluster.hosts["db-2"].programs["mv"] = mv
     with pytest.raises(CommandFailed, match="mv"):
-        reinitialize_keeping_old_data(cluster.site(), "db-2")
+        reinitialize_keeping_old_data(cluster.runtime(), "db-2")
     assert cluster.did() == ["docker stop", "mv -T", "docker start"]
 
 
 @pytest.mark.parametrize("act", [reinitialize_keeping_old_data, partial(start_container, name="patroni")])
-def test_unresponsive_docker_is_a_host_error(cluster: Cluster, act: Callable[[Site, str], str]) -> None:
+def test_unresponsive_docker_is_a_host_error(cluster: Cluster, act: Callable[[Runtime, str], str]) -> None:
     cluster.silent = True
     with pytest.raises(HostError, match="db-2: Docker is not responding"):
-        act(cluster.site(), "db-2")
+        act(cluster.runtime(), "db-2")
     assert cluster.did() == []
 
 
-def own_data(site: Site, host: str) -> str:
+def own_data(runtime: Runtime, host: str) -> str:
     repair = Repair(
         Action.OWN_DATA, host, "own it", parameters={"path": PATHS.pgdata, "container": "patroni"}
     )
-    return acts.perform_repair(acts.RepairContext(site, None, ALL_STEPS), repair)
+    return acts.perform_repair(acts.RepairContext(runtime, None, ALL_STEPS), repair)
 
 
-def by_repair(site: Site, host: str) -> str:
+def by_repair(runtime: Runtime, host: str) -> str:
     repair = Repair(Action.START_CONTAINER, host, "start it", parameters={"container": "patroni"})
-    return acts.perform_repair(acts.RepairContext(site, None, ALL_STEPS), repair)
+    return acts.perform_repair(acts.RepairContext(runtime, None, ALL_STEPS), repair)
 
 
 @pytest.mark.parametrize("noted", DATABASES)
 @pytest.mark.parametrize("act", [reinitialize_keeping_old_data, restart_patroni, by_repair, own_data])
 def test_patroni_is_not_started_during_an_unfinished_raft_rebuild(
-    cluster: Cluster, act: Callable[[Site, str], str], noted: str
+    cluster: Cluster, act: Callable[[Runtime, str], str], noted: str
 ) -> None:
     """It may still have the old Raft state, and form a second cluster with other nodes that do."""
     cluster.rebuilding = noted
     cluster.hosts["db-2"].containers["patroni"] = {"State": {"Status": "exited"}}
     with pytest.raises(Refused, match=f"a Raft rebuild is unfinished .state file on {noted}") as refused:
-        act(cluster.site(), "db-2")
+        act(cluster.runtime(), "db-2")
     assert refused.value.hint == "kbpg consensus rebuild"
     assert cluster.did() == []
 
@@ -322,7 +322,7 @@ def test_patroni_is_not_started_during_an_unfinished_raft_rebuild(
 def test_other_containers_start_during_an_unfinished_raft_rebuild(cluster: Cluster) -> None:
     cluster.rebuilding = "db-2"
     cluster.hosts["db-2"].containers["haproxy"] = {"State": {"Status": "exited"}}
-    start_container(cluster.site(), "db-2", "haproxy")
+    start_container(cluster.runtime(), "db-2", "haproxy")
     assert cluster.did() == ["docker start"]
 
 
@@ -332,18 +332,18 @@ def test_replica_that_does_not_start_streaming_is_reported_with_its_log(
     monkeypatch.setattr(reinit, "MIN_CLONE_RATE", 1 << 60)
     cluster.recovers = False
     with pytest.raises(NotConverged, match="db-2 is not streaming yet") as failed:
-        reinit.await_streaming(cluster.site(), "db-2", clone=GB, seconds=0)
+        reinit.await_streaming(cluster.runtime(), "db-2", clone=GB, seconds=0)
     assert any("FATAL" in line for line in failed.value.detail)
 
 
 def test_primary_is_not_restarted(cluster: Cluster) -> None:
     cluster.leader, cluster.answers = "db-2", True
     with pytest.raises(Refused, match="switch over first"):
-        restart_patroni(cluster.site(), "db-2")
+        restart_patroni(cluster.runtime(), "db-2")
     assert cluster.did() == []
 
 
 def test_a_replica_is_restarted_alone(cluster: Cluster) -> None:
     cluster.hosts["db-2"].journal.append(["docker", "start", "patroni"])  # it streams before and after
-    restart_patroni(cluster.site(), "db-2")
+    restart_patroni(cluster.runtime(), "db-2")
     assert cluster.did() == ["docker start", "docker restart"]

@@ -16,7 +16,7 @@ from kbpg.backup.operations.restore_copy import CopyRequest, is_reusable
 from kbpg.backup.operations.restore_placement import DiskSpace
 from kbpg.backup.services import agent
 from kbpg.backup.services.restore_state import COPY, COPYING, Cutover
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import HostError, Refused
 from kbpg.phases import RecordedProgress
 from kbpg.services.agent_client import AgentFailed
@@ -97,9 +97,9 @@ def cluster(monkeypatch):
         (
             restore_copy,
             "restore_progress",
-            lambda site, change: RecordedProgress(change, write, print, "stage"),
+            lambda runtime, change: RecordedProgress(change, write, print, "stage"),
         ),
-        (restore_copy, "pending_restore", lambda site: found.pending),
+        (restore_copy, "pending_restore", lambda runtime: found.pending),
         (restore_copy, "remove_state_files", lambda *_: setattr(found, "pending", None)),
         (restore_copy, "has_placeholder", lambda *_: False),
         (restore_copy, "_await_primary", lambda *_, **__: ("db-1", found.timeline)),
@@ -118,9 +118,11 @@ def cluster(monkeypatch):
 
 
 def make_copy(cluster, text="xid:7"):
-    site = make_cluster_site(context(), {name: FakeHost(name) for name in DATABASES}, FakeHost("here"), print)
+    runtime = make_cluster_runtime(
+        context(), {name: FakeHost(name) for name in DATABASES}, FakeHost("here"), print
+    )
     return restore_copy.restore_or_reuse_copy(
-        site, request(text), lambda ground: cluster.events.append("confirm"), print
+        runtime, request(text), lambda ground: cluster.events.append("confirm"), print
     )
 
 

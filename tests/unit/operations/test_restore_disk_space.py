@@ -59,9 +59,9 @@ def test_placeholder_check_queries_every_host_and_fails_if_one_is_unreachable() 
     whole, place = (DataState(paths.pgdata, True, version, "7") for version in ("16", ""))
     answers: dict[str, object] = {"db-1": whole, "db-2": place, "db-3": whole}
     hosts = {name: FakeHost(name) for name in answers}
-    site = looking(hosts, context(), lambda name: {DataFact(paths.data_mount).key: answers[name]})
-    assert hosts_with_placeholder(site) == ["db-2"]
-    assert [has_placeholder(site, name) for name in answers] == [False, True, False]
+    runtime = looking(hosts, context(), lambda name: {DataFact(paths.data_mount).key: answers[name]})
+    assert hosts_with_placeholder(runtime) == ["db-2"]
+    assert [has_placeholder(runtime, name) for name in answers] == [False, True, False]
     answers["db-3"] = NotKnown("the SSH connection was lost")
     with pytest.raises(HostError, match="db-3: the SSH connection was lost"):
-        hosts_with_placeholder(site)
+        hosts_with_placeholder(runtime)

@@ -29,12 +29,12 @@ def cluster(monkeypatch, tmp_path, clock):
 
 
 def run_restore(cluster, database=""):
-    site, request = cluster.site(), CopyRequest("latest", Target("latest"), database)
-    copy = restore_copy.restore_or_reuse_copy(site, request, pytest.fail, print)
+    runtime, request = cluster.runtime(), CopyRequest("latest", Target("latest"), database)
+    copy = restore_copy.restore_or_reuse_copy(runtime, request, pytest.fail, print)
     if database:
-        restore_copy.load_partial_restore(site, copy, request)
+        restore_copy.load_partial_restore(runtime, copy, request)
     else:
-        restore.cut_over(site, copy.change)
+        restore.cut_over(runtime, copy.change)
 
 
 def assert_serves(cluster, *histories):
@@ -52,7 +52,7 @@ def assert_keeps_only(cluster, history):
 
 
 def resume_and_check(cluster, phase):
-    resolve_interrupted_restore(cluster.site())
+    resolve_interrupted_restore(cluster.runtime())
     if phase not in IRREVERSIBLE:
         assert_serves(cluster, "original")
         run_restore(cluster)
@@ -91,8 +91,8 @@ def test_commits_on_the_copy_survive_a_kill_followed_by_a_crash_of_the_copy(clus
 def test_killed_undo_keeps_both_histories(cluster, phase):
     run_restore(cluster)
     with cluster.killed_at(phase):
-        restore.cut_over(cluster.site(), prepare_undo(cluster.site()))
-    resolve_interrupted_restore(cluster.site())
+        restore.cut_over(cluster.runtime(), prepare_undo(cluster.runtime()))
+    resolve_interrupted_restore(cluster.runtime())
     histories = ["original", "restored", "original"] if phase in IRREVERSIBLE else ["original", "restored"]
     assert_serves(cluster, *histories)
     assert_keeps_only(cluster, histories[-2])
@@ -103,10 +103,10 @@ def test_abandoned_restore_ends_only_its_own_pause_while_the_host_of_the_copy_is
     with cluster.killed_at(RestorePhase.ABANDON):
         run_restore(cluster)
     del cluster.hosts["db-3"]
-    resolve_interrupted_restore(cluster.site())
+    resolve_interrupted_restore(cluster.runtime())
     assert not cluster.paused
     cluster.paused = True
-    resolve_interrupted_restore(cluster.site())
+    resolve_interrupted_restore(cluster.runtime())
     assert cluster.paused
 
 

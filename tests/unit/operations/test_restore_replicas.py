@@ -8,7 +8,7 @@ from tests.fakes.small_cluster import context
 
 from kbpg.backup.operations import restore_replicas
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
 from kbpg.services.sql_facts import RowsFact
@@ -26,14 +26,14 @@ from kbpg.services.sql_facts import RowsFact
 )
 def test_a_replica_is_cloned_if_it_cannot_start(states, log, cloned):
     reported = (state and SimpleNamespace(state=state) for state in states)
-    site = SimpleNamespace(
+    runtime = SimpleNamespace(
         context=context(),
         poll=lambda seconds: states if seconds > 0 else (),
         read=lambda *_: next(reported),
         hosts={"db-1": SimpleNamespace(run=lambda *_, **__: SimpleNamespace(stdout=log, stderr=""))},
     )
     since = -restore_replicas.REWIND_TIMEOUT
-    assert restore_replicas._replica_needs_new_clone(site, "db-1", since) is cloned
+    assert restore_replicas._replica_needs_new_clone(runtime, "db-1", since) is cloned
 
 
 @pytest.mark.parametrize(
@@ -48,15 +48,15 @@ def test_a_replica_is_cloned_if_it_cannot_start(states, log, cloned):
 def test_replica_that_requests_unavailable_wal_is_detected(log: str, in_vain: int) -> None:
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", f"{log}\n")
-    site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
-    assert restore_replicas._requests_unavailable_wal(site, "db-2") == in_vain
+    runtime = make_cluster_runtime(context(), {"db-2": host}, FakeHost("here"))
+    assert restore_replicas._requests_unavailable_wal(runtime, "db-2") == in_vain
 
 
 def restart_pending(monkeypatch, pending, *, idle=(), failure=None, limits=None):
     """Return the hosts that were passed to the rolling restart, and the messages. db-1 is the primary."""
     restarted, messages = [], []
 
-    def restart_nodes(site, hosts, **options):
+    def restart_nodes(runtime, hosts, **options):
         restarted.extend(name for name in hosts if name in pending or not options.get("pending"))
         if failure:
             raise failure
@@ -73,9 +73,9 @@ def restart_pending(monkeypatch, pending, *, idle=(), failure=None, limits=None)
 
     facts = SimpleNamespace(get=known, get_or_none=status)
     monkeypatch.setattr(restore_replicas, "restart_nodes", restart_nodes)
-    monkeypatch.setattr(restore_replicas, "hosts_with_placeholder", lambda site: idle)
-    site = SimpleNamespace(context=context(), say=messages.append, refresh_facts=lambda _: facts)
-    restore_replicas.restart_pending_replicas(site)
+    monkeypatch.setattr(restore_replicas, "hosts_with_placeholder", lambda runtime: idle)
+    runtime = SimpleNamespace(context=context(), say=messages.append, refresh_facts=lambda _: facts)
+    restore_replicas.restart_pending_replicas(runtime)
     return restarted, messages
 
 

@@ -24,7 +24,7 @@ from kbpg.backup.operations import (
     restore_undo,
 )
 from kbpg.backup.services.restore_state import COPY, COPYING, CUTTING_OVER, SERVING, Cutover, restore_progress
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Output
 from kbpg.operations.patroni_pause import PauseObservation
@@ -39,7 +39,7 @@ CHANGE = Cutover("db-1", "db-2", COPY, "20261224T000000Z", timeline=1)
 
 @pytest.fixture(autouse=True)
 def correct_owners(monkeypatch):
-    patch_restore(monkeypatch, "repair_service_file_owners", lambda site: None)
+    patch_restore(monkeypatch, "repair_service_file_owners", lambda runtime: None)
 
 
 def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,14 +53,14 @@ def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.Monke
         return False
 
     patch_restore(monkeypatch, "call_agent", ask)
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: None)
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda runtime: None)
     host = FakeHost("db-2")
     host.programs["docker"] = lambda host, words, stdin: Output(0, "", "")
     host.programs["rm"] = host.programs["sh"] = host.programs["docker"]
     # The replica's data was not removed
     host.answers[DataFact] = lambda host, question: Output(0, "/data/pgdata\n16\n77\n0\n")
-    site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"))
-    assert restore_rollback.roll_back_cutover(site, Cutover("db-1", "db-2", COPY, "20261224T000000Z"))
+    runtime = make_cluster_runtime(context(), {"db-2": host}, FakeHost("here"))
+    assert restore_rollback.roll_back_cutover(runtime, Cutover("db-1", "db-2", COPY, "20261224T000000Z"))
     assert asked == ["holds-lock", "give-back", "remove", "remove", "remove"]
 
 
@@ -146,21 +146,23 @@ def test_cutover_is_refused_if_the_primary_changed_since_the_copy(
     """The copy and the cluster may then both be on timeline 2."""
     done: list[str] = []
     answers = iter(seen)
-    patch_restore(monkeypatch, "_prepare_copy_for_cutover", lambda site, change: change)
-    patch_restore(monkeypatch, "current_primary", lambda site: next(answers))
+    patch_restore(monkeypatch, "_prepare_copy_for_cutover", lambda runtime, change: change)
+    patch_restore(monkeypatch, "current_primary", lambda runtime: next(answers))
 
     def pause(site: Any) -> PauseObservation:
         done.append("pause")
         return PauseObservation(paused=True, changed=True, confirmed=(), silent={})
 
     monkeypatch.setattr(restore.patroni_pause, "pause", pause)
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: done.append("resume"))
-    patch_restore(monkeypatch, "discard_copy", lambda site, host: done.append(f"remove the copy on {host}"))
-    patch_restore(monkeypatch, "remove_state_files", lambda site, host: done.append("forget"))
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda runtime: done.append("resume"))
+    patch_restore(
+        monkeypatch, "discard_copy", lambda runtime, host: done.append(f"remove the copy on {host}")
+    )
+    patch_restore(monkeypatch, "remove_state_files", lambda runtime, host: done.append("forget"))
     hosts = noting("db-1", "db-2", "db-3")
-    site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
+    runtime = make_cluster_runtime(context(), hosts, FakeHost("here"), lambda place, text: None)
     with pytest.raises(Refused, match="the primary has changed since the copy was made") as caught:
-        restore.cut_over(site, replace(CHANGE, name=name))
+        restore.cut_over(runtime, replace(CHANGE, name=name))
     assert caught.value.hint == "run the same command again"
     end = "remove the copy on db-2" if name == COPY else "forget"
     assert done == [*(["pause", "resume"] if len(seen) > 1 else []), end]
@@ -168,11 +170,11 @@ def test_cutover_is_refused_if_the_primary_changed_since_the_copy(
 
 def test_undo_records_the_primary_from_before_its_preparation(monkeypatch: pytest.MonkeyPatch) -> None:
     leading = [("db-1", 4)]
-    patch_restore(monkeypatch, "current_primary", lambda site: leading[-1])
-    patch_restore(monkeypatch, "list_pre_restore_data", lambda site: {"db-2": ["20261223T000000Z"]})
-    patch_restore(monkeypatch, "discard_pending_copy", lambda site: leading.append(("db-3", 5)))
-    site = make_cluster_site(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
-    change = restore_undo.prepare_undo(site)
+    patch_restore(monkeypatch, "current_primary", lambda runtime: leading[-1])
+    patch_restore(monkeypatch, "list_pre_restore_data", lambda runtime: {"db-2": ["20261223T000000Z"]})
+    patch_restore(monkeypatch, "discard_pending_copy", lambda runtime: leading.append(("db-3", 5)))
+    runtime = make_cluster_runtime(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
+    change = restore_undo.prepare_undo(runtime)
     assert (change.leaving, change.timeline) == ("db-1", 4)
     assert (change.to, change.name) == ("db-2", "before-20261223T000000Z")
 
@@ -193,8 +195,8 @@ def test_undo_records_the_primary_from_before_its_preparation(monkeypatch: pytes
 def test_copy_location_shows_whether_it_has_been_primary(tmp_path: Path, there: list[str], said: str) -> None:
     for each in there:
         (tmp_path / each).mkdir(parents=True)
-    site = make_cluster_site(context(), {}, FakeHost("here"), lambda place, text: None)
-    command = restore_rollback.copy_location_command(site, replace(CHANGE, stamp="S"))
+    runtime = make_cluster_runtime(context(), {}, FakeHost("here"), lambda place, text: None)
+    command = restore_rollback.copy_location_command(runtime, replace(CHANGE, stamp="S"))
     command = command.replace(host_paths(context()).data_mount, str(tmp_path))
     done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == said
@@ -221,8 +223,8 @@ def test_data_that_has_been_primary_is_not_rolled_back(stage: str, place: str) -
     """This holds even if it no longer has the lock, whether or not another host has taken over."""
     host = FakeHost("db-2")
     host.programs["sh"] = lambda host, words, stdin: Output(0, f"{place}\n")
-    site = make_cluster_site(context(), {"db-2": host}, FakeHost("here"), lambda place, text: None)
-    assert not restore_rollback.roll_back_cutover(site, replace(CHANGE, stage=stage))
+    runtime = make_cluster_runtime(context(), {"db-2": host}, FakeHost("here"), lambda place, text: None)
+    assert not restore_rollback.roll_back_cutover(runtime, replace(CHANGE, stage=stage))
     assert [words[0] for words in host.journal] == ([] if stage == SERVING else ["sh"])
 
 
@@ -236,14 +238,14 @@ def test_cutover_is_not_rolled_back_after_clients_resume(
 
     seen: list[str] = []
     for name in ("_pause_patroni_for_cutover", "_start_copy", "checkpoint"):
-        patch_restore(monkeypatch, name, lambda site, _: None)
-    patch_restore(monkeypatch, "_prepare_copy_for_cutover", lambda site, change: change)
+        patch_restore(monkeypatch, name, lambda runtime, _: None)
+    patch_restore(monkeypatch, "_prepare_copy_for_cutover", lambda runtime, change: change)
     patch_restore(monkeypatch, "_apply_step_collecting_failures", lambda *_: {})
     patch_restore(monkeypatch, "_switch_clients_to_copy", take_lead)
-    patch_restore(monkeypatch, "roll_back_cutover", lambda site, change: seen.append(change.stage))
-    site = make_cluster_site(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
+    patch_restore(monkeypatch, "roll_back_cutover", lambda runtime, change: seen.append(change.stage))
+    runtime = make_cluster_runtime(context(), noting("db-2"), FakeHost("here"), lambda place, text: None)
     with pytest.raises(HostError, match="was lost"):
-        restore.cut_over(site, CHANGE)
+        restore.cut_over(runtime, CHANGE)
     assert seen == [stage]
 
 
@@ -268,8 +270,8 @@ def test_a_copy_whose_host_failed_as_it_took_the_lock_may_have_commits(
     hosts = noting("db-1", "db-2")
     hosts["db-1"].programs["test"] = lambda host, words, stdin: Output(int(not aside), "")
     hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, place)
-    site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
-    assert restore_resume._copy_may_have_been_primary(site, CHANGE) == found
+    runtime = make_cluster_runtime(context(), hosts, FakeHost("here"), lambda place, text: None)
+    assert restore_resume._copy_may_have_been_primary(runtime, CHANGE) == found
 
 
 def test_restored_data_is_started_before_patroni_is_resumed(
@@ -279,10 +281,10 @@ def test_restored_data_is_started_before_patroni_is_resumed(
     asked: list[str] = []
     status = NodeStatus("stopped", "replica", 2, "4", "7", False, True, False, ())
     key = NodeFact(context().inventory.ports.patroni).key
-    site = looking(noting("db-1", "db-2"), context(), lambda name: {key: status})
+    runtime = looking(noting("db-1", "db-2"), context(), lambda name: {key: status})
     patch_restore(monkeypatch, "call_agent", lambda host, request: "/restart" in asked)
-    patch_restore(monkeypatch, "request_restart", lambda site, seconds: asked.append("/restart"))
-    assert restore_resume._ensure_restored_primary(site, CHANGE) == "db-2"
+    patch_restore(monkeypatch, "request_restart", lambda runtime, seconds: asked.append("/restart"))
+    assert restore_resume._ensure_restored_primary(runtime, CHANGE) == "db-2"
     assert asked == ["/restart"]
 
 
@@ -300,12 +302,12 @@ def test_every_host_records_the_serving_stage_before_patroni_is_resumed(
     )
     hosts["db-1"].programs["docker"] = lambda host, words, stdin: Output(0, "")
     patch_restore(monkeypatch, "call_agent", lambda host, request: None)
-    patch_restore(monkeypatch, "add_placeholder_if_disk_full", lambda site, host, like: False)
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: known.append(stages(hosts)))
-    patch_restore(monkeypatch, "await_replicas", lambda site: None)
-    patch_restore(monkeypatch, "restart_pending_replicas", lambda site: None)
+    patch_restore(monkeypatch, "add_placeholder_if_disk_full", lambda runtime, host, like: False)
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda runtime: known.append(stages(hosts)))
+    patch_restore(monkeypatch, "await_replicas", lambda runtime: None)
+    patch_restore(monkeypatch, "restart_pending_replicas", lambda runtime: None)
     restore_finish.finish_cutover(
-        make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None), CHANGE
+        make_cluster_runtime(context(), hosts, FakeHost("here"), lambda place, text: None), CHANGE
     )
     assert known == [dict.fromkeys(hosts, SERVING)]
     assert any("pg_ctl stop" in " ".join(words) for words in hosts["db-1"].journal) != cloned
@@ -317,10 +319,10 @@ def test_a_copy_that_could_not_be_removed_stays_recorded(
 ) -> None:
     hosts = noting("db-2")
     hosts["db-2"].programs["docker"] = lambda *_: Output(1, "", "the cluster has no primary")
-    patch_restore(monkeypatch, "has_placeholder", lambda site, host: False)
-    site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: None)
-    restore_progress(site, CHANGE).record(stage=COPYING)
-    restore_copy.discard_copy(site, "db-2")
+    patch_restore(monkeypatch, "has_placeholder", lambda runtime, host: False)
+    runtime = make_cluster_runtime(context(), hosts, FakeHost("here"), lambda place, text: None)
+    restore_progress(runtime, CHANGE).record(stage=COPYING)
+    restore_copy.discard_copy(runtime, "db-2")
     assert stages(hosts) == {"db-2": COPYING}
 
 
@@ -330,12 +332,12 @@ def test_a_copy_gets_the_live_verifiers_and_needs_a_new_timeline() -> None:
         roles.update(json.loads(stdin)) or Output(0, "2")
     )
     live = {RolesFact(context().superuser_login()).key: {"kb_app": {"verifier": "current"}}}
-    site = looking(hosts, context(), lambda name: live)
-    assert restore._prepare_copy_for_cutover(site, CHANGE).new_timeline == 2
+    runtime = looking(hosts, context(), lambda name: live)
+    assert restore._prepare_copy_for_cutover(runtime, CHANGE).new_timeline == 2
     assert roles["kb_app"]["verifier"] == "current"
     assert roles["kb_admin"]["verifier"].startswith("SCRAM-SHA-256$")
     with pytest.raises(Refused, match="would reuse timeline 2"):
-        restore._prepare_copy_for_cutover(site, replace(CHANGE, timeline=2))
+        restore._prepare_copy_for_cutover(runtime, replace(CHANGE, timeline=2))
 
 
 # --- Trouble on one node
@@ -362,9 +364,9 @@ def test_a_failing_agent_does_not_leave_patroni_paused(monkeypatch, broken, set_
     monkeypatch.setattr(restore.patroni_pause, "resume", resumed.append)
     for name in ("add_placeholder_if_disk_full", "await_replicas", "restart_pending_replicas"):
         patch_restore(monkeypatch, name, lambda *_: None)
-    site = make_cluster_site(context(), hosts, FakeHost("here"), lambda place, text: said.append(text))
+    runtime = make_cluster_runtime(context(), hosts, FakeHost("here"), lambda place, text: said.append(text))
     try:
-        restore_finish.finish_cutover(site, replace(CHANGE, new_timeline=2))
+        restore_finish.finish_cutover(runtime, replace(CHANGE, new_timeline=2))
     except HostError as error:
         said.append(error.message)
     assert resumed
@@ -389,7 +391,7 @@ def test_patroni_is_resumed_without_the_copys_host_unless_it_has_unique_data(
     }
     for host in hosts.values():
         host.programs["docker"] = lambda *_: Output(0, "")
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: resumed.append(stages(hosts)))
+    monkeypatch.setattr(restore.patroni_pause, "resume", lambda runtime: resumed.append(stages(hosts)))
     with pytest.raises(HostError, match="is unreachable"):
         restore_resume._finish_or_roll_back(
             looking(hosts, context(), lambda _: answers), replace(CHANGE, name=name)

@@ -17,8 +17,8 @@ from kbpg.credentials.file import load
 from kbpg.credentials.model import ExtraSecrets
 from kbpg.engine.context import Context
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Runtime
 from kbpg.errors import ConnectionLost, NotConverged, Refused
 from kbpg.hosts.controller import LocalHost
 from kbpg.operations import raft_password
@@ -257,7 +257,7 @@ def test_members_are_queried_with_both_passwords_during_a_rotation(scenario: Sce
 
 
 @pytest.fixture
-def lost(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Site:
+def lost(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Runtime:
     """A site whose db-2 has lost its connection."""
     plain = raft._send_command
 
@@ -268,15 +268,15 @@ def lost(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> Site:
 
     monkeypatch.setattr(raft, "_send_command", answer)
     context, _ = read_context(scenario.options, credentials_exist=True)
-    return make_cluster_site(context, scenario.hosts, LocalHost())
+    return make_cluster_runtime(context, scenario.hosts, LocalHost())
 
 
-def test_member_on_a_lost_host_is_unresponsive(lost: Site) -> None:
+def test_member_on_a_lost_host_is_unresponsive(lost: Runtime) -> None:
     seen = raft_password.read_raft_password_state(lost)
     assert (set(seen.new), seen.silent) == ({"db-1", "db-3"}, {"db-2": "the SSH connection was lost"})
 
 
-def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Site, scenario: Scenario) -> None:
+def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Runtime, scenario: Scenario) -> None:
     scenario.rafts["db-3"] = "another"
     with pytest.raises(NotConverged, match="could not verify the new passwords") as caught:
         verify_passwords([lost], ["RAFT_PASS"])
@@ -288,7 +288,7 @@ def test_lost_host_does_not_stop_the_verification_of_the_others(lost: Site, scen
 
 def test_a_standby_site_has_no_synchronous_replica_to_wait_for_and_no_clients_to_pause(scenario, monkeypatch):
     scenario.is_standby, before = True, scenario.path.read_text()
-    monkeypatch.setattr(raft_password, "is_standby_leader", lambda site, host: host == scenario.leader)
+    monkeypatch.setattr(raft_password, "is_standby_leader", lambda runtime, host: host == scenario.leader)
     assert rotate(scenario, "raft") == 0
     assert_in_force(scenario, before, "raft")
     assert [name for name, _ in scenario.restarts] == ["db-2", "db-1", "db-3"]

@@ -17,7 +17,7 @@ from kbpg.sites.operations.switchover import SiteSwitchoverPhase
 @pytest.fixture
 def sites(tmp_path, monkeypatch):
     sites = TwoSites(tmp_path, monkeypatch)
-    nodes = {id(each.site.context): each.node for each in (sites.first, sites.second)}
+    nodes = {id(each.runtime.context): each.node for each in (sites.first, sites.second)}
     for name in (
         "combine_sites",
         "_require_ready",

@@ -24,9 +24,9 @@ def standby(monkeypatch):
         own.lsn = 200 if own.can_fetch else own.lsn
 
     own.await_leader.return_value = "db-1", None
-    own.site.poll = poll
-    own.site.read = lambda *_: [(own.lsn, None)]
-    own.site.hosts["db-1"].run = retry_repositories
+    own.runtime.poll = poll
+    own.runtime.read = lambda *_: [(own.lsn, None)]
+    own.runtime.hosts["db-1"].run = retry_repositories
     own.agent = lambda lsn: ArchiveComparison(SEGMENT if lsn < 200 else None, [])
     monkeypatch.setattr(replay, "time", MagicMock(monotonic=lambda: own.now))
     monkeypatch.setattr(replay, "call_agent", lambda host, request: own.agent(request.replayed_lsn))

@@ -51,18 +51,18 @@ class Cluster:
     def allowed(self):
         return [name for name, host in self.hosts.items() if PATHS.first_primary_file in host.files]
 
-    def create_members(self, site):
+    def create_members(self, runtime):
         assert self.allowed() == ["db-2"]
         assert not any(DATA in host.directories for host in self.hosts.values())
         self.quorum = True
 
-    def promote(self, site, name):
+    def promote(self, runtime, name):
         assert self.quorum
         (self.primary,) = self.allowed()
 
     def rebuild(self):
-        site = looking(self.hosts, CONTEXT, self.facts)
-        return store_rebuild.rebuild(site, store_operations(site).plan_rebuild(()))
+        runtime = looking(self.hosts, CONTEXT, self.facts)
+        return store_rebuild.rebuild(runtime, store_operations(runtime).plan_rebuild(()))
 
 
 @pytest.fixture

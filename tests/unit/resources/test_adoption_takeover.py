@@ -11,7 +11,7 @@ import pytest
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import DATABASES, context, knowing, site
+from tests.fakes.small_cluster import DATABASES, context, knowing, runtime
 
 from kbpg.engine.compare import compare
 from kbpg.engine.model import CLUSTER, Impact, Placed, Status
@@ -55,7 +55,7 @@ def answers(record: object = None, *, data: str = MINE) -> dict[str, dict[str, o
 def adopt(known: dict[str, dict[str, object]]) -> FakeHost:
     """Compare and fix on db-2, and return the host."""
     resource, host = AdoptedClusterRecord(CONTEXT), with_docker(FakeHost("db-2"), "/opt/keybuzz/kbpg")
-    place = site("db-2", {"db-2": host}, known)
+    place = runtime("db-2", {"db-2": host}, known)
     change = compare(Placed("db-2", resource), place.facts).change
     assert change is not None
     resource.fix(place, change)
@@ -69,7 +69,7 @@ def test_record_gets_the_primarys_system_identifier_immediately(record: object) 
     assert (written["system_identifier"], written["adopting"]) == (MINE, True)
     # once every node is replaced
     known = answers(written)
-    place = site("db-2", {"db-2": host}, known)
+    place = runtime("db-2", {"db-2": host}, known)
     change = compare(Placed("db-2", AdoptionDone(CONTEXT)), place.facts).change
     assert change is not None
     AdoptionDone(CONTEXT).fix(place, change)
@@ -124,7 +124,7 @@ def test_stage_order_is_roles_then_records_then_nodes() -> None:
     assert [type(resource).__name__ for resource in mine] == [
         "SavedOriginalConfiguration",
         *["CertificateFile"] * 3,
-        *["File"] * 20,
+        *["File"] * 3,
         "NodeContainer",
         "MemoryLimit",
         "LoadedConfiguration",
@@ -175,7 +175,7 @@ def test_interrupted_copy_is_repeated_before_files_are_removed() -> None:
             {"Config": {"Labels": {}}},
         )
         known = {CONTAINERS.key: {"patroni": container}, KEPT.key: there, FILES.key: {"db1.yml"}}
-        place = site("db-2", {"db-2": host}, {"db-2": known})
+        place = runtime("db-2", {"db-2": host}, {"db-2": known})
         change = compare(Placed("db-2", resource), place.facts).change
         assert change is not None
         host.journal.clear()
@@ -245,4 +245,4 @@ def test_proxies_are_replaced_one_after_another() -> None:
     assert rollout.plan_batches({"px-1": Impact.NONE, "px-2": Impact.RELOAD}, facts) == [["px-1", "px-2"]]
     mixed = {"px-1": Impact.RESTART, "px-2": Impact.RELOAD, "px-3": Impact.NONE}
     assert rollout.plan_batches(mixed, facts) == [["px-2", "px-3"], ["px-1"]]
-    rollout.after_change(site("px-1", {}), Impact.RELOAD)
+    rollout.after_change(runtime("px-1", {}), Impact.RELOAD)

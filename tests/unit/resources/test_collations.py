@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from tests.fakes.small_cluster import context, site
+from tests.fakes.small_cluster import context, runtime
 
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Impact
@@ -53,7 +53,7 @@ def start_rollout(monkeypatch):
         facts = {"db-1": {DB_CONTAINERS.key: {"patroni": {"Config": {"Labels": labels}}}}}
         facts["db-1"][ConfigFact(8008).key] = {}
         rollout = ImageCheckedRollout(context(), IMAGE, allow_collation_change=allowed)
-        rollout.before_change(site("db-2", {"db-2": None}, facts), Impact.NONE)
+        rollout.before_change(runtime("db-2", {"db-2": None}, facts), Impact.NONE)
 
     return start
 

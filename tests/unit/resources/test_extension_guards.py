@@ -4,7 +4,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from tests.fakes.small_cluster import context, site
+from tests.fakes.small_cluster import context, runtime
 
 from kbpg.errors import Refused
 from kbpg.resources import extensions
@@ -17,7 +17,7 @@ HAS_IT = {LIBRARIES: (("pgaudit.so",),)}
 
 def preload(on_third_node):
     here = replace(
-        site("cluster", {}, {"db-1": HAS_IT, "db-2": HAS_IT, "db-3": on_third_node}), context=CONTEXT
+        runtime("cluster", {}, {"db-1": HAS_IT, "db-2": HAS_IT, "db-3": on_third_node}), context=CONTEXT
     )
     extensions.require_safe_preload_change(here, "db-1", [], ["pgaudit"])
 

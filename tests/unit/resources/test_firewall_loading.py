@@ -18,7 +18,7 @@ from tests.fakes.waiting import HANG_TIMEOUT
 from tests.unit.resources.test_firewall_listing import GUARDED, listed
 
 from kbpg.engine.facts import Facts, FactStore, NotKnown
-from kbpg.engine.model import ABSENT, Change, Site
+from kbpg.engine.model import ABSENT, Change, Runtime
 from kbpg.engine.run import Run
 from kbpg.errors import CommandFailed, NotConverged
 from kbpg.hosts.controller import LocalHost
@@ -83,9 +83,9 @@ class Scenario:
     def calls(self) -> list[str]:
         return (self.directory / "calls").read_text().splitlines()
 
-    def site(self) -> Site:
+    def runtime(self) -> Runtime:
         host = LocalHost()
-        return Run(context(), {"db-1": host}, host).reading.make_site("db-1")
+        return Run(context(), {"db-1": host}, host).reading.make_runtime("db-1")
 
     def asked(self) -> LoadedRules:
         question = RulesFact()
@@ -105,7 +105,7 @@ def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
 
 
 def test_rules_are_checked_loaded_and_confirmed_and_no_guard_is_left(scenario: Scenario) -> None:
-    load_rules(scenario.site(), b"the rules\n")
+    load_rules(scenario.runtime(), b"the rules\n")
     assert scenario.table == "the rules\n"
     assert scenario.calls == ["-c -f -", "-f -"]
     assert scenario.guards == []
@@ -114,7 +114,7 @@ def test_rules_are_checked_loaded_and_confirmed_and_no_guard_is_left(scenario: S
 def test_invalid_rules_are_not_loaded_and_the_nft_error_is_reported(scenario: Scenario) -> None:
     (scenario.directory / "table").write_text("before")
     with pytest.raises(CommandFailed) as caught:
-        load_rules(scenario.site(), b"nonsense\n")
+        load_rules(scenario.runtime(), b"nonsense\n")
     assert "syntax error" in "\n".join(caught.value.lines())
     assert (scenario.table, scenario.guards, scenario.calls) == ("before", [], ["-c -f -"])
 
@@ -123,7 +123,7 @@ def test_previous_rules_stay_if_the_kernel_rejects_the_new_ones(scenario: Scenar
     (scenario.directory / "table").write_text("before")
     (scenario.directory / "broken").touch()
     with pytest.raises(CommandFailed) as caught:
-        load_rules(scenario.site(), b"the rules\n")
+        load_rules(scenario.runtime(), b"the rules\n")
     assert "Operation not supported" in "\n".join(caught.value.lines())
     assert (scenario.table, scenario.guards) == ("before", [])
 
@@ -133,7 +133,7 @@ def test_unconfirmed_rules_are_removed_by_the_guard(
 ) -> None:
     os.mkfifo(scenario.directory / "taken")
     os.mkfifo(scenario.directory / "time-is-up")
-    site = scenario.site()
+    runtime = scenario.runtime()
     original = LocalHost.run
 
     def cut_off(self: LocalHost, argv: list[str], **more: object) -> Output:
@@ -145,7 +145,7 @@ def test_unconfirmed_rules_are_removed_by_the_guard(
 
     monkeypatch.setattr(LocalHost, "run", cut_off)
     with pytest.raises(NotConverged, match="the host removed the new firewall rules"):
-        load_rules(site, b"the rules\n")
+        load_rules(runtime, b"the rules\n")
     assert (scenario.table, scenario.guards) == (None, [])
 
 
@@ -165,7 +165,7 @@ def test_guard_of_an_earlier_run_is_cancelled(scenario: Scenario) -> None:
     (scenario.directory / "table").write_text("before")
     (scenario.directory / "listing").write_text(json.dumps(listed()))
     assert scenario.asked().unconfirmed
-    load_rules(scenario.site(), b"the rules\n")
+    load_rules(scenario.runtime(), b"the rules\n")
     assert scenario.guards == []
     assert not scenario.asked().unconfirmed
 
@@ -174,12 +174,12 @@ def test_guard_of_an_earlier_run_is_cancelled(scenario: Scenario) -> None:
 def test_undo_restores_the_previous_rules(scenario: Scenario, before: str | None) -> None:
     if before:
         (scenario.directory / "table").write_text(before)
-    rules, site = FirewallRules(GUARDED, b"the rules\n"), scenario.site()
+    rules, runtime = FirewallRules(GUARDED, b"the rules\n"), scenario.runtime()
     change = Change(ABSENT, {"rules": "new"})
-    undo = rules.prepare_undo(site, change)
-    rules.fix(site, change)
+    undo = rules.prepare_undo(runtime, change)
+    rules.fix(runtime, change)
     assert undo is not None
-    undo(site)
+    undo(runtime)
     anew = f"add table inet kbpg\ndelete table inet kbpg\n{before}"
     assert scenario.table == (anew if before else None)
 
@@ -265,7 +265,7 @@ def test_unreadable_rules_are_unknown_unless_the_firewall_is_off() -> None:
 def test_removal_deletes_rules_and_guards(scenario: Scenario) -> None:
     (scenario.directory / "table").touch()
     (scenario.directory / "guard.dead").touch()
-    FirewallRules().fix(scenario.site(), Change({"rules": "1"}, ABSENT))
+    FirewallRules().fix(scenario.runtime(), Change({"rules": "1"}, ABSENT))
     assert (scenario.table, scenario.guards) == (None, [])
 
 

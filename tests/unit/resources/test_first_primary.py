@@ -60,10 +60,10 @@ def test_loss(store, states, problem):
 def choose(monkeypatch):
     def run(*positions, primaries=(), without=()):
         found = dict(zip(DATABASES, positions, strict=True))
-        monkeypatch.setattr(first_primary, "read_wal_positions", lambda site: found)
+        monkeypatch.setattr(first_primary, "read_wal_positions", lambda runtime: found)
         connected = hosts([name for name in found if found[name] != DOWN])
-        site = looking(connected, context(), lambda name: {NODE: PRIMARY} if name in primaries else {})
-        return first_primary.choose_first_primary(site, without)
+        runtime = looking(connected, context(), lambda name: {NODE: PRIMARY} if name in primaries else {})
+        return first_primary.choose_first_primary(runtime, without)
 
     return run
 
@@ -100,8 +100,8 @@ def test_nodes_without_the_guard_are_stopped_unless_they_follow_a_primary(comman
         node = replace(PRIMARY, role=role if name == "db-1" else "replica", receiving=name == "db-2")
         return {NODE: node, DB_CONTAINERS.key: {"patroni": {"Config": {"Cmd": [command]}}}}
 
-    site = looking(hosts(), context(), answers)
-    assert first_primary._nodes_to_stop(site, [*DATABASES], ()) == stopped
+    runtime = looking(hosts(), context(), answers)
+    assert first_primary._nodes_to_stop(runtime, [*DATABASES], ()) == stopped
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from tests.fakes.agent_replies import PLANNED, RESTORED
 from tests.fakes.fake_host import FakeFile, FakeHost
-from tests.fakes.small_cluster import context, knowing, site
+from tests.fakes.small_cluster import context, knowing, runtime
 
 from kbpg.agent.codec import to_json
 from kbpg.backup.agent.planner import Target
@@ -60,7 +60,7 @@ class FirstHost:
         """Return the system identifier that later runs find recorded."""
         resource = RestoredData(CONTEXT, InitialData("latest", Target(), identifier, source), None, {})
         if change := self.change(resource):
-            resource.fix(site("db-1", {"db-1": self.host}, self.facts()), change)
+            resource.fix(runtime("db-1", {"db-1": self.host}, self.facts()), change)
         return restore_source_identifier(CONTEXT, knowing(self.facts(), "db-1"))
 
 

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import pytest
 from tests.fakes.fake_host import FakeFile, FakeHost
-from tests.fakes.small_cluster import PROXIES, context, knowing, site
+from tests.fakes.small_cluster import PROXIES, context, knowing, runtime
 
 from kbpg.cluster.pooler_pause import clear_leftover_pauses
 from kbpg.engine.compare import compare
-from kbpg.engine.model import Change, Placed, Site
+from kbpg.engine.model import Change, Placed, Runtime
 from kbpg.errors import NotConverged
 from kbpg.hosts.host import Output
 from kbpg.resources.patroni import NoLeftoverPgBouncerPause
@@ -41,13 +41,13 @@ def proxies(**notes: str) -> dict[str, FakeHost]:
     return found
 
 
-def there(hosts: dict[str, FakeHost], place: str = "cluster") -> Site:
+def there(hosts: dict[str, FakeHost], place: str = "cluster") -> Runtime:
     notes = {name: host.files.get(PAUSE_STATE.path(CONTEXT)) for name, host in hosts.items()}
     answers = {
         name: {NOTE.key: FileState("0:0", 0o600, "", note.content.decode()) if note else None}
         for name, note in notes.items()
     }
-    return site(place, hosts, answers)
+    return runtime(place, hosts, answers)
 
 
 def resumed(host: FakeHost) -> bool:

@@ -16,7 +16,7 @@ from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.small_cluster import context, stage, step
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.engine.model import Impact, Site, Status
+from kbpg.engine.model import Impact, Runtime, Status
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import Output
@@ -73,8 +73,8 @@ class Scenario:
         return Output(0 if self.live == json.loads(wanted) else 1, "")
 
     @property
-    def site(self) -> Site:
-        return Run(context(), {"px-1": self.host}, FakeHost("controller")).reading.make_site("px-1")
+    def runtime(self) -> Runtime:
+        return Run(context(), {"px-1": self.host}, FakeHost("controller")).reading.make_runtime("px-1")
 
     def run(self, *, plan: bool = False) -> tuple[Status, Impact, tuple[str, ...]]:
         run = Run(context(), {"px-1": self.host}, FakeHost("controller"))
@@ -97,18 +97,18 @@ def test_setting_is_merged_into_daemon_json_and_reverted(content: bytes | None) 
     assert scenario.host.files[PATH].mode == (0o644 if content is None else 0o640)
     assert scenario.run()[0] is Status.OK
 
-    assert revert_live_restore(scenario.site, NOTE)
+    assert revert_live_restore(scenario.runtime, NOTE)
     assert not scenario.live, "a restart of Docker would leave the host's other containers stopped"
     assert (scenario.host.files[PATH].content if PATH in scenario.host.files else None) == (content or None)
     assert NOTE not in scenario.host.files
-    assert not revert_live_restore(scenario.site, NOTE)
+    assert not revert_live_restore(scenario.runtime, NOTE)
 
 
 def test_revert_keeps_settings_added_by_others() -> None:
     scenario = Scenario(None)
     scenario.run()
     scenario.host.files[PATH].content = b'{"live-restore": true, "mtu": 1400}'
-    assert revert_live_restore(scenario.site, NOTE)
+    assert revert_live_restore(scenario.runtime, NOTE)
     assert scenario.host.files[PATH].content == b'{"mtu": 1400}'
 
 
@@ -117,17 +117,17 @@ def test_revert_fails_and_can_be_repeated_if_docker_does_not_reload():
     scenario.run()
     scenario.obeys = False
     with pytest.raises(HostError, match="did not turn off live-restore"):
-        revert_live_restore(scenario.site, NOTE)
+        revert_live_restore(scenario.runtime, NOTE)
     assert json.loads(scenario.host.files[PATH].content) == {"live-restore": True}
     scenario.obeys = True
-    assert revert_live_restore(scenario.site, NOTE)
+    assert revert_live_restore(scenario.runtime, NOTE)
     assert not scenario.live
 
 
 def test_revert_keeps_a_preexisting_setting() -> None:
     scenario = Scenario(b'{"live-restore": true}')
     assert scenario.run()[0] is Status.CHANGED, "the file has it, the daemon has not read it"
-    assert revert_live_restore(scenario.site, NOTE)
+    assert revert_live_restore(scenario.runtime, NOTE)
     assert scenario.live
     assert scenario.host.files[PATH].content == b'{"live-restore": true}'
 
@@ -137,7 +137,7 @@ def test_host_with_live_restore_is_unchanged() -> None:
         scenario.live = True
         assert scenario.run()[0] is Status.OK
         assert scenario.host.journal == []
-        assert not revert_live_restore(scenario.site, NOTE)
+        assert not revert_live_restore(scenario.runtime, NOTE)
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ def test_file_is_restored_if_the_daemon_does_not_load_it(content: bytes | None) 
     scenario = Scenario(content)
     scenario.obeys = False
     with pytest.raises(NotConverged, match="the file was restored"):
-        LiveRestore(NOTE).fix(scenario.site, None)  # type: ignore[arg-type]
+        LiveRestore(NOTE).fix(scenario.runtime, None)  # type: ignore[arg-type]
     assert (scenario.host.files[PATH].content if PATH in scenario.host.files else None) == content
 
 

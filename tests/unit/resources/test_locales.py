@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import context, knowing, site
+from tests.fakes.small_cluster import context, knowing, runtime
 
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.facts import NotKnown
@@ -43,7 +43,7 @@ def test_missing_locale_is_reported_with_the_available_ones() -> None:
     )
     assert found.change
     with pytest.raises(NotConverged, match=r"no locale de_DE\.UTF-8") as caught:
-        RESOURCE.fix(site("db-1", {"db-1": FakeHost("db-1")}, known(printed)), found.change)
+        RESOURCE.fix(runtime("db-1", {"db-1": FakeHost("db-1")}, known(printed)), found.change)
     assert "locales-all" in str(caught.value.hint)
 
 

@@ -60,8 +60,8 @@ def test_unverified_values_stay_only_if_they_help(clock, monkeypatch, starts, un
     desired = {"postgresql": {"parameters": {"shared_buffers": "1GB"}}}
     monkeypatch.setattr(resource, "_desired_config", lambda facts: desired)
     monkeypatch.setattr(
-        resource, "_send_patch", lambda site, body: values.update(body["postgresql"]["parameters"])
+        resource, "_send_patch", lambda runtime, body: values.update(body["postgresql"]["parameters"])
     )
-    site = looking({}, context(), answers)
-    assert resource.correct(site) == ("huge_pages" not in expected)
+    runtime = looking({}, context(), answers)
+    assert resource.correct(runtime) == ("huge_pages" not in expected)
     assert in_cluster() == expected

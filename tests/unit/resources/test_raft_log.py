@@ -13,7 +13,7 @@ from tests.fakes.small_cluster import DATABASES, context, looking
 
 from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.health import repair
 from kbpg.health.finding import Action, Repair
@@ -54,7 +54,7 @@ class Cluster:
             host.programs["test"] = lambda h, argv, _: Output(0 if argv[1] in h.directories else 1, "")
             self.hosts[name] = host
 
-    def site(self) -> Site:
+    def runtime(self) -> Runtime:
         return looking(self.hosts, CONTEXT, self.seen)
 
     def seen(self, name: str) -> dict[str, object]:
@@ -98,7 +98,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
 
 def test_the_log_is_moved_aside_between_stop_and_start_and_kept(cluster: Cluster) -> None:
     aside = f"{PATHS.raft_dir}.before-20261129T221500Z"
-    said = reset_raft_log(cluster.site(), "db-2")
+    said = reset_raft_log(cluster.runtime(), "db-2")
     assert cluster.done() == [
         STOP,
         ["mv", "-T", PATHS.raft_dir, aside],
@@ -128,14 +128,14 @@ def test_reset_is_refused_if_the_log_may_be_needed(
     monkeypatch.setitem(MEMBERS, "nobody", "192.0.2.9:7000")
     changed = replace(cluster, **change, hosts={})
     with pytest.raises(Refused, match=reason):
-        reset_raft_log(changed.site(), "db-2")
+        reset_raft_log(changed.runtime(), "db-2")
     assert changed.done() == []
 
 
 def test_losing_the_primary_keeps_the_log_and_restarts_patroni(cluster: Cluster) -> None:
     cluster.lost_at_stop = True
     with pytest.raises(Refused, match="there is no primary"):
-        reset_raft_log(cluster.site(), "db-2")
+        reset_raft_log(cluster.runtime(), "db-2")
     assert cluster.done() == [STOP, START]
 
 
@@ -143,7 +143,7 @@ def test_member_that_does_not_rejoin_times_out(cluster: Cluster, monkeypatch: py
     monkeypatch.setattr(raft, "MEMBER_REJOIN_TIMEOUT", 0)
     cluster.joins = False
     with pytest.raises(NotConverged, match="timed out after 0 s waiting for db-2 to rejoin Raft"):
-        reset_raft_log(cluster.site(), "db-2")
+        reset_raft_log(cluster.runtime(), "db-2")
 
 
 def test_log_stays_moved_if_patroni_cannot_start(cluster: Cluster) -> None:
@@ -156,14 +156,14 @@ def test_log_stays_moved_if_patroni_cannot_start(cluster: Cluster) -> None:
 
     cluster.hosts["db-2"].programs["docker"] = fails
     with pytest.raises(HostError, match="no room"):
-        reset_raft_log(cluster.site(), "db-2")
+        reset_raft_log(cluster.runtime(), "db-2")
     assert f"{PATHS.raft_dir}.before-20261129T221500Z" in cluster.hosts["db-2"].directories
 
 
 def test_repair_resets_the_raft_log(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     awaited: list[str] = []
     monkeypatch.setattr(repair, "wait_until_streaming_or_primary", lambda _, host: awaited.append(host))
-    bench = repair.RepairContext(cluster.site(), None, ())
+    bench = repair.RepairContext(cluster.runtime(), None, ())
     said = repair.perform_repair(bench, Repair(Action.RENEW_RAFT_LOG, "db-2", "begin anew"))
     assert said.startswith("db-2 has rejoined Raft")
     assert awaited == ["db-2"]

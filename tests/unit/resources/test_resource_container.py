@@ -14,12 +14,12 @@ import pytest
 from tests.fakes.fake_docker import SYSTEM, image, with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
 from tests.fakes.shell_answers import answers_of
-from tests.fakes.small_cluster import context, knowing, site, stage, step
+from tests.fakes.small_cluster import context, knowing, runtime, stage, step
 from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.facts import NotKnown, ShellFact
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Change, Impact, Site, Status
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Change, Impact, Runtime, Status
 from kbpg.engine.run import Run
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
@@ -85,8 +85,8 @@ class Scenario:
         self.container = Container(spec, CONTAINERS, CONFIG)
         self.loaded = LoadedConfiguration(CONFIG, CONTAINERS, self._reload, [self.file])
 
-    def _reload(self, site: Site) -> None:
-        self.reloads.append(site.host.name)
+    def _reload(self, runtime: Runtime) -> None:
+        self.reloads.append(runtime.host.name)
         if self.refuses:
             raise self.refuses
 
@@ -388,7 +388,7 @@ def test_replacing_a_stopped_container_has_no_impact(
 
 def test_rollback_keeps_the_log_of_the_failed_container(scenario: Scenario) -> None:
     before = parse_container_state(scenario.inspected)
-    place = make_cluster_site(context(), {"px-1": scenario.host}, FakeHost("controller")).for_place("px-1")
+    place = make_cluster_runtime(context(), {"px-1": scenario.host}, FakeHost("controller")).for_place("px-1")
     place.refresh_facts({"px-1": (CONTAINERS,)})
     undo = scenario.container.prepare_undo(place, Change(before, {**SPEC.expected_state(), "user": "1:1"}))
     assert undo
@@ -423,7 +423,7 @@ def test_crashing_container_fails_with_its_log_tail(scenario: Scenario) -> None:
 
 
 def test_log_tail_of_a_disconnected_host_is_empty() -> None:
-    assert read_log_tail(site("px-1", {}), "app", "px-2") == []
+    assert read_log_tail(runtime("px-1", {}), "app", "px-2") == []
 
 
 # --- loaded ------------------------------------------------------------------------------------------

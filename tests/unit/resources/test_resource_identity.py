@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 from tests.fakes.fake_docker import with_docker
 from tests.fakes.fake_host import FakeFile, FakeHost
-from tests.fakes.small_cluster import context, knowing, site, stage, step
+from tests.fakes.small_cluster import context, knowing, runtime, stage, step
 
 from kbpg.engine.compare import compare
 from kbpg.engine.facts import Fact, Facts, NotKnown
@@ -99,14 +99,14 @@ def identified(
     fact: Fact[object] = resource.facts[0]
     (output,) = on.read([fact]).values()  # type: ignore[list-item]
     nodes["db-2"][fact.key] = fact.parse(output)  # type: ignore[attr-defined]
-    return site("db-2", {"db-2": on}, nodes).facts, on
+    return runtime("db-2", {"db-2": on}, nodes).facts, on
 
 
 def fix(facts: Facts, on: FakeHost) -> None:
     resource = RecordedSystemIdentifier(CONTEXT, NODE)
     change = compare(Placed("db-2", resource), facts).change
     assert change is not None
-    resource.fix(site("db-2", {"db-2": on}), change)
+    resource.fix(runtime("db-2", {"db-2": on}), change)
 
 
 @pytest.mark.parametrize("record", [{"cluster": "kb", "system_identifier": ""}, {"cluster": "kb"}, None])

@@ -20,14 +20,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, context, knowing, site
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, HOSTS, context, knowing, runtime
 
 from kbpg.cluster import restart
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
-from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Site
+from kbpg.engine.model import CLUSTER, Change, Impact, Placed, Runtime
 from kbpg.errors import HostError
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
@@ -347,16 +347,16 @@ def test_undo_waits_for_a_primary(monkeypatch: pytest.MonkeyPatch) -> None:
     change = compare(Placed(CLUSTER, DynamicConfig(CONTEXT)), known).change
     assert change
     looks = iter([knowing({}, CLUSTER), knowing({}, CLUSTER), known])
-    site = Mock(
+    runtime = Mock(
         facts=known, refresh_facts=lambda wanted: next(looks), poll=lambda seconds, some: iter([None] * 9)
     )
     sent = []
     monkeypatch.setattr(
-        "kbpg.resources.patroni.patch_dynamic_config", lambda site, *asked: sent.append(asked)
+        "kbpg.resources.patroni.patch_dynamic_config", lambda runtime, *asked: sent.append(asked)
     )
-    undo = DynamicConfig(CONTEXT).prepare_undo(site, change)
+    undo = DynamicConfig(CONTEXT).prepare_undo(runtime, change)
     assert undo
-    undo(site)
+    undo(runtime)
     assert sent == [("db-2", {"ttl": 60})]
 
 
@@ -529,9 +529,9 @@ class Looking:
                 if fact != NODE:
                     self.knowledge.put(name, {fact.key: loaded[name]})
 
-    def site(self, place: str, hosts: Mapping[str, FakeHost]) -> Site:
-        plain = site(place, hosts)
-        return Site(
+    def runtime(self, place: str, hosts: Mapping[str, FakeHost]) -> Runtime:
+        plain = runtime(place, hosts)
+        return Runtime(
             place,
             hosts,
             plain.controller,
@@ -545,7 +545,7 @@ class Looking:
 def fixed(patroni: Patroni, config: dict[str, Any], looks: Sequence[Mapping[str, object]]) -> Looking:
     resource = DynamicConfig(CONTEXT)
     looking = Looking(answers(config), looks)
-    there = looking.site(CLUSTER, scenario(patroni))
+    there = looking.runtime(CLUSTER, scenario(patroni))
     change = Change(resource.have(there.facts), resource.want(there.facts))
     with patch("kbpg.resources.patroni.require_startable"):
         resource.fix(there, change)
@@ -623,7 +623,7 @@ def test_pending_restart_of_an_unresponsive_node_is_unknown() -> None:
 
 
 def test_restart_is_requested_on_the_node_itself(patroni: Patroni) -> None:
-    there = site("db-3", scenario(patroni))
+    there = runtime("db-3", scenario(patroni))
     PendingRestart(CONTEXT).fix(there, Change({"pending restart": True}, {"pending restart": False}))
     assert patroni.asked == [("POST", "/restart", {"timeout": 90}, LOGIN)]
 
@@ -661,15 +661,15 @@ def test_primary_restart_has_a_checkpoint_and_a_failover_timeout(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[str] = []
-    monkeypatch.setattr(restart, "checkpoint", lambda site, leader: written.append(leader))
-    there = site("db-2", scenario(patroni), leading("250"))
+    monkeypatch.setattr(restart, "checkpoint", lambda runtime, leader: written.append(leader))
+    there = runtime("db-2", scenario(patroni), leading("250"))
     PendingRestart(CONTEXT).fix(there, Change({"pending restart": True}, {"pending restart": False}))
     assert patroni.asked == [("POST", "/restart", {"timeout": 90}, LOGIN)]
     assert written == ["db-2"]
 
 
 def test_a_node_that_a_switchover_has_restarted_is_left_alone(patroni: Patroni) -> None:
-    there = site("db-2", scenario(patroni), leading("200", pending=False))
+    there = runtime("db-2", scenario(patroni), leading("200", pending=False))
     PendingRestart(CONTEXT).fix(there, Change({"pending restart": True}, {"pending restart": False}))
     assert patroni.asked == []
 
@@ -679,7 +679,7 @@ def test_restart_is_retried_while_patroni_is_busy(patroni: Patroni, monkeypatch:
     patroni.answers = iter(
         [(503, "demote already in progress"), (503, "follow already in progress"), (200, "")]
     )
-    PendingRestart(CONTEXT).fix(site("db-3", scenario(patroni)), Change({"pending restart": True}, {}))
+    PendingRestart(CONTEXT).fix(runtime("db-3", scenario(patroni)), Change({"pending restart": True}, {}))
     assert len(patroni.asked) == 3
 
 
@@ -691,10 +691,10 @@ def test_rejected_restart_is_reported(patroni: Patroni, monkeypatch: pytest.Monk
     with pytest.raises(
         HostError, match="Patroni rejected POST /restart with HTTP 503: demote already in progress"
     ):
-        PendingRestart(CONTEXT).fix(site("db-3", scenario(patroni)), Change({"pending restart": True}, {}))
+        PendingRestart(CONTEXT).fix(runtime("db-3", scenario(patroni)), Change({"pending restart": True}, {}))
 
 
-def restarting(patroni: Patroni, *states: str) -> Site:
+def restarting(patroni: Patroni, *states: str) -> Runtime:
     """Return a replica, db-3, that was started at noon and goes through these states.
 
     Patroni reports that the restart failed, because it did not wait for it to finish.
@@ -702,7 +702,7 @@ def restarting(patroni: Patroni, *states: str) -> Site:
     patroni.answers = iter([(503, "restart failed")])
     before = replace(NODE.parse(200, {"state": "running", "role": "replica"}), started="12:00")
     views = iter([before, before, *(replace(before, state=state, started="12:05") for state in states)])
-    there = site("db-3", scenario(patroni))
+    there = runtime("db-3", scenario(patroni))
 
     def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
         if NODE in wanted["db-3"]:
@@ -732,7 +732,7 @@ def test_replica_that_fails_to_start_raises_host_error(
 
 def test_restart_timeout_grows_with_the_wal_to_replay(patroni: Patroni) -> None:
     to_replay = RowsFact(CONTEXT.superuser_login(), "to replay", restart._TO_REPLAY, live=True)
-    there = site("db-3", scenario(patroni), {"db-3": {to_replay.key: ((5 * GB,),)}})
+    there = runtime("db-3", scenario(patroni), {"db-3": {to_replay.key: ((5 * GB,),)}})
     restart.restart_postgresql(there)
     assert patroni.asked == [("POST", "/restart", {"timeout": 90 + 512}, LOGIN)]
 

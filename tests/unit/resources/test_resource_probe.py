@@ -26,7 +26,7 @@ SOURCES: Sequence[tuple[str, Fact[object]]] = [("db-1", A), ("db-2", B)]
 
 def waiting(deadline: float, evidence: Sequence[str] = ()) -> Probe:
     wanted = {"a": "1", "b": "2"}
-    return Probe("both", wanted, see, SOURCES, deadline=deadline, evidence_of=lambda site: list(evidence))
+    return Probe("both", wanted, see, SOURCES, deadline=deadline, evidence_of=lambda runtime: list(evidence))
 
 
 def run(scenario: dict[str, CountingHost], resource: Probe) -> Run:

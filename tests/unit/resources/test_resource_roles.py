@@ -10,7 +10,7 @@ import pytest
 from psycopg.sql import SQL, Composed
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import DATABASES, HOSTS, knowing, site
+from tests.fakes.small_cluster import DATABASES, HOSTS, knowing, runtime
 from tests.fakes.steps import ALL_STEPS
 
 from kbpg.capabilities import CAPABILITIES
@@ -107,7 +107,7 @@ def fix(resource: Resource, **answers: object) -> None:
     assert change is not None
     scenario = {name: FakeHost(name) for name in DATABASES}
     by_name = {name.replace("_", " "): answer for name, answer in answers.items()}
-    resource.fix(site(CLUSTER, scenario, known(resource, by_name)), change)
+    resource.fix(runtime(CLUSTER, scenario, known(resource, by_name)), change)
 
 
 # --- roles -------------------------------------------------------------------------------------------

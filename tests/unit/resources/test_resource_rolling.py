@@ -18,7 +18,7 @@ from kbpg.cluster.pooler_pause import PauseOptions
 from kbpg.cluster.restart import MendingFact
 from kbpg.cluster.switchover import SwitchoverResult
 from kbpg.engine.facts import Fact, Facts, FactStore, NotKnown
-from kbpg.engine.model import Impact, Site
+from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import ConnectionLost, HostError, NotConverged
 from kbpg.hosts.host import Output
 from kbpg.inventory.load import parse
@@ -155,7 +155,7 @@ class Watched:
         node = NodeStatus("running", "replica", 1, "4.1.5", "7", False, False, self.streams, ())
         self.knowledge.put(host, {NODE.key: node, MENDING.key: next(self.mending, False)})
 
-    def site(self, place: str) -> Site:
+    def runtime(self, place: str) -> Runtime:
         facts = Facts(self.knowledge, place)
         controller = FakeHost("controller")
 
@@ -163,7 +163,7 @@ class Watched:
             if wanted != {place: (unapplied_parameters_fact(CONTEXT),)}:
                 self.look(wanted)
 
-        return Site(place, self.hosts, controller, CONTEXT, facts, refresh, lambda text: None)
+        return Runtime(place, self.hosts, controller, CONTEXT, facts, refresh, lambda text: None)
 
 
 def _answer(found: FactStore, host: str, fact: Fact[object]) -> object:
@@ -178,7 +178,7 @@ def switched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The hosts from which a switchover was requested."""
     left: list[str] = []
 
-    def leave(site: Site, *, leaving: str, pause_options: PauseOptions) -> SwitchoverResult:
+    def leave(runtime: Runtime, *, leaving: str, pause_options: PauseOptions) -> SwitchoverResult:
         assert pause_options.lenient
         left.append(" without ".join((leaving, *pause_options.without)))
         return SwitchoverResult(leaving, "db-2")
@@ -190,7 +190,7 @@ def switched(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 def before(cluster: Cluster, place: str, impact: Impact = Impact.RESTART) -> Watched:
     watched = Watched(iter([cluster]))
-    OneNodeAtATime(CONTEXT).before_change(watched.site(place), impact)
+    OneNodeAtATime(CONTEXT).before_change(watched.runtime(place), impact)
     return watched
 
 
@@ -209,7 +209,7 @@ def test_proxies_excluded_from_a_restart_are_excluded_from_its_switchover(
 ) -> None:
     watched = Restarting(iter([Cluster()] * 2))
     pause_options = PauseOptions(lenient=True, without=("px-2",))
-    RestartOrder(CONTEXT, pause_options).before_change(watched.site("db-1"), Impact.SWITCHOVER)
+    RestartOrder(CONTEXT, pause_options).before_change(watched.runtime("db-1"), Impact.SWITCHOVER)
     assert switched == ["db-1 without px-2"]
 
 
@@ -249,11 +249,11 @@ def test_new_nodes_must_stream_before_a_running_node_restarts(switched: list[str
     rollout = OneNodeAtATime(CONTEXT)
     assert rollout.plan_batches(impacts, Facts(new.knowledge(), "cluster")) == [["db-3"], ["db-2"], ["db-1"]]
     watched = Watched(iter([new, Cluster(lagging={"db-3"}), Cluster()]))
-    rollout.before_change(watched.site("db-2"), Impact.RESTART)
+    rollout.before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 3
     # The second wait is not extended, because the node is no longer cloning
     with pytest.raises(NotConverged, match="db-3 is not streaming"):
-        rollout.before_change(Watched(iter([new])).site("db-1"), Impact.RESTART)
+        rollout.before_change(Watched(iter([new])).runtime("db-1"), Impact.RESTART)
 
 
 def test_wait_for_new_nodes_times_out(switched: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
@@ -264,7 +264,7 @@ def test_wait_for_new_nodes_times_out(switched: list[str], monkeypatch: pytest.M
     rollout.plan_batches({"db-2": Impact.RESTART, "db-3": Impact.NONE}, Facts(silent, "cluster"))
     watched = Watched(iter([new] * 10_000))
     with pytest.raises(NotConverged, match="cannot restart this node safely: db-3 is not streaming"):
-        rollout.before_change(watched.site("db-2"), Impact.RESTART)
+        rollout.before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked > 1
 
 
@@ -299,17 +299,17 @@ def test_restart_waits_for_pg_rewind(switched: list[str], monkeypatch: pytest.Mo
     """An interrupted pg_rewind leaves a data directory from which PostgreSQL cannot start."""
     monkeypatch.setattr("kbpg.cluster.restart.REWIND_IDLE_SECONDS", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True, True, False]))
-    OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 4
     monkeypatch.setattr("kbpg.cluster.restart.REWIND_TIMEOUT", 0.0)
     watched = Watched(iter([SICK]), mending=iter([True] * 2))
     with pytest.raises(NotConverged, match="cannot restart db-2: Patroni is still running pg_rewind"):
-        OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
 
 
 def test_wait_for_pg_rewind_ends_once_the_replica_streams(switched: list[str]) -> None:
     watched = Watched(iter([SICK]), mending=iter([True]), streams=True)
-    OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 2
 
 
@@ -326,7 +326,7 @@ def test_rewind_check_finds_pg_rewind_but_not_itself() -> None:
 
 def test_restart_waits_for_a_synchronous_standby(switched: list[str]) -> None:
     watched = Watched(iter([Cluster(uncounted={"db-3"}), Cluster(uncounted={"db-3"}), Cluster()]))
-    OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 3
 
 
@@ -343,7 +343,7 @@ def test_restart_is_refused_once_a_problem_has_had_time_to_settle(
     cluster: Cluster, why: str, seconds: int, clock: Clock
 ) -> None:
     with pytest.raises(NotConverged, match=f"cannot restart this node safely: .*{why}"):
-        OneNodeAtATime(CONTEXT).before_change(Watched(repeat(cluster)).site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).before_change(Watched(repeat(cluster)).runtime("db-2"), Impact.RESTART)
     assert clock.now == pytest.approx(seconds, abs=1)
 
 
@@ -354,8 +354,8 @@ def test_stalled_replicas_restart_first_and_do_not_block_each_other(switched: li
         "db-1",
     ]
     watched = Watched(iter([Cluster(stalled={"db-2", "db-3"}), Cluster(stalled={"db-3"})]))
-    OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
-    OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 2
 
 
@@ -373,7 +373,7 @@ def test_after_a_restart_the_cluster_is_waited_for(switched: list[str]) -> None:
         Cluster(cut={("db-2", "db-3")}),
     ]
     watched = Watched(iter([*on_its_way, Cluster()]))
-    OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
+    OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 4
 
 
@@ -383,7 +383,7 @@ def test_cluster_that_stays_unhealthy_times_out(switched: list[str], monkeypatch
     with pytest.raises(
         NotConverged, match="timed out after 0 s waiting for the cluster to be healthy: db-2 is not streaming"
     ):
-        OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.RESTART)
 
 
 def test_after_a_start_the_raft_port_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -400,7 +400,7 @@ def test_after_a_start_the_raft_port_is_waited_for(monkeypatch: pytest.MonkeyPat
                 return listener.getsockname() if len(dialled) == 3 and key == (host.address, 7000) else None
 
         host.services = Late()
-        OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.NONE)
+        OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.NONE)
         assert len(dialled) == 3
     assert watched.looked == 0
 
@@ -410,7 +410,7 @@ def test_a_node_that_does_not_listen_is_left_to_the_probe_that_follows(
 ) -> None:
     monkeypatch.setattr(rolling, "LISTEN_DEADLINE", 0.1)
     watched = Watched(iter([]))
-    OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.NONE)
+    OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.NONE)
     assert watched.looked == 0
 
 
@@ -469,14 +469,14 @@ class Restarting(Watched):
 
 def test_lowering_a_limit_needs_no_switchover(switched: list[str]) -> None:
     watched = Restarting(iter([Cluster()]), settings=(SHRINKS,))
-    RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.RESTART)
+    RestartOrder(CONTEXT).before_change(watched.runtime("db-1"), Impact.RESTART)
     assert switched == []
 
 
 def test_old_primary_must_stream_before_it_is_restarted(switched: list[str]) -> None:
     after = [Cluster(leader="db-2", silent={"db-1"}), Cluster(leader="db-2", lagging={"db-1"})]
     watched = Restarting(iter([Cluster(), *after, Cluster(leader="db-2")]), settings=(GROWS,))
-    RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.SWITCHOVER)
+    RestartOrder(CONTEXT).before_change(watched.runtime("db-1"), Impact.SWITCHOVER)
     assert (switched, watched.looked) == (["db-1"], 4)
 
 
@@ -489,7 +489,7 @@ def test_old_primary_that_does_not_rejoin_is_not_restarted(
     with pytest.raises(
         NotConverged, match="timed out after 0 s waiting for the cluster to be healthy: db-1 is not streaming"
     ):
-        RestartOrder(CONTEXT).before_change(watched.site("db-1"), Impact.SWITCHOVER)
+        RestartOrder(CONTEXT).before_change(watched.runtime("db-1"), Impact.SWITCHOVER)
 
 
 def test_a_host_that_is_lost_is_not_waited_for() -> None:
@@ -501,7 +501,7 @@ def test_a_host_that_is_lost_is_not_waited_for() -> None:
 
     watched.hosts["db-2"] = Lost("db-2")
     with pytest.raises(HostError, match="the connection is lost"):
-        OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.NONE)
+        OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.NONE)
 
 
 def test_lost_connection_is_reported_instead_of_its_symptom(switched: list[str]) -> None:
@@ -509,7 +509,7 @@ def test_lost_connection_is_reported_instead_of_its_symptom(switched: list[str])
     watched = Watched(iter([Cluster(silent={"db-3"})]))
     watched.hosts["db-3"].ended = ConnectionLost("db-3", "the SSH connection was lost")
     with pytest.raises(ConnectionLost):
-        OneNodeAtATime(CONTEXT).before_change(watched.site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).before_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 1
 
 
@@ -517,5 +517,5 @@ def test_lost_connection_ends_the_wait_for_the_cluster(switched: list[str]) -> N
     watched = Watched(iter([Cluster(silent={"db-3"})] * 2))
     watched.hosts["db-3"].ended = ConnectionLost("db-3", "the SSH connection was lost")
     with pytest.raises(ConnectionLost):
-        OneNodeAtATime(CONTEXT).after_change(watched.site("db-2"), Impact.RESTART)
+        OneNodeAtATime(CONTEXT).after_change(watched.runtime("db-2"), Impact.RESTART)
     assert watched.looked == 1

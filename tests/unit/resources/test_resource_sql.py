@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from psycopg.sql import SQL, Composed
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import DATABASES, context, knowing, site
+from tests.fakes.small_cluster import DATABASES, context, knowing, runtime
 
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
@@ -79,7 +79,7 @@ def fix(resource: Resource, answer: object) -> None:
     change = compared(resource, answer).change
     assert change is not None
     scenario = {name: FakeHost(name) for name in DATABASES}
-    resource.fix(site(CLUSTER, scenario, known(resource, answer)), change)
+    resource.fix(runtime(CLUSTER, scenario, known(resource, answer)), change)
 
 
 # --- on the primary ----------------------------------------------------------------------------------
@@ -414,7 +414,7 @@ def test_statements_with_a_password_are_reset_in_pg_stat_statements(statements: 
     found = compare(Placed("db-3", resource), knowing(there, "db-3"))
     assert found.lines == ("statements with a password: 3 → 0",)
     assert found.change
-    resource.fix(site("db-3", {name: FakeHost(name) for name in DATABASES}, there), found.change)
+    resource.fix(runtime("db-3", {name: FakeHost(name) for name in DATABASES}, there), found.change)
     (statement,) = statements.seen
     assert statement.startswith(
         'SELECT "monitor".pg_stat_statements_reset(userid, dbid, queryid) FROM "monitor".'

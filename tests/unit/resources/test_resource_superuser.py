@@ -46,12 +46,12 @@ def test_verifier_is_passed_on_stdin_and_matches() -> None:
         def run(self, argv: list[str], *, stdin: bytes) -> None:
             ran.append((argv, stdin))
 
-    class Site:
+    class Runtime:
         context = CONTEXT
         facts = knowing({"db-1": {NODE.key: LEADS}}, CLUSTER)
         hosts = {"db-1": Host()}  # noqa: RUF012 (a stand-in for one call)
 
-    SuperuserAccess(CONTEXT).fix(Site(), None)  # type: ignore[arg-type]
+    SuperuserAccess(CONTEXT).fix(Runtime(), None)  # type: ignore[arg-type]
     ((argv, stdin),) = ran
     assert argv[argv.index("-p") + 1] == "5440"
     *before, writable, statement = stdin.decode().splitlines()

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import pytest
-from tests.fakes.small_cluster import context, site
+from tests.fakes.small_cluster import context, runtime
 
 from kbpg.cdc.cluster import slots as cluster
 from kbpg.cdc.cluster.slots import ClusterSlots
@@ -23,7 +23,7 @@ def fix(monkeypatch, on_primary=EMPTY):
     monkeypatch.setattr(resource, "register_slot", lambda *args: done.append(args[-1]))
     monkeypatch.setattr(resource, "create_slot", lambda *_: done.append("created"))
     managed = resource.ManagedSlot(CONTEXT, "keybuzz", CONTEXT.inventory.databases[0].slots[0])
-    managed.fix(site("cluster", {}, {}), None)
+    managed.fix(runtime("cluster", {}, {}), None)
     return done
 
 
@@ -51,7 +51,7 @@ def test_switchover_requires_the_slot_on_every_possible_candidate(
     found = ClusterSlots("db-1", {}, on_primary, {"db-2": WITH_SLOT, "db-3": EMPTY})
     monkeypatch.setattr(cluster, "read_slots", lambda _: found)
     monkeypatch.setattr(cluster, "_settle_timeout", lambda _: 0)
-    here, detail = replace(site("cluster", {}, {}), context=CONTEXT), []
+    here, detail = replace(runtime("cluster", {}, {}), context=CONTEXT), []
     try:
         cluster.require_slots_on_replicas(here, candidate)
     except Refused as error:

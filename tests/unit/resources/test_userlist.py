@@ -139,12 +139,12 @@ def test_no_entry_is_removed_without_a_primary() -> None:
     with pytest.raises(NotKnown, match="there is no primary"):
         UserlistVerifiers(wanted).have(facts)
 
-    class Site:
+    class Runtime:
         def __init__(self) -> None:
             self.facts = facts
 
     with pytest.raises(NotConverged, match="there is no primary"):
-        AuthUserEntry(wanted).fix(Site(), Change(ABSENT, {}))  # type: ignore[arg-type]
+        AuthUserEntry(wanted).fix(Runtime(), Change(ABSENT, {}))  # type: ignore[arg-type]
 
 
 def test_userlist_fact_returns_only_names_and_digests(tmp_path: Path) -> None:

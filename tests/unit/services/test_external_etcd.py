@@ -12,7 +12,7 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, hosts, kn
 from kbpg.credentials import certificates
 from kbpg.credentials.external_etcd import load_etcd_certificates
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.gather import make_cluster_site
+from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import CredentialsError, InventoryError, Refused, UsageError
 from kbpg.operations.consensus import store_operations
 from kbpg.resources.external_etcd import ExternalEtcdKeys
@@ -179,7 +179,7 @@ def test_the_keys_must_not_be_used(view, situation, problem):
 
 
 def operations():
-    return store_operations(make_cluster_site(external(), hosts(), None))
+    return store_operations(make_cluster_runtime(external(), hosts(), None))
 
 
 def test_a_namespace_needs_its_own_permission(monkeypatch):

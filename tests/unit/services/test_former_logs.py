@@ -14,8 +14,8 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT, until
 
-from kbpg.engine.gather import make_cluster_site
-from kbpg.engine.model import Site
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import Runtime
 from kbpg.hosts.host import Output
 from kbpg.operations.attach import LogRequest
 from kbpg.services import saved_logs
@@ -86,9 +86,9 @@ class Scenario:
         return Output(done.returncode, done.stdout, done.stderr)
 
     @property
-    def site(self) -> Site:
-        site = make_cluster_site(context(), {"db-1": self.host}, FakeHost("controller"))
-        return site.for_place("db-1")
+    def runtime(self) -> Runtime:
+        runtime = make_cluster_runtime(context(), {"db-1": self.host}, FakeHost("controller"))
+        return runtime.for_place("db-1")
 
     def start(self, name: str, *lines: str) -> None:
         """Start a container with a log: "HH:MM text"."""
@@ -98,7 +98,7 @@ class Scenario:
 
     def replace(self, name: str, *lines: str) -> None:
         """Replace it, and wait until its log is saved."""
-        with remove_container_keeping_log(self.site, name, 10):
+        with remove_container_keeping_log(self.runtime, name, 10):
             self.start(name, *lines)
         until(lambda: not self.waiting() and self.logs.exists(), "the former containers to be removed")
         subprocess.run(["flock", self.logs, "true"], timeout=HANG_TIMEOUT, check=True)  # old ones go last

@@ -76,7 +76,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cluster:
         return dict(hosts), {}
 
     monkeypatch.setattr("kbpg.session.opening.connect_all", connect_all)
-    patch_restore(monkeypatch, "repair_service_file_owners", lambda site: None)
+    patch_restore(monkeypatch, "repair_service_file_owners", lambda runtime: None)
     monkeypatch.setattr(
         host_faults, "power_on_hosts", lambda context, controller, *names: found.order.append(f"on {names}")
     )
@@ -179,10 +179,12 @@ def test_interrupted_restore_is_finished_or_rolled_back_by_a_changing_command(
         "call_agent",
         lambda host, request: (host.name, request) == ("db-2", HoldsLeaderLock()) and leads,
     )
-    monkeypatch.setattr(restore.patroni_pause, "resume", lambda site: ended.append(("taken back", RESTORE)))
-    patch_restore(monkeypatch, "discard_copy", lambda site, host: None)
-    patch_restore(monkeypatch, "finish_cutover", lambda site, change: ended.append(("finished", change)))
-    patch_restore(monkeypatch, "await_replicas", lambda site: None)
+    monkeypatch.setattr(
+        restore.patroni_pause, "resume", lambda runtime: ended.append(("taken back", RESTORE))
+    )
+    patch_restore(monkeypatch, "discard_copy", lambda runtime, host: None)
+    patch_restore(monkeypatch, "finish_cutover", lambda runtime, change: ended.append(("finished", change)))
+    patch_restore(monkeypatch, "await_replicas", lambda runtime: None)
     for name, status in (("db-1", 1), ("db-2", 0)):  # nothing is set aside, and nothing is known of the copy
         cluster.hosts[name].programs["sh"] = lambda *_, status=status: Output(status, "")
     cluster.hosts["db-2"].programs["docker"] = lambda *_: Output(0, "")
@@ -223,8 +225,8 @@ def test_interrupted_restore_is_finished_after_a_failover(
     """It is enough that one host knows that the restored data has been primary."""
     ended = []
     patch_restore(monkeypatch, "call_agent", lambda host, request: False)
-    patch_restore(monkeypatch, "find_primary", lambda site: "db-3")
-    patch_restore(monkeypatch, "finish_cutover", lambda site, change: ended.append(change.stage))
+    patch_restore(monkeypatch, "find_primary", lambda runtime: "db-3")
+    patch_restore(monkeypatch, "finish_cutover", lambda runtime, change: ended.append(change.stage))
     cluster.hosts["db-2"].programs["sh"] = lambda host, words, stdin: Output(0, "")
     note_restore(cluster, "db-1", "db-2")
     note_restore(cluster, "db-3", stage=SERVING)

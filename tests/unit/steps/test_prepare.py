@@ -16,7 +16,7 @@ from kbpg.capabilities import CAPABILITIES
 from kbpg.credentials.model import generate
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
-from kbpg.engine.model import ABSENT, Change, Placed, Site, Stage, Status, Step
+from kbpg.engine.model import ABSENT, Change, Placed, Runtime, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, PreflightFailed
 from kbpg.hosts.controller import LocalHost
@@ -134,7 +134,7 @@ def test_the_preflight_never_fixes() -> None:
     host = ctx.inventory.host("db-1")
     resource = Preflight(ctx, host, host_requirements(ctx, host))
     with pytest.raises(PreflightFailed, match="db-1 failed the preflight checks"):
-        resource.fix(site(), Change({}, {}))
+        resource.fix(runtime(), Change({}, {}))
 
 
 # --- the data directory ------------------------------------------------------------------------------
@@ -262,7 +262,7 @@ def test_apparmor_is_installed_with_docker_if_the_kernel_has_it(missing: str, pa
         "sh": lambda host, argv, stdin: Output(0, ""),
     }
     host.answers[SystemFact] = lambda host, question: Output(0, SYSTEM + missing)
-    Docker().fix(Run(context(), {"db-1": host}, host).reading.make_site("db-1"), Change(ABSENT, {}))
+    Docker().fix(Run(context(), {"db-1": host}, host).reading.make_runtime("db-1"), Change(ABSENT, {}))
     (asked,) = [argv for argv in host.journal if "install" in argv]
     assert asked[asked.index("--no-install-recommends") + 1 :] == packages
 
@@ -279,10 +279,10 @@ def test_apt_lock_errors_are_recognized(said: str, waits: bool) -> None:
     assert is_apt_lock_error(Output(100, "", said)) is waits
 
 
-def site() -> Site:
+def runtime() -> Runtime:
     local = LocalHost()
     run = Run(context(), {"db-1": local}, local)
-    return run.reading.make_site("db-1")
+    return run.reading.make_runtime("db-1")
 
 
 @pytest.mark.parametrize(
@@ -294,7 +294,10 @@ def test_service_is_started_with_or_without_systemd(systemd: bool, started: list
     host.programs |= dict.fromkeys(("systemctl", "service", "sh"), lambda host, argv, stdin: Output(0, ""))
     host.programs["test"] = lambda host, argv, stdin: Output(0 if systemd else 1, "")
     start_service(
-        Run(context(), {"db-1": host}, host).reading.make_site("db-1"), "docker", "docker version", deadline=5
+        Run(context(), {"db-1": host}, host).reading.make_runtime("db-1"),
+        "docker",
+        "docker version",
+        deadline=5,
     )
     argv, waiting = host.journal[1:]
     assert argv == started
@@ -305,12 +308,12 @@ def test_service_is_polled_until_it_responds(tmp_path: Path) -> None:
     """Uses a real shell, which polls every half second."""
     there = tmp_path / "there"
     threading.Timer(0.3, there.touch).start()
-    start_service(site(), "kbpg-no-such-service", f"test -e {there}", deadline=10)
+    start_service(runtime(), "kbpg-no-such-service", f"test -e {there}", deadline=10)
     assert there.exists()
 
 
 def test_unresponsive_service_is_reported_with_its_last_output() -> None:
     with pytest.raises(NotConverged, match="did not respond within 1 s") as caught:
-        start_service(site(), "kbpg-no-such-service", "echo nobody is there; false", deadline=1)
+        start_service(runtime(), "kbpg-no-such-service", "echo nobody is there; false", deadline=1)
     assert "nobody is there" in caught.value.detail
     assert "kbpg-no-such-service" in str(caught.value.hint)

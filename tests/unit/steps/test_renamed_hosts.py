@@ -15,7 +15,7 @@ from tests.fakes.waiting import HANG_TIMEOUT
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
-from kbpg.engine.model import Placed, Site, Stage, Status, Step
+from kbpg.engine.model import Placed, Runtime, Stage, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import KbpgError, Refused
 from kbpg.resources.certificate_names import (
@@ -110,7 +110,7 @@ class Scenario:
         }
         self.reloads, self.broken = 0, False
 
-    def reload(self, site: Site) -> None:
+    def reload(self, runtime: Runtime) -> None:
         if self.broken:
             raise KbpgError("killed")
         self.reloads += 1

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import pytest
-from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing, site
+from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing, runtime
 from tests.fakes.steps import ALL_STEPS
 
 from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, ReplicationConnection
@@ -380,4 +380,4 @@ def test_running_clone_extends_the_deadline(
     answers = well()
     become("db-1", replicas=only_one)(answers)
     with pytest.raises(NotConverged, match="timed out after 3600 s: streaming: 1 → 2"):
-        formed.fix(site("cluster", {}, answers), Change(ABSENT, {}))
+        formed.fix(runtime("cluster", {}, answers), Change(ABSENT, {}))

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from tests.fakes.fake_docker import docker, image, with_docker
 from tests.fakes.fake_host import FakeHost
-from tests.fakes.small_cluster import context, site
+from tests.fakes.small_cluster import context, runtime
 
 from kbpg.engine.context import Context
-from kbpg.engine.model import Placed, Site, Stage, StartFailed, Status, Step
+from kbpg.engine.model import Placed, Runtime, Stage, StartFailed, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, LockLost, NotConverged
 from kbpg.hosts.host import Output, Reader
@@ -155,7 +155,7 @@ PGBOUNCER = {"Name": "/pgbouncer", "State": {"Status": "running"}}
 STOPPED = {"Name": "/pgbouncer", "State": {"Status": "exited"}}
 
 
-def reload(scenario: Scenario, at: Site | None = None) -> None:
+def reload(scenario: Scenario, at: Runtime | None = None) -> None:
     """Reload as the resource would."""
     (loaded,) = [
         i.resource
@@ -165,13 +165,13 @@ def reload(scenario: Scenario, at: Site | None = None) -> None:
     loaded._reload(at or there(scenario))
 
 
-def there(scenario: Scenario, said: list[str] | None = None, **others: dict[str, Any]) -> Site:
+def there(scenario: Scenario, said: list[str] | None = None, **others: dict[str, Any]) -> Runtime:
     """Return the site at px-1. `others` are the other proxies' containers, with "_" for "-" in their names."""
     containers = {"px-1": dict(scenario.host.containers)}
     containers |= {name.replace("_", "-"): found for name, found in others.items()}
     hosts = {name: FakeHost(name) for name in containers} | {"px-1": scenario.host}
     known = {name: {"containers:haproxy,pgbouncer": found} for name, found in containers.items()}
-    return site("px-1", hosts, known, said=said)
+    return runtime("px-1", hosts, known, said=said)
 
 
 OLD_WAY = "4 primary 4 db-1.old 192.0.2.1 2 0 1 1 20\n"

@@ -18,7 +18,7 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count, format_table
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster.assessment.state import format_bytes
 from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.options import Options
@@ -59,7 +59,7 @@ def check(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "backup check", BACKUP_NEEDS) as session:
-            backups.check_wal_archiving(site_for_session(session, console))
+            backups.check_wal_archiving(runtime_for_session(session, console))
         if options.json:
             console.print_json({"archived": True})
         else:
@@ -88,7 +88,7 @@ def expire(
                 options, console, f"delete all but the newest {format_count(keep_full, 'full backup')}?"
             )
         with open_session_with_spinner(options, console, "backup expire", BACKUP_NEEDS) as session:
-            expired = backups.expire(site_for_session(session, console), keep_full or 0)
+            expired = backups.expire(runtime_for_session(session, console), keep_full or 0)
         if options.json:
             console.print_json({"expired": expired})
         else:
@@ -111,7 +111,7 @@ def repair(ctx: typer.Context) -> None:
             options, console, "replace conflicting WAL segments in the archive with the primary's?"
         )
         with open_session_with_spinner(options, console, "backup repair", BACKUP_NEEDS) as session:
-            replaced = backups.repair_wal_archive(site_for_session(session, console))
+            replaced = backups.repair_wal_archive(runtime_for_session(session, console))
         if options.json:
             console.print_json({"replaced": replaced})
         else:
@@ -126,8 +126,8 @@ def take_backup(options: Options, *, full: bool) -> int:
     with Console.from_options(options) as console:
         began = time.monotonic()
         with open_session_with_spinner(options, console, "backup", BACKUP_NEEDS) as session:
-            site = site_for_session(session, console)
-            made, corrupt = backups.back_up(site, progress_callback(console, "backup"), full=full)
+            runtime = runtime_for_session(session, console)
+            made, corrupt = backups.back_up(runtime, progress_callback(console, "backup"), full=full)
         seconds = time.monotonic() - began
         if options.json:
             console.print_json({**backup_to_json(made), "seconds": round(seconds, 1), "corrupt": corrupt})
@@ -166,7 +166,7 @@ def show_backup_list(options: Options) -> int:
     """List the backups and return the exit code."""
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "backup list", READ_REACHABLE_HOSTS) as session:
-            found = backups.read_repository_contents(site_for_session(session, console))
+            found = backups.read_repository_contents(runtime_for_session(session, console))
         if options.json:
             console.print_json(_backup_list_to_json(found))
         else:

@@ -27,10 +27,10 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_count
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.credentials.model import all_secrets
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import ConnectionLost, KbpgError, Refused, UsageError
 from kbpg.inventory.load import load
@@ -167,11 +167,11 @@ def restore_cluster(
         )
     with (
         Console.from_options(options) as console,
-        _open_live_cluster(options, console, cuts_over=not (part or database)) as site,
+        _open_live_cluster(options, console, cuts_over=not (part or database)) as runtime,
     ):
-        where = database or (site.context.inventory.cluster.database if part else "")
+        where = database or (runtime.context.inventory.cluster.database if part else "")
         request = CopyRequest(text, target, where, part, replica)
-        _restore_to_target(options, console, site, request, show, make_room=make_room)
+        _restore_to_target(options, console, runtime, request, show, make_room=make_room)
 
 
 @app.command("undo")
@@ -181,10 +181,10 @@ def undo_restore(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        _open_live_cluster(options, console, cuts_over=True) as site,
+        _open_live_cluster(options, console, cuts_over=True) as runtime,
     ):
         require_confirmation(options, console, "return to the data that the last restore replaced?")
-        done = restore.cut_over(site, restore_undo.prepare_undo(site))
+        done = restore.cut_over(runtime, restore_undo.prepare_undo(runtime))
         _report_cutover(options, console, done, "the last restore is undone", {})
 
 
@@ -195,22 +195,22 @@ def discard_kept_data(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        _open_live_cluster(options, console, cuts_over=False) as site,
+        _open_live_cluster(options, console, cuts_over=False) as runtime,
     ):
-        _discard_pre_restore_data(options, console, site)
+        _discard_pre_restore_data(options, console, runtime)
 
 
 @contextmanager
-def _open_live_cluster(options: Options, console: Console, *, cuts_over: bool) -> Iterator[Site]:
+def _open_live_cluster(options: Options, console: Console, *, cuts_over: bool) -> Iterator[Runtime]:
     """Raises `Refused` if the command `cuts_over` and a host is unreachable."""
     with open_session_with_spinner(options, console, "restore", RESTORE_NEEDS) as session:
-        site = site_for_session(session, console)
-        backups.require_backups(site)
-        missing = [host.name for host in site.context.inventory.hosts if host.name not in site.hosts]
+        runtime = runtime_for_session(session, console)
+        backups.require_backups(runtime)
+        missing = [host.name for host in runtime.context.inventory.hosts if host.name not in runtime.hosts]
         if missing and cuts_over:
             raise Refused(f"cannot restore while {', '.join(missing)} is unreachable", hint="kbpg diagnose")
-        repair_service_file_owners(site)
-        yield site
+        repair_service_file_owners(runtime)
+        yield runtime
 
 
 def _validate_replica(options: Options, replica: str, target: Target, *, partial: bool) -> None:
@@ -300,7 +300,13 @@ def _mention_kept_copy_on_error(console: Console, *errors: type[KbpgError]) -> I
 
 
 def _restore_to_target(
-    options: Options, console: Console, site: Site, request: CopyRequest, show: str | None, *, make_room: bool
+    options: Options,
+    console: Console,
+    runtime: Runtime,
+    request: CopyRequest,
+    show: str | None,
+    *,
+    make_room: bool,
 ) -> None:
     def confirm_placement(ground: CopyPlacement) -> None:
         if not make_room:
@@ -308,7 +314,7 @@ def _restore_to_target(
 
     with _mention_kept_copy_on_error(console, ConnectionLost):
         copy = restore_copy.restore_or_reuse_copy(
-            site, request, confirm_placement, progress_callback(console, "restore")
+            runtime, request, confirm_placement, progress_callback(console, "restore")
         )
     console.stop_spinner()
     ready = f"a copy as of {copy.target} is ready on {copy.change.to}"
@@ -317,19 +323,19 @@ def _restore_to_target(
         console.log([Line("this copy was started earlier, and lacks the commits since then", Style.WARNING)])
     with _mention_kept_copy_on_error(console, KbpgError):
         if show and not (copy.earlier and copy.earlier.selection):
-            database = request.database or site.context.inventory.cluster.database
+            database = request.database or runtime.context.inventory.cluster.database
             console.log(
-                [Line(line) for line in restore_copy.query_copy(site, copy, show, database).splitlines()]
+                [Line(line) for line in restore_copy.query_copy(runtime, copy, show, database).splitlines()]
             )
         if request.database:
-            _load_partial_restore(options, console, site, copy, request)
+            _load_partial_restore(options, console, runtime, copy, request)
             return
-        for name in site.context.topology.delayed:
+        for name in runtime.context.topology.delayed:
             console.log([Line(f"the delayed replica {name} will be cloned again", Style.WARNING)])
         require_confirmation(
             options, console, "cut over to this copy? later writes are kept for an undo, but not served"
         )
-    done = restore.cut_over(site, copy.change)
+    done = restore.cut_over(runtime, copy.change)
     _report_cutover(
         options, console, done, f"the cluster is restored to {copy.target}", _restored_copy_to_json(copy)
     )
@@ -357,13 +363,13 @@ def _confirm_fewer_replicas(options: Options, console: Console, ground: CopyPlac
 
 
 def _load_partial_restore(
-    options: Options, console: Console, site: Site, copy: RestoredCopy, request: CopyRequest
+    options: Options, console: Console, runtime: Runtime, copy: RestoredCopy, request: CopyRequest
 ) -> None:
     part, database = request.part, request.database
     console.show_spinner(f"loading {part or database} into the primary")
-    loaded = restore_copy.load_partial_restore(site, copy, request)
-    restore_copy.discard_copy(site, copy.change.to)
-    delayed_replica.resume_replay(site)
+    loaded = restore_copy.load_partial_restore(runtime, copy, request)
+    restore_copy.discard_copy(runtime, copy.change.to)
+    delayed_replica.resume_replay(runtime)
     console.stop_spinner()
     target = loaded.target
     rows = loaded.rows
@@ -380,13 +386,13 @@ def _load_partial_restore(
     console.print_result(lines)
 
 
-def _discard_pre_restore_data(options: Options, console: Console, site: Site) -> None:
-    if found := restore_undo.list_pre_restore_data(site):
+def _discard_pre_restore_data(options: Options, console: Console, runtime: Runtime) -> None:
+    if found := restore_undo.list_pre_restore_data(runtime):
         what = "; ".join(f"{len(stamps)} on {name}" for name, stamps in found.items())
         require_confirmation(
             options, console, f"remove the data that restores replaced ({what})? an undo needs it"
         )
-    removed = restore_undo.discard_pre_restore_data(site)
+    removed = restore_undo.discard_pre_restore_data(runtime)
     if options.json:
         console.print_json({"removed": removed})
     else:

@@ -20,7 +20,7 @@ from kbpg.drills import host_faults
 from kbpg.drills.observer import DrillCluster, RunningDrill
 from kbpg.drills.undo import DrillPhase
 from kbpg.drills.workload import TABLE, AccessPath, Attempt, AttemptOutcome
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.health.diagnose import diagnose_cluster
 from kbpg.hosts import sql
@@ -93,7 +93,7 @@ def _diagnose_repository_problem(ground: DrillCluster) -> str:
         primary = ground.current_primary()
     except Refused:
         return ""
-    state = ground.site.read(fact, primary)
+    state = ground.runtime.read(fact, primary)
     if not state or not (state.error or (state.own_stanza and state.own_stanza.problems)):
         return ""
     found = diagnose_cluster(ground.context, ground.links.connected_hosts).findings_with_ids(
@@ -105,9 +105,9 @@ def _diagnose_repository_problem(ground: DrillCluster) -> str:
 def wait_until_wal_archived(scene: RunningDrill) -> None:
     """Wait until all WAL written so far is archived. Raises `KbpgError` on timeout."""
     began = scene.clock()
-    site, primary = scene.ground.site, scene.ground.current_primary()
+    runtime, primary = scene.ground.runtime, scene.ground.current_primary()
     restore_copy.await_archived(
-        site, primary, restore_copy.commit_and_switch_wal(site, primary).segment, ARCHIVE_TIMEOUT
+        runtime, primary, restore_copy.commit_and_switch_wal(runtime, primary).segment, ARCHIVE_TIMEOUT
     )
     scene.happened("archived", f"all WAL was archived {scene.clock() - began:.1f} s after the outage ended")
 
@@ -126,12 +126,12 @@ class ClockReading:
 
 def primary_if_no_restore_leftovers(ground: DrillCluster) -> str:
     """Return the primary's name. Raises `Refused` if an earlier restore left data that the drill would remove."""
-    if found := restore_undo.list_pre_restore_data(ground.site):
+    if found := restore_undo.list_pre_restore_data(ground.runtime):
         raise Refused(
             f"data from before an earlier restore is still kept on {', '.join(found)}, and the drill would remove it",
             hint="kbpg restore undo returns to that data, kbpg restore discard removes it",
         )
-    if pending := pending_restore(ground.site):
+    if pending := pending_restore(ground.runtime):
         raise Refused(
             f"{pending.to} holds the copy of an unfinished restore, which the drill would remove",
             hint="repeat that restore, or run kbpg restore discard",
@@ -141,9 +141,9 @@ def primary_if_no_restore_leftovers(ground: DrillCluster) -> str:
 
 def ensure_backup_exists(ground: DrillCluster, target: str) -> None:
     """Take a backup if there is none to restore from. Raises `KbpgError`."""
-    if not any(each.usable for each in backups.read_repository_contents(ground.site).own.backups):
+    if not any(each.usable for each in backups.read_repository_contents(ground.runtime).own.backups):
         ground.say("no backup exists yet; taking one")
-        backups.back_up(ground.site, lambda *_: None)
+        backups.back_up(ground.runtime, lambda *_: None)
 
 
 def restore_verify_and_undo(scene: RunningDrill) -> None:
@@ -156,19 +156,19 @@ def restore_verify_and_undo(scene: RunningDrill) -> None:
     scene.workload.wait_for_clients_to_succeed(
         moment.known, scene.clock() + 30.0
     )  # so that each client has a later row
-    site = scene.ground.site
-    change = _restore_copy_to_time(site, moment.at)
+    runtime = scene.ground.runtime
+    change = _restore_copy_to_time(runtime, moment.at)
     before = scene.clock()
-    restore.cut_over(site, change)
+    restore.cut_over(runtime, change)
     Progress(scene.ground.say).begin(DrillPhase.FAULT_ACTIVE)
     attempts = scene.workload.attempts(AccessPath.POOLED, AccessPath.DIRECT)
     timeline, rows = _read_timeline_and_rows(scene.ground, change.to)
     scene.set_aside.add(timeline)
     scene.problems += _verify_restored_rows(scene, attempts, rows, moment, before, timeline)
     scene.workload.wait_for_clients_to_succeed(scene.clock(), scene.clock() + 60.0)
-    undo_last_restore(site)
+    undo_last_restore(runtime)
     scene.happened(
-        "returned", f"restore undone: {find_primary(site)} is the primary, with the pre-restore data"
+        "returned", f"restore undone: {find_primary(runtime)} is the primary, with the pre-restore data"
     )
 
 
@@ -181,7 +181,7 @@ def _read_primary_clock(scene: RunningDrill) -> ClockReading:
     return ClockReading(datetime.fromtimestamp(float(at), UTC), asked, scene.clock())
 
 
-def _restore_copy_to_time(site: Site, moment: datetime) -> Cutover:
+def _restore_copy_to_time(runtime: Runtime, moment: datetime) -> Cutover:
     """Restore a copy to `moment` on a replica's host, and return the planned cutover. Raises `KbpgError`."""
 
     def refuse_to_remove_replica(ground: object) -> None:
@@ -190,7 +190,9 @@ def _restore_copy_to_time(site: Site, moment: datetime) -> Cutover:
         )
 
     request = restore_copy.CopyRequest(moment.isoformat(), Target("time", moment.isoformat()))
-    return restore_copy.restore_or_reuse_copy(site, request, refuse_to_remove_replica, lambda *_: None).change
+    return restore_copy.restore_or_reuse_copy(
+        runtime, request, refuse_to_remove_replica, lambda *_: None
+    ).change
 
 
 def _read_timeline_and_rows(ground: DrillCluster, name: str) -> tuple[int, set[tuple[int, int]]]:
@@ -248,23 +250,23 @@ def _verify_restored_rows(
     return found
 
 
-def undo_last_restore(site: Site) -> None:
+def undo_last_restore(runtime: Runtime) -> None:
     """Cut over to the data from before the last restore. Raises `KbpgError`."""
-    restore.cut_over(site, restore_undo.prepare_undo(site))
+    restore.cut_over(runtime, restore_undo.prepare_undo(runtime))
 
 
-def revert_restore_drill(site: Site, target: str) -> None:
+def revert_restore_drill(runtime: Runtime, target: str) -> None:
     """Return to the pre-restore data of `target` unless the drill already has, and remove what else it created.
 
     Idempotent. Raises `KbpgError`.
     """
-    if missing := [name for name in site.context.db_names if name not in site.hosts]:
+    if missing := [name for name in runtime.context.db_names if name not in runtime.hosts]:
         raise KbpgError(f"could not connect to {', '.join(missing)}", hint="kbpg diagnose")
-    restore_resume.resolve_interrupted_restore(site)
-    if target in restore_undo.list_pre_restore_data(site):
-        if find_primary(site) == target:
-            switchover(site, leaving=target)
+    restore_resume.resolve_interrupted_restore(runtime)
+    if target in restore_undo.list_pre_restore_data(runtime):
+        if find_primary(runtime) == target:
+            switchover(runtime, leaving=target)
         # A job that the drill started there may still be running
-        site.hosts[target].run(["docker", "restart", "--time", "2", PGBACKREST], timeout=60)
-        undo_last_restore(site)
-    restore_undo.discard_pre_restore_data(site)
+        runtime.hosts[target].run(["docker", "restart", "--time", "2", PGBACKREST], timeout=60)
+        undo_last_restore(runtime)
+    restore_undo.discard_pre_restore_data(runtime)

@@ -27,7 +27,7 @@ def _needs_repository_server(inventory: Inventory) -> str:
 def _revert_restore(ground: DrillCluster, target: str) -> None:
     for name in ground.context.db_names:
         ground.reconnect(name, RECONNECT_TIMEOUT)
-    backups.revert_restore_drill(ground.site, target)
+    backups.revert_restore_drill(ground.runtime, target)
 
 
 DRILLS = (

@@ -26,7 +26,7 @@ from kbpg.backup.services.pgbackrest import (
 )
 from kbpg.backup.services.wal_stream import SafeFact
 from kbpg.cluster.replicas import find_primary
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.services.layout import repository_server_name
@@ -52,41 +52,41 @@ class RepositoryContents:
         return self.repositories[number - 1] if number <= len(self.repositories) else str(number)
 
 
-def require_backups(site: Site) -> None:
-    if site.context.inventory.backup is None:
+def require_backups(runtime: Runtime) -> None:
+    if runtime.context.inventory.backup is None:
         raise Refused(
             "this cluster has no backups",
             hint="add `backup: {repositories: [{type: host}]}` to the inventory, then: kbpg apply-all",
         )
 
 
-def _primary_host(site: Site) -> Writer:
-    require_backups(site)
-    return site.hosts[find_primary(site)]
+def _primary_host(runtime: Runtime) -> Writer:
+    require_backups(runtime)
+    return runtime.hosts[find_primary(runtime)]
 
 
-def read_repository_contents(site: Site) -> RepositoryContents:
+def read_repository_contents(runtime: Runtime) -> RepositoryContents:
     """Query the repositories from the primary or, without one, from any db host. Raises `Refused`, `HostError`."""
-    require_backups(site)
-    names = [name for name in site.context.db_names if name in site.hosts]
+    require_backups(runtime)
+    names = [name for name in runtime.context.db_names if name in runtime.hosts]
     with suppress(Refused):
-        names = [find_primary(site)]
+        names = [find_primary(runtime)]
     if not names:
         raise Refused("no db host is reachable", hint="kbpg diagnose")
     for name in names[:-1]:
         with suppress(HostError):
-            return _read_repository_contents_from(site, name)
-    return _read_repository_contents_from(site, names[-1])
+            return _read_repository_contents_from(runtime, name)
+    return _read_repository_contents_from(runtime, names[-1])
 
 
-def _read_repository_contents_from(site: Site, name: str) -> RepositoryContents:
-    found = agent.call_agent(site.hosts[name], ListBackups())
-    backup = site.context.inventory.backup
+def _read_repository_contents_from(runtime: Runtime, name: str) -> RepositoryContents:
+    found = agent.call_agent(runtime.hosts[name], ListBackups())
+    backup = runtime.context.inventory.backup
     every = parse_stanzas(found.info)
     own = next((each for each in every if each.name == found.stanza), Stanza(found.stanza))
-    fact = SafeFact(site.context.superuser_login())
+    fact = SafeFact(runtime.context.superuser_login())
     reaches_now = any(not each["to"] for each in found.window)
-    safe = site.read(fact, name) if reaches_now else None
+    safe = runtime.read(fact, name) if reaches_now else None
     if safe and found.spooled:  # PostgreSQL counts these segments as archived
         safe = replace(safe, archived=None)
     return RepositoryContents(
@@ -99,39 +99,41 @@ def _read_repository_contents_from(site: Site, name: str) -> RepositoryContents:
     )
 
 
-def back_up(site: Site, progress: agent.OnProgress, *, full: bool = False) -> tuple[SeenBackup, list[str]]:
+def back_up(
+    runtime: Runtime, progress: agent.OnProgress, *, full: bool = False
+) -> tuple[SeenBackup, list[str]]:
     """Take a backup in every repository. Return the last one, and the relations with corrupt pages."""
     request = TakeBackup("full" if full else "incr")
-    result = agent.run_job(_primary_host(site), request, progress, backup_container_name(site.context))
+    result = agent.run_job(_primary_host(runtime), request, progress, backup_container_name(runtime.context))
     return SeenBackup.parse(result.backup), result.corrupt
 
 
-def check_wal_archiving(site: Site) -> None:
+def check_wal_archiving(runtime: Runtime) -> None:
     """Verify that a WAL segment reaches every repository."""
-    agent.call_agent(_primary_host(site), CheckArchiving(), backup_container_name(site.context))
+    agent.call_agent(_primary_host(runtime), CheckArchiving(), backup_container_name(runtime.context))
 
 
-def expire(site: Site, keep_full: int = 0) -> list[str]:
+def expire(runtime: Runtime, keep_full: int = 0) -> list[str]:
     """Apply the retention policy now, or keep only `keep_full` full backups. Return the expired backups."""
-    container = backup_container_name(site.context)
-    return agent.call_agent(_primary_host(site), Expire(keep_full), container)
+    container = backup_container_name(runtime.context)
+    return agent.call_agent(_primary_host(runtime), Expire(keep_full), container)
 
 
-def record_predecessor(site: Site, identifier: str) -> None:
+def record_predecessor(runtime: Runtime, identifier: str) -> None:
     """Let the backups of the cluster with this system identifier expire, because an upgrade has replaced it."""
-    agent.call_agent(_primary_host(site), RecordPredecessor(identifier))
+    agent.call_agent(_primary_host(runtime), RecordPredecessor(identifier))
 
 
-def repair_wal_archive(site: Site) -> list[str]:
+def repair_wal_archive(runtime: Runtime) -> list[str]:
     """Replace archived WAL segments that differ from the primary's, and return their names."""
-    primary, server = _primary_host(site), site.context.inventory.repository_host
-    if server and server.name not in site.hosts:
+    primary, server = _primary_host(runtime), runtime.context.inventory.repository_host
+    if server and server.name not in runtime.hosts:
         raise Refused(f"{server.name}, which holds the repository, is unreachable", hint="kbpg diagnose")
     found = agent.call_agent(primary, RepairArchive())
     if server and (paths := [f"{CONTAINER_REPOSITORY_DIR}/{path}" for path in found.on_server]):
-        site.hosts[server.name].run(
-            ["docker", "exec", repository_server_name(site.context), "rm", "-f", *paths]
+        runtime.hosts[server.name].run(
+            ["docker", "exec", repository_server_name(runtime.context), "rm", "-f", *paths]
         )
     if found.segments:
-        await_archived(site, primary.name, found.segments[-1])
+        await_archived(runtime, primary.name, found.segments[-1])
     return found.segments

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused, UsageError
 from kbpg.inventory.model import Inventory
 from kbpg.operations.attach import superuser_psql_command
@@ -33,42 +33,42 @@ def require_delayed(inventory: Inventory, name: str) -> None:
         )
 
 
-def _execute(site: Site, name: str, statement: str) -> None:
-    argv = superuser_psql_command(site.context, ["-X", "-d", "postgres", "-c", statement], terminal=None)
-    site.hosts[name].run(argv, timeout=RESTARTPOINT_TIMEOUT)
+def _execute(runtime: Runtime, name: str, statement: str) -> None:
+    argv = superuser_psql_command(runtime.context, ["-X", "-d", "postgres", "-c", statement], terminal=None)
+    runtime.hosts[name].run(argv, timeout=RESTARTPOINT_TIMEOUT)
 
 
-def pause_replay(site: Site, name: str) -> None:
+def pause_replay(runtime: Runtime, name: str) -> None:
     """Raises `Refused`, `HostError`."""
-    status = site.read(NodeFact(site.context.inventory.ports.patroni), name)
+    status = runtime.read(NodeFact(runtime.context.inventory.ports.patroni), name)
     if not (status and status.is_running and status.progress.apply_delay):
         raise Refused(
             f"{name} is not running as a delayed replica",
             hint="kbpg diagnose; or omit --from-replica to restore from a backup",
         )
     if not status.replay_paused:
-        _execute(site, name, "select pg_wal_replay_pause()")
-        site.say(f"{name}: WAL replay is paused until this restore succeeds, or kbpg restore discard")
-        _execute(site, name, _RECORD_PAUSE)
-    _execute(site, name, "checkpoint")
+        _execute(runtime, name, "select pg_wal_replay_pause()")
+        runtime.say(f"{name}: WAL replay is paused until this restore succeeds, or kbpg restore discard")
+        _execute(runtime, name, _RECORD_PAUSE)
+    _execute(runtime, name, "checkpoint")
 
 
-def resume_replay(site: Site) -> None:
+def resume_replay(runtime: Runtime) -> None:
     """End the pauses that restores began, and report any that remain."""
 
     def is_paused(name: str) -> bool:
-        status = site.read(NodeFact(site.context.inventory.ports.patroni), name)
+        status = runtime.read(NodeFact(runtime.context.inventory.ports.patroni), name)
         return bool(status and status.replay_paused)
 
-    for name in filter(is_paused, site.context.topology.delayed):
+    for name in filter(is_paused, runtime.context.topology.delayed):
         try:
-            _execute(site, name, _END_OWN_PAUSE)
-            site.hosts[name].run(["docker", "exec", PATRONI, "rm", "-f", MARKER])
+            _execute(runtime, name, _END_OWN_PAUSE)
+            runtime.hosts[name].run(["docker", "exec", PATRONI, "rm", "-f", MARKER])
         except HostError as error:
-            site.say(f"warning: could not resume WAL replay on {name}: {error.reason}")
+            runtime.say(f"warning: could not resume WAL replay on {name}: {error.reason}")
             continue
         command = shlex.join(["kbpg", "psql", "--host", name, "-c", RESUME])
-        site.say(
+        runtime.say(
             f"{name}: WAL replay "
             + (f"stays paused; to resume it: {command}" if is_paused(name) else "is resumed")
         )

@@ -55,7 +55,7 @@ from kbpg.cluster.switchover import (
     wake_patroni_while_paused,
 )
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site, Status, Step
+from kbpg.engine.model import Runtime, Status, Step
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.operations import patroni_pause
@@ -73,31 +73,31 @@ class CutoverResult:
     problems: dict[str, str] = field(default_factory=dict)
 
 
-def cut_over(site: Site, change: Cutover) -> CutoverResult:
+def cut_over(runtime: Runtime, change: Cutover) -> CutoverResult:
     """Cut clients over from the primary to a copy.
 
     A state file stays on the db hosts until all is done, so the next kbpg command, from any machine, can finish the
     work. Raises `KbpgError`; then either the old primary continues, or the copy is already the primary.
     """
-    restore_progress(site, change).begin(RestorePhase.PREPARE_COPY)
-    change = _prepare_copy_for_cutover(site, change)
-    _pause_patroni_for_cutover(site, change)
+    restore_progress(runtime, change).begin(RestorePhase.PREPARE_COPY)
+    change = _prepare_copy_for_cutover(runtime, change)
+    _pause_patroni_for_cutover(runtime, change)
     done = CutoverResult(change.to)
-    progress = restore_progress(site, change)
+    progress = restore_progress(runtime, change)
     progress.begin(RestorePhase.START_COPY, host=change.to)
-    with resumed_if_rollback_fails(site, change), run_cutover_guard(site, change) as guard:
+    with resumed_if_rollback_fails(runtime, change), run_cutover_guard(runtime, change) as guard:
         try:
             if not change.is_in_place:
-                _start_copy_with_roles(site, change, done)
+                _start_copy_with_roles(runtime, change, done)
             if change.leaving:
                 progress.begin(RestorePhase.PAUSE_CLIENTS)
-                checkpoint(site, change.leaving)
-                _switch_clients_to_copy(site, change, done)
-            _require_copy_has_leader_lock(site, change, done)
+                checkpoint(runtime, change.leaving)
+                _switch_clients_to_copy(runtime, change, done)
+            _require_copy_has_leader_lock(runtime, change, done)
         except BaseException as error:
             # Once clients have resumed, the copy has their commits
-            if roll_back_cutover(site, replace(change, stage=SERVING) if done.waited else change):
-                remove_state_files(site, change.to)
+            if roll_back_cutover(runtime, replace(change, stage=SERVING) if done.waited else change):
+                remove_state_files(runtime, change.to)
             elif isinstance(error, KbpgError):
                 error.detail = (*error.detail, f"the restored data is live on {change.to}")
                 error.hint = "once every host is back, run kbpg apply-all to finish the restore"
@@ -105,17 +105,17 @@ def cut_over(site: Site, change: Cutover) -> CutoverResult:
         finally:
             guard.send(b"d")
     progress.begin(RestorePhase.UPDATE_LOGINS)
-    done.problems |= _apply_step_collecting_failures(site, site.context, LOGINS_STEP)
-    finish_cutover(site, change, set_aside=True)
+    done.problems |= _apply_step_collecting_failures(runtime, runtime.context, LOGINS_STEP)
+    finish_cutover(runtime, change, set_aside=True)
     return done
 
 
-def _prepare_copy_for_cutover(site: Site, change: Cutover) -> Cutover:
+def _prepare_copy_for_cutover(runtime: Runtime, change: Cutover) -> Cutover:
     """Give the copy the current passwords and stop it. Raises `HostError`."""
-    fact = RolesFact(site.context.superuser_login())
-    live = site.read(fact, change.leaving) if change.leaving else None
-    roles = login_roles(site.context.credentials, live or {})
-    timeline = call_agent(site.hosts[change.to], PrepareCutover(change.name, roles))
+    fact = RolesFact(runtime.context.superuser_login())
+    live = runtime.read(fact, change.leaving) if change.leaving else None
+    roles = login_roles(runtime.context.credentials, live or {})
+    timeline = call_agent(runtime.hosts[change.to], PrepareCutover(change.name, roles))
     if timeline <= change.timeline:
         raise Refused(
             f"the restored data would reuse timeline {timeline}: a timeline history file is missing",
@@ -124,46 +124,46 @@ def _prepare_copy_for_cutover(site: Site, change: Cutover) -> Cutover:
     return replace(change, stage=CUTTING_OVER, new_timeline=timeline)
 
 
-def _apply_step_collecting_failures(site: Site, context: Context, step: Step) -> dict[str, str]:
+def _apply_step_collecting_failures(runtime: Runtime, context: Context, step: Step) -> dict[str, str]:
     """Apply a step and return what failed. A grant that does not fit the restored data must not stop a restore."""
-    report = Run(context, site.hosts, site.controller, watched=False).apply([step])
+    report = Run(context, runtime.hosts, runtime.controller, watched=False).apply([step])
     return {
         each.resource: f"{each.error.message if each.error else 'not applied'}; run kbpg apply-all"
         for each in report.outcomes_with_status(Status.FAILED)
     }
 
 
-def _pause_patroni_for_cutover(site: Site, change: Cutover) -> None:
+def _pause_patroni_for_cutover(runtime: Runtime, change: Cutover) -> None:
     """Record the cutover and pause Patroni to prevent a failover. If that fails, the copy is discarded.
 
     Raises `Refused` if the primary has changed since the copy was made, `NotConverged` and `HostError`.
     """
     paused = False
     try:
-        _require_same_primary(site, change)
-        restore_progress(site, change).begin(RestorePhase.PAUSE_PATRONI)
-        paused = patroni_pause.pause(site).changed
-        _require_same_primary(site, change)
+        _require_same_primary(runtime, change)
+        restore_progress(runtime, change).begin(RestorePhase.PAUSE_PATRONI)
+        paused = patroni_pause.pause(runtime).changed
+        _require_same_primary(runtime, change)
     except KbpgError as error:
         try:
             if paused:
-                patroni_pause.resume(site)
+                patroni_pause.resume(runtime)
             if change.name == COPY:
-                discard_copy(site, change.to)
+                discard_copy(runtime, change.to)
             else:
-                remove_state_files(site, change.to)
+                remove_state_files(runtime, change.to)
         except KbpgError as problem:
             error.detail = (*error.detail, problem.message)
         raise
 
 
-def _require_same_primary(site: Site, change: Cutover) -> None:
+def _require_same_primary(runtime: Runtime, change: Cutover) -> None:
     """Raise `Refused` if the primary or its timeline has changed since the copy was made.
 
     The copy might have the same number as the new timeline. Patroni would then rewind no node, and the archive would
     get two files with the same name.
     """
-    leading, timeline = current_primary(site)
+    leading, timeline = current_primary(runtime)
     if (leading, timeline) != (change.leaving, change.timeline):
         raise Refused(
             "cannot cut over to the copy: the primary has changed since the copy was made",
@@ -175,71 +175,71 @@ def _require_same_primary(site: Site, change: Cutover) -> None:
         )
 
 
-def _start_copy_with_roles(site: Site, change: Cutover, done: CutoverResult) -> None:
-    _start_copy(site, change)
-    done.problems |= _apply_step_collecting_failures(site, site.context, roles_step(change.to))
+def _start_copy_with_roles(runtime: Runtime, change: Cutover, done: CutoverResult) -> None:
+    _start_copy(runtime, change)
+    done.problems |= _apply_step_collecting_failures(runtime, runtime.context, roles_step(change.to))
 
 
-def _start_copy(site: Site, change: Cutover) -> None:
+def _start_copy(runtime: Runtime, change: Cutover) -> None:
     """Start the copy in place of the replica's data, without the leader lock. Raises `HostError`."""
-    host = site.hosts[change.to]
+    host = runtime.hosts[change.to]
     if change.leaving:
         if change.is_in_place:
             stop_postgres(host, "fast", check=True)
-        elif not has_placeholder(site, change.to):
-            stop_replica(site, change.to)
+        elif not has_placeholder(runtime, change.to):
+            stop_replica(runtime, change.to)
         call_agent(host, SwapInCopy(change.name, change.stamp))
     else:  # even a paused Patroni keeps trying to recover data that has crashed
-        run_agent_with_patroni_stopped(site, change.to, SwapInCopy(change.name, change.stamp))
-        node = NodeFact(site.context.inventory.ports.patroni)
-        if not site.wait_for(node, change.to, ELECTION_TIMEOUT, lambda status: status.paused):
+        run_agent_with_patroni_stopped(runtime, change.to, SwapInCopy(change.name, change.stamp))
+        node = NodeFact(runtime.context.inventory.ports.patroni)
+        if not runtime.wait_for(node, change.to, ELECTION_TIMEOUT, lambda status: status.paused):
             raise NotConverged(
                 f"timed out after {ELECTION_TIMEOUT:.0f} s waiting for Patroni on {change.to}",
                 hint="kbpg diagnose",
             )
-    request_restart(site.for_place(change.to), COPY_START_TIMEOUT)
+    request_restart(runtime.for_place(change.to), COPY_START_TIMEOUT)
     writable = RowsFact(
-        site.context.superuser_login(), "writable", "select not pg_is_in_recovery()", live=True
+        runtime.context.superuser_login(), "writable", "select not pg_is_in_recovery()", live=True
     )
-    if not site.wait_for(writable, change.to, 60.0, lambda rows: rows[0][0]):
+    if not runtime.wait_for(writable, change.to, 60.0, lambda rows: rows[0][0]):
         raise HostError(change.to, "the restored copy does not accept writes")
 
 
-def _switch_clients_to_copy(site: Site, change: Cutover, done: CutoverResult) -> None:
+def _switch_clients_to_copy(runtime: Runtime, change: Cutover, done: CutoverResult) -> None:
     """Stop the old primary, keep its data, and resume each proxy once a write through it reaches the copy.
 
     The result is recorded in `done`. Raises `KbpgError`, possibly after the old primary was stopped.
     """
-    leaving = site.hosts[change.leaving]
+    leaving = runtime.hosts[change.leaving]
     # One command: if Patroni found this data stopped and in place, it would make it follow the copy
-    move_aside = move_data_aside_command(host_paths(site.context).pgdata, change.stamp)
+    move_aside = move_data_aside_command(host_paths(runtime.context).pgdata, change.stamp)
     stop = f"{shlex.join(stop_postgres_command('fast'))} && {shlex.join(move_aside)}"
-    progress = restore_progress(site, change)
+    progress = restore_progress(runtime, change)
     with pause_clients(
-        site, change.leaving, f"restore cutover from {change.leaving}", LENIENT_PAUSE
+        runtime, change.leaving, f"restore cutover from {change.leaving}", LENIENT_PAUSE
     ) as clients:
         progress.begin(RestorePhase.STOP_PRIMARY)
         if change.is_in_place:
-            _start_copy_with_roles(site, change, done)
+            _start_copy_with_roles(runtime, change, done)
         else:
             leaving.run(["sh", "-c", f"trap '' HUP PIPE; {stop}"], timeout=PATRONI_STOP_TIMEOUT + 60)
         progress.begin(RestorePhase.RESUME_CLIENTS)
-        ends = clients.since + pause_time_limit(site.context)
+        ends = clients.since + pause_time_limit(runtime.context)
         # One releases the lock and the other takes it. The new primary's Patroni allows commits without replicas only
         # in its next HA cycle, after `loop_wait`
-        wake_patroni_while_paused(site, {change.leaving, change.to}, clients, ends, pause=0.1)
+        wake_patroni_while_paused(runtime, {change.leaving, change.to}, clients, ends, pause=0.1)
         # With `strict` it never does, and no replica can follow before Patroni is resumed
-        strict = site.context.inventory.cluster.synchronous == "strict"
-        late = resume_when_writable(site, change.to, clients, ends, done.waited, synchronous=not strict)
+        strict = runtime.context.inventory.cluster.synchronous == "strict"
+        late = resume_when_writable(runtime, change.to, clients, ends, done.waited, synchronous=not strict)
     if strict:
-        site.say("cluster.synchronous is strict: commits wait until the first replica has been rewound")
+        runtime.say("cluster.synchronous is strict: commits wait until the first replica has been rewound")
     done.problems |= late | clients.problems
 
 
-def _require_copy_has_leader_lock(site: Site, change: Cutover, done: CutoverResult) -> None:
-    if not site.poll(30.0, some=site.context.db_names).until(
-        lambda: find_primary(site) == change.to, Refused
+def _require_copy_has_leader_lock(runtime: Runtime, change: Cutover, done: CutoverResult) -> None:
+    if not runtime.poll(30.0, some=runtime.context.db_names).until(
+        lambda: find_primary(runtime) == change.to, Refused
     ):
         raise NotConverged(f"{change.to} did not acquire the leader lock", hint="kbpg status")
     for name, seconds in done.waited.items():
-        site.say(f"{change.to} is the primary; clients of {name} waited {seconds:.1f} s")
+        runtime.say(f"{change.to} is the primary; clients of {name} waited {seconds:.1f} s")

@@ -56,7 +56,7 @@ from kbpg.backup.services.restore_state import (
 )
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.operations.reinit import start_container
 from kbpg.services.agent_client import AgentFailed
@@ -98,30 +98,35 @@ class RestoredCopy:
 
 
 def restore_or_reuse_copy(
-    site: Site, request: CopyRequest, confirm: Callable[[CopyPlacement], None], progress: agent.OnProgress
+    runtime: Runtime,
+    request: CopyRequest,
+    confirm: Callable[[CopyPlacement], None],
+    progress: agent.OnProgress,
 ) -> RestoredCopy:
     """Reuse or restore a copy. `confirm` is called if that costs a replica. Raises `KbpgError`."""
     if request.replica:
-        pause_replay(site, request.replica)
-    primary, timeline = _await_primary(site, required=bool(request.database))
-    change = pending_restore(site)
+        pause_replay(runtime, request.replica)
+    primary, timeline = _await_primary(runtime, required=bool(request.database))
+    change = pending_restore(runtime)
     earlier = (
-        agent.call_agent(site.hosts[change.to], FindCopy()) if change and change.to in site.hosts else None
+        agent.call_agent(runtime.hosts[change.to], FindCopy())
+        if change and change.to in runtime.hosts
+        else None
     )
     # After a failover the copy and the new primary may have the same timeline number
     valid = change and (request.database or (change.leaving, change.timeline) == (primary, timeline))
-    valid = valid and change and (request.database or change.to in site.context.topology.promotable)
+    valid = valid and change and (request.database or change.to in runtime.context.topology.promotable)
     if change and valid and earlier and is_reusable(earlier, request):
-        site.say(f"{change.to}: reusing the copy of the restore that began at {change.stamp}")
+        runtime.say(f"{change.to}: reusing the copy of the restore that began at {change.stamp}")
         job = earlier.request
     else:
         earlier = None
-        change, job = _plan_and_reserve_host(site, request, primary, timeline, confirm)
+        change, job = _plan_and_reserve_host(runtime, request, primary, timeline, confirm)
     try:
-        recovered = agent.run_job(site.hosts[change.to], job, progress, attach=earlier is not None)
+        recovered = agent.run_job(runtime.hosts[change.to], job, progress, attach=earlier is not None)
     except AgentFailed:
-        if not agent.call_agent(site.hosts[change.to], FindCopy()):
-            discard_copy(site, change.to)
+        if not agent.call_agent(runtime.hosts[change.to], FindCopy()):
+            discard_copy(runtime, change.to)
         raise
     return RestoredCopy(change, job.target, recovered, earlier)
 
@@ -136,34 +141,36 @@ def is_reusable(copy: ExistingCopy, request: CopyRequest) -> bool:
     return agent.is_copy_reusable_for_target(copy, request.text, request.target)
 
 
-def current_primary(site: Site) -> tuple[str, int]:
+def current_primary(runtime: Runtime) -> tuple[str, int]:
     """Return the primary and its timeline; ("", 0) if there is none. Raises `Refused` if there are several."""
-    node = NodeFact(site.context.inventory.ports.patroni)
+    node = NodeFact(runtime.context.inventory.ports.patroni)
     try:
-        primary = find_primary(site)
+        primary = find_primary(runtime)
     except Refused:
         if any(
-            (found := site.facts.get_or_none(node, name)) and found.is_primary
-            for name in site.context.db_names
+            (found := runtime.facts.get_or_none(node, name)) and found.is_primary
+            for name in runtime.context.db_names
         ):
             raise
         return "", 0
-    return primary, site.facts.get(node, primary).timeline
+    return primary, runtime.facts.get(node, primary).timeline
 
 
-def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
+def _await_primary(runtime: Runtime, *, required: bool) -> tuple[str, int]:
     """Return the primary and its timeline once a failover in progress has finished; ("", 0) if there is none."""
-    names, node = site.context.topology.promotable, NodeFact(site.context.inventory.ports.patroni)
-    found = current_primary(site)
+    names, node = runtime.context.topology.promotable, NodeFact(runtime.context.inventory.ports.patroni)
+    found = current_primary(runtime)
     for name in (
-        each for each in names if not found[0] and not required and not site.facts.get_or_none(node, each)
+        each for each in names if not found[0] and not required and not runtime.facts.get_or_none(node, each)
     ):
-        site.say(f"{name}: starting Patroni, which the cutover needs")
-        start_container(site, name, PATRONI)
-    for _ in site.poll(site.context.inventory.timers.ttl + 10):
-        if found[0] or any((state := site.facts.get_or_none(node, name)) and state.paused for name in names):
+        runtime.say(f"{name}: starting Patroni, which the cutover needs")
+        start_container(runtime, name, PATRONI)
+    for _ in runtime.poll(runtime.context.inventory.timers.ttl + 10):
+        if found[0] or any(
+            (state := runtime.facts.get_or_none(node, name)) and state.paused for name in names
+        ):
             break
-        found = current_primary(site)
+        found = current_primary(runtime)
     if required and not found[0]:
         raise Refused(
             "there is no primary to load the restored data into",
@@ -173,35 +180,39 @@ def _await_primary(site: Site, *, required: bool) -> tuple[str, int]:
 
 
 def _plan_and_reserve_host(
-    site: Site, request: CopyRequest, primary: str, timeline: int, confirm: Callable[[CopyPlacement], None]
+    runtime: Runtime,
+    request: CopyRequest,
+    primary: str,
+    timeline: int,
+    confirm: Callable[[CopyPlacement], None],
 ) -> tuple[Cutover, RestoreCopy]:
     """Plan the recovery and reserve a host for it. Return its state file and the job's request."""
     goal = RestoreGoal(text=request.text, target=request.target)
-    has_replica = bool(primary) and site.context.inventory.has_failover and not request.replica
+    has_replica = bool(primary) and runtime.context.inventory.has_failover and not request.replica
     if request.replica:
         host = request.replica
-        now = commit_and_switch_wal(site, primary)
-        has_all_wal = _await_wal_for_delayed_replica(site, host, primary, now)
+        now = commit_and_switch_wal(runtime, primary)
+        has_all_wal = _await_wal_for_delayed_replica(runtime, host, primary, now)
         goal = replace(goal, now=now, replica=host, use_archive=not has_all_wal)
     elif has_replica:
-        rooms = read_primary_and_replica_disk_space(site, primary)
+        rooms = read_primary_and_replica_disk_space(runtime, primary)
         host = max(rooms.keys() - {primary}, key=lambda name: (rooms[name].free, name))
-        now = commit_and_switch_wal(site, primary)
-        _await_wal_received(site, host, now.switched)
+        now = commit_and_switch_wal(runtime, primary)
+        _await_wal_received(runtime, host, now.switched)
         goal = replace(goal, now=now)
     elif primary:
         host = primary
-        goal = replace(goal, now=commit_and_switch_wal(site, primary))
+        goal = replace(goal, now=commit_and_switch_wal(runtime, primary))
     else:
-        host = _most_advanced_host(site)
-    job = RestoreCopy.as_planned(goal, _plan_recovery(site, host, goal))
+        host = _most_advanced_host(runtime)
+    job = RestoreCopy.as_planned(goal, _plan_recovery(runtime, host, goal))
     # Only now: a mistyped target must not cost an existing copy
-    if discard_pending_copy(site):
-        return _plan_and_reserve_host(site, request, primary, timeline, confirm)
+    if discard_pending_copy(runtime):
+        return _plan_and_reserve_host(runtime, request, primary, timeline, confirm)
     if has_replica:
         ground = require_copy_placement(rooms, primary, job.size, clients=not request.database)
     else:
-        ground, free = CopyPlacement(host), read_disk_space_by_host(site, [host])[host].free
+        ground, free = CopyPlacement(host), read_disk_space_by_host(runtime, [host])[host].free
         if free < disk_space_for_clone(job.size):
             raise Refused(
                 f"not enough disk space on {host}: {disk_space_for_clone(job.size) >> 20} MB needed, "
@@ -210,69 +221,71 @@ def _plan_and_reserve_host(
     if ground.costs_a_replica:
         confirm(ground)
     if ground.vacated:  # the replica's own WAL goes with its data
-        await_archived(site, primary, now.segment)
+        await_archived(runtime, primary, now.segment)
     change = Cutover(primary, ground.host, COPY, directory_timestamp(), timeline, COPYING)
-    progress = restore_progress(site, change)
+    progress = restore_progress(runtime, change)
     progress.begin(RestorePhase.RESERVE_HOST)
     if ground.vacated:
-        replace_data_with_placeholder(site, ground.host)
+        replace_data_with_placeholder(runtime, ground.host)
     source = "its delayed data" if request.replica else f"backup {job.plan.backup}"
     progress.begin(RestorePhase.RECOVER, host=ground.host, source=source)
     return change, job
 
 
-def _await_wal_for_delayed_replica(site: Site, replica: str, primary: str, now: LatestCommit) -> bool:
+def _await_wal_for_delayed_replica(runtime: Runtime, replica: str, primary: str, now: LatestCommit) -> bool:
     """Return whether it has received the commit `now`. If not, give that commit time to reach the archive."""
-    node = NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(DELAYED_WAL_TIMEOUT, each=[replica]):
-        status = site.read(node, replica)
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    for _ in runtime.poll(DELAYED_WAL_TIMEOUT, each=[replica]):
+        status = runtime.read(node, replica)
         if not (status and status.receiving):
             break
         if status.received_lsn >= now.switched:
             return True
     with suppress(NotConverged):  # the target may not need that WAL
-        await_archived(site, primary, now.segment, DELAYED_WAL_TIMEOUT)
+        await_archived(runtime, primary, now.segment, DELAYED_WAL_TIMEOUT)
     return False
 
 
-def _plan_recovery(site: Site, host: str, goal: RestoreGoal, *, flushed: bool = False) -> PlannedRestore:
+def _plan_recovery(
+    runtime: Runtime, host: str, goal: RestoreGoal, *, flushed: bool = False
+) -> PlannedRestore:
     try:
-        found = agent.call_agent(site.hosts[host], PlanRestore(goal))
+        found = agent.call_agent(runtime.hosts[host], PlanRestore(goal))
     except AgentFailed as error:
         if flushed or MISSING_WAL not in error.reason:
             other = "omit --from-replica to restore from a backup; " if goal.replica else ""
             raise Refused(error.reason, hint=f"{other}kbpg backup list shows the recovery window") from error
-        for name in connected_db_hosts(site):
+        for name in connected_db_hosts(runtime):
             with suppress(HostError):
-                agent.call_agent(site.hosts[name], FlushWal())
-        return _plan_recovery(site, host, goal, flushed=True)
+                agent.call_agent(runtime.hosts[name], FlushWal())
+        return _plan_recovery(runtime, host, goal, flushed=True)
     for problem in found.skipped:
-        site.say(f"skipping {problem}")
+        runtime.say(f"skipping {problem}")
     return found
 
 
-def _most_advanced_host(site: Site) -> str:
+def _most_advanced_host(runtime: Runtime) -> str:
     """Return the db host whose own WAL extends the archive furthest."""
-    names = site.context.topology.promotable
-    ends = {name: agent.call_agent(site.hosts[name], FindEndOfWal()) for name in names}
-    rooms = read_disk_space_by_host(site, names)
+    names = runtime.context.topology.promotable
+    ends = {name: agent.call_agent(runtime.hosts[name], FindEndOfWal()) for name in names}
+    rooms = read_disk_space_by_host(runtime, names)
     return max(names, key=lambda name: (ends[name], rooms[name].data))
 
 
-def _fetch_first_row(site: Site, host: str, query: str) -> tuple[Any, ...]:
-    fact = RowsFact(site.context.superuser_login(), query, query, live=True)
+def _fetch_first_row(runtime: Runtime, host: str, query: str) -> tuple[Any, ...]:
+    fact = RowsFact(runtime.context.superuser_login(), query, query, live=True)
     try:
-        return site.refresh_facts({host: (fact,)}).get(fact, host)[0]
+        return runtime.refresh_facts({host: (fact,)}).get(fact, host)[0]
     except NotKnown as error:
         raise HostError(host, f"PostgreSQL did not respond: {error.reason}", hint="kbpg status") from None
 
 
-def commit_and_switch_wal(site: Site, primary: str) -> LatestCommit:
+def commit_and_switch_wal(runtime: Runtime, primary: str) -> LatestCommit:
     """Commit a transaction and switch the WAL segment: recovery to any earlier time stops before that commit."""
     query = "select pg_current_xact_id()::text, clock_timestamp(), pg_current_wal_insert_lsn()::text"
-    _, time, lsn = _fetch_first_row(site, primary, query)
+    _, time, lsn = _fetch_first_row(runtime, primary, query)
     switched, segment = _fetch_first_row(
-        site, primary, "select lsn::text, pg_walfile_name(lsn) from pg_switch_wal() as lsn"
+        runtime, primary, "select lsn::text, pg_walfile_name(lsn) from pg_switch_wal() as lsn"
     )
     return LatestCommit(
         timeline=timeline_of(segment),
@@ -283,29 +296,29 @@ def commit_and_switch_wal(site: Site, primary: str) -> LatestCommit:
     )
 
 
-def _await_wal_received(site: Site, replica: str, lsn: int, seconds: float = 120.0) -> None:
+def _await_wal_received(runtime: Runtime, replica: str, lsn: int, seconds: float = 120.0) -> None:
     query = "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text"
-    attempts = site.poll(seconds, each=[replica])
-    if not attempts.until(lambda: parse_lsn(_fetch_first_row(site, replica, query)[0]) >= lsn):
+    attempts = runtime.poll(seconds, each=[replica])
+    if not attempts.until(lambda: parse_lsn(_fetch_first_row(runtime, replica, query)[0]) >= lsn):
         raise NotConverged(
             f"timed out after {seconds:.0f} s waiting for {replica} to catch up", hint="kbpg status"
         )
 
 
-def await_archived(site: Site, primary: str, segment: str, seconds: float = 120.0) -> None:
+def await_archived(runtime: Runtime, primary: str, segment: str, seconds: float = 120.0) -> None:
     """Wait until the primary has archived a segment. Raises `NotConverged`."""
     query = "select last_archived_wal from pg_stat_archiver"
-    attempts = site.poll(seconds, each=[primary])
-    if not attempts.until(lambda: (_fetch_first_row(site, primary, query)[0] or "")[:24] >= segment):
+    attempts = runtime.poll(seconds, each=[primary])
+    if not attempts.until(lambda: (_fetch_first_row(runtime, primary, query)[0] or "")[:24] >= segment):
         raise NotConverged(
             f"timed out after {seconds:.0f} s waiting for {primary} to archive its WAL",
             hint="kbpg backup check",
         )
 
 
-def query_copy(site: Site, copy: RestoredCopy, statement: str, database: str) -> str:
+def query_copy(runtime: Runtime, copy: RestoredCopy, statement: str, database: str) -> str:
     """Run SQL on the copy and return psql's output. Raises `HostError`."""
-    host, superuser = site.hosts[copy.change.to], site.context.credentials.superuser
+    host, superuser = runtime.hosts[copy.change.to], runtime.context.credentials.superuser
     agent.call_agent(host, StartCopy())
     psql = ["psql", "-X", "-v", "ON_ERROR_STOP=1", "-h", "/run/postgresql", "-U", superuser, "-d", database]
     output = host.run(
@@ -316,7 +329,7 @@ def query_copy(site: Site, copy: RestoredCopy, statement: str, database: str) ->
     return output.stdout
 
 
-def load_partial_restore(site: Site, copy: RestoredCopy, request: CopyRequest) -> Loaded:
+def load_partial_restore(runtime: Runtime, copy: RestoredCopy, request: CopyRequest) -> Loaded:
     """Load the requested part into the primary, under a new name.
 
     Raises `HostError`; nothing was loaded then, and the copy is kept.
@@ -329,35 +342,35 @@ def load_partial_restore(site: Site, copy: RestoredCopy, request: CopyRequest) -
     if copy.earlier and copy.earlier.selection:
         selection = copy.earlier.selection
         started = copy.earlier.load.status in (RUNNING, DONE)
-    address = str(site.context.inventory.host(find_primary(site)).address)
+    address = str(runtime.context.inventory.host(find_primary(runtime)).address)
     job = LoadSelection(selection, address)
-    restore_progress(site, copy.change).begin(RestorePhase.LOAD)
-    return agent.run_job(site.hosts[copy.change.to], job, lambda *_: None, attach=started)
+    restore_progress(runtime, copy.change).begin(RestorePhase.LOAD)
+    return agent.run_job(runtime.hosts[copy.change.to], job, lambda *_: None, attach=started)
 
 
-def discard_pending_copy(site: Site) -> str:
+def discard_pending_copy(runtime: Runtime) -> str:
     """Remove the copy that an earlier command left, at the user's request. Return its host, or ""."""
-    change = pending_restore(site)
-    if change is None or change.stage != COPYING or change.to not in site.hosts:
+    change = pending_restore(runtime)
+    if change is None or change.stage != COPYING or change.to not in runtime.hosts:
         return ""
-    site.say(f"{change.to}: removing the copy of the restore that began at {change.stamp}")
-    vacated = has_placeholder(site, change.to)
-    agent.call_agent(site.hosts[change.to], RemoveCopy(COPY, force=True))
-    discard_copy(site, change.to)
+    runtime.say(f"{change.to}: removing the copy of the restore that began at {change.stamp}")
+    vacated = has_placeholder(runtime, change.to)
+    agent.call_agent(runtime.hosts[change.to], RemoveCopy(COPY, force=True))
+    discard_copy(runtime, change.to)
     if vacated:
-        await_replicas(site)
+        await_replicas(runtime)
     return change.to
 
 
-def discard_copy(site: Site, host: str) -> None:
+def discard_copy(runtime: Runtime, host: str) -> None:
     """Remove the copy. A host whose data was removed for it becomes a replica again. Raises `HostError`."""
     removed = False
-    remove = partial(agent.call_agent, site.hosts[host], RemoveCopy(COPY))
+    remove = partial(agent.call_agent, runtime.hosts[host], RemoveCopy(COPY))
     # The agent refuses until there is a primary, because the copy might be the only data left
     with suppress(HostError):
-        site.poll(ELECTION_TIMEOUT, each=[host]).retry(remove, HostError)
+        runtime.poll(ELECTION_TIMEOUT, each=[host]).retry(remove, HostError)
         removed = True
-    if has_placeholder(site, host):
-        remove_placeholder(site, host)
+    if has_placeholder(runtime, host):
+        remove_placeholder(runtime, host)
     if removed:
-        remove_state_files(site, host)
+        remove_state_files(runtime, host)

@@ -23,7 +23,7 @@ from kbpg.backup.services.agent import BackupAgentClient, call_agent
 from kbpg.backup.services.restore_state import connected_db_hosts
 from kbpg.cluster.replicas import ReplicaInspector, RoomFact, disk_space_for_clone, list_switchover_candidates
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused
 from kbpg.operations.reinit import require_data_replaceable, require_safe_to_stop_patroni
 from kbpg.services.data_directory import DataFact
@@ -74,18 +74,18 @@ def find_copy_placement(
     return CopyPlacement(best, vacated=True, full=full)
 
 
-def read_primary_and_replica_disk_space(site: Site, leading: str) -> dict[str, DiskSpace]:
+def read_primary_and_replica_disk_space(runtime: Runtime, leading: str) -> dict[str, DiskSpace]:
     """Return the disk space of the primary and of the streaming replicas. Raises `Refused` if there are none."""
     fit = [
         each.name
-        for each in list_switchover_candidates(site, leading)
-        if each.state == "streaming" and each.name in site.hosts
+        for each in list_switchover_candidates(runtime, leading)
+        if each.state == "streaming" and each.name in runtime.hosts
     ]
     if not fit:
         raise Refused(
             "there is no streaming replica on whose host a copy could be restored", hint="kbpg status"
         )
-    return read_disk_space_by_host(site, [*fit, leading])
+    return read_disk_space_by_host(runtime, [*fit, leading])
 
 
 def require_copy_placement(
@@ -102,68 +102,68 @@ def require_copy_placement(
     return found
 
 
-def read_disk_space_by_host(site: Site, names: Sequence[str]) -> dict[str, DiskSpace]:
-    paths = host_paths(site.context)
+def read_disk_space_by_host(runtime: Runtime, names: Sequence[str]) -> dict[str, DiskSpace]:
+    paths = host_paths(runtime.context)
     fact = RoomFact(paths.data_mount, paths.pgdata)
-    facts = site.refresh_facts(dict.fromkeys(names, (fact,)))
+    facts = runtime.refresh_facts(dict.fromkeys(names, (fact,)))
     return {name: DiskSpace(*(facts.get_or_none(fact, name) or (0, 0))) for name in names}
 
 
 # --- Data directory placeholders ---
 
 
-def replace_data_with_placeholder(site: Site, host: str) -> None:
+def replace_data_with_placeholder(runtime: Runtime, host: str) -> None:
     """Replace the data of the replica `host` with a placeholder. Raises `Refused`, `HostError`."""
-    watch, remote = ReplicaInspector(site.context, host), site.hosts[host]
-    seen = require_data_replaceable(site, watch, host)
+    watch, remote = ReplicaInspector(runtime.context, host), runtime.hosts[host]
+    seen = require_data_replaceable(runtime, watch, host)
     if not any(
         each.state == "streaming"
-        for each in list_switchover_candidates(site, seen.single_primary)
+        for each in list_switchover_candidates(runtime, seen.single_primary)
         if each.name != host
     ):
         raise Refused(
             f"refusing to remove the data on {host}: no other replica is streaming", hint="kbpg status"
         )
-    require_safe_to_stop_patroni(site, watch, seen)
-    site.say(f"{host}: removing the replica's data to free disk space for the copy")
-    run_agent_with_patroni_stopped(site, host, AddPlaceholder(vacate=True))
+    require_safe_to_stop_patroni(runtime, watch, seen)
+    runtime.say(f"{host}: removing the replica's data to free disk space for the copy")
+    run_agent_with_patroni_stopped(runtime, host, AddPlaceholder(vacate=True))
     # This waits until the local Patroni knows the primary, which the removal requires
     call_agent(remote, HoldsLeaderLock())
-    require_data_replaceable(site, watch, host)
+    require_data_replaceable(runtime, watch, host)
     call_agent(remote, RemoveCopy("vacated"))
 
 
-def add_placeholder_if_disk_full(site: Site, host: str, like: str) -> bool:
+def add_placeholder_if_disk_full(runtime: Runtime, host: str, like: str) -> bool:
     """Add a placeholder on `host`, whose data was set aside, if it has no space for a clone of `like`.
 
     Return whether it has a placeholder.
     """
-    rooms = read_disk_space_by_host(site, [host, like])
+    rooms = read_disk_space_by_host(runtime, [host, like])
     if rooms[host].data + rooms[host].free < disk_space_for_clone(rooms[like].data):
-        run_agent_with_patroni_stopped(site, host, AddPlaceholder())
-    return has_placeholder(site, host)
+        run_agent_with_patroni_stopped(runtime, host, AddPlaceholder())
+    return has_placeholder(runtime, host)
 
 
-def run_agent_with_patroni_stopped(site: Site, host: str, request: BackupRequest[None]) -> None:
+def run_agent_with_patroni_stopped(runtime: Runtime, host: str, request: BackupRequest[None]) -> None:
     """Run a backup agent command while Patroni is stopped. It completes even if kbpg dies. Raises `HostError`."""
-    command = shlex.join(BackupAgentClient(site.hosts[host]).command_line(request)) + " >/dev/null"
+    command = shlex.join(BackupAgentClient(runtime.hosts[host]).command_line(request)) + " >/dev/null"
     script = (
         f"trap '' HUP PIPE; docker stop --time {PATRONI_STOP_TIMEOUT} {PATRONI} >/dev/null && {command}; status=$?; "
         f"docker start {PATRONI} >/dev/null && exit $status"
     )
-    site.hosts[host].run(["sh", "-c", script], timeout=request.timeout)
+    runtime.hosts[host].run(["sh", "-c", script], timeout=request.timeout)
 
 
-def has_placeholder(site: Site, host: str) -> bool:
+def has_placeholder(runtime: Runtime, host: str) -> bool:
     """Return whether `host` has a placeholder instead of data. Raises `HostError`."""
-    return host in hosts_with_placeholder(site, [host])
+    return host in hosts_with_placeholder(runtime, [host])
 
 
-def hosts_with_placeholder(site: Site, among: Sequence[str] = ()) -> list[str]:
+def hosts_with_placeholder(runtime: Runtime, among: Sequence[str] = ()) -> list[str]:
     """Check the hosts in `among`, or else all connected db hosts. Raises `HostError`."""
-    names = among or connected_db_hosts(site)
-    fact = DataFact(host_paths(site.context).data_mount)
-    facts, found = site.refresh_facts(dict.fromkeys(names, (fact,))), list[str]()
+    names = among or connected_db_hosts(runtime)
+    fact = DataFact(host_paths(runtime.context).data_mount)
+    facts, found = runtime.refresh_facts(dict.fromkeys(names, (fact,))), list[str]()
     for name in names:
         try:
             found += [name] if facts.get(fact, name).is_placeholder else []
@@ -172,9 +172,9 @@ def hosts_with_placeholder(site: Site, among: Sequence[str] = ()) -> list[str]:
     return found
 
 
-def remove_placeholder(site: Site, host: str) -> None:
+def remove_placeholder(runtime: Runtime, host: str) -> None:
     """Remove the placeholder, so that Patroni clones the primary. Raises `HostError`."""
-    site.hosts[host].run(["docker", "start", PATRONI])
-    call_agent(site.hosts[host], HoldsLeaderLock())
-    call_agent(site.hosts[host], RemovePlaceholder())
-    site.say(f"{host}: cloning the primary to become a replica again")
+    runtime.hosts[host].run(["docker", "start", PATRONI])
+    call_agent(runtime.hosts[host], HoldsLeaderLock())
+    call_agent(runtime.hosts[host], RemovePlaceholder())
+    runtime.say(f"{host}: cloning the primary to become a replica again")

@@ -39,7 +39,7 @@ from kbpg.backup.services.restore_state import (
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import request_restart
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.resources.ownership import repair_service_file_owners
@@ -52,111 +52,111 @@ ROLLED_BACK = "an interrupted restore was rolled back: the original data is live
 
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork:
-    return UnfinishedWork(finish=lambda opening: resolve_interrupted_restore(opening.make_site()))
+    return UnfinishedWork(finish=lambda opening: resolve_interrupted_restore(opening.make_runtime()))
 
 
-def resolve_interrupted_restore(site: Site) -> None:
+def resolve_interrupted_restore(runtime: Runtime) -> None:
     """Finish or roll back an interrupted restore, if there is one, and report which. Raises `KbpgError`."""
-    found = read_state_files(site)
+    found = read_state_files(runtime)
     change = find_unfinished_restore(found)
     if change is None:
         if any(found.values()):
-            remove_state_files(site, "")
+            remove_state_files(runtime, "")
         return
     try:
-        _finish_or_roll_back(site, change)
+        _finish_or_roll_back(runtime, change)
     except KbpgError as error:
-        path = RESTORE_STATE.path(site.context)
+        path = RESTORE_STATE.path(runtime.context)
         given_up = f"a restore on {change.to} was interrupted; to abandon it, remove {path} on the db hosts"
         error.detail = (*error.detail, given_up)
         raise
 
 
-def _finish_or_roll_back(site: Site, change: Cutover) -> None:
+def _finish_or_roll_back(runtime: Runtime, change: Cutover) -> None:
     if change.stage == COPYING:  # the copy stays, for the same command or kbpg restore discard
         return
     # This runs before the command that would repair the hosts
-    repair_service_file_owners(site)
-    for name in connected_db_hosts(site, first=change.to):
+    repair_service_file_owners(runtime)
+    for name in connected_db_hosts(runtime, first=change.to):
         with suppress(HostError):
-            site.hosts[name].run(["docker", "start", PGBACKREST], check=False)
+            runtime.hosts[name].run(["docker", "start", PGBACKREST], check=False)
     if change.stage in (ABANDONING, ABANDONED):
-        with reported_only(site):
+        with reported_only(runtime):
             if change.stage == ABANDONING:
-                abandon_copy(site, change)
-            _clean_up_abandoned_copy(site, change)
+                abandon_copy(runtime, change)
+            _clean_up_abandoned_copy(runtime, change)
         return
-    with resumed_if_rollback_fails(site, change):
-        host = site.hosts.get(change.to)
+    with resumed_if_rollback_fails(runtime, change):
+        host = runtime.hosts.get(change.to)
         if host is None:
             raise HostError(change.to, "is unreachable, and a restore on it was interrupted")
-        rolled_back = not _copy_may_have_been_primary(site, change) and roll_back_cutover(site, change)
+        rolled_back = not _copy_may_have_been_primary(runtime, change) and roll_back_cutover(runtime, change)
     if rolled_back:
-        remove_state_files(site, change.to)
-        site.say(ROLLED_BACK)
+        remove_state_files(runtime, change.to)
+        runtime.say(ROLLED_BACK)
         call_agent(host, HoldsLeaderLock())  # waits until there is a primary
-        with reported_only(site):
-            await_replicas(site)
+        with reported_only(runtime):
+            await_replicas(runtime)
     else:
-        serving = _ensure_restored_primary(site, change)
-        site.say(f"finishing an interrupted restore: the restored data is live on {serving}")
-        finish_cutover(site, change)
+        serving = _ensure_restored_primary(runtime, change)
+        runtime.say(f"finishing an interrupted restore: the restored data is live on {serving}")
+        finish_cutover(runtime, change)
 
 
-def _copy_may_have_been_primary(site: Site, change: Cutover) -> bool:
+def _copy_may_have_been_primary(runtime: Runtime, change: Cutover) -> bool:
     """Return whether there is no primary, and only the copy could have been one since the old primary stopped.
 
     It may have been the primary briefly, until its host failed. Promoting it loses nothing, because the old primary's
     data is kept. Raises `HostError`.
     """
     if (
-        change.leaving not in site.hosts
-        or read_copy_location(site, change) != "instead"
-        or not (change.is_in_place or is_old_data_set_aside(site, change))
+        change.leaving not in runtime.hosts
+        or read_copy_location(runtime, change) != "instead"
+        or not (change.is_in_place or is_old_data_set_aside(runtime, change))
     ):
         return False
     try:
-        find_primary(site)
+        find_primary(runtime)
     except Refused:
         return True
     return False
 
 
-def _ensure_restored_primary(site: Site, change: Cutover) -> str:
+def _ensure_restored_primary(runtime: Runtime, change: Cutover) -> str:
     """Return the primary that serves the restored data. Raises `HostError`, `NotConverged`.
 
     Without a primary, a paused Patroni starts no PostgreSQL, and once resumed it might choose the old data. So the
     copy is started first and takes the leader lock.
     """
-    host, node = site.hosts[change.to], NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(ELECTION_TIMEOUT, each=[change.to]):
+    host, node = runtime.hosts[change.to], NodeFact(runtime.context.inventory.ports.patroni)
+    for _ in runtime.poll(ELECTION_TIMEOUT, each=[change.to]):
         if call_agent(host, HoldsLeaderLock()):
             return change.to
         with suppress(Refused):
-            if (leading := find_primary(site)) != change.to:
+            if (leading := find_primary(runtime)) != change.to:
                 return leading
-        found = site.facts.get_or_none(node, change.to)
+        found = runtime.facts.get_or_none(node, change.to)
         if found and found.paused and not found.is_primary:
-            request_restart(site.for_place(change.to), COPY_START_TIMEOUT)
+            request_restart(runtime.for_place(change.to), COPY_START_TIMEOUT)
     raise NotConverged("there is no primary for the restored data", hint="kbpg status")
 
 
-def _clean_up_abandoned_copy(site: Site, change: Cutover) -> None:
+def _clean_up_abandoned_copy(runtime: Runtime, change: Cutover) -> None:
     """Make the copy's host a replica again, once it is back. Raises `KbpgError`."""
-    if host := site.hosts.get(change.to):
-        location = read_copy_location(site, change)
+    if host := runtime.hosts.get(change.to):
+        location = read_copy_location(runtime, change)
         if location == "led":  # Patroni has rewound the copy, which follows the original data now
             call_agent(host, DiscardData("pgdata.replica"))
         elif location != "beside":
             if location == "instead" and change.name == COPY:
                 # Patroni hangs if it is stopped while it starts, and this data needs no clean shutdown
                 host.run(["docker", "stop", "--time", "5", PATRONI], check=False)
-            run_agent_with_patroni_stopped(site, change.to, RevertSwap(change.name, change.stamp))
+            run_agent_with_patroni_stopped(runtime, change.to, RevertSwap(change.name, change.stamp))
         host.run(["docker", "start", PATRONI])
         if change.name == COPY:
-            discard_copy(site, change.to)
-    elif change.to in site.context.db_names:
+            discard_copy(runtime, change.to)
+    elif change.to in runtime.context.db_names:
         return
-    remove_state_files(site, change.to)
-    site.say(ROLLED_BACK)
-    await_replicas(site)
+    remove_state_files(runtime, change.to)
+    runtime.say(ROLLED_BACK)
+    await_replicas(runtime)

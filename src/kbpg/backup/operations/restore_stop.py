@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from kbpg.backup.services.restore_state import Cutover
 from kbpg.cluster.patroni_change import wake_patroni
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
@@ -31,29 +31,29 @@ def stop_postgres(host: Writer, mode: str, *, check: bool = False) -> bool:
     return host.run(stop_postgres_command(mode), timeout=PATRONI_STOP_TIMEOUT + 30, check=check).ok
 
 
-def stop_replica(site: Site, name: str) -> None:
+def stop_replica(runtime: Runtime, name: str) -> None:
     """Stop a replica so that its data directory can be moved. Raises `HostError`.
 
     Even a paused Patroni restarts a replica that it finds shutting down, because it cannot read primary_conninfo
     (`Ha.follow`). So the shutdown is immediate, and counts only once Patroni reports `stopped`.
     """
-    host, node = site.hosts[name], NodeFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(PATRONI_STOP_TIMEOUT, each=[name]):
+    host, node = runtime.hosts[name], NodeFact(runtime.context.inventory.ports.patroni)
+    for _ in runtime.poll(PATRONI_STOP_TIMEOUT, each=[name]):
         stop_postgres(host, "immediate")
         with suppress(HostError):
-            wake_patroni(site.context, host)
-        if (status := site.read(node, name)) and status.state == "stopped":
+            wake_patroni(runtime.context, host)
+        if (status := runtime.read(node, name)) and status.state == "stopped":
             return
     raise HostError(name, "PostgreSQL did not stop", hint=f"kbpg logs --host {name} patroni")
 
 
-def stop_patroni(site: Site, name: str) -> bool:
+def stop_patroni(runtime: Runtime, name: str) -> bool:
     """Stop Patroni, so that resuming the others leaves this node's data alone. Return whether it worked."""
-    if name in site.hosts:
+    if name in runtime.hosts:
         with suppress(HostError):
             argv = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-            site.hosts[name].run(argv, timeout=PATRONI_STOP_TIMEOUT + 60)
-            site.say(
+            runtime.hosts[name].run(argv, timeout=PATRONI_STOP_TIMEOUT + 60)
+            runtime.say(
                 f"{name}: stopped Patroni to protect its data, until kbpg apply-all finishes the restore"
             )
             return True
@@ -79,6 +79,6 @@ def move_data_aside_command(pgdata: str, stamp: str) -> list[str]:
     return ["sh", "-c", _SET_ASIDE, "set-aside", pgdata, f"{pgdata}.before-{stamp}"]
 
 
-def is_old_data_set_aside(site: Site, change: Cutover) -> bool:
-    aside = f"{host_paths(site.context).pgdata}.before-{change.stamp}"
-    return site.hosts[change.leaving].run(["test", "-e", aside], check=False).ok
+def is_old_data_set_aside(runtime: Runtime, change: Cutover) -> bool:
+    aside = f"{host_paths(runtime.context).pgdata}.before-{change.stamp}"
+    return runtime.hosts[change.leaving].run(["test", "-e", aside], check=False).ok

@@ -22,17 +22,17 @@ from kbpg.backup.services.restore_state import (
     connected_db_hosts,
 )
 from kbpg.cluster.replicas import find_primary
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import host_paths
 
 
-def list_pre_restore_data(site: Site) -> dict[str, list[str]]:
+def list_pre_restore_data(runtime: Runtime) -> dict[str, list[str]]:
     """Return, by host, the timestamps of the data directories kept from before restores, oldest first."""
     found = {}
-    for name in connected_db_hosts(site):
-        listed = site.hosts[name].run(["ls", "-1", host_paths(site.context).data_mount]).stdout.split()
+    for name in connected_db_hosts(runtime):
+        listed = runtime.hosts[name].run(["ls", "-1", host_paths(runtime.context).data_mount]).stdout.split()
         stamps = sorted(
             each.rpartition("-")[2] for each in listed if re.fullmatch(r"pgdata\.before-\w+", each)
         )
@@ -41,42 +41,42 @@ def list_pre_restore_data(site: Site) -> dict[str, list[str]]:
     return found
 
 
-def discard_pre_restore_data(site: Site) -> dict[str, list[str]]:
+def discard_pre_restore_data(runtime: Runtime) -> dict[str, list[str]]:
     """Remove all kept data and return what was removed, by host. Hosts that lacked space become replicas again.
 
     Raises `Refused` if there is no primary, `HostError` and `NotConverged`.
     """
-    removed = {host: [f"copy-{COPY}"]} if (host := discard_pending_copy(site)) else {}
-    resume_replay(site)
-    for name in list_pre_restore_data(site):
-        find_primary(site)
-        discarded = call_agent(site.hosts[name], DiscardData("pgdata.before"))
+    removed = {host: [f"copy-{COPY}"]} if (host := discard_pending_copy(runtime)) else {}
+    resume_replay(runtime)
+    for name in list_pre_restore_data(runtime):
+        find_primary(runtime)
+        discarded = call_agent(runtime.hosts[name], DiscardData("pgdata.before"))
         removed.setdefault(name, []).extend(discarded)
-    if idle := hosts_with_placeholder(site):
+    if idle := hosts_with_placeholder(runtime):
         for name in idle:
-            remove_placeholder(site, name)
-        await_replicas(site)
+            remove_placeholder(runtime, name)
+        await_replicas(runtime)
     return removed
 
 
-def prepare_undo(site: Site) -> Cutover:
+def prepare_undo(runtime: Runtime) -> Cutover:
     """Return the cutover to the data that the last restore replaced.
 
     Raises `Refused` if there is none, or if its host is the primary.
     """
-    found = list_pre_restore_data(site)
+    found = list_pre_restore_data(runtime)
     if not found:
         raise Refused(
             "there is no data from before a restore to return to",
             hint="kbpg restore --to recovers to any point in time",
         )
     host = max(found, key=lambda name: found[name][-1])
-    site.context.inventory.topology.require_promotable(host)
-    leading, timeline = current_primary(site)
-    if leading == host and site.context.inventory.has_failover:
+    runtime.context.inventory.topology.require_promotable(host)
+    leading, timeline = current_primary(runtime)
+    if leading == host and runtime.context.inventory.has_failover:
         raise Refused(
             f"the data from before the restore is on {host}, which is now the primary",
             hint="run kbpg switchover, then try again",
         )
-    discard_pending_copy(site)
+    discard_pending_copy(runtime)
     return Cutover(leading, host, f"before-{found[host][-1]}", directory_timestamp(), timeline)

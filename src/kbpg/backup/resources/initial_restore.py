@@ -24,7 +24,7 @@ from kbpg.backup.agent.planner import Target
 from kbpg.backup.services import agent
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, Change, Requirement, Site, Want
+from kbpg.engine.model import ABSENT, Change, Requirement, Runtime, Want
 from kbpg.errors import Refused
 from kbpg.resources.container import ContainerSpec
 from kbpg.resources.identity import ClusterRecord
@@ -76,61 +76,67 @@ class RestoredData(ClusterRecord):
             return ABSENT
         return {"cluster": str(record["cluster"]), "restored": str(record.get("restored") or "nothing")}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Restore it, or attach to the job of an interrupted run. Raises `Refused`, `HostError`."""
         self._require_same_cluster(change)
-        self._start_container(site)
+        self._start_container(runtime)
         try:
-            identifier = self._restore(site)
+            identifier = self._restore(runtime)
         except (Refused, AgentFailed):
-            self._remove_container(site)
+            self._remove_container(runtime)
             raise
-        self._remove_container(site)
+        self._remove_container(runtime)
         clone = self._initial.source is not None
-        self._write_record(site, "", restores=identifier, restored=self._description, clone=clone)
+        self._write_record(runtime, "", restores=identifier, restored=self._description, clone=clone)
 
-    def _start_container(self, site: Site) -> None:
-        directory = source_config_directory(site.context)
-        directories = [directory, f"{directory}/tls", f"{host_paths(site.context).backup_config_dir}/state"]
-        site.host.run(["mkdir", "-p", "-m", "0700", *directories])
-        site.host.run(["chown", OWNER, *directories])
+    def _start_container(self, runtime: Runtime) -> None:
+        directory = source_config_directory(runtime.context)
+        directories = [
+            directory,
+            f"{directory}/tls",
+            f"{host_paths(runtime.context).backup_config_dir}/state",
+        ]
+        runtime.host.run(["mkdir", "-p", "-m", "0700", *directories])
+        runtime.host.run(["chown", OWNER, *directories])
         for name, content in self._files.items():
-            site.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
-        found = site.refresh_facts({site.place: (BACKUP_CONTAINER,)}).get(BACKUP_CONTAINER).get(PGBACKREST)
+            runtime.host.write(f"{directory}/{name}", content, owner=OWNER, mode=0o600)
+        found = (
+            runtime.refresh_facts({runtime.place: (BACKUP_CONTAINER,)}).get(BACKUP_CONTAINER).get(PGBACKREST)
+        )
         if not found or self._container.actual_state(found) != self._container.expected_state():
-            site.host.run(["docker", "rm", "--force", PGBACKREST], check=False)
-            site.host.run(self._container.docker_run_command(read_system_info(site)))
+            runtime.host.run(["docker", "rm", "--force", PGBACKREST], check=False)
+            runtime.host.run(self._container.docker_run_command(read_system_info(runtime)))
 
-    def _remove_container(self, site: Site) -> None:
-        site.host.run(["docker", "rm", "--force", PGBACKREST])
-        site.host.run(["rm", "-rf", source_config_directory(site.context)])
+    def _remove_container(self, runtime: Runtime) -> None:
+        runtime.host.run(["docker", "rm", "--force", PGBACKREST])
+        runtime.host.run(["rm", "-rf", source_config_directory(runtime.context)])
 
-    def _restore(self, site: Site) -> str:
-        identifier, clone = self._choose_cluster(site), self._initial.source is not None
+    def _restore(self, runtime: Runtime) -> str:
+        identifier, clone = self._choose_cluster(runtime), self._initial.source is not None
         stanza, target = f"{self._source}-{identifier}", self._initial.target
         if not clone:
-            _require_source_not_archiving(site, stanza)
+            _require_source_not_archiving(runtime, stanza)
         goal = RestoreGoal(text=self._description, target=target, stanza=stanza)
-        request = RestoreCopy.as_planned(goal, agent.call_agent(site.host, PlanRestore(goal)))
+        request = RestoreCopy.as_planned(goal, agent.call_agent(runtime.host, PlanRestore(goal)))
         for problem in request.skipped:
-            site.say(f"skipping {problem}; it may hold newer WAL")
-        reuse = self._can_resume_job(agent.call_agent(site.host, FindCopy()), request)
-        site.say("continuing the earlier restore" if reuse else f"restoring backup {request.plan.backup}")
-        self._write_record(site, "", restores=identifier)
+            runtime.say(f"skipping {problem}; it may hold newer WAL")
+        reuse = self._can_resume_job(agent.call_agent(runtime.host, FindCopy()), request)
+        runtime.say("continuing the earlier restore" if reuse else f"restoring backup {request.plan.backup}")
+        self._write_record(runtime, "", restores=identifier)
         reported = set[tuple[str, float]]()
 
         def report_progress(phase: str, percent: float) -> None:
             if (phase, percent // 10) not in reported:
                 reported.add((phase, percent // 10))
-                site.say(f"{phase}: {percent:.0f} %")
+                runtime.say(f"{phase}: {percent:.0f} %")
 
-        recovered = agent.run_job(site.host, request, report_progress, attach=reuse)
+        recovered = agent.run_job(runtime.host, request, report_progress, attach=reuse)
         for line in agent.describe_recovery(recovered):
-            site.say(line)
+            runtime.say(line)
         if not clone:
-            _require_source_not_archiving(site, stanza)
-        roles = agent.login_roles(site.context.credentials, {})
-        agent.call_agent(site.host, PrepareBootstrap(roles, clone))
+            _require_source_not_archiving(runtime, stanza)
+        roles = agent.login_roles(runtime.context.credentials, {})
+        agent.call_agent(runtime.host, PrepareBootstrap(roles, clone))
         return identifier
 
     def _can_resume_job(self, copy: ExistingCopy | None, request: RestoreCopy) -> bool:
@@ -146,10 +152,10 @@ class RestoredData(ClusterRecord):
             copy, self._description, target
         )
 
-    def _choose_cluster(self, site: Site) -> str:
+    def _choose_cluster(self, runtime: Runtime) -> str:
         """Return the system identifier to restore: the one given now or in an earlier run, or else the only one."""
-        found = agent.call_agent(site.host, ListClusters())
-        earlier = self._read_record(site.facts).get("restores")
+        found = agent.call_agent(runtime.host, ListClusters())
+        earlier = self._read_record(runtime.facts).get("restores")
         chosen = self._initial.identifier or (earlier if earlier in found else "")
         matching = sorted((each for each in found if chosen in ("", each)), key=found.__getitem__)
         if len(matching) == 1:
@@ -167,8 +173,8 @@ class RestoredData(ClusterRecord):
         )
 
 
-def _require_source_not_archiving(site: Site, stanza: str) -> None:
-    if agent.call_agent(site.host, IsArchiving(stanza)):
+def _require_source_not_archiving(runtime: Runtime, stanza: str) -> None:
+    if agent.call_agent(runtime.host, IsArchiving(stanza)):
         raise Refused(
             f"the cluster {stanza} is still running and archives into this repository",
             hint="stop it first; or, to clone it from its backups: kbpg restore --from ITS_INVENTORY",

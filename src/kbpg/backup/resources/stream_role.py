@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, Change, Site, State, Want
+from kbpg.engine.model import ABSENT, Change, Runtime, State, Want
 from kbpg.inventory.types import STREAM_ROLE
 from kbpg.resources.databases import PrimaryResource
 from kbpg.services.sql_facts import RolesFact
@@ -38,13 +38,13 @@ class StreamRole(PrimaryResource):
         shown = {name: bool(found[name]) for name in ("login", "valid", "superuser", "replication")}
         return {**shown, "password": "set" if found["verifier"] else "none"}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         from psycopg.sql import SQL, Identifier
 
         name = Identifier(STREAM_ROLE)
         if not self._wanted:
-            self.execute(site, SQL("DROP ROLE {}").format(name))
+            self.execute(runtime, SQL("DROP ROLE {}").format(name))
             return
         verb = SQL("CREATE" if change.have is ABSENT else "ALTER")
         options = "LOGIN REPLICATION NOSUPERUSER PASSWORD NULL VALID UNTIL 'infinity'"
-        self.execute(site, SQL("{} ROLE {} WITH {}").format(verb, name, SQL(options)))
+        self.execute(runtime, SQL("{} ROLE {} WITH {}").format(verb, name, SQL(options)))

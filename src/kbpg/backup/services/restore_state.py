@@ -15,7 +15,7 @@ from kbpg.services.state_file import RESTORE_STATE
 
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
-    from kbpg.engine.model import Site
+    from kbpg.engine.model import Runtime
 
 
 COPY = "restored"
@@ -106,37 +106,37 @@ def _is_same_restore(one: Cutover, other: Cutover) -> bool:
     return replace(one, stage=other.stage, new_timeline=other.new_timeline) == other
 
 
-def connected_db_hosts(site: Site, first: str = "") -> list[str]:
-    names = [name for name in site.context.db_names if name in site.hosts]
+def connected_db_hosts(runtime: Runtime, first: str = "") -> list[str]:
+    names = [name for name in runtime.context.db_names if name in runtime.hosts]
     return sorted(names, key=lambda name: name != first)
 
 
-def restore_progress(site: Site, change: Cutover) -> RecordedProgress[Cutover]:
+def restore_progress(runtime: Runtime, change: Cutover) -> RecordedProgress[Cutover]:
     def save(state: Cutover) -> Cutover:
-        names = connected_db_hosts(site, first=state.to)
+        names = connected_db_hosts(runtime, first=state.to)
         if live := {SERVING: state.to, ABANDONING: state.leaving, ABANDONED: state.leaving}.get(state.stage):
             # Patroni is paused, and must not stay so because of a host that does not have the live data
-            RESTORE_STATE.save(site, names, asdict(state), optional=set(names) - {live})
+            RESTORE_STATE.save(runtime, names, asdict(state), optional=set(names) - {live})
         else:  # last on the copy's host, whose file decides
-            RESTORE_STATE.save(site, reversed(names), asdict(state))
+            RESTORE_STATE.save(runtime, reversed(names), asdict(state))
         return state
 
-    return RecordedProgress(change, save, site.say, phase_field="stage")
+    return RecordedProgress(change, save, runtime.say, phase_field="stage")
 
 
-def remove_state_files(site: Site, copy_on: str) -> None:
+def remove_state_files(runtime: Runtime, copy_on: str) -> None:
     """Raises `HostError` only for the copy's host: files left on other hosts are ignored."""
-    names = connected_db_hosts(site, first=copy_on)
-    RESTORE_STATE.clear(site, names, optional=set(names) - {copy_on})
+    names = connected_db_hosts(runtime, first=copy_on)
+    RESTORE_STATE.clear(runtime, names, optional=set(names) - {copy_on})
 
 
-def read_state_files(site: Site) -> dict[str, Cutover | None]:
-    return cutovers_by_host(site.context, RESTORE_STATE.read_all(site), connected_db_hosts(site))
+def read_state_files(runtime: Runtime) -> dict[str, Cutover | None]:
+    return cutovers_by_host(runtime.context, RESTORE_STATE.read_all(runtime), connected_db_hosts(runtime))
 
 
-def pending_restore(site: Site) -> Cutover | None:
+def pending_restore(runtime: Runtime) -> Cutover | None:
     """Return the restore that has begun and not finished, if any. Raises `Refused` if its record must be kept."""
-    change = find_unfinished_restore(read_state_files(site))
+    change = find_unfinished_restore(read_state_files(runtime))
     if change and change.stage in (ABANDONING, ABANDONED):
         raise Refused(
             f"{change.to} still has the copy of a failed restore",

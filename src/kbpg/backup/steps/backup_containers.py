@@ -18,7 +18,7 @@ from kbpg.engine.model import (
     Change,
     Placed,
     Resource,
-    Site,
+    Runtime,
     Stage,
     State,
     Want,
@@ -119,8 +119,8 @@ def repository_server_resources(context: Context, host: Host) -> list[Resource]:
     ]
 
 
-def _reload_repository_server(server: str, site: Site) -> None:
-    site.host.run(signal_container_command(server, "HUP"))
+def _reload_repository_server(server: str, runtime: Runtime) -> None:
+    runtime.host.run(signal_container_command(server, "HUP"))
 
 
 def combined_server_removal(context: Context) -> Resource:
@@ -240,12 +240,12 @@ def repositories_reachable_probe(context: Context) -> Probe:
     )
 
 
-def _agent_log_lines(context: Context, site: Site) -> list[str]:
+def _agent_log_lines(context: Context, runtime: Runtime) -> list[str]:
     return [
         line
         for name in context.db_names
-        if name in site.hosts
-        for line in read_log_tail(site, PGBACKREST, name)
+        if name in runtime.hosts
+        for line in read_log_tail(runtime, PGBACKREST, name)
     ]
 
 
@@ -265,12 +265,12 @@ class BackupServicesRemoved(Resource):
     def have(self, facts: Facts) -> Want:
         return ABSENT if facts.get(self._marker) is None else {"container": PGBACKREST}
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Remove the marker last, so that an interrupted run is resumed."""
-        with remove_container_keeping_log(site, PGBACKREST, STOP_TIMEOUT):
-            site.host.run(["docker", "rm", "--force", PGBACKREST_BACKUP], check=False)
-            site.host.run(["sh", "-c", 'rm -f "$0"/*.conf', self._paths.backup_config_dir])
-        site.host.run(["rm", "-f", self._paths.loaded_config_marker(PGBACKREST_BACKUP), self._marker.path])
+        with remove_container_keeping_log(runtime, PGBACKREST, STOP_TIMEOUT):
+            runtime.host.run(["docker", "rm", "--force", PGBACKREST_BACKUP], check=False)
+            runtime.host.run(["sh", "-c", 'rm -f "$0"/*.conf', self._paths.backup_config_dir])
+        runtime.host.run(["rm", "-f", self._paths.loaded_config_marker(PGBACKREST_BACKUP), self._marker.path])
 
 
 class _ProxyServerRemoved(BackupServicesRemoved):

@@ -11,7 +11,7 @@ from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_table
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cluster.assessment.state import format_bytes
 from kbpg.engine.options import Options
 from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
@@ -33,7 +33,7 @@ def list_slots(ctx: typer.Context) -> None:
     options: Options = ctx.obj
     with Console.from_options(options) as console:
         with open_session_with_spinner(options, console, "slots list", READ_REACHABLE_HOSTS) as session:
-            found = read_slots(site_for_session(session, console))
+            found = read_slots(runtime_for_session(session, console))
         slots = describe_slots(found)
         if options.json:
             console.print_json({"slots": slots})
@@ -53,7 +53,7 @@ def reset(ctx: typer.Context, name: SlotName) -> None:
             options, console, f"reset slot {name}? its consumer will not receive earlier changes"
         )
         with open_session_with_spinner(options, console, "slots reset", CHANGE_SLOT_NEEDS) as session:
-            reset_slot(site_for_session(session, console), name)
+            reset_slot(runtime_for_session(session, console), name)
         if options.json:
             console.print_json({"reset": name})
         else:
@@ -70,7 +70,7 @@ def drop(ctx: typer.Context, name: SlotName) -> None:
     with Console.from_options(options) as console:
         require_confirmation(options, console, f"drop slot {name}? its consumer loses its position")
         with open_session_with_spinner(options, console, "slots drop", CHANGE_SLOT_NEEDS) as session:
-            drop_slot(site_for_session(session, console), name)
+            drop_slot(runtime_for_session(session, console), name)
             listed = name in session.context.inventory.slot_names
         if options.json:
             console.print_json({"dropped": name})

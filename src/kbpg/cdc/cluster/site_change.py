@@ -12,7 +12,7 @@ from typing import Any
 from kbpg.cdc.cluster.slots import read_slots
 from kbpg.cdc.services.slots import is_upgrade_slot, lost_slots_config, managed_slot_names
 from kbpg.cluster.patroni_change import patch_dynamic_config
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import NotConverged
 from kbpg.inventory.model import Inventory
 from kbpg.local import format_kbpg_command
@@ -26,7 +26,7 @@ def standby_slot_changes(inventory: Inventory, config: Mapping[str, Any]) -> dic
     return {name: entry for name, entry in desired.items() if present.get(name) != entry}
 
 
-def mark_slots_lost(standby: Site, node: str) -> None:
+def mark_slots_lost(standby: Runtime, node: str) -> None:
     """Without this, `apply-all` would take a slot for new after a promotion, and hide the gap."""
     inventory = standby.context.inventory
     config = standby.read(ConfigFact(inventory.ports.patroni), node)
@@ -36,7 +36,7 @@ def mark_slots_lost(standby: Site, node: str) -> None:
         patch_dynamic_config(standby, node, {"slots": changes})
 
 
-def intact_slot_names(source: Site) -> list[str]:
+def intact_slot_names(source: Runtime) -> list[str]:
     """Return the slots from which a consumer can still continue, listed or not. Raises `KbpgError`."""
     found = read_slots(source)
     slots = found.on_primary.merged_with(found.permanent)

@@ -12,7 +12,7 @@ from kbpg.cdc.services.slots import NodeSlots, PermanentSlot, SlotsFact, is_upgr
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import POLL_INTERVAL, Site
+from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import HostError, NotConverged, Refused, UsageError
 from kbpg.hosts import sql
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
@@ -45,14 +45,14 @@ class ClusterSlots:
         return self.permanent[name]
 
 
-def read_slots(site: Site) -> ClusterSlots:
+def read_slots(runtime: Runtime) -> ClusterSlots:
     """Raises `Refused` without a single primary, and `NotConverged` if it does not respond."""
-    context, primary = site.context, find_primary(site)
+    context, primary = runtime.context, find_primary(runtime)
     port = context.inventory.ports.patroni
     slots, config = SlotsFact(context.superuser_login()), ConfigFact(port)
     keepers = {primary, *context.topology.promotable}  # Patroni keeps no slots on a replica-only node
-    names = [name for name in context.db_names if name in site.hosts and name in keepers]
-    facts = site.refresh_facts(dict.fromkeys(names, (slots, config)))
+    names = [name for name in context.db_names if name in runtime.hosts and name in keepers]
+    facts = runtime.refresh_facts(dict.fromkeys(names, (slots, config)))
     try:
         streaming = streaming_replicas(facts, NodeFact(port), primary, names)
         return ClusterSlots(
@@ -66,29 +66,29 @@ def read_slots(site: Site) -> ClusterSlots:
         raise NotConverged(f"could not read the slots: {error.reason}", hint="kbpg diagnose") from error
 
 
-def _settle_timeout(site: Site) -> float:
-    return 2 * site.context.inventory.timers.loop_wait + SETTLE_MARGIN
+def _settle_timeout(runtime: Runtime) -> float:
+    return 2 * runtime.context.inventory.timers.loop_wait + SETTLE_MARGIN
 
 
-def register_slot(site: Site, found: ClusterSlots, slot: PermanentSlot, timeline: int) -> None:
+def register_slot(runtime: Runtime, found: ClusterSlots, slot: PermanentSlot, timeline: int) -> None:
     """Write the slot's entry in Patroni's configuration. Raises `Refused` if a node would recreate the slot."""
-    fact = RowsFact(site.context.superuser_login(), "slots patch", _IS_PATCHED_QUERY)
+    fact = RowsFact(runtime.context.superuser_login(), "slots patch", _IS_PATCHED_QUERY)
     nodes = [found.primary, *found.on_replicas]
-    facts = site.refresh_facts(dict.fromkeys(nodes, (fact,)))
+    facts = runtime.refresh_facts(dict.fromkeys(nodes, (fact,)))
     if unpatched := [name for name in nodes if facts.get_or_none(fact, name) != ((True,),)]:
         raise Refused(
             f"Patroni on {', '.join(unpatched)} lacks kbpg's patch for logical slots",
             hint="run kbpg apply-all; if that does not help, choose another versions.patroni",
         )
-    patch_dynamic_config(site, found.primary, slot.config_patch(timeline))
-    _await_entry(site, nodes, slot.name, PermanentSlot(slot.name, slot.database, slot.plugin, timeline))
+    patch_dynamic_config(runtime, found.primary, slot.config_patch(timeline))
+    _await_entry(runtime, nodes, slot.name, PermanentSlot(slot.name, slot.database, slot.plugin, timeline))
 
 
-def _await_entry(site: Site, nodes: Sequence[str], name: str, entry: PermanentSlot | None) -> None:
+def _await_entry(runtime: Runtime, nodes: Sequence[str], name: str, entry: PermanentSlot | None) -> None:
     """Wait until these nodes have seen the entry, because Patroni drops unknown slots. Raises `NotConverged`."""
-    config = ConfigFact(site.context.inventory.ports.patroni)
-    for _ in site.poll(_settle_timeout(site), each=nodes):
-        facts = site.refresh_facts(dict.fromkeys(nodes, (config,)))
+    config = ConfigFact(runtime.context.inventory.ports.patroni)
+    for _ in runtime.poll(_settle_timeout(runtime), each=nodes):
+        facts = runtime.refresh_facts(dict.fromkeys(nodes, (config,)))
         with suppress(NotKnown):
             if all(permanent_slots(facts.get(config, node)).get(name) == entry for node in nodes):
                 return
@@ -97,54 +97,54 @@ def _await_entry(site: Site, nodes: Sequence[str], name: str, entry: PermanentSl
     )
 
 
-def create_slot(site: Site, slot: PermanentSlot) -> None:
+def create_slot(runtime: Runtime, slot: PermanentSlot) -> None:
     """Create a registered slot wherever it is missing, and record its timeline.
 
     The replicas come first. Patroni would otherwise copy the slot to them, and restart all of them at once for that.
     It then advances their copies to the primary's position, which is later. Raises `KbpgError`.
     """
-    found = read_slots(site)
+    found = read_slots(runtime)
     if slot.name not in found.on_primary.slots:
         replicas = [name for name, on_node in found.on_replicas.items() if slot.name not in on_node.slots]
-        _await_standby_feedback(site, replicas)
-        _create_on_replicas(site, found.primary, replicas, slot)
-        _create_on_node(site, found.primary, slot)
-    register_slot(site, found, slot, found.on_primary.timelines[-1])
+        _await_standby_feedback(runtime, replicas)
+        _create_on_replicas(runtime, found.primary, replicas, slot)
+        _create_on_node(runtime, found.primary, slot)
+    register_slot(runtime, found, slot, found.on_primary.timelines[-1])
 
 
-def _await_standby_feedback(site: Site, replicas: Sequence[str]) -> None:
+def _await_standby_feedback(runtime: Runtime, replicas: Sequence[str]) -> None:
     """Wait until Patroni has enabled hot_standby_feedback, without which vacuum would invalidate a replica's slot."""
     fact = RowsFact(
-        site.context.superuser_login(), "standby feedback", "show hot_standby_feedback", live=True
+        runtime.context.superuser_login(), "standby feedback", "show hot_standby_feedback", live=True
     )
-    for _ in site.poll(_settle_timeout(site), each=replicas):
-        facts = site.refresh_facts(dict.fromkeys(replicas, (fact,)))
+    for _ in runtime.poll(_settle_timeout(runtime), each=replicas):
+        facts = runtime.refresh_facts(dict.fromkeys(replicas, (fact,)))
         if all(facts.get_or_none(fact, name) == (("on",),) for name in replicas):
             return
     raise NotConverged("hot_standby_feedback is off on a replica", hint="kbpg diagnose")
 
 
-def _create_on_replicas(site: Site, primary: str, replicas: Sequence[str], slot: PermanentSlot) -> None:
+def _create_on_replicas(runtime: Runtime, primary: str, replicas: Sequence[str], slot: PermanentSlot) -> None:
     """A replica waits for a snapshot of the primary's transactions, which an idle primary does not write."""
     snapshot = RowsFact(
-        site.context.superuser_login(), "snapshot", "select pg_log_standby_snapshot()", live=True
+        runtime.context.superuser_login(), "snapshot", "select pg_log_standby_snapshot()", live=True
     )
     with ThreadPoolExecutor() as pool:
-        jobs = [pool.submit(_create_on_node, site, name, slot) for name in replicas]
+        jobs = [pool.submit(_create_on_node, runtime, name, slot) for name in replicas]
         while wait(jobs, POLL_INTERVAL).not_done:
-            site.refresh_facts({primary: (snapshot,)})
+            runtime.refresh_facts({primary: (snapshot,)})
     for job in jobs:
         job.result()
 
 
-def _create_on_node(site: Site, host: str, slot: PermanentSlot) -> None:
+def _create_on_node(runtime: Runtime, host: str, slot: PermanentSlot) -> None:
     from psycopg.sql import SQL
 
     create = SQL("SELECT pg_catalog.pg_create_logical_replication_slot({}, {})").format(
         slot.name, slot.plugin
     )
     try:
-        sql.execute(site.hosts[host], site.context.superuser_login(slot.database), create)
+        sql.execute(runtime.hosts[host], runtime.context.superuser_login(slot.database), create)
     except HostError as error:
         if "timeout" in error.reason:
             error.hint = "a new slot waits for all open transactions to end, and kbpg top lists them"
@@ -156,7 +156,7 @@ def _require_inactive(found: ClusterSlots, name: str) -> None:
         raise Refused(f"slot {name} is in use", hint="stop its consumer first")
 
 
-def _drop_on_all_nodes(site: Site, found: ClusterSlots, name: str, *, disconnect: bool = False) -> None:
+def _drop_on_all_nodes(runtime: Runtime, found: ClusterSlots, name: str, *, disconnect: bool = False) -> None:
     """Drop the slot, the primary's first. It is busy on a replica while Patroni advances it. Raises `HostError`."""
     from psycopg.sql import SQL
 
@@ -167,44 +167,44 @@ def _drop_on_all_nodes(site: Site, found: ClusterSlots, name: str, *, disconnect
         " WHERE slot_name = {0}"
     ).format(name, disconnect)
     for host in (found.primary, *found.on_replicas):
-        attempt = partial(sql.execute, site.hosts[host], site.context.superuser_login(), drop)
-        site.poll(_settle_timeout(site), each=[host]).retry(attempt, HostError)
+        attempt = partial(sql.execute, runtime.hosts[host], runtime.context.superuser_login(), drop)
+        runtime.poll(_settle_timeout(runtime), each=[host]).retry(attempt, HostError)
 
 
-def reset_slot(site: Site, name: str) -> None:
+def reset_slot(runtime: Runtime, name: str) -> None:
     """Recreate a slot at the current position. Raises `KbpgError`."""
-    found = read_slots(site)
+    found = read_slots(runtime)
     slot = found.require_permanent(name)
     if slot.timeline is None:
         raise Refused(f"slot {name} is not managed by kbpg", hint="add it to the inventory (docs/cdc.md)")
     _require_inactive(found, name)
-    _drop_on_all_nodes(site, found, name)
-    create_slot(site, slot)
+    _drop_on_all_nodes(runtime, found, name)
+    create_slot(runtime, slot)
 
 
-def drop_slot(site: Site, name: str, *, disconnect: bool = False) -> None:
+def drop_slot(runtime: Runtime, name: str, *, disconnect: bool = False) -> None:
     """Remove a slot from Patroni and all nodes; with `disconnect`, even one that is in use. Raises `KbpgError`."""
-    found = read_slots(site)
+    found = read_slots(runtime)
     if name not in found.on_primary.slots:
         found.require_permanent(name)
     if not disconnect:
         _require_inactive(found, name)
     if name in found.permanent:
-        patch_dynamic_config(site, found.primary, {"slots": {name: None}})
-        _await_entry(site, [found.primary, *found.on_replicas], name, None)
-    _drop_on_all_nodes(site, found, name, disconnect=disconnect)
+        patch_dynamic_config(runtime, found.primary, {"slots": {name: None}})
+        _await_entry(runtime, [found.primary, *found.on_replicas], name, None)
+    _drop_on_all_nodes(runtime, found, name, disconnect=disconnect)
 
 
-def require_slots_on_replicas(site: Site, candidate: str) -> None:
+def require_slots_on_replicas(runtime: Runtime, candidate: str) -> None:
     """Before a switchover: wait until `candidate`, or else every streaming replica, has the inventory's slots.
 
     A replica lacks them for a few seconds after it was cloned or rewound. Raises `Refused`.
     """
-    listed, missing = site.context.inventory.slot_names, list[str]()
-    if not listed and not site.context.sibling:
+    listed, missing = runtime.context.inventory.slot_names, list[str]()
+    if not listed and not runtime.context.sibling:
         return
-    for _ in site.poll(_settle_timeout(site)):
-        found = read_slots(site)
+    for _ in runtime.poll(_settle_timeout(runtime)):
+        found = read_slots(runtime)
         names = [*listed, *filter(is_upgrade_slot, found.permanent)]
         missing = [
             f"{host} does not have slot {name}"

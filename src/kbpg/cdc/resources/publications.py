@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from kbpg.cdc.services.publications import NO_IDENTITY_QUERY
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, Change, Site, State, Want
+from kbpg.engine.model import ABSENT, Change, Runtime, State, Want
 from kbpg.errors import HostError
 from kbpg.inventory.cdc import Publication
 from kbpg.resources.databases import PrimaryResource
@@ -90,12 +90,12 @@ class ManagedPublication(PrimaryResource):
             if (kind, name) not in existing
         ]
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Change it in one transaction, which fails if the application could no longer update a table."""
         from psycopg.sql import SQL, Identifier, Literal
 
         name, statements = Identifier(self._publication.name), list["Composed"]()
-        published, desired = self._members(site.facts)
+        published, desired = self._members(runtime.facts)
         if change.have is ABSENT or "all tables" in change.changed_keys():
             scope = SQL(" FOR ALL TABLES" if self._publication.all_tables else "")
             statements.append(
@@ -111,7 +111,7 @@ class ManagedPublication(PrimaryResource):
         check = _REQUIRE_IDENTITY.format(name=sql_literal(self._publication.name))
         statements.append(SQL("DO {}").format(Literal(check)))
         try:
-            self.execute(site, SQL("; ").join(statements))
+            self.execute(runtime, SQL("; ").join(statements))
         except HostError as error:
             if _NO_IDENTITY_ERROR in error.reason:
                 error.hint = "give each a primary key, or run ALTER TABLE … REPLICA IDENTITY FULL"

@@ -7,7 +7,7 @@ from kbpg.cdc.cluster.slots import create_slot, read_slots, register_slot
 from kbpg.cdc.services.slots import NOT_CREATED_YET, PermanentSlot, SlotsFact, permanent_slots
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, Change, Resource, Site, State, Want
+from kbpg.engine.model import ABSENT, Change, Resource, Runtime, State, Want
 from kbpg.errors import Refused
 from kbpg.inventory.cdc import Slot
 from kbpg.resources.patroni import RELOAD_MARGIN
@@ -44,11 +44,11 @@ class StandbySlots(_SlotEntries):
         changes = standby_slot_changes(self._context.inventory, facts.get(self._config, self._primary(facts)))
         return {"not recorded": ", ".join(changes) or "none"}
 
-    def fix(self, site: Site, change: Change) -> None:
-        leader, inventory = self._primary(site.facts), self._context.inventory
-        mark_slots_lost(site, leader)
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        leader, inventory = self._primary(runtime.facts), self._context.inventory
+        mark_slots_lost(runtime, leader)
         timeout = 2 * inventory.timers.loop_wait + RELOAD_MARGIN
-        site.wait_for(
+        runtime.wait_for(
             self._config, leader, timeout, lambda config: not standby_slot_changes(inventory, config)
         )
 
@@ -86,9 +86,9 @@ class ManagedSlot(_SlotEntries):
             else []
         )
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         """Create the slot, or take over one of Patroni's at its current position. Raises `KbpgError`."""
-        slot, found = self._slot, read_slots(site)
+        slot, found = self._slot, read_slots(runtime)
         entry = found.permanent.get(slot.name)
         drop = f"choose another name, or drop it and lose its position: kbpg slots drop {slot.name}"
         if entry and (entry.database, entry.plugin) != (slot.database, slot.plugin):
@@ -101,8 +101,8 @@ class ManagedSlot(_SlotEntries):
                 f"slot {slot.name} already exists, but is not a permanent slot of Patroni", hint=drop
             )
         if not entry:
-            register_slot(site, found, slot, NOT_CREATED_YET)
-        create_slot(site, slot)
+            register_slot(runtime, found, slot, NOT_CREATED_YET)
+        create_slot(runtime, slot)
 
 
 def _state(slot: PermanentSlot, *, created: bool) -> State:

@@ -18,7 +18,7 @@ from kbpg.cluster.assessment.state import (
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.engine.model import CLUSTER
 from kbpg.inventory.document import format_exact_size
-from kbpg.services.patroni import Progress
+from kbpg.services.patroni import ProbeReport
 
 
 def find_problems(state: ClusterState) -> Iterable[Problem]:
@@ -176,7 +176,7 @@ def _replica_problems(member: MemberStatus, state: ClusterState) -> Iterable[Pro
         yield Problem(REPLAY_PAUSED, name, f"WAL replay is paused on {name}", detail)
     if leader is None or member.is_primary:
         return
-    progress = state.progress.get(name, Progress())
+    progress = state.progress.get(name, ProbeReport())
     if progress.isolated and state.store.hosts_with_quorum:
         yield Problem(REPLICA_ISOLATED, name, f"{name} cannot use {state.store.title}")
     if not member.is_following:

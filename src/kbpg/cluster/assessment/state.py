@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from kbpg.services.haproxy import Server
-from kbpg.services.patroni import Progress
+from kbpg.services.patroni import ProbeReport
 from kbpg.services.quorum import Consensus, ConsensusSummary
 
 REPLAYING = "replaying"
@@ -145,7 +145,7 @@ class ClusterState:
     """Each member's own view of the consensus store."""
     servers: Mapping[str, tuple[Server, ...]] = field(default_factory=dict)
     """By responding proxy: HAProxy's servers."""
-    progress: Mapping[str, Progress] = field(default_factory=dict)
+    progress: Mapping[str, ProbeReport] = field(default_factory=dict)
     """By responding node: what its probes report."""
     max_delay: int = 0
     """Seconds by which a replica that serves reads may be out of date; 0 without a limit."""
@@ -162,7 +162,7 @@ class ClusterState:
     @property
     def primary_stall(self) -> str:
         """Return what keeps the primary from serving clients, or ""."""
-        progress = self.progress.get(self.leader or "", Progress())
+        progress = self.progress.get(self.leader or "", ProbeReport())
         return progress.describe_stall() if progress.blocks_writes else ""
 
     @property

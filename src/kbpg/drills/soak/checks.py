@@ -65,7 +65,7 @@ def check_passwords(soak: Soak, restored_to: float) -> None:
     ]
     try:
         password_verification.verify_passwords(
-            [replace(soak.ground, context=context.with_previous_credentials(former)).site], names
+            [replace(soak.ground, context=context.with_previous_credentials(former)).runtime], names
         )
     except NotConverged as error:
         raise KbpgError(

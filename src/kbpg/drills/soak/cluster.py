@@ -91,7 +91,7 @@ def await_healthy(ground: DrillCluster) -> None:
 
 def _replication_problem(ground: DrillCluster) -> str:
     node = NodeFact(ground.context.inventory.ports.patroni)
-    facts = ground.site.refresh_facts(dict.fromkeys(ground.context.db_names, (node,)))
+    facts = ground.runtime.refresh_facts(dict.fromkeys(ground.context.db_names, (node,)))
     found = assess(ground.context, facts, AssessmentQueries(node))
     others = found.of_kind(rules.PATRONI_UNRESPONSIVE, rules.PATRONI_PAUSED)
     return "; ".join(map(str, [*others, *found.blocking(Blocks.OTHER_NODES)]))

@@ -41,7 +41,7 @@ def require_disk_space(ground: DrillCluster, minutes: float) -> None:
     if repository := context.inventory.repository_host:
         paths.append((repository.name, repository_path(context)))
     for name, path in paths:
-        disk = ground.site.read(DiskFact(path), name)
+        disk = ground.runtime.read(DiskFact(path), name)
         if disk is None:
             raise Refused(f"could not read the free disk space at {path} on {name}", hint="kbpg diagnose")
         if disk.free < needed:

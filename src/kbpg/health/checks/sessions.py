@@ -13,15 +13,15 @@ from kbpg.cluster.assessment.queries import LOCK_WAIT_SECONDS
 from kbpg.health.check import Check, Observation
 from kbpg.health.checks.remedies import kbpg_psql_command
 from kbpg.health.finding import Severity
-from kbpg.health.incident_queries import Prepared, Session
+from kbpg.health.incident_queries import Backend, Prepared
 from kbpg.health.snapshot import Snapshot
 from kbpg.services.templates import sql_literal
 
 LISTED = 5
 
 
-def sessions_on(snapshot: Snapshot, host: str) -> list[Session]:
-    return [Session(*row) for row in snapshot.facts.get_or_none(snapshot.ask.views.sessions, host) or ()]
+def sessions_on(snapshot: Snapshot, host: str) -> list[Backend]:
+    return [Backend(*row) for row in snapshot.facts.get_or_none(snapshot.ask.views.sessions, host) or ()]
 
 
 def prepared_on(snapshot: Snapshot, host: str) -> list[Prepared]:
@@ -32,7 +32,7 @@ def _literal(text: str) -> str:
     return sql_literal(text).strip()
 
 
-def terminate_command(host: str, session: Session) -> str:
+def terminate_command(host: str, session: Backend) -> str:
     """It has no effect once the transaction has ended: a pooled session then serves another client."""
     same = f"pid = {session.pid} and coalesce(xact_start, backend_start) = {_literal(session.since)}"
     query = f"select pg_terminate_backend(pid, 5000) from pg_stat_activity where {same}"  # noqa: S608
@@ -53,8 +53,8 @@ def _pooled_clients_wait(snapshot: Snapshot) -> bool:
     )
 
 
-def _queue_behind(pid: int, sessions: Sequence[Session]) -> list[Session]:
-    queue, reached = list[Session](), {pid}
+def _queue_behind(pid: int, sessions: Sequence[Backend]) -> list[Backend]:
+    queue, reached = list[Backend](), {pid}
     while more := [
         each for each in sessions if each.pid not in reached and not reached.isdisjoint(each.blocked_by)
     ]:
@@ -105,7 +105,7 @@ def _pooled_pids(snapshot: Snapshot, host: str) -> set[int]:
 
 def _largest_consumers(snapshot: Snapshot, hosts: Sequence[str]) -> tuple[str, tuple[str, ...], str]:
     """Return who has the most direct connections, the evidence, and a command that terminates the idle ones."""
-    groups: dict[tuple[str, str], list[Session]] = {}
+    groups: dict[tuple[str, str], list[Backend]] = {}
     pooled = {host: _pooled_pids(snapshot, host) for host in hosts}
     for host in hosts:
         for each in sessions_on(snapshot, host):

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from psycopg.sql import SQL
 
 from kbpg.migration.agent import IMPORT, UPGRADE
-from kbpg.migration.agent.server import Server, Session
+from kbpg.migration.agent.server import Server, SqlConnection
 
 VALIDATION_TABLE = "^kbpg_validate_[0-9a-f]+(_id_seq)?$"
 USER_RELATIONS = f"""(
@@ -49,7 +49,7 @@ class Table:
 
 
 def list_relations(
-    session: Session, kind: str = "r", *, extensions: bool = True, only: str = ""
+    session: SqlConnection, kind: str = "r", *, extensions: bool = True, only: str = ""
 ) -> list[Table]:
     """Return the tables, or other relations of this `relkind`, in the order of their creation."""
     query = f"""
@@ -63,7 +63,7 @@ select c.oid::regclass::text, greatest(pg_table_size(c.oid), 0),
     return [Table(*row) for row in session.rows(query)]
 
 
-def extension_data(session: Session) -> dict[str, str]:
+def extension_data(session: SqlConnection) -> dict[str, str]:
     """Return the tables and sequences in which extensions keep user data, with the condition for its rows."""
     query = r"""
 select id::regclass::text, coalesce(nullif(regexp_replace(condition, '^\s*where', '', 'i'), ''), 'true')

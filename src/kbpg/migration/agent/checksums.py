@@ -12,7 +12,7 @@ import psycopg
 from kbpg.agent.protocol import AgentError, report_progress
 from kbpg.migration.agent.catalog import Table
 from kbpg.migration.agent.replication import LOCK_TIMEOUT_MS, Link, lock_attempts
-from kbpg.migration.agent.server import Session, on_each
+from kbpg.migration.agent.server import SqlConnection, on_each
 
 SMALL_TABLE = 4 << 20
 """Bytes up to which a table is first compared without a lock, which suffices unless it changes meanwhile."""
@@ -47,7 +47,7 @@ class Meter:
             report_progress(f"compared {percent}% of {self._total >> 20:,} MB")
 
 
-def row_hash(sessions: Sequence[Session], table: Table) -> str:
+def row_hash(sessions: Sequence[SqlConnection], table: Table) -> str:
     """Return SQL for a 64-bit hash of a row, which is the same in each of the sessions."""
     text = f"row({table.columns})::text"
     if len({each.connection.info.parameter_status("server_encoding") for each in sessions}) > 1:
@@ -55,17 +55,17 @@ def row_hash(sessions: Sequence[Session], table: Table) -> str:
     return f'hashtextextended({text} collate "C", 0)'
 
 
-def unequal(sessions: Sequence[Session], tables: Sequence[Table]) -> list[Table]:
+def unequal(sessions: Sequence[SqlConnection], tables: Sequence[Table]) -> list[Table]:
     """Return the tables that differ now, which they also do while a change is on its way."""
     query = " union all ".join(
         f"select {number}, count(*), sum({row_hash(sessions, each)}) from only {each.name}"
         for number, each in enumerate(tables)
     )
-    ours, theirs = map(sorted, on_each(sessions, Session.rows, query))
+    ours, theirs = map(sorted, on_each(sessions, SqlConnection.rows, query))
     return [table for table, one, other in zip(tables, ours, theirs, strict=True) if one != other]
 
 
-def _checksum(session: Session, table: Table, hashed: str, meter: Meter) -> tuple[int, int]:
+def _checksum(session: SqlConnection, table: Table, hashed: str, meter: Meter) -> tuple[int, int]:
     """Return the number of rows and the sum of their hashes. The table is read in parts, to report progress."""
     blocks = session.value("select pg_relation_size({}) / current_setting('block_size')::int", table.name)
     parts = ["true"]
@@ -84,7 +84,9 @@ def _checksum(session: Session, table: Table, hashed: str, meter: Meter) -> tupl
 
 
 @contextmanager
-def _at_common_lsn(link: Link, locker: Session, sessions: Sequence[Session], table: Table) -> Iterator[None]:
+def _at_common_lsn(
+    link: Link, locker: SqlConnection, sessions: Sequence[SqlConnection], table: Table
+) -> Iterator[None]:
     """Give each session a snapshot with the same commits to `table`, by blocking its writers briefly."""
     lock = f"lock table only {table.name} in"
     begin, briefly = "begin isolation level repeatable read", f"set local lock_timeout = {LOCK_TIMEOUT_MS}"
@@ -111,7 +113,7 @@ def _at_common_lsn(link: Link, locker: Session, sessions: Sequence[Session], tab
 
 
 def differences(
-    sessions: Sequence[Session],
+    sessions: Sequence[SqlConnection],
     tables: Sequence[Table],
     meter: Meter,
     snapshots: Callable[[Table], AbstractContextManager[object]],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kbpg.migration.agent import UPGRADE, table_triggers
-from kbpg.migration.agent.server import ALLOW_DDL, Session
+from kbpg.migration.agent.server import ALLOW_DDL, SqlConnection
 
 _BLOCK_DDL = f"""
 create schema {UPGRADE};
@@ -42,11 +42,11 @@ alter event trigger {UPGRADE}_drop enable always;
 """
 
 
-def block_ddl(session: Session) -> None:
+def block_ddl(session: SqlConnection) -> None:
     session.run(_BLOCK_DDL, session.database)
     table_triggers.block_truncate(session, UPGRADE)
 
 
-def allow_ddl(session: Session) -> None:
+def allow_ddl(session: SqlConnection) -> None:
     table_triggers.remove(session, table_triggers.TRUNCATE_BLOCK)
     session.run(f"drop schema if exists {UPGRADE} cascade")

@@ -18,7 +18,7 @@ from psycopg.sql import Identifier
 from kbpg.agent.protocol import AgentError
 from kbpg.migration.agent import IMPORT
 from kbpg.migration.agent.catalog import list_relations
-from kbpg.migration.agent.server import APPLICATION, Server, Session
+from kbpg.migration.agent.server import APPLICATION, Server, SqlConnection
 from kbpg.migration.agent.table_triggers import TRUNCATE_BLOCK, WRITE_BLOCK
 
 LARGE_TABLE = 16 << 20
@@ -120,7 +120,7 @@ def transfer(
             copy.run("alter large object {} owner to {}", oid, Identifier(owner))
 
 
-def _copy_data(source: Session, dump: Sequence[str], restore: Sequence[str], jobs: int) -> None:
+def _copy_data(source: SqlConnection, dump: Sequence[str], restore: Sequence[str], jobs: int) -> None:
     tables = sorted(list_relations(source, extensions=False), key=lambda each: -each.size)
     large = [each.name for each in tables if each.size > LARGE_TABLE]
     parts = [[*dump, f"--table={name}"] for name in large]

@@ -12,13 +12,13 @@ from psycopg.sql import SQL, Composable, Identifier
 
 from kbpg.migration.agent import FENCED
 from kbpg.migration.agent.catalog import list_databases
-from kbpg.migration.agent.server import APPLICATION, Server, Session
+from kbpg.migration.agent.server import APPLICATION, Server, SqlConnection
 
 READ_ONLY = "default_transaction_read_only"
 REWIND_ROLE = "rewind_user"
 
 
-def database_settings(session: Session, name: str) -> dict[str, str]:
+def database_settings(session: SqlConnection, name: str) -> dict[str, str]:
     """Return the value of a setting in each database that has its own."""
     query = (
         "select datname, substr(entry, strpos(entry, '=') + 1) from pg_db_role_setting, unnest(setconfig) entry,"

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from psycopg.sql import Identifier
 
 from kbpg.migration.agent.messages import Obstacle
-from kbpg.migration.agent.server import Session
+from kbpg.migration.agent.server import SqlConnection
 
 PROVISIONAL = "created by a kbpg import in progress"
 """The comment on the roles that an abort drops."""
@@ -49,22 +49,22 @@ class Role:
     comment: str | None
 
 
-def _read_roles(session: Session) -> dict[str, Role]:
+def _read_roles(session: SqlConnection) -> dict[str, Role]:
     return {name: Role(*rest) for name, *rest in session.rows(_ROLES)}
 
 
-def _read_memberships(session: Session) -> dict[tuple[str, str], list[bool]]:
+def _read_memberships(session: SqlConnection) -> dict[tuple[str, str], list[bool]]:
     return {(role, member): options for role, member, *options in session.rows(_MEMBERSHIPS)}
 
 
-def provisional_roles(session: Session) -> list[str]:
+def provisional_roles(session: SqlConnection) -> list[str]:
     return [name for name, role in _read_roles(session).items() if role.comment == PROVISIONAL]
 
 
 class RoleImport:
     """The roles of the source's database. Those that this cluster already has are used as they are."""
 
-    def __init__(self, source: Session, target: Session) -> None:
+    def __init__(self, source: SqlConnection, target: SqlConnection) -> None:
         self._source, self._target = source, target
         theirs, self._ours = _read_roles(source), _read_roles(target)
         self._used = {name: theirs[name] for name in sorted(source.column(_USED))}

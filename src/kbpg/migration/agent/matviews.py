@@ -10,7 +10,7 @@ import psycopg
 from kbpg.agent.protocol import AgentError
 from kbpg.migration.agent import checksums
 from kbpg.migration.agent.catalog import Table, canonical, list_relations
-from kbpg.migration.agent.server import Session
+from kbpg.migration.agent.server import SqlConnection
 
 _DEPENDENCIES = """
 select distinct ev_class::regclass::text, refobjid::regclass::text, refclassid = 'pg_proc'::regclass
@@ -33,7 +33,7 @@ select name, value from (
 ) settings (name, value, priority) where name ~ '{_AFFECTS_RESULTS}|\\.' order by priority"""
 
 
-def _refresh(source: Session, target: Session, view: Table) -> None:
+def _refresh(source: SqlConnection, target: SqlConnection, view: Table) -> None:
     """Refresh with the settings that a new session of the view's owner has on the source."""
     settings = dict(source.rows(_OWNERS_SETTINGS, view.name)) | {"row_security": "on"}
     with target.connection.transaction():
@@ -44,13 +44,13 @@ def _refresh(source: Session, target: Session, view: Table) -> None:
         target.run(f"refresh materialized view {view.name}")
 
 
-def _is_equal(source: Session, target: Session, view: Table) -> bool:
+def _is_equal(source: SqlConnection, target: SqlConnection, view: Table) -> bool:
     with suppress(psycopg.errors.ObjectNotInPrerequisiteState):  # it is not populated
         return not checksums.unequal((source, target), [view])
     return False
 
 
-def refresh(source: Session, target: Session) -> list[str]:
+def refresh(source: SqlConnection, target: SqlConnection) -> list[str]:
     """Refresh the views that differ, and return those that still do. Raises `AgentError` if a refresh fails."""
     views = {each.name: each for each in list_relations(source, "m")}
     graph, has_functions = TopologicalSorter[str](dict.fromkeys(views, ())), False

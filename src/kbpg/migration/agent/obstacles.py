@@ -23,7 +23,7 @@ from kbpg.migration.agent.rules import (
     Rule,
     select_tables,
 )
-from kbpg.migration.agent.server import Server, Session
+from kbpg.migration.agent.server import Server, SqlConnection
 
 OLDEST_SOURCE = 13
 RESTRICTED_REFRESH_SINCE = 17
@@ -43,7 +43,7 @@ def extension_versions(files: Iterable[str]) -> dict[str, list[str]]:
     return known
 
 
-def _keyless_tables(session: Session, database: str, mode: str, major: int) -> Iterator[Obstacle]:
+def _keyless_tables(session: SqlConnection, database: str, mode: str, major: int) -> Iterator[Obstacle]:
     """`major` is the newest version that publishes. A subscriber uses the primary key whatever the identity is."""
     primary = {
         *session.column("select indrelid::regclass::text from pg_index where indisprimary and indimmediate")
@@ -83,7 +83,7 @@ def _keyless_tables(session: Session, database: str, mode: str, major: int) -> I
         yield from rule.check(session, mode, database)
 
 
-def _extensions(session: Session, database: str, mode: str, image: Image) -> Iterator[Obstacle]:
+def _extensions(session: SqlConnection, database: str, mode: str, image: Image) -> Iterator[Obstacle]:
     libraries = session.rows(
         "select oid::regprocedure::text, regexp_replace(probin, '^[$]libdir/|[.]so$', '', 'g') || '.so'"
         f" from pg_proc o where probin is not null and {NOT_IN_EXTENSION}"
@@ -117,7 +117,7 @@ def _extensions(session: Session, database: str, mode: str, image: Image) -> Ite
         )
 
 
-def _too_low(session: Session, needed: Mapping[str, int]) -> list[str]:
+def _too_low(session: SqlConnection, needed: Mapping[str, int]) -> list[str]:
     """Return the settings to change for logical replication, as NAME=VALUE."""
     found = dict(session.rows("select name, setting from pg_settings"))
     level = [] if found["wal_level"] == "logical" else ["wal_level=logical"]
@@ -137,7 +137,7 @@ def _settings_obstacle(changes: Sequence[str], other: str) -> Obstacle:
     )
 
 
-def _subscriber_obstacles(target: Session) -> Iterator[Obstacle]:
+def _subscriber_obstacles(target: SqlConnection) -> Iterator[Obstacle]:
     origins, workers = target.rows(
         "select (select count(*) from pg_replication_origin), (select count(*) from pg_subscription where subenabled)"
     )[0]
@@ -150,7 +150,7 @@ def _subscriber_obstacles(target: Session) -> Iterator[Obstacle]:
         yield _settings_obstacle(changes, "--offline")
 
 
-def _in_database(session: Session, database: str, mode: str, image: Image) -> Iterator[Obstacle]:
+def _in_database(session: SqlConnection, database: str, mode: str, image: Image) -> Iterator[Obstacle]:
     for rule in DATABASE_RULES:
         yield from rule.check(session, mode, database)
     yield from _extensions(session, database, mode, image)
@@ -252,7 +252,7 @@ def import_obstacles(
         )
 
 
-def _collations(source: Session, target: Session, database: str) -> Iterator[Obstacle]:
+def _collations(source: SqlConnection, target: SqlConnection, database: str) -> Iterator[Obstacle]:
     default = (
         "select coalesce(to_jsonb(d) ->> 'datlocale', to_jsonb(d) ->> 'daticulocale', datcollate)"
         " from pg_database d where datname = current_database()"
@@ -280,7 +280,7 @@ def _collations(source: Session, target: Session, database: str) -> Iterator[Obs
         )
 
 
-def user_data(session: Session) -> list[str]:
+def user_data(session: SqlConnection) -> list[str]:
     """Return the relations, functions and large objects of a database that no extension owns."""
     return session.column(f"""
 {select_tables(f"relkind in ('r', 'p', 'm', 'v', 'f', 'S') and not {IN_EXTENSION}")}

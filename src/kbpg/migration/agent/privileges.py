@@ -5,7 +5,7 @@ from __future__ import annotations
 from psycopg.sql import Identifier
 
 from kbpg.migration.agent.catalog import canonical
-from kbpg.migration.agent.server import Session
+from kbpg.migration.agent.server import SqlConnection
 
 _PUBLIC = """
 select kind || ' ' || (pg_identify_object(class, id, 0)).identity,
@@ -24,7 +24,7 @@ select distinct case defaclobjtype when 'f' then 'functions' else 'types' end fr
    select from unnest(defaclacl) item, aclexplode(array[item]) where grantee = 0)"""
 
 
-def wider_public_privileges(source: Session, target: Session) -> list[str]:
+def wider_public_privileges(source: SqlConnection, target: SqlConnection) -> list[str]:
     """Return what PUBLIC has only on the target, in the syntax of GRANT. This includes built-in objects."""
     changed = {canonical(name): held for name, held in source.rows(_PUBLIC, False)}
     return [
@@ -35,12 +35,12 @@ def wider_public_privileges(source: Session, target: Session) -> list[str]:
     ]
 
 
-def restrict_public(source: Session, target: Session) -> None:
+def restrict_public(source: SqlConnection, target: SqlConnection) -> None:
     for each in wider_public_privileges(source, target):
         target.run(f"revoke {each} from public")
 
 
-def restrict_defaults(source: Session, target: Session, owner: str) -> None:
+def restrict_defaults(source: SqlConnection, target: SqlConnection, owner: str) -> None:
     """Do the same for the future objects of the role that now owns everything."""
     for kind in source.column(_REVOKED_BY_DEFAULT):
         target.run(

@@ -17,7 +17,7 @@ from psycopg.sql import SQL, Identifier
 from kbpg.agent.protocol import AgentError
 from kbpg.migration.agent import IMPORT, UPGRADE
 from kbpg.migration.agent.catalog import Table
-from kbpg.migration.agent.server import POLL_INTERVAL, Server, Session
+from kbpg.migration.agent.server import POLL_INTERVAL, Server, SqlConnection
 from kbpg.wait import Poll
 
 LOCK_TIMEOUT_MS = 200
@@ -41,7 +41,7 @@ def lock_attempts() -> Iterator[None]:
     return islice(Poll(math.inf, RETRY_INTERVAL), LOCK_ATTEMPTS)
 
 
-def run_with_short_lock(session: Session, table: str, statement: str) -> None:
+def run_with_short_lock(session: SqlConnection, table: str, statement: str) -> None:
     """Run a statement that needs a strong lock on a table, without making clients wait for a long transaction."""
     for _ in lock_attempts():
         with suppress(psycopg.errors.LockNotAvailable):
@@ -55,7 +55,7 @@ def run_with_short_lock(session: Session, table: str, statement: str) -> None:
     )
 
 
-def publish(session: Session, name: str, tables: Sequence[Table]) -> None:
+def publish(session: SqlConnection, name: str, tables: Sequence[Table]) -> None:
     """Create the publication. Tables without a key get REPLICA IDENTITY FULL, and its comment lists them."""
     keyless = {each.name: each.identity for each in tables if not each.keyed and each.identity != "f"}
     publication = Identifier(name)
@@ -67,7 +67,7 @@ def publish(session: Session, name: str, tables: Sequence[Table]) -> None:
         session.run("alter publication {} add table {}", publication, SQL(", ").join(batch))
 
 
-def published_tables(session: Session, name: str) -> set[str]:
+def published_tables(session: SqlConnection, name: str) -> set[str]:
     query = (
         "select prrelid::regclass::text from pg_publication_rel, pg_publication p where p.oid = prpubid and "
         "pubname = {}"
@@ -75,19 +75,19 @@ def published_tables(session: Session, name: str) -> set[str]:
     return set(session.column(query, name))
 
 
-def subscribed_tables(session: Session, name: str) -> set[str]:
+def subscribed_tables(session: SqlConnection, name: str) -> set[str]:
     query = "select srrelid::regclass::text from pg_subscription_rel where srsubid = {} and srsubstate = 'r'"
     return set(session.column(query, subscription_id(session, name)))
 
 
-def set_publishing(session: Session, name: str, on: bool) -> None:
+def set_publishing(session: SqlConnection, name: str, on: bool) -> None:
     """A cluster publishes only while it serves clients, so that no change to the other one reaches them."""
     if session.rows("select from pg_publication where pubname = {} and pubinsert <> {}", name, on):
         actions = "insert, update, delete, truncate" if on else ""
         session.run("alter publication {} set (publish = {})", Identifier(name), actions)
 
 
-def former_identities(session: Session, name: str) -> dict[str, str]:
+def former_identities(session: SqlConnection, name: str) -> dict[str, str]:
     """Return, by table, the statement that restores the replica identity that `publish` changed."""
     query = "select obj_description(oid, 'pg_publication') from pg_publication where pubname = {}"
     return {
@@ -110,7 +110,7 @@ def create_slot(connection: psycopg.Connection[Any], name: str, kind: str = "") 
     return position, snapshot
 
 
-def unpublish(session: Session, name: str) -> None:
+def unpublish(session: SqlConnection, name: str) -> None:
     """Undo `publish`. A published table without a replica identity would reject updates, hence the order."""
     if session.rows("select from pg_publication where pubname = {}", name):
         set_publishing(session, name, False)
@@ -120,7 +120,7 @@ def unpublish(session: Session, name: str) -> None:
         session.run("drop publication {}", Identifier(name))
 
 
-def _remove_tables(session: Session, name: str) -> None:
+def _remove_tables(session: SqlConnection, name: str) -> None:
     """Empty a publication, and wait for the statements that may still consult it.
 
     DROP PUBLICATION locks no table. An UPDATE that has just listed its table's publications would fail with "cache
@@ -140,7 +140,7 @@ def _remove_tables(session: Session, name: str) -> None:
         session.repeat_until_no_rows(earlier, emptied, seconds=LOOKUP_TIMEOUT)
 
 
-def subscription_id(session: Session, name: str) -> int | None:
+def subscription_id(session: SqlConnection, name: str) -> int | None:
     query = (
         "select s.oid from pg_subscription s, pg_database d where d.oid = subdbid and datname = "
         "current_database() and subname = {}"
@@ -149,7 +149,7 @@ def subscription_id(session: Session, name: str) -> int | None:
     return found
 
 
-def subscribe(session: Session, name: str, conninfo: str, slot: str, start: str = "") -> None:
+def subscribe(session: SqlConnection, name: str, conninfo: str, slot: str, start: str = "") -> None:
     """Follow an existing slot, from the LSN `start` if given. An existing subscription only gets `conninfo`.
 
     The two clusters of an upgrade follow each other, so neither sends what it has received. The source of an import
@@ -171,7 +171,7 @@ def subscribe(session: Session, name: str, conninfo: str, slot: str, start: str 
         enable(session, name, start)
 
 
-def enable(session: Session, name: str, start: str) -> None:
+def enable(session: SqlConnection, name: str, start: str) -> None:
     if start:
         origin = f"pg_{subscription_id(session, name)}"
         Poll(WORKER_TIMEOUT, RETRY_INTERVAL).retry(
@@ -181,7 +181,7 @@ def enable(session: Session, name: str, start: str) -> None:
     session.run("alter subscription {} enable", Identifier(name))
 
 
-def disable(session: Session, name: str) -> None:
+def disable(session: SqlConnection, name: str) -> None:
     session.run("alter subscription {} disable", Identifier(name))
     workers = (
         "select pg_terminate_backend(pid) from pg_stat_subscription where subid = {} and pid is not null"
@@ -189,7 +189,7 @@ def disable(session: Session, name: str) -> None:
     session.repeat_until_no_rows(workers, subscription_id(session, name))
 
 
-def unsubscribe(session: Session, name: str) -> None:
+def unsubscribe(session: SqlConnection, name: str) -> None:
     """Drop the subscription without contacting its source, which may be gone."""
     if subscription_id(session, name):
         for statement in (
@@ -211,7 +211,7 @@ class Link:
     keeps_roles: bool = True
 
     @property
-    def pairs(self) -> list[tuple[Session, Session]]:
+    def pairs(self) -> list[tuple[SqlConnection, SqlConnection]]:
         return [
             (self.source.database(one), self.target.database(other)) for one, other in self.databases.items()
         ]

@@ -11,7 +11,7 @@ from kbpg.migration.agent import replication
 from kbpg.migration.agent.catalog import QUOTED_COLUMN, Table, list_relations
 from kbpg.migration.agent.checksums import Meter, row_hash
 from kbpg.migration.agent.replication import Link
-from kbpg.migration.agent.server import Session, on_each
+from kbpg.migration.agent.server import SqlConnection, on_each
 
 BUCKETS = 1 << 16
 _WRITABLE_COLUMNS = f"""
@@ -19,12 +19,14 @@ select coalesce(string_agg({QUOTED_COLUMN}, ', '), '') from pg_attribute
  where attrelid = {{}}::regclass and attnum > 0 and not attisdropped and attgenerated = ''"""
 
 
-def copy_differences(source: Session, target: Session, table: Table, condition: str = "true") -> bool:
+def copy_differences(
+    source: SqlConnection, target: SqlConnection, table: Table, condition: str = "true"
+) -> bool:
     """Group the rows by their hash, and replace the groups that differ. Return whether there were any."""
     hashed = row_hash((source, target), table)
     bucket, rows = f"{hashed} & {BUCKETS - 1}", f"from only {table.name} where ({condition})"
     ours, theirs = on_each(
-        (source, target), Session.rows, f"select {bucket}, count(*), sum({hashed}) {rows} group by 1"
+        (source, target), SqlConnection.rows, f"select {bucket}, count(*), sum({hashed}) {rows} group by 1"
     )
     differing = {str(row[0]) for row in set(ours) ^ set(theirs)}
     if not differing:
@@ -44,7 +46,7 @@ def copy_differences(source: Session, target: Session, table: Table, condition: 
     return True
 
 
-def _repair(source: Session, target: Session, table: Table) -> bool:
+def _repair(source: SqlConnection, target: SqlConnection, table: Table) -> bool:
     try:
         return copy_differences(source, target, table)
     except psycopg.ProgrammingError as error:  # its context may have a row's values

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from kbpg.migration.agent import IMPORT as IMPORT_NAME
 from kbpg.migration.agent.catalog import IN_EXTENSION, USER_RELATIONS
 from kbpg.migration.agent.messages import Obstacle
-from kbpg.migration.agent.server import Session
+from kbpg.migration.agent.server import SqlConnection
 from kbpg.migration.agent.table_triggers import CANNOT_BE_TRUNCATED, TRUNCATE_BLOCK, WRITE_BLOCK
 
 LIVE, IN_PLACE, IMPORT, OFFLINE = "live", "in-place", "import", "offline"
@@ -26,7 +26,7 @@ class Rule:
     query: str
     blocking: bool = True
 
-    def check(self, session: Session, mode: str, database: str = "") -> Iterator[Obstacle]:
+    def check(self, session: SqlConnection, mode: str, database: str = "") -> Iterator[Obstacle]:
         if mode in self.modes and (objects := session.column(self.query)):
             fix = self.fix.format(other="--in-place" if mode == LIVE else "--offline")
             yield Obstacle(self.id, self.problem, fix, sorted(objects), database, self.blocking)

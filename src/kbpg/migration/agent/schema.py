@@ -16,7 +16,7 @@ from typing import Any
 
 from kbpg.migration.agent import IMPORT, UPGRADE
 from kbpg.migration.agent.catalog import VALIDATION_TABLE, canonical
-from kbpg.migration.agent.server import Session, on_each
+from kbpg.migration.agent.server import SqlConnection, on_each
 
 
 @dataclass(frozen=True)
@@ -169,7 +169,9 @@ def _canonical_values(value: Any) -> Any:
     return canonical(value) if isinstance(value, str) and ('"' in value or "json" in value) else value
 
 
-def _read(session: Session, name: str, table: str, values: Mapping[str, str]) -> dict[str, tuple[str, str]]:
+def _read(
+    session: SqlConnection, name: str, table: str, values: Mapping[str, str]
+) -> dict[str, tuple[str, str]]:
     """Return, for each object, the `values` of its rows in this catalog as JSON, and a digest of its expression."""
     catalog = _CATALOGS.get(table, Catalog())
     rows = (
@@ -192,12 +194,12 @@ def _read(session: Session, name: str, table: str, values: Mapping[str, str]) ->
     return found
 
 
-def list_expressions(session: Session, name: str) -> list[str]:
+def list_expressions(session: SqlConnection, name: str) -> list[str]:
     tables = [table for table, catalog in _CATALOGS.items() if catalog.expression]
     return [digest for table in tables for _, digest in _read(session, name, table, {}).values()]
 
 
-def record_expressions(session: Session, name: str, digests: list[str]) -> None:
+def record_expressions(session: SqlConnection, name: str, digests: list[str]) -> None:
     """Record the result of `list_expressions`, for either database at the time of the copy."""
     session.run(
         f"create schema if not exists {name}; create table if not exists {name}.expressions (digest text);"
@@ -206,12 +208,14 @@ def record_expressions(session: Session, name: str, digests: list[str]) -> None:
     )
 
 
-def has_recorded_expressions(session: Session, name: str) -> bool:
+def has_recorded_expressions(session: SqlConnection, name: str) -> bool:
     query = "select from pg_tables where schemaname = {} and tablename = 'expressions'"
     return bool(session.rows(query, name))
 
 
-def _comparable_columns(source: Session, target: Session, *, owners: bool) -> dict[str, dict[str, str]]:
+def _comparable_columns(
+    source: SqlConnection, target: SqlConnection, *, owners: bool
+) -> dict[str, dict[str, str]]:
     """Return SQL for the value of each column, by catalog."""
     references = dict(
         target.rows(
@@ -259,7 +263,9 @@ def _differing_columns(names: list[str], ours: str, theirs: str) -> list[str]:
     return [name for name, a, b in zip(names, by_column(ours), by_column(theirs), strict=True) if a != b]
 
 
-def compare(source: Session, target: Session, name: str, *, owners: bool) -> tuple[list[str], list[str]]:
+def compare(
+    source: SqlConnection, target: SqlConnection, name: str, *, owners: bool
+) -> tuple[list[str], list[str]]:
     """Return the differences, and the objects whose expressions cannot be compared because none were recorded.
 
     Values are not reported: a function or a user mapping may contain a password.
@@ -297,7 +303,7 @@ def compare(source: Session, target: Session, name: str, *, owners: bool) -> tup
 class Fingerprint:
     """A value that changes with any DDL in one database. Reading it is fast enough for a cutover."""
 
-    def __init__(self, session: Session, name: str) -> None:
+    def __init__(self, session: SqlConnection, name: str) -> None:
         columns = session.rows(_COLUMNS, f"^({_MAINTAINED})")
         parts = []
         for table in sorted({row[0] for row in columns}):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from kbpg.migration.agent.catalog import canonical
-from kbpg.migration.agent.server import Session
+from kbpg.migration.agent.server import SqlConnection
 
 _OWN_PATH = "(select substr(entry, 13) from unnest(proconfig) entry where starts_with(entry, 'search_path='))"
 _FUNCTIONS = f"""
@@ -37,7 +37,7 @@ def _names(pattern: str, body: str) -> set[str]:
     return {name[1:-1].replace('""', '"') if name[0] == '"' else name.lower() for name in found}
 
 
-def dependent_functions(session: Session, *, in_views: bool) -> list[str]:
+def dependent_functions(session: SqlConnection, *, in_views: bool) -> list[str]:
     """Return the functions that run when a row is stored, and that name a user's object without its schema.
 
     `in_views` adds those of materialized views. Only the text is searched, so dynamic SQL can hide a name.
@@ -59,7 +59,7 @@ def dependent_functions(session: Session, *, in_views: bool) -> list[str]:
     return sorted(found)
 
 
-def copy_to_functions(source: Session, target: Session) -> None:
+def copy_to_functions(source: SqlConnection, target: SqlConnection) -> None:
     """Repeat ALTER FUNCTION … SET search_path on the target, which is the fix for such a function."""
     query = f"select oid::regprocedure::text, {_OWN_PATH} from pg_proc where oid >= 16384"
     present = {canonical(signature): path for signature, path in target.rows(query)}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kbpg.agent.protocol import AgentError
 from kbpg.migration.agent.catalog import USER_RELATIONS, extension_data, list_relations
-from kbpg.migration.agent.server import Session
+from kbpg.migration.agent.server import SqlConnection
 
 SEQUENCES_PER_QUERY = 200
 SAFETY_MARGIN = 100_000
@@ -14,7 +14,7 @@ SAFETY_MARGIN = 100_000
 class SequenceCopy:
     """Copies all sequences at first, and afterwards only those that have changed, so that a cutover is short."""
 
-    def __init__(self, source: Session, target: Session, *, extensions: bool) -> None:
+    def __init__(self, source: SqlConnection, target: SqlConnection, *, extensions: bool) -> None:
         self._source, self._target = source, target
         wanted = {each.name for each in list_relations(source, "S", extensions=extensions)}
         wanted.update(extension_data(source))
@@ -49,7 +49,7 @@ class SequenceCopy:
                 )
 
 
-def skip_used_values(session: Session) -> None:
+def skip_used_values(session: SqlConnection) -> None:
     """Advance each sequence that belongs to a column past that column's values. For when the source is lost."""
     query = f"""
 select seqrelid::regclass::text, c.oid::regclass::text, quote_ident(attname), seqincrement, seqmin, seqmax

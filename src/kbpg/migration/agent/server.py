@@ -75,7 +75,7 @@ def on_each(items: Iterable[Any], function: Callable[..., T], *arguments: object
         pool.shutdown(wait=False)
 
 
-class Session:
+class SqlConnection:
     """An autocommit connection. The `{}` in a statement are filled with literals or identifiers."""
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
@@ -130,14 +130,14 @@ class Server:
 
     def __init__(self, parameters: Mapping[str, str]) -> None:
         self.parameters = {**NETWORK, **parameters}
-        self._sessions: dict[str, Session] = {}
+        self._sessions: dict[str, SqlConnection] = {}
 
     def conninfo(self, database: str) -> str:
         return make_conninfo("", **{**self.parameters, "dbname": database})
 
-    def open(self, database: str) -> Session:
+    def open(self, database: str) -> SqlConnection:
         """Return a new session."""
-        session = Session(self.connect(database))
+        session = SqlConnection(self.connect(database))
         superuser = session.connection.info.parameter_status("is_superuser") == "on"
         settings = SETTINGS | (SUPERUSER_SETTINGS if superuser else {})
         session.run(
@@ -160,14 +160,14 @@ class Server:
             prepare_threshold=None,
         )
 
-    def database(self, name: str) -> Session:
+    def database(self, name: str) -> SqlConnection:
         """Return the session for a database. One that is lost stays lost, so that a failover is not missed."""
         if name not in self._sessions:
             self._sessions[name] = self.open(name)
         return self._sessions[name]
 
     @property
-    def main(self) -> Session:
+    def main(self) -> SqlConnection:
         return self.database(self.parameters["dbname"])
 
     def close(self, name: str) -> None:

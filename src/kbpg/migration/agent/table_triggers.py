@@ -6,7 +6,7 @@ from kbpg.migration.agent import IMPORT
 from kbpg.migration.agent.catalog import IN_EXTENSION, USER_RELATIONS
 from kbpg.migration.agent.fence import READ_ONLY
 from kbpg.migration.agent.replication import run_with_short_lock
-from kbpg.migration.agent.server import Session
+from kbpg.migration.agent.server import SqlConnection
 
 TRUNCATE_BLOCK, WRITE_BLOCK = "kbpg_block_truncate", "kbpg_block_writes"
 IMPORTED = "yes"
@@ -38,11 +38,11 @@ begin
 end"""
 
 
-def _tables_with(session: Session, trigger: str) -> list[str]:
+def _tables_with(session: SqlConnection, trigger: str) -> list[str]:
     return session.column("select tgrelid::regclass::text from pg_trigger where tgname = {}", trigger)
 
 
-def _install(session: Session, schema: str, trigger: str, events: str, body: str, tables: str) -> None:
+def _install(session: SqlConnection, schema: str, trigger: str, events: str, body: str, tables: str) -> None:
     missing = sorted({*session.column(tables)} - {*_tables_with(session, trigger)})
     if not missing:
         return
@@ -61,16 +61,16 @@ def _install(session: Session, schema: str, trigger: str, events: str, body: str
         )
 
 
-def block_truncate(session: Session, schema: str) -> None:
+def block_truncate(session: SqlConnection, schema: str) -> None:
     _install(session, schema, TRUNCATE_BLOCK, "truncate", _REJECT_TRUNCATE, CANNOT_BE_TRUNCATED)
 
 
-def prepare_write_block(session: Session) -> None:
+def prepare_write_block(session: SqlConnection) -> None:
     """Add the triggers that make `IMPORTED` binding: BEGIN READ WRITE overrides the setting itself."""
     tables = f"select oid::regclass::text from {USER_RELATIONS} c where relkind in ('r', 'p') and not {IN_EXTENSION}"
     _install(session, IMPORT, WRITE_BLOCK, "insert or update or delete or truncate", _REJECT_WRITES, tables)
 
 
-def remove(session: Session, trigger: str) -> None:
+def remove(session: SqlConnection, trigger: str) -> None:
     for table in _tables_with(session, trigger):
         run_with_short_lock(session, table, f"drop trigger {trigger} on {table}")

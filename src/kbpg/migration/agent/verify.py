@@ -14,7 +14,7 @@ from kbpg.migration.agent import IMPORT, UPGRADE, checksums, matviews, privilege
 from kbpg.migration.agent.catalog import canonical, list_relations
 from kbpg.migration.agent.messages import Verified
 from kbpg.migration.agent.replication import REMEDY, Link, published_tables, subscribed_tables
-from kbpg.migration.agent.server import Session, on_each
+from kbpg.migration.agent.server import SqlConnection, on_each
 
 _SCHEMA_REMEDY = {
     UPGRADE: "revert these changes on the source, which is the version that serves clients; a superuser can run DDL "
@@ -48,7 +48,7 @@ class Seal:
             )
 
 
-def _unreplicated_tables(link: Link, source: Session, target: Session) -> Iterator[str]:
+def _unreplicated_tables(link: Link, source: SqlConnection, target: SqlConnection) -> Iterator[str]:
     """A table that was dropped and created again has the same definition, but is no longer replicated."""
     followed = {*map(canonical, published_tables(source, link.name))}
     followed &= {*map(canonical, subscribed_tables(target, link.name))}
@@ -114,7 +114,7 @@ def verify(link: Link, *, skip_checksums: bool = False) -> Verified:
     return Verified(seal, count, warnings + _refresh_views(link))
 
 
-def verify_snapshot(link: Link, snapshot: Session, *, skip_checksums: bool = False) -> Verified:
+def verify_snapshot(link: Link, snapshot: SqlConnection, *, skip_checksums: bool = False) -> Verified:
     """Verify an offline copy. `snapshot` is the source's session whose snapshot was copied. Raises `AgentError`."""
     warnings, count = require_same_schema(link, following=False), None
     if not skip_checksums:

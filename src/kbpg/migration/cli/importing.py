@@ -13,10 +13,10 @@ import typer
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.credentials.certificate_store import normalize_pem
 from kbpg.credentials.model import SERVICE_SECRETS
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.local import EncodingError, expand_tilde
@@ -76,11 +76,11 @@ def check_source(
     with Console.from_options(options) as console:
         password = _read_password(console)
         source = _make_source(parameters, password)
-        with _open_cluster(options, console, CHECK_NEEDS, password) as site:
-            name = _target_database(site, database)
-            if state := _read_import(site):
+        with _open_cluster(options, console, CHECK_NEEDS, password) as runtime:
+            name = _target_database(runtime, database)
+            if state := _read_import(runtime):
                 raise _in_progress_error(state)
-            _, obstacles = check_import(site, source, name, offline=offline, keep_roles=keep_roles)
+            _, obstacles = check_import(runtime, source, name, offline=offline, keep_roles=keep_roles)
             raise typer.Exit(report_check(options, console, obstacles, "the import"))
 
 
@@ -107,18 +107,18 @@ def start_import(
     with Console.from_options(options) as console:
         password = _read_password(console)
         source = _make_source(parameters, password)
-        with _open_cluster(options, console, START_NEEDS, password) as site:
-            name = _target_database(site, database)
-            state = _read_import(site)
+        with _open_cluster(options, console, START_NEEDS, password) as runtime:
+            name = _target_database(runtime, database)
+            state = _read_import(runtime)
             if state is None:
-                state, obstacles = check_import(site, source, name, offline=offline, keep_roles=keep_roles)
+                state, obstacles = check_import(runtime, source, name, offline=offline, keep_roles=keep_roles)
                 require_no_obstacles(console, obstacles)
                 if not offline:
                     question = f"create a publication and a replication slot on {state.source_name}?"
                     require_confirmation(options, console, question)
             elif not _can_resume(state, source, name, offline=offline, keep_roles=keep_roles):
                 raise _in_progress_error(state)
-            _copy(options, console, Importer(site, state, skip_checksums=skip_checksums), source, jobs)
+            _copy(options, console, Importer(runtime, state, skip_checksums=skip_checksums), source, jobs)
 
 
 @app.command("cutover")
@@ -130,10 +130,10 @@ def cut_over_import(
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        _open_cluster(options, console, END_NEEDS) as site,
+        _open_cluster(options, console, END_NEEDS) as runtime,
     ):
-        state = _require_import(site)
-        importer = Importer(site, state, source_gone=source_gone, skip_checksums=skip_checksums)
+        state = _require_import(runtime)
+        importer = Importer(runtime, state, source_gone=source_gone, skip_checksums=skip_checksums)
         require_confirmation(
             options, console, f"make {state.source_name} read-only, and disconnect its clients?"
         )
@@ -149,10 +149,10 @@ def abort_import(ctx: typer.Context, source_gone: SourceGoneOption = False) -> N
     options: Options = ctx.obj
     with (
         Console.from_options(options) as console,
-        _open_cluster(options, console, END_NEEDS) as site,
+        _open_cluster(options, console, END_NEEDS) as runtime,
     ):
-        state = _require_import(site)
-        importer = Importer(site, state, source_gone=source_gone)
+        state = _require_import(runtime)
+        importer = Importer(runtime, state, source_gone=source_gone)
         require_confirmation(options, console, f"drop the copy of {state.source_name}?")
         console.show_spinner("import abort")
         importer.abort()
@@ -162,11 +162,11 @@ def abort_import(ctx: typer.Context, source_gone: SourceGoneOption = False) -> N
 @contextmanager
 def _open_cluster(
     options: Options, console: Console, needs: Needs, password: Secret | None = None
-) -> Iterator[Site]:
+) -> Iterator[Runtime]:
     """The source's `password` is masked in all output."""
     with open_session_with_spinner(options, console, "import", needs) as session:
         session.learn([password] if password else [])
-        yield site_for_session(session, console)
+        yield runtime_for_session(session, console)
 
 
 def parse_source(uri: str) -> dict[str, str]:
@@ -222,20 +222,20 @@ def _make_source(parameters: dict[str, str], password: Secret | None) -> Source:
     return Source({key: value for key, value in parameters.items() if key not in files}, files)
 
 
-def _target_database(site: Site, given: str | None) -> str:
-    inventory = site.context.inventory
+def _target_database(runtime: Runtime, given: str | None) -> str:
+    inventory = runtime.context.inventory
     name = given or inventory.cluster.database
     if name not in inventory.database_names:
         raise UsageError(f"database {name} is not in the inventory", hint=f"create it with kbpg app {name}")
     return name
 
 
-def _read_import(site: Site) -> Import | None:
-    return find_import(site.context, read_state_files(site))
+def _read_import(runtime: Runtime) -> Import | None:
+    return find_import(runtime.context, read_state_files(runtime))
 
 
-def _require_import(site: Site) -> Import:
-    state = _read_import(site)
+def _require_import(runtime: Runtime) -> Import:
+    state = _read_import(runtime)
     if state is None:
         raise Refused("no import is in progress")
     return state

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from kbpg.cli.console import Console
-from kbpg.cli.session_setup import open_session_with_spinner, peer_options, site_for_session
-from kbpg.engine.model import Site
+from kbpg.cli.session_setup import open_session_with_spinner, peer_options, runtime_for_session
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.migration.cli.restrictions import SOURCE_LOST
@@ -20,27 +20,27 @@ from kbpg.sites.operations.cluster import SiteCluster
 
 @dataclass(frozen=True)
 class UpgradeSites:
-    """`site` is the one that is upgraded first, and `state` its upgrade in progress."""
+    """`runtime` is the one that is upgraded first, and `state` its upgrade in progress."""
 
-    site: Site
+    runtime: Runtime
     state: Upgrade | None
     standby: Standby | None = None
 
 
-def _read_state(site: Site) -> Upgrade | None:
-    return find_upgrade(site.context, read_state_files(site))
+def _read_state(runtime: Runtime) -> Upgrade | None:
+    return find_upgrade(runtime.context, read_state_files(runtime))
 
 
-def _is_standby(site: Site, other: Site) -> bool:
+def _is_standby(runtime: Runtime, other: Runtime) -> bool:
     """During an upgrade, the sites keep the parts that they had at its beginning."""
-    if state := _read_state(site):
+    if state := _read_state(runtime):
         return state.role == STANDBY
     if state := _read_state(other):
         return state.role != STANDBY
-    return any(report.standby for report in SiteCluster(site).reports().values())
+    return any(report.standby for report in SiteCluster(runtime).reports().values())
 
 
-def order_sites(own: Site, other: Site) -> UpgradeSites:
+def order_sites(own: Runtime, other: Runtime) -> UpgradeSites:
     """Raises `Refused` if only the standby is known to take part in an upgrade."""
     source, follower = (other, own) if _is_standby(own, other) else (own, other)
     found = UpgradeSites(source, _read_state(source), standby := Standby(follower))
@@ -55,10 +55,10 @@ def order_sites(own: Site, other: Site) -> UpgradeSites:
 @contextmanager
 def open_upgrade_sites(options: Options, console: Console, needs: Needs) -> Iterator[UpgradeSites]:
     with open_session_with_spinner(options, console, "upgrade", needs) as session:
-        own = site_for_session(session, console)
+        own = runtime_for_session(session, console)
         peer = own.context.inventory.peer
         if peer is None:
             yield UpgradeSites(own, _read_state(own))
             return
         with open_session_with_spinner(peer_options(options, peer), console, "upgrade", needs) as theirs:
-            yield order_sites(own, site_for_session(theirs, console))
+            yield order_sites(own, runtime_for_session(theirs, console))

@@ -12,7 +12,7 @@ import typer
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Refused, UsageError
 from kbpg.inventory.model import Inventory
@@ -92,7 +92,7 @@ def check_upgrade(
         Console.from_options(options) as console,
         open_upgrade_sites(options, console, READ_REACHABLE_HOSTS) as sites,
     ):
-        _require_all_hosts(sites.site)
+        _require_all_hosts(sites.runtime)
         if sites.state:
             raise Refused(
                 f"an upgrade to PostgreSQL {sites.state.new.major} is in progress", hint="kbpg status"
@@ -174,12 +174,12 @@ def _require_supported(to: int) -> None:
 def _open_for_upgrade(options: Options, console: Console, *, skip_checksums: bool) -> Iterator[UpgradeSites]:
     """Open the sites, and roll back an upgrade that was interrupted before it could cut over."""
     with open_upgrade_sites(options, console, UPGRADE_NEEDS) as sites:
-        _require_all_hosts(sites.site)
+        _require_all_hosts(sites.runtime)
         state = sites.state
         if state and state.phase not in (RUNNING, CUTTING_OVER) and state.serving == state.old.major:
-            sites.site.say("rolling back an interrupted upgrade first")
+            sites.runtime.say("rolling back an interrupted upgrade first")
             united, _ = upgrade.undo(_resume(sites, state, skip_checksums=skip_checksums))
-            sites = replace(sites, site=united, state=None)
+            sites = replace(sites, runtime=united, state=None)
         yield sites
 
 
@@ -196,37 +196,37 @@ def _open_upgrade_in_progress(
         yield _resume(sites, sites.state, skip_checksums=skip_checksums)
 
 
-def _require_all_hosts(site: Site) -> None:
-    if missing := [host.name for host in site.context.inventory.hosts if host.name not in site.hosts]:
+def _require_all_hosts(runtime: Runtime) -> None:
+    if missing := [host.name for host in runtime.context.inventory.hosts if host.name not in runtime.hosts]:
         raise Refused(f"cannot upgrade while {', '.join(missing)} is unreachable", hint="kbpg diagnose")
 
 
 def _require_standby(sites: UpgradeSites) -> None:
     if sites.standby:
-        standby_site.require_roles(SiteCluster(sites.site), sites.standby)
+        standby_site.require_roles(SiteCluster(sites.runtime), sites.standby)
 
 
 def _plan(sites: UpgradeSites, to: int, *, in_place: bool) -> Upgrade:
     _require_standby(sites)
-    return upgrade.plan_upgrade(sites.site, sites.standby, to, in_place=in_place)
+    return upgrade.plan_upgrade(sites.runtime, sites.standby, to, in_place=in_place)
 
 
 def _resume(sites: UpgradeSites, state: Upgrade, *, skip_checksums: bool) -> Sides:
-    sides = Sides(sites.site, state, sites.standby, skip_checksums=skip_checksums)
+    sides = Sides(sites.runtime, state, sites.standby, skip_checksums=skip_checksums)
     standby_site.catch_up(sides)
     return sides
 
 
 def _find_obstacles(sites: UpgradeSites, state: Upgrade) -> tuple[str, list[Obstacle]]:
     """Return the host that would be converted, which gets the new image, and the obstacles."""
-    site = sites.site
-    first = upgrade.choose_first_host(site, in_place=state.in_place)
-    new = replace(site, context=united_context(site.context, state.new))
+    runtime = sites.runtime
+    first = upgrade.choose_first_host(runtime, in_place=state.in_place)
+    new = replace(runtime, context=united_context(runtime.context, state.new))
     nodes.install_image(new, [first])
     return first, [
-        *(check.standby_obstacles(sites.standby.site) if sites.standby else ()),
-        *check.upgrade_obstacles(site, new, site.hosts[first], in_place=state.in_place),
-        *check.protection_notes(site.context.inventory, state),
+        *(check.standby_obstacles(sites.standby.runtime) if sites.standby else ()),
+        *check.upgrade_obstacles(runtime, new, runtime.hosts[first], in_place=state.in_place),
+        *check.protection_notes(runtime.context.inventory, state),
     ]
 
 
@@ -269,8 +269,8 @@ def _run_upgrade(
     prepare: bool,
     skip_checksums: bool,
 ) -> None:
-    site, state, waits = sites.site, sites.state, Waits()
-    inventory = site.context.inventory
+    runtime, state, waits = sites.runtime, sites.state, Waits()
+    inventory = runtime.context.inventory
     if state is None:
         state = _plan(sites, to, in_place=in_place)
         first, obstacles = _find_obstacles(sites, state)
@@ -278,7 +278,7 @@ def _run_upgrade(
         console.log(_announce(inventory, state, first))
         require_confirmation(options, console, f"upgrade to PostgreSQL {to}?")
         console.show_spinner("upgrade")
-        sides = Sides(site, state, sites.standby, skip_checksums=skip_checksums)
+        sides = Sides(runtime, state, sites.standby, skip_checksums=skip_checksums)
         waits = upgrade.start(sides, first)
     elif state.new.major != to or state.phase not in (RUNNING, CUTTING_OVER):
         raise Refused(
@@ -306,7 +306,7 @@ def _run_upgrade(
             )
             return
         waits = cutover.cut_over(sides)
-    site.say(f"PostgreSQL {to} serves clients")
+    runtime.say(f"PostgreSQL {to} serves clients")
     upgrade.complete_cutover(sides)
     console.log([Line(f"warning: {gap}", Style.WARNING) for gap in current_gaps(inventory, sides.state)])
     rest = f"converts {', '.join(sides.state.old.hosts)}" if sides.state.old.hosts else "removes the old data"

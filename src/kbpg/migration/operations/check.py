@@ -8,7 +8,7 @@ from kbpg.backup.operations.restore_undo import list_pre_restore_data
 from kbpg.backup.services.restore_state import pending_restore
 from kbpg.cluster.replicas import RoomFact, disk_space_for_clone, find_primary, list_switchover_candidates
 from kbpg.engine.facts import NotKnown
-from kbpg.engine.model import Site, Status
+from kbpg.engine.model import Runtime, Status
 from kbpg.engine.run import Run
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
@@ -38,11 +38,11 @@ _COUNT_COLUMN_VERSION_FUNCTIONS = (
 )
 
 
-def read_disk_space(site: Site) -> dict[str, tuple[int, int]]:
+def read_disk_space(runtime: Runtime) -> dict[str, tuple[int, int]]:
     """Return the size of the data and the free space, in bytes, by db host. Raises `HostError`."""
-    paths, names = host_paths(site.context), site.context.db_names
+    paths, names = host_paths(runtime.context), runtime.context.db_names
     fact = RoomFact(paths.data_mount, paths.pgdata)
-    facts, found = site.refresh_facts(dict.fromkeys(names, (fact,))), {}
+    facts, found = runtime.refresh_facts(dict.fromkeys(names, (fact,))), {}
     for name in names:
         try:
             found[name] = facts.get(fact, name)
@@ -63,26 +63,28 @@ def disk_obstacles(needed: Mapping[str, int], free: Mapping[str, int]) -> Iterat
         )
 
 
-def _differences_from_inventory(site: Site) -> list[str]:
+def _differences_from_inventory(runtime: Runtime) -> list[str]:
     """Return what `plan` reports. As in `apply-all`, a probe is a condition to wait for."""
-    for _ in site.poll(PROBE_TIMEOUT):
-        report = Run(site.context, site.hosts, site.controller).plan(all_steps(site.context.capabilities))
+    for _ in runtime.poll(PROBE_TIMEOUT):
+        report = Run(runtime.context, runtime.hosts, runtime.controller).plan(
+            all_steps(runtime.context.capabilities)
+        )
         differing = [each for each in report.outcomes if each.status is not Status.OK]
         if not differing or not all(each.resource.startswith("probe:") for each in differing):
             break
     return [f"{each.place}: {each.resource}" for each in differing]
 
 
-def _cluster_obstacles(site: Site, primary: str) -> Iterator[Obstacle]:
-    if differing := _differences_from_inventory(site):
+def _cluster_obstacles(runtime: Runtime, primary: str) -> Iterator[Obstacle]:
+    if differing := _differences_from_inventory(runtime):
         yield Obstacle(
             "drift", "the cluster is unhealthy or differs from the inventory", "run kbpg apply-all", differing
         )
     if behind := [
-        each.describe() for each in list_switchover_candidates(site, primary) if each.state != "streaming"
+        each.describe() for each in list_switchover_candidates(runtime, primary) if each.state != "streaming"
     ]:
         yield Obstacle("replicas", "replicas are not streaming", "run kbpg diagnose", behind)
-    if kept := list_pre_restore_data(site) or pending_restore(site):
+    if kept := list_pre_restore_data(runtime) or pending_restore(runtime):
         hosts = list(kept) if isinstance(kept, dict) else [kept.to]
         yield Obstacle(
             "restore-data",
@@ -90,24 +92,24 @@ def _cluster_obstacles(site: Site, primary: str) -> Iterator[Obstacle]:
             "run kbpg restore discard",
             hosts,
         )
-    if importing := find_import(site.context, read_state_files(site)):
+    if importing := find_import(runtime.context, read_state_files(runtime)):
         yield Obstacle(
             "import",
             "an import is in progress",
             "run kbpg import cutover or kbpg import abort",
             [importing.source_name],
         )
-    space = read_disk_space(site)
+    space = read_disk_space(runtime)
     clone = disk_space_for_clone(space[primary][0])
     needed = {name: max(CONVERSION_SPACE, clone - size) for name, (size, _) in space.items()}
-    if not site.context.inventory.has_failover:  # pg_upgrade copies the data
+    if not runtime.context.inventory.has_failover:  # pg_upgrade copies the data
         needed[primary] = clone + CONVERSION_SPACE
     yield from disk_obstacles(needed, {name: free for name, (_, free) in space.items()})
 
 
-def _image_obstacles(site: Site, primary: str, image: str, files: Iterable[str]) -> Iterator[Obstacle]:
-    config = ConfigFact(site.context.inventory.ports.patroni)
-    libraries = preloaded_libraries(site.refresh_facts({primary: (config,)}).get(config, primary))
+def _image_obstacles(runtime: Runtime, primary: str, image: str, files: Iterable[str]) -> Iterator[Obstacle]:
+    config = ConfigFact(runtime.context.inventory.ports.patroni)
+    libraries = preloaded_libraries(runtime.refresh_facts({primary: (config,)}).get(config, primary))
     if missing := [name for name in libraries if "/" not in name and f"{name}.so" not in files]:
         yield Obstacle(
             "library-missing",
@@ -116,7 +118,7 @@ def _image_obstacles(site: Site, primary: str, image: str, files: Iterable[str])
             missing,
         )
     try:
-        require_same_collations(site, primary, image)
+        require_same_collations(runtime, primary, image)
     except Refused as error:
         fix = (
             "first update the current version's image to the same libraries (kbpg images update), or use "
@@ -127,10 +129,12 @@ def _image_obstacles(site: Site, primary: str, image: str, files: Iterable[str])
         )
 
 
-def minor_release_obstacles(site: Site, primary: str, builder: Writer, image: str) -> Iterator[Obstacle]:
+def minor_release_obstacles(
+    runtime: Runtime, primary: str, builder: Writer, image: str
+) -> Iterator[Obstacle]:
     """Minor releases such as 17.12 give every column a `pg_attver`, which earlier ones such as 18.6 reject."""
-    fact = RowsFact(site.context.superuser_login(), "column versions", _COLUMN_VERSIONS_QUERY)
-    if not site.refresh_facts({primary: (fact,)}).get(fact, primary):
+    fact = RowsFact(runtime.context.superuser_login(), "column versions", _COLUMN_VERSIONS_QUERY)
+    if not runtime.refresh_facts({primary: (fact,)}).get(fact, primary):
         return
     in_image = ["docker", "run", "--pull", "never", *ONE_OFF_OPTIONS, image]
     if builder.run([*in_image, "sh", "-c", _COUNT_COLUMN_VERSION_FUNCTIONS]).stdout.strip() == "0":
@@ -141,7 +145,7 @@ def minor_release_obstacles(site: Site, primary: str, builder: Writer, image: st
         )
 
 
-def standby_obstacles(standby: Site) -> Iterator[Obstacle]:
+def standby_obstacles(standby: Runtime) -> Iterator[Obstacle]:
     if differing := _differences_from_inventory(standby):
         problem = "the standby site is unhealthy or differs from its inventory"
         command = format_kbpg_command(standby.context.inventory.path, "apply-all")
@@ -155,16 +159,16 @@ def protection_notes(inventory: Inventory, state: Upgrade) -> Iterator[Obstacle]
         yield Obstacle("protection-missing", problem, fix, gaps, blocking=False)
 
 
-def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool) -> list[Obstacle]:
+def upgrade_obstacles(runtime: Runtime, new: Runtime, builder: Writer, *, in_place: bool) -> list[Obstacle]:
     """Return the obstacles, the blocking ones first. `builder` has the image of `new`. Raises `KbpgError`."""
-    inventory, primary = site.context.inventory, find_primary(site)
+    inventory, primary = runtime.context.inventory, find_primary(runtime)
     image, major = patroni_image(new.context).name, new.context.inventory.versions.postgresql
     files = list_extension_files(builder, image)
     try:
         found = [
-            *_cluster_obstacles(site, primary),
-            *minor_release_obstacles(site, primary, builder, image),
-            *_image_obstacles(site.for_place(builder.name), primary, image, files),
+            *_cluster_obstacles(runtime, primary),
+            *minor_release_obstacles(runtime, primary, builder, image),
+            *_image_obstacles(runtime.for_place(builder.name), primary, image, files),
         ]
     except NotKnown as error:
         raise HostError(primary, error.reason, hint="kbpg diagnose") from error
@@ -179,10 +183,10 @@ def upgrade_obstacles(site: Site, new: Site, builder: Writer, *, in_place: bool)
             )
         )
     request = messages.CheckUpgrade(
-        server=local_server(site.context),
+        server=local_server(runtime.context),
         mode=IN_PLACE if in_place else LIVE,
         hosts=len(inventory.db) + bool(inventory.site),
         image=messages.Image(major, sorted(files)),
     )
-    found += call_agent(site.hosts[primary], request)
+    found += call_agent(runtime.hosts[primary], request)
     return sorted(found, key=lambda each: not each.blocking)

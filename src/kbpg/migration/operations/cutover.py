@@ -15,7 +15,7 @@ from kbpg.cluster.switchover import (
     wake_patroni_while_paused,
 )
 from kbpg.engine.context import Context
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import HostError, KbpgError, Refused
 from kbpg.hosts.host import Output
@@ -122,7 +122,7 @@ def upgrade_in_place(sides: Sides) -> Waits:
     settings = old.refresh_facts({primary: (config,)}).get(config, primary)
     proxies, waits = sides.with_all_proxies(sides.state.old.major), Waits()
     with _settled_afterwards(sides, sides.state.with_host(primary, major)):
-        new = sides.site(major)
+        new = sides.runtime(major)
         convert = nodes.prepare_conversion(old, new, primary, settings, replica=False)
         patroni_pause.pause(old)
         checkpoint(old, primary)
@@ -144,7 +144,7 @@ def _settle_in_place(sides: Sides) -> None:
     (name,) = state.new.hosts
     if name not in sides.hosts or sides.hosts[name].connection_error():
         raise _unknown_outcome(name, state.new.major)
-    new = sides.site(state.new.major)
+    new = sides.runtime(state.new.major)
     if nodes.end_conversion(new, name) == state.new.major:
         nodes.claim_host(new, name)
         programs = f"/usr/lib/postgresql/{state.new.major}"
@@ -180,7 +180,7 @@ def resume_old_cluster(sides: Sides) -> None:
     require_writes_through_proxies(old)
 
 
-def _promote_most_advanced(old: Site) -> None:
+def _promote_most_advanced(old: Runtime) -> None:
     """Patroni promotes no replica that is alone, or whose last leader responds as the new cluster's primary."""
     names, node = old.context.topology.promotable, NodeFact(old.context.inventory.ports.patroni)
     is_alone = len(names) == 1
@@ -237,16 +237,16 @@ def settle(sides: Sides) -> None:
             raise _unknown_outcome(", ".join(target.hosts), target.major)
         serving = target.major if opened else serving
         sides.call(serving, OpenCluster(sides.server))
-    route_to(sides, serving, await_primary(sides.site(serving)))
+    route_to(sides, serving, await_primary(sides.runtime(serving)))
     sides.begin(UpgradePhase.SERVE, replace(sides.state, serving=serving))
 
 
 def unfinished(context: Context, options: Options) -> UnfinishedWork:
     def settle_interrupted_cutover(opening: OpeningSession) -> None:
-        site = opening.make_site()
-        state = find_upgrade(context, read_state_files(site))
+        runtime = opening.make_runtime()
+        state = find_upgrade(context, read_state_files(runtime))
         if state and state.role != STANDBY and state.phase == CUTTING_OVER and not options.forced_undo:
-            sides = Sides(site, state)
+            sides = Sides(runtime, state)
             settle(sides)
             opening.say(f"resolved an interrupted cutover: PostgreSQL {sides.state.serving} serves clients")
             if state.role:

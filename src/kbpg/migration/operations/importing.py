@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 
 from kbpg.agent.protocol import Reply
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, Refused
 from kbpg.migration.agent import IMPORT, messages
 from kbpg.migration.agent.messages import Obstacle
@@ -47,21 +47,21 @@ class Source:
 
 
 def check_import(
-    site: Site, source: Source, database: str, *, offline: bool, keep_roles: bool
+    runtime: Runtime, source: Source, database: str, *, offline: bool, keep_roles: bool
 ) -> tuple[Import, list[Obstacle]]:
     """Return the first state of an import, and the obstacles with the blocking ones first. Raises `KbpgError`."""
-    primary = site.hosts[find_primary(site)]
+    primary = runtime.hosts[find_primary(runtime)]
     request = messages.CheckImport(
         source=source.parameters,
         files=source.files,
-        target=agent.local_server(site.context),
+        target=agent.local_server(runtime.context),
         into=database,
         mode=OFFLINE if offline else FOLLOWING_MODE,
         keep_roles=keep_roles,
-        image_files=sorted(list_extension_files(primary, patroni_image(site.context).name)),
+        image_files=sorted(list_extension_files(primary, patroni_image(runtime.context).name)),
     )
     found = agent.call_agent(primary, request)
-    free = {name: space for name, (_, space) in read_disk_space(site).items()}
+    free = {name: space for name, (_, space) in read_disk_space(runtime).items()}
     obstacles = [
         *found.obstacles,
         *disk_obstacles(dict.fromkeys(free, disk_space_for_clone(found.size)), free),
@@ -84,34 +84,34 @@ class Importer(MigrationProgress[Import]):
     """An import in progress. Each method can be repeated after an interruption, and raises `KbpgError`."""
 
     def __init__(
-        self, site: Site, state: Import, *, source_gone: bool = False, skip_checksums: bool = False
+        self, runtime: Runtime, state: Import, *, source_gone: bool = False, skip_checksums: bool = False
     ) -> None:
-        super().__init__(site, IMPORT_STATE, state)
+        super().__init__(runtime, IMPORT_STATE, state)
         self._source_gone, self._skip_checksums = source_gone, skip_checksums
         self.tables: int | None = None
         """How many tables this command has found equal."""
-        self._hosts = [site.hosts[name] for name in site.context.db_names if name in site.hosts]
+        self._hosts = [runtime.hosts[name] for name in runtime.context.db_names if name in runtime.hosts]
 
     @property
     def _link(self) -> messages.ImportLink:
         state = self.state
         return messages.ImportLink(
             source=state.source,
-            target=agent.local_server(self._site.context),
+            target=agent.local_server(self._runtime.context),
             into=state.database,
             slot="" if state.offline else f"{IMPORT}_{state.stamp}",
             keep_roles=state.keep_roles,
         )
 
     def _call(self, request: messages.MigrationRequest[Reply]) -> Reply:
-        primary = self._site.hosts[await_primary(self._site)]
+        primary = self._runtime.hosts[await_primary(self._runtime)]
         return agent.call_agent(primary, request)
 
     def store_credentials(self, source: Source) -> None:
         """Give every db host the source's password, because any of them may become the primary."""
         self.begin(ImportPhase.STORE_CREDENTIALS, self.state)
         for key, content in source.files.items():
-            agent.write_private_file(self._site.context, self._hosts, FILES[key], content)
+            agent.write_private_file(self._runtime.context, self._hosts, FILES[key], content)
 
     def copy(self, jobs: int, progress: Callable[[str], None]) -> float:
         """Return how many seconds it took."""
@@ -119,13 +119,13 @@ class Importer(MigrationProgress[Import]):
             return 0.0
         self.begin(ImportPhase.COPY)
         started = time.monotonic()
-        site, fact = self._site, ImportProgressFact(self._site.context.superuser_login())
-        primary = await_primary(site)
+        runtime, fact = self._runtime, ImportProgressFact(self._runtime.context.superuser_login())
+        primary = await_primary(runtime)
         pool = ThreadPoolExecutor(1)
         job = pool.submit(self._call, messages.CopyDatabase(self._link, jobs, self._skip_checksums))
         pool.shutdown(wait=False)
         while wait([job], PROGRESS_INTERVAL).not_done:
-            progress(describe_import(self.state, site.read(fact, primary)))
+            progress(describe_import(self.state, runtime.read(fact, primary)))
         try:
             job.result()
         except AgentFailed as error:
@@ -146,7 +146,7 @@ class Importer(MigrationProgress[Import]):
 
     def verify(self) -> None:
         self.begin(ImportPhase.VERIFY)
-        primary = self._site.hosts[await_primary(self._site)]
+        primary = self._runtime.hosts[await_primary(self._runtime)]
         request = messages.VerifyImport(self._link, self._skip_checksums)
         found = agent.call_with_progress(primary, request, self.say)
         agent.report_verification(found, self.say)
@@ -177,7 +177,7 @@ class Importer(MigrationProgress[Import]):
             self.begin(ImportPhase.REPLACE_TARGET)
         self._call(messages.ReplaceTarget(self._link))
         self.begin(ImportPhase.GRANT)
-        apply_stages(self._site, 5)
+        apply_stages(self._runtime, 5)
         seconds = time.monotonic() - started
         self._clean_up(reopen=False)
         return seconds
@@ -206,12 +206,12 @@ class Importer(MigrationProgress[Import]):
                 self.say(
                     f"warning: the source may still have slot {IMPORT}_{self.state.stamp} and publication {IMPORT}"
                 )
-        missing = [name for name in self._site.context.db_names if name not in self._site.hosts]
+        missing = [name for name in self._runtime.context.db_names if name not in self._runtime.hosts]
         if missing:
             raise Refused(
                 f"{', '.join(missing)} still has the source's password",
                 hint="run the same command again once it is back",
             )
         self.begin(ImportPhase.REMOVE_CREDENTIALS)
-        agent.remove_private_files(self._site.context, self._hosts, *FILES.values())
+        agent.remove_private_files(self._runtime.context, self._hosts, *FILES.values())
         self.remove_state()

@@ -8,7 +8,7 @@ from typing import Any
 
 from kbpg.cluster.patroni_change import patch_dynamic_config, require_quorum
 from kbpg.engine.context import Context
-from kbpg.engine.model import CONTROLLER, Placed, Site, Stage, Step
+from kbpg.engine.model import CONTROLLER, Placed, Runtime, Stage, Step
 from kbpg.errors import HostError, Refused
 from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script
@@ -74,10 +74,12 @@ def _with_conversion_lock(context: Context, *argv: str) -> list[str]:
     return ["flock", host_paths(context).data_mount, *argv]
 
 
-def install_image(site: Site, hosts: Sequence[str]) -> None:
+def install_image(runtime: Runtime, hosts: Sequence[str]) -> None:
     """Give these hosts the image of this site's version. It is built if none of them has it."""
-    images = Images(PATRONI, [patroni_image(site.context)], hosts)
-    apply_step(site, Step(2, "patroni", "", lambda context: [Stage("image", (Placed(CONTROLLER, images),))]))
+    images = Images(PATRONI, [patroni_image(runtime.context)], hosts)
+    apply_step(
+        runtime, Step(2, "patroni", "", lambda context: [Stage("image", (Placed(CONTROLLER, images),))])
+    )
 
 
 def stop_backup_agent(host: Writer) -> None:
@@ -94,7 +96,7 @@ def new_dynamic_config(config: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def prepare_conversion(
-    old: Site, new: Site, name: str, config: Mapping[str, Any], *, replica: bool
+    old: Runtime, new: Runtime, name: str, config: Mapping[str, Any], *, replica: bool
 ) -> Callable[[], str]:
     """Do all that is possible while the node is running, and return the function that converts it.
 
@@ -151,9 +153,9 @@ def prepare_conversion(
     return run
 
 
-def end_conversion(site: Site, name: str) -> int:
+def end_conversion(runtime: Runtime, name: str) -> int:
     """Leave a usable data directory after a conversion, complete or not. Return its major version, or 0."""
-    host, context = site.hosts[name], site.context
+    host, context = runtime.hosts[name], runtime.context
     paths = host_paths(context)
     host.run(
         _with_conversion_lock(context, "docker", "rm", "--force", "--volumes", CONVERTER),
@@ -173,87 +175,87 @@ _PUT_BACK_PREVIOUS = '{ [ ! -e "$1" ] || mv -T "$1" "$2"; } && mv -T "$1.previou
 _SET_ASIDE = '[ ! -e "$1" ] || { mv -T "$1" "$2" && sync "${1%/*}"; }'
 
 
-def return_to_previous_data(site: Site, name: str, stamp: str) -> None:
+def return_to_previous_data(runtime: Runtime, name: str, stamp: str) -> None:
     """Start the only db host on its data from before the upgrade, and keep the converted data. Safe to repeat."""
-    host, pgdata = site.hosts[name], host_paths(site.context).pgdata
+    host, pgdata = runtime.hosts[name], host_paths(runtime.context).pgdata
     if host.run(["test", "-e", f"{pgdata}.previous"], check=False).ok:
         stop_backup_agent(host)
-        with remove_container_keeping_log(site.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
-            claim_host(site, name)
+        with remove_container_keeping_log(runtime.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
+            claim_host(runtime, name)
             host.run(["sh", "-c", _PUT_BACK_PREVIOUS, "put-back", pgdata, f"{pgdata}.undone-{stamp}"])
-        site.say(f"{name}: the converted data is kept in {pgdata}.undone-{stamp}")
-    apply_stages(site, 2, ("image", "files", s02_patroni.NODES), [name])
+        runtime.say(f"{name}: the converted data is kept in {pgdata}.undone-{stamp}")
+    apply_stages(runtime, 2, ("image", "files", s02_patroni.NODES), [name])
 
 
-def remove_previous_data(site: Site, name: str) -> None:
-    site.hosts[name].run(
-        ["rm", "-rf", f"{host_paths(site.context).pgdata}.previous"], timeout=REMOVAL_TIMEOUT
+def remove_previous_data(runtime: Runtime, name: str) -> None:
+    runtime.hosts[name].run(
+        ["rm", "-rf", f"{host_paths(runtime.context).pgdata}.previous"], timeout=REMOVAL_TIMEOUT
     )
 
 
-def start_node(site: Site, name: str) -> None:
+def start_node(runtime: Runtime, name: str) -> None:
     """Give the host this cluster's files and containers, and wait until it is the primary or streams from it."""
     titles = ("image", "files", s02_patroni.NODES, s02_patroni.CLUSTER_HEALTHY, "identity")
-    apply_stages(site, 2, titles, [name])
-    if site.context.inventory.backup:
-        apply_stages(site, 7, ["db hosts"], [name])
+    apply_stages(runtime, 2, titles, [name])
+    if runtime.context.inventory.backup:
+        apply_stages(runtime, 7, ["db hosts"], [name])
 
 
-def claim_host(site: Site, name: str) -> None:
+def claim_host(runtime: Runtime, name: str) -> None:
     """Record that the host's data belongs to this cluster; step 02 adds the system identifier."""
-    path = ownership_record_path(site.context.inventory.cluster.base_dir)
-    site.hosts[name].write(path, claim_record(site.context), owner="0:0", mode=0o600)
+    path = ownership_record_path(runtime.context.inventory.cluster.base_dir)
+    runtime.hosts[name].write(path, claim_record(runtime.context), owner="0:0", mode=0o600)
 
 
-def allow_single_node(site: Site, name: str) -> None:
+def allow_single_node(runtime: Runtime, name: str) -> None:
     """Turn strict synchronous replication off before a cluster loses its last replica; step 02 turns it on again."""
-    if site.context.sibling and site.context.declared.cluster.synchronous == "strict":
-        patch_dynamic_config(site, name, {"synchronous_mode_strict": False})
+    if runtime.context.sibling and runtime.context.declared.cluster.synchronous == "strict":
+        patch_dynamic_config(runtime, name, {"synchronous_mode_strict": False})
 
 
-def require_quorum_without(site: Site, name: str) -> None:
+def require_quorum_without(runtime: Runtime, name: str) -> None:
     """Raise `Refused` if stopping Patroni on this host would cost the quorum, and so stop the primary."""
-    primary = await_primary(site)
-    if site.context.inventory.topology.is_replica_only(name):
+    primary = await_primary(runtime)
+    if runtime.context.inventory.topology.is_replica_only(name):
         return
-    for _ in site.poll(20.0):
-        status = require_quorum(site).responding_members.get(primary)
-        if status and status.keeps_quorum_without(member_addresses(site.context)[name]):
+    for _ in runtime.poll(20.0):
+        status = require_quorum(runtime).responding_members.get(primary)
+        if status and status.keeps_quorum_without(member_addresses(runtime.context)[name]):
             return
     raise Refused(f"the quorum would be lost without {name}", hint="bring the other db hosts back first")
 
 
-def empty_host(site: Site, name: str, stamp: str, *, keep_data: bool = False) -> None:
+def empty_host(runtime: Runtime, name: str, stamp: str, *, keep_data: bool = False) -> None:
     """Stop the host's node, remove its data, and claim it for this cluster. Safe to repeat."""
-    host, paths = site.hosts[name], host_paths(site.context)
+    host, paths = runtime.hosts[name], host_paths(runtime.context)
     stop_backup_agent(host)
-    with remove_container_keeping_log(site.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
+    with remove_container_keeping_log(runtime.for_place(name), PATRONI, PATRONI_STOP_TIMEOUT):
         aside = f"{paths.pgdata}.{'undone' if keep_data else 'moved'}-{stamp}"
         host.run(["sh", "-c", _SET_ASIDE, "set-aside", paths.pgdata, aside])
         if keep_data:
-            site.say(f"{name}: its data is kept in {aside}")
+            runtime.say(f"{name}: its data is kept in {aside}")
         # Data from before a restore, and the backup agent's state, belong to the version that is left
         stale = 'rm -rf "$1".moved-* "$1".before-* "$1".replica-* "$2"/state/*.json'
         host.run(
             ["sh", "-c", stale, "remove", paths.pgdata, paths.backup_config_dir], timeout=REMOVAL_TIMEOUT
         )
-    claim_host(site, name)
+    claim_host(runtime, name)
 
 
 def move_host(sides: Sides, name: str, major: int, *, keep_data: bool = False) -> None:
     """Replace the host's data with a clone of the cluster of this version. Safe to repeat. Raises `KbpgError`."""
     if name not in sides.hosts:
         raise HostError(name, "is unreachable", hint="bring it back, and run the same command again")
-    site = sides.site(major)
-    install_image(site, [name, *site.context.db_names])
-    found = end_conversion(site, name)
-    if found != major and (found or name not in site.context.db_names):
-        await_primary(site)
+    runtime = sides.runtime(major)
+    install_image(runtime, [name, *runtime.context.db_names])
+    found = end_conversion(runtime, name)
+    if found != major and (found or name not in runtime.context.db_names):
+        await_primary(runtime)
         require_quorum_without(sides.serving, name)
         sides.begin(UpgradePhase.REMOVE_DATA, host=name, major=major)
-        empty_host(site, name, sides.state.stamp, keep_data=keep_data)
+        empty_host(runtime, name, sides.state.stamp, keep_data=keep_data)
         sides.begin(UpgradePhase.CLONE)
-    if name not in site.context.db_names:
+    if name not in runtime.context.db_names:
         sides.record(sides.state.with_host(name, major))
     sides.update_subscriptions()
-    start_node(sides.site(major), name)
+    start_node(sides.runtime(major), name)

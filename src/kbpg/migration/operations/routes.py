@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from kbpg.cluster.switchover import ProxyWriteProbe
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged
 from kbpg.hosts.host import BackgroundProcess
 from kbpg.local import detached_script, load_host_script, parallel_map
@@ -25,7 +25,7 @@ def _route_commands(sides: Sides, major: int, primary: str, proxy: str) -> str:
     others = [host.name for host in sides.inventory.db if host.name not in sides.state.side(major).hosts]
     other_replicas = others
     if sides.standby and not sides.inventory.is_proxy(proxy):
-        other_replicas = sides.standby.site.context.db_names if major == sides.state.new.major else []
+        other_replicas = sides.standby.runtime.context.db_names if major == sides.state.new.major else []
     servers = [*(f"primary/{name}" for name in others), *(f"replicas/{name}" for name in other_replicas)]
     commands = [f"set map /etc/haproxy/{ROUTING_MAP} {routing_map_entry(major)}"]
     for server in servers:
@@ -33,30 +33,30 @@ def _route_commands(sides: Sides, major: int, primary: str, proxy: str) -> str:
     return ";".join(commands + [f"set server primary/{primary} health up"] * bool(primary))
 
 
-def _map_path(site: Site) -> str:
-    return f"{host_paths(site.context).haproxy_dir}/{ROUTING_MAP}"
+def _map_path(runtime: Runtime) -> str:
+    return f"{host_paths(runtime.context).haproxy_dir}/{ROUTING_MAP}"
 
 
-def _connected_proxies(site: Site) -> list[str]:
-    return [name for name in site.context.proxy_names if name in site.hosts]
+def _connected_proxies(runtime: Runtime) -> list[str]:
+    return [name for name in runtime.context.proxy_names if name in runtime.hosts]
 
 
 def route_to(sides: Sides, major: int, primary: str = "") -> None:
     """Route every reachable proxy to the cluster of this version. Raises `HostError` only if that works on none."""
-    site, entry = sides.with_all_proxies(major), f"{routing_map_entry(major)}\n".encode()
+    runtime, entry = sides.with_all_proxies(major), f"{routing_map_entry(major)}\n".encode()
     script = 'echo "$0" | socat -t 2 - /run/haproxy/admin.sock'
 
     def route(name: str) -> HostError | None:
         commands = _route_commands(sides, major, primary, name)
         try:
-            site.hosts[name].write(_map_path(site), entry, owner=OWNER, mode=HAPROXY_CONFIG_MODE)
-            site.hosts[name].run(["docker", "exec", HAPROXY, "sh", "-c", script, commands])
+            runtime.hosts[name].write(_map_path(runtime), entry, owner=OWNER, mode=HAPROXY_CONFIG_MODE)
+            runtime.hosts[name].run(["docker", "exec", HAPROXY, "sh", "-c", script, commands])
         except HostError as error:
-            site.say(f"{error.message}; once it is back, run kbpg step 03")
+            runtime.say(f"{error.message}; once it is back, run kbpg step 03")
             return error
         return None
 
-    errors = parallel_map(route, _connected_proxies(site))
+    errors = parallel_map(route, _connected_proxies(runtime))
     if errors and all(errors):
         raise next(filter(None, errors))
 
@@ -64,14 +64,14 @@ def route_to(sides: Sides, major: int, primary: str = "") -> None:
 @contextmanager
 def armed_routes(sides: Sides, major: int, primary: str) -> Iterator[list[BackgroundProcess]]:
     """Yield a process on each reachable proxy that routes it to this cluster when it is sent a line."""
-    site, entry = sides.with_all_proxies(major), routing_map_entry(major)
+    runtime, entry = sides.with_all_proxies(major), routing_map_entry(major)
     with ExitStack() as stack:
         armed = []
-        for name in _connected_proxies(site):
+        for name in _connected_proxies(runtime):
             commands = _route_commands(sides, major, primary, name)
-            argv = detached_script(_SWITCH_ROUTES, "kbpg-routes", _map_path(site), entry, commands)
+            argv = detached_script(_SWITCH_ROUTES, "kbpg-routes", _map_path(runtime), entry, commands)
             armed.append(
-                site.hosts[name].start_background(
+                runtime.hosts[name].start_background(
                     argv, shown="prepare the routes", marker="kbpg-routes:", timeout=10.0, guarded=True
                 )
             )
@@ -79,10 +79,10 @@ def armed_routes(sides: Sides, major: int, primary: str) -> Iterator[list[Backgr
         yield armed
 
 
-def require_writes_through_proxies(site: Site) -> None:
-    primary = await_primary(site)
-    probe = ProxyWriteProbe(site, primary, lambda name: None)
-    if failing := probe.wait_for_writes(_connected_proxies(site), time.monotonic() + WRITE_TIMEOUT):
+def require_writes_through_proxies(runtime: Runtime) -> None:
+    primary = await_primary(runtime)
+    probe = ProxyWriteProbe(runtime, primary, lambda name: None)
+    if failing := probe.wait_for_writes(_connected_proxies(runtime), time.monotonic() + WRITE_TIMEOUT):
         detail = [f"{name}: {probe.describe_failure(name)}" for name in failing]
         raise NotConverged(
             "writes do not reach the cluster that serves clients", detail=detail, hint="kbpg diagnose"

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from kbpg.cluster.combined_sites import await_replay
 from kbpg.cluster.replicas import MIN_CLONE_RATE
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.inventory.topology import SiteRole
 from kbpg.migration.agent.messages import CleanUp
@@ -57,9 +57,11 @@ def prepare(sides: Sides, standby: Standby) -> None:
     """Before there are two primaries at the source: let the proxies tell them apart, and provide the new image."""
     standby.follow(sides.state)
     state = standby.state or standby.first_state(sides.state)
-    context = standby.site.context
-    apply_stages(replace(standby.site, context=standby_context(context, state)), 3)
-    nodes.install_image(replace(standby.site, context=united_context(context, state.new)), context.db_names)
+    context = standby.runtime.context
+    apply_stages(replace(standby.runtime, context=standby_context(context, state)), 3)
+    nodes.install_image(
+        replace(standby.runtime, context=united_context(context, state.new)), context.db_names
+    )
 
 
 def catch_up(sides: Sides) -> None:
@@ -94,11 +96,11 @@ def confirm_cutover(sides: Sides, standby: Standby) -> None:
         routes.require_writes_through_proxies(sides.with_all_proxies(sides.state.serving))
 
 
-def clean_up_after_promotion(former_source: Site, promoted: Standby) -> None:
+def clean_up_after_promotion(former_source: Runtime, promoted: Standby) -> None:
     """Remove the upgrade from the catalogs, at the site that was promoted before the cutover."""
-    host = promoted.site.hosts[promoted.cluster.await_writable()]
-    agent.call_agent(host, CleanUp(agent.local_server(promoted.site.context)))
-    await_replay(promoted.site, [former_source])
+    host = promoted.runtime.hosts[promoted.cluster.await_writable()]
+    agent.call_agent(host, CleanUp(agent.local_server(promoted.runtime.context)))
+    await_replay(promoted.runtime, [former_source])
 
 
 def end(sides: Sides, standby: Standby) -> None:
@@ -116,19 +118,19 @@ def end(sides: Sides, standby: Standby) -> None:
 
 def _clone(sides: Sides, standby: Standby) -> None:
     """Without its data and its state file, the standby is installed like a new one."""
-    site = standby.site
+    runtime = standby.runtime
     if state := standby.state:
-        site = replace(site, context=united_context(site.context, state.new))
-        settings.inventory_edit(site.context, state.new).write()
-        nodes.install_image(site, site.context.db_names)
+        runtime = replace(runtime, context=united_context(runtime.context, state.new))
+        settings.inventory_edit(runtime.context, state.new).write()
+        nodes.install_image(runtime, runtime.context.db_names)
         _require_data_elsewhere(SiteCluster(sides.united), standby)
-        for name in site.context.db_names:
+        for name in runtime.context.db_names:
             sides.begin(UpgradePhase.EMPTY_STANDBY, host=name, major=state.old.major)
-            nodes.empty_host(site, name, state.stamp)
+            nodes.empty_host(runtime, name, state.stamp)
         standby.remove_state()
     sides.begin(UpgradePhase.CLONE_STANDBY, name=standby.cluster.name, major=sides.state.new.major)
     for step in (1, 3, 2, 7, 8):
-        apply_stages(site, step)
+        apply_stages(runtime, step)
 
 
 def _require_data_elsewhere(source: SiteCluster, standby: Standby) -> None:
@@ -139,8 +141,8 @@ def _require_data_elsewhere(source: SiteCluster, standby: Standby) -> None:
 
 
 def _remove_traces(standby: Standby) -> None:
-    site = standby.site
+    runtime = standby.runtime
     if standby.state:
-        site = replace(site, context=united_context(site.context, standby.state.old))
+        runtime = replace(runtime, context=united_context(runtime.context, standby.state.old))
         standby.remove_state()
-    apply_stages(site, 3)
+    apply_stages(runtime, 3)

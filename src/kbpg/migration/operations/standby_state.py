@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.migration.operations.settings import new_side, present_side
 from kbpg.migration.services.state import (
     AWAITING_STANDBY,
@@ -21,19 +21,21 @@ from kbpg.sites.operations.cluster import SiteCluster
 
 
 class Standby:
-    """`site` has the hosts that are reachable, if any. `state` is None unless one of them has a state file."""
+    """`runtime` has the hosts that are reachable, if any. `state` is None unless one of them has a state file."""
 
-    def __init__(self, site: Site) -> None:
-        self.site, self.cluster = site, SiteCluster(site)
-        self.state = find_upgrade(site.context, read_state_files(site))
+    def __init__(self, runtime: Runtime) -> None:
+        self.runtime, self.cluster = runtime, SiteCluster(runtime)
+        self.state = find_upgrade(runtime.context, read_state_files(runtime))
 
     @property
     def unreachable(self) -> list[str]:
-        return [host.name for host in self.site.context.inventory.hosts if host.name not in self.site.hosts]
+        return [
+            host.name for host in self.runtime.context.inventory.hosts if host.name not in self.runtime.hosts
+        ]
 
     def first_state(self, source: Upgrade) -> Upgrade:
         """Raises `Refused` if this site's settings cannot be derived for the new version."""
-        old = replace(present_side(self.site.context), hosts=())
+        old = replace(present_side(self.runtime.context), hosts=())
         new = new_side(old, source.new.major, source.stamp)
         return Upgrade(source.stamp, source.in_place, old, new, old.major, size=source.size, role=STANDBY)
 
@@ -46,10 +48,10 @@ class Standby:
             phase = FINISHING if source.serving == source.new.major else UNDOING
         desired = replace(self.state or self.first_state(source), phase=phase, serving=source.serving)
         if desired != self.state:
-            progress = MigrationProgress(self.site, UPGRADE_STATE, desired)
+            progress = MigrationProgress(self.runtime, UPGRADE_STATE, desired)
             progress.record()
             self.state = progress.state
 
     def remove_state(self) -> None:
-        UPGRADE_STATE.clear(self.site, self.site.context.db_names)
+        UPGRADE_STATE.clear(self.runtime, self.runtime.context.db_names)
         self.state = None

@@ -17,7 +17,7 @@ from kbpg.cdc.services.slots import NOT_CREATED_YET, PermanentSlot
 from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import is_standby_leader
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused, UsageError
 from kbpg.migration.agent import UPGRADE
 from kbpg.migration.agent.messages import (
@@ -56,73 +56,73 @@ from kbpg.services.sql_facts import RowsFact
 REPLAY_TIMEOUT = 600.0
 
 
-def plan_upgrade(site: Site, standby: Standby | None, major: int, *, in_place: bool) -> Upgrade:
+def plan_upgrade(runtime: Runtime, standby: Standby | None, major: int, *, in_place: bool) -> Upgrade:
     """Return the first state of an upgrade to this version. Raises `UsageError`, `Refused`."""
-    old = present_side(site.context)
+    old = present_side(runtime.context)
     if major <= old.major:
         raise UsageError(f"--to: expected a version after {old.major}, which the inventory has, got {major}")
-    if in_place or not site.context.inventory.has_failover:
-        _require_one_site_of_voters(site)
-    if not in_place and not site.context.inventory.has_failover:
+    if in_place or not runtime.context.inventory.has_failover:
+        _require_one_site_of_voters(runtime)
+    if not in_place and not runtime.context.inventory.has_failover:
         raise Refused(
             "a live upgrade needs a replica that can become the primary, but there is only one voter",
             hint="add --in-place",
         )
     stamp = f"{datetime.now(UTC):%Y%m%d%H%M%S}"
     new = new_side(old, major, stamp)
-    size = read_data_size(site, find_primary(site))
+    size = read_data_size(runtime, find_primary(runtime))
     state = Upgrade(stamp, in_place, old, new, old.major, size=size, role=SOURCE if standby else None)
-    _require_valid_settings(site, new)
+    _require_valid_settings(runtime, new)
     if standby:
-        _require_valid_settings(standby.site, standby.first_state(state).new)
+        _require_valid_settings(standby.runtime, standby.first_state(state).new)
     return state
 
 
-def _require_one_site_of_voters(site: Site) -> None:
-    if site.context.inventory.site:
+def _require_one_site_of_voters(runtime: Runtime) -> None:
+    if runtime.context.inventory.site:
         raise Refused(
             "cannot upgrade in place with a second site, and a live upgrade needs three voters at the source",
             hint="remove the standby (docs/sites.md#remove-the-standby), and add it again afterwards",
         )
-    site.context.topology.require_only_voters("upgrade in place")
+    runtime.context.topology.require_only_voters("upgrade in place")
 
 
-def _require_valid_settings(site: Site, new: Side) -> None:
-    store_operations(site).require_namespace_access(str(new.namespace))
-    settings.inventory_edit(site.context, new)
+def _require_valid_settings(runtime: Runtime, new: Side) -> None:
+    store_operations(runtime).require_namespace_access(str(new.namespace))
+    settings.inventory_edit(runtime.context, new)
 
 
-def choose_first_host(site: Site, *, in_place: bool) -> str:
+def choose_first_host(runtime: Runtime, *, in_place: bool) -> str:
     """Return the host whose data is converted. Commits would wait for a replica that is the only synchronous one."""
-    primary = find_primary(site)
+    primary = find_primary(runtime)
     if in_place:
         return primary
     return min(
-        list_switchover_candidates(site, primary), key=lambda each: (each.sync == "sync", each.name)
+        list_switchover_candidates(runtime, primary), key=lambda each: (each.sync == "sync", each.name)
     ).name
 
 
 # --- Start ---
 
 
-def _create_slot(site: Site, database: str, name: str) -> None:
+def _create_slot(runtime: Runtime, database: str, name: str) -> None:
     slot = PermanentSlot(name, database, "pgoutput", None)
-    register_slot(site, read_slots(site), slot, NOT_CREATED_YET)
-    create_slot(site, slot)
+    register_slot(runtime, read_slots(runtime), slot, NOT_CREATED_YET)
+    create_slot(runtime, slot)
 
 
 def _create_slots(sides: Sides, major: int) -> None:
     for database, name in sides.state.slots(major).items():
-        _create_slot(sides.site(major), database, name)
+        _create_slot(sides.runtime(major), database, name)
 
 
-def _await_replay(site: Site, replica: str) -> None:
+def _await_replay(runtime: Runtime, replica: str) -> None:
     """Wait until the replica has everything that was committed before the slots were created."""
-    primary, login = find_primary(site), site.context.superuser_login()
+    primary, login = find_primary(runtime), runtime.context.superuser_login()
     written = RowsFact(login, "flushed", "select (pg_current_wal_flush_lsn() - '0/0')::bigint", live=True)
     replayed = RowsFact(login, "replayed", "select (pg_last_wal_replay_lsn() - '0/0')::bigint", live=True)
-    position = site.read(written, primary)
-    if not position or not site.wait_for(
+    position = runtime.read(written, primary)
+    if not position or not runtime.wait_for(
         replayed, replica, REPLAY_TIMEOUT, lambda rows: (rows[0][0] or 0) >= position[0][0]
     ):
         raise NotConverged(f"timed out waiting for {replica} to catch up", hint="kbpg status")
@@ -140,16 +140,16 @@ def _build_follower(sides: Sides, first: str) -> None:
     sides.record(databases=tuple(sides.call(old, Publish(sides.server))))
     sides.begin(UpgradePhase.CREATE_SLOTS)
     _create_slots(sides, old)
-    site, config = sides.serving, ConfigFact(sides.serving.context.inventory.ports.patroni)
-    settings = site.refresh_facts({first: (config,)}).get(config, first)
-    _await_replay(site, first)
-    nodes.require_quorum_without(site, first)
-    if find_primary(site) == first:
+    runtime, config = sides.serving, ConfigFact(sides.serving.context.inventory.ports.patroni)
+    settings = runtime.refresh_facts({first: (config,)}).get(config, first)
+    _await_replay(runtime, first)
+    nodes.require_quorum_without(runtime, first)
+    if find_primary(runtime) == first:
         raise Refused(f"{first} has become the primary", hint="run the same command again")
     sides.record(sides.state.with_host(first, new))
     _update_monitoring(sides)
     sides.begin(UpgradePhase.CONVERT_REPLICA, host=first)
-    position = nodes.prepare_conversion(site, sides.other, first, settings, replica=True)()
+    position = nodes.prepare_conversion(runtime, sides.other, first, settings, replica=True)()
     nodes.end_conversion(sides.other, first)
     nodes.start_node(sides.other, first)
     sides.begin(UpgradePhase.SUBSCRIBE)
@@ -167,7 +167,7 @@ def _add_hosts_to_new_cluster(sides: Sides, *, leave: int) -> None:
     for name in state.new.hosts[1:]:  # its clone may have been interrupted
         nodes.move_host(sides, name, state.new.major)
     while len(sides.state.old.voters(sides.inventory)) > leave:
-        old = sides.site(state.old.major)
+        old = sides.runtime(state.old.major)
         voters = old.context.topology.voters
         kept = voters[-1] if state.in_place else await_primary(old)
         if len(voters) == 2:
@@ -197,19 +197,19 @@ def start(sides: Sides, first: str) -> Waits:
     """Create the new cluster. In place, this includes the cutover. Raises `KbpgError`."""
     with _rolled_back_on_error(sides):
         sides.begin(UpgradePhase.PREPARE)
-        site = sides.serving
+        runtime = sides.serving
         sides.record(old_identifier=sides.call(sides.state.old.major, ReadSystemIdentifier(sides.server)))
-        apply_stages(site, 3)
+        apply_stages(runtime, 3)
         if sides.standby:
             standby_site.prepare(sides, sides.standby)
-        keepers = [host.name] if (host := site.context.inventory.repository_host) else []
-        nodes.install_image(sides.other, list(dict.fromkeys([*site.context.db_names, *keepers])))
+        keepers = [host.name] if (host := runtime.context.inventory.repository_host) else []
+        nodes.install_image(sides.other, list(dict.fromkeys([*runtime.context.db_names, *keepers])))
         if sides.state.in_place:
             return cutover.upgrade_in_place(sides)
-        content = agent.password_file(site.context.credentials.superuser_password)
+        content = agent.password_file(runtime.context.credentials.superuser_password)
         agent.write_private_file(
-            site.context,
-            [site.hosts[name] for name in site.context.db_names],
+            runtime.context,
+            [runtime.hosts[name] for name in runtime.context.db_names],
             agent.UPGRADE_PASSWORD_FILE,
             content,
         )
@@ -237,13 +237,13 @@ def complete_cutover(sides: Sides) -> None:
 
 
 def _replace_lost_slots(sides: Sides) -> None:
-    site = sides.serving
-    found = read_slots(site)
+    runtime = sides.serving
+    found = read_slots(runtime)
     for database, name in sides.state.slots(sides.state.serving).items():
         if not found.on_primary.has_valid(name):
             if name in found.permanent or name in found.on_primary.slots:
-                drop_slot(site, name, disconnect=True)
-            _create_slot(site, database, name)
+                drop_slot(runtime, name, disconnect=True)
+            _create_slot(runtime, database, name)
 
 
 def resync(sides: Sides) -> None:
@@ -261,10 +261,10 @@ def resync(sides: Sides) -> None:
 # --- End ---
 
 
-def _require_backup(site: Site) -> None:
-    if site.context.inventory.backup and not backups.read_repository_contents(site).own.backups:
-        site.say("taking the first backup of the new version")
-        backups.back_up(site, lambda phase, percent: None, full=True)
+def _require_backup(runtime: Runtime) -> None:
+    if runtime.context.inventory.backup and not backups.read_repository_contents(runtime).own.backups:
+        runtime.say("taking the first backup of the new version")
+        backups.back_up(runtime, lambda phase, percent: None, full=True)
 
 
 def finish(sides: Sides) -> None:
@@ -295,10 +295,10 @@ def finish(sides: Sides) -> None:
     _unite(sides)
 
 
-def undo(sides: Sides, *, force: bool = False) -> tuple[Site, Waits]:
+def undo(sides: Sides, *, force: bool = False) -> tuple[Runtime, Waits]:
     """Return to the old version on all hosts; with `force`, even if that loses commits. Raises `KbpgError`.
 
-    The result has the site of the whole cluster.
+    The result has the runtime of the whole cluster.
     """
     state, waits = sides.state, Waits()
     if state.phase == FINISHING or (state.phase == AWAITING_STANDBY and state.serving == state.new.major):
@@ -348,22 +348,22 @@ def _open_old_cluster(sides: Sides) -> None:
     routes.route_to(sides, sides.state.serving, await_primary(sides.serving))
 
 
-def _drop_slots(site: Site) -> None:
-    found = read_slots(site)
+def _drop_slots(runtime: Runtime) -> None:
+    found = read_slots(runtime)
     for name in {*found.permanent, *found.on_primary.slots}:
         if name.startswith(UPGRADE):
-            drop_slot(site, name, disconnect=True)
+            drop_slot(runtime, name, disconnect=True)
 
 
-def _unite(sides: Sides) -> Site:
+def _unite(sides: Sides) -> Runtime:
     """Make every host a node of the serving cluster, and remove all traces of the upgrade."""
-    state, site = sides.state, sides.serving
+    state, runtime = sides.state, sides.serving
     if not state.in_place:
-        if sides.standby and is_standby_leader(site, await_primary(site)):
-            standby_site.clean_up_after_promotion(site, sides.standby)
+        if sides.standby and is_standby_leader(runtime, await_primary(runtime)):
+            standby_site.clean_up_after_promotion(runtime, sides.standby)
         else:
             sides.call(state.serving, CleanUp(sides.server))
-        _drop_slots(site)
+        _drop_slots(runtime)
     # Without a primary, any of them may have the latest data. That of the only voter has been kept already
     newest = state.other_side.hosts if sides.inventory.has_failover else ()
     with suppress(Refused):
@@ -376,13 +376,13 @@ def _unite(sides: Sides) -> Site:
     with suppress(
         Refused
     ):  # a container from an earlier kbpg is replaced, which needs a replica to take over
-        primary = find_primary(site)
+        primary = find_primary(runtime)
         names.sort(key=lambda each: each == primary)
     for name in names:
         nodes.move_host(sides, name, state.serving, keep_data=state.lossy and name in newest)
     agent.remove_private_files(
-        site.context,
-        [site.hosts[host.name] for host in site.context.inventory.db],
+        runtime.context,
+        [runtime.hosts[host.name] for host in runtime.context.inventory.db],
         agent.UPGRADE_PASSWORD_FILE,
     )
     if sides.standby:
@@ -392,7 +392,7 @@ def _unite(sides: Sides) -> Site:
     return _update_services(sides)
 
 
-def _update_services(sides: Sides) -> Site:
+def _update_services(sides: Sides) -> Runtime:
     """Apply the steps to the whole cluster, and then let a standby site follow it."""
     sides.begin(UpgradePhase.UNITE)
     for step in (2, 3, 5, 7, 8):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import ABSENT, Change, Site, Want
+from kbpg.engine.model import ABSENT, Change, Runtime, Want
 from kbpg.migration.agent import UPGRADE
 from kbpg.migration.agent.messages import CleanUp
 from kbpg.migration.services.agent import call_agent, local_server
@@ -29,7 +29,7 @@ class NoUpgradeLeftovers(PrimaryResource):
     def have(self, facts: Facts) -> Want:
         return {"leftovers": True} if self.on_primary(facts, self._fact) else ABSENT
 
-    def fix(self, site: Site, change: Change) -> None:
+    def fix(self, runtime: Runtime, change: Change) -> None:
         # A restored copy has no replicas yet
-        server = {**local_server(site.context), "options": "-c synchronous_commit=local"}
-        call_agent(site.hosts[self.find_primary(site.facts)], CleanUp(server))
+        server = {**local_server(runtime.context), "options": "-c synchronous_commit=local"}
+        call_agent(runtime.hosts[self.find_primary(runtime.facts)], CleanUp(server))

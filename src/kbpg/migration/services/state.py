@@ -15,7 +15,7 @@ from kbpg.services.state_file import IMPORT_STATE, UPGRADE_STATE, StateFile
 
 if TYPE_CHECKING:
     from kbpg.engine.facts import Facts
-    from kbpg.engine.model import Site
+    from kbpg.engine.model import Runtime
     from kbpg.inventory.model import Inventory
 
 PREPARING, RUNNING, CUTTING_OVER, FINISHING, UNDOING = (
@@ -214,10 +214,10 @@ def find_import(context: Context, facts: Facts) -> Import | None:
     return Import(**found) if found else None
 
 
-def read_state_files(site: Site) -> Facts:
-    files = (UPGRADE_STATE.fact(site.context), IMPORT_STATE.fact(site.context))
-    return site.refresh_facts(
-        {host.name: files for host in site.context.inventory.db if host.name in site.hosts}
+def read_state_files(runtime: Runtime) -> Facts:
+    files = (UPGRADE_STATE.fact(runtime.context), IMPORT_STATE.fact(runtime.context))
+    return runtime.refresh_facts(
+        {host.name: files for host in runtime.context.inventory.db if host.name in runtime.hosts}
     )
 
 
@@ -227,24 +227,24 @@ State = TypeVar("State", bound=Upgrade | Import)
 class MigrationProgress(RecordedProgress[State]):
     """Recording raises `HostError` unless a majority of the voters has the new state."""
 
-    def __init__(self, site: Site, file: StateFile, state: State) -> None:
-        super().__init__(state, self._save_on_majority, site.say)
-        self.say = site.say
-        self._site = site
+    def __init__(self, runtime: Runtime, file: StateFile, state: State) -> None:
+        super().__init__(state, self._save_on_majority, runtime.say)
+        self.say = runtime.say
+        self._runtime = runtime
         self._file = file
-        self._names = [host.name for host in site.context.inventory.db]
+        self._names = [host.name for host in runtime.context.inventory.db]
 
     def _save_on_majority(self, state: State) -> State:
         state = replace(state, serial=self.state.serial + 1)
-        errors = self._file.save(self._site, self._names, asdict(state), optional=self._names)
-        voters = self._site.context.inventory.topology.voters
+        errors = self._file.save(self._runtime, self._names, asdict(state), optional=self._names)
+        voters = self._runtime.context.inventory.topology.voters
         missed = [error for error in errors if error.host in voters]
         if 2 * len(missed) >= len(voters):
             raise missed[0]
         return state
 
     def remove_state(self) -> None:
-        self._file.clear(self._site, self._names)
+        self._file.clear(self._runtime, self._names)
 
 
 def side_inventory(context: Context, side: Side) -> Inventory:

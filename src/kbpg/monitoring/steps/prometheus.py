@@ -17,7 +17,7 @@ from kbpg.engine.model import (
     Impact,
     Placed,
     Resource,
-    Site,
+    Runtime,
     Stage,
     State,
     on_each,
@@ -197,12 +197,12 @@ def _service_resources(context: Context, program: MonitoringService) -> list[Res
     ]
 
 
-def _config_validator(image: str, command: tuple[str, ...]) -> Callable[[Site, bytes], None]:
+def _config_validator(image: str, command: tuple[str, ...]) -> Callable[[Runtime, bytes], None]:
     """Return a function that validates a new file with `command` before the service sees it."""
 
-    def validate(site: Site, content: bytes) -> None:
+    def validate(runtime: Runtime, content: bytes) -> None:
         argv = ["docker", "run", "--interactive", *ONE_OFF_OPTIONS, image, *command]
-        output = site.host.run(argv, stdin=content, check=False)
+        output = runtime.host.run(argv, stdin=content, check=False)
         if output.ok:
             return
         said = [line.strip() for line in (output.stdout + output.stderr).splitlines() if line.strip()]
@@ -219,9 +219,9 @@ def _config_validator(image: str, command: tuple[str, ...]) -> Callable[[Site, b
     return validate
 
 
-def _reload_service(container: str, site: Site) -> None:
+def _reload_service(container: str, runtime: Runtime) -> None:
     """Make a service reload its files without a restart."""
-    site.host.run(["sh", "-c", HUP, "sh", container])
+    runtime.host.run(["sh", "-c", HUP, "sh", container])
 
 
 @dataclass(frozen=True)

@@ -46,9 +46,9 @@ def promote(
         else:
             _confirm_promotion(options, console, own, other, force=force, accept_loss=accept_loss)
             console.show_spinner("promoting")
-            mark_slots_lost(own.site, own.read()[0])
+            mark_slots_lost(own.runtime, own.read()[0])
             leader = promotion.promote(own, other)
-        inventory = own.site.context.inventory
+        inventory = own.runtime.context.inventory
         replayed = replay.read_replayed(own, leader)
         last_commit = replayed.last_commit.isoformat() if replayed.last_commit else None
         lines = [
@@ -93,7 +93,7 @@ def _confirm_promotion(
     replayed = replay.Replayed() if state.fenced else replay.await_end_of_replay(own)
     state = own.read_state()
     losses = promotion.describe_loss(other.name, state, replayed)
-    losses += describe_slot_loss(own.site.context.inventory.slot_names)
+    losses += describe_slot_loss(own.runtime.context.inventory.slot_names)
     console.log([Line(text, Style.WARNING) for text in losses])
     if replayed.archive_problem and not accept_loss:
         raise Refused(

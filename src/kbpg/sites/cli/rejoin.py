@@ -6,7 +6,7 @@ import typer
 
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
-from kbpg.cli.session_setup import open_session_with_spinner, site_for_session
+from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.needs import ANY_SITE, Access, Effect, Needs, Situation
@@ -42,7 +42,7 @@ def rejoin(ctx: typer.Context) -> None:
             )
         console.show_spinner("site rejoin")
         leader = rejoining.rejoin(own, source, may_clone=clone)
-        kept = rejoining.list_kept_data(own.site)
+        kept = rejoining.list_kept_data(own.runtime)
         lines = [
             Line(f"site {own.name} is the standby, and {leader} streams from site {source.name}", Style.GOOD)
         ]
@@ -60,8 +60,8 @@ def discard(ctx: typer.Context) -> None:
         Console.from_options(options) as console,
         open_session_with_spinner(options, console, "site discard", DISCARD_NEEDS) as session,
     ):
-        own = SiteCluster(site_for_session(session, console))
-        state, kept = own.read_state(), rejoining.list_kept_data(own.site)
+        own = SiteCluster(runtime_for_session(session, console))
+        state, kept = own.read_state(), rejoining.list_kept_data(own.runtime)
         if kept and (state.fenced or not (state.writable or state.streaming)):
             raise Refused(
                 f"site {own.name} has no current copy of the data yet", hint=own.command("diagnose")
@@ -69,7 +69,7 @@ def discard(ctx: typer.Context) -> None:
         if kept:
             console.log(_format_kept(kept))
             require_confirmation(options, console, "delete these permanently?", "nothing was deleted")
-            rejoining.discard(own.site, kept)
+            rejoining.discard(own.runtime, kept)
         console.report(
             {"removed": kept},
             [Line("the diverged data is deleted" if kept else "there is no diverged data", Style.GOOD)],

@@ -77,7 +77,7 @@ def _check_new_pair(opening: OpeningSession, needs: Needs) -> None:
     peer = peer_of(context.inventory)
     node = NodeFact(context.inventory.ports.patroni)
     queries = (node, *dict.fromkeys(fact for _, fact in initialization_facts(context)))
-    facts = opening.make_site().refresh_facts(dict.fromkeys(context.db_names, queries))
+    facts = opening.make_runtime().refresh_facts(dict.fromkeys(context.db_names, queries))
     is_empty = not is_cluster_initialized(context, facts)
     peer_state = _read_peer(opening) if Effect.INSTALLS_SITE in needs.effects else _PeerState()
     if is_empty and not peer_state.can_be_cloned and needs.is_refused_by(Situation.EMPTY_SITE):

@@ -7,8 +7,13 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
 from kbpg.cli.console import Console
-from kbpg.cli.session_setup import open_session_with_spinner, peer_options, site_for_session, warning_printer
-from kbpg.engine.model import Site
+from kbpg.cli.session_setup import (
+    open_session_with_spinner,
+    peer_options,
+    runtime_for_session,
+    warning_printer,
+)
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import InputError, UsageError
 from kbpg.inventory.load import load
@@ -44,7 +49,7 @@ def open_sites(
         open_session_with_spinner(options, console, doing, needs) as own,
         _open_peer(options, console, doing, peer_needs, own) as other,
     ):
-        yield console, SiteCluster(site_for_session(own, console)), SiteCluster(other)
+        yield console, SiteCluster(runtime_for_session(own, console)), SiteCluster(other)
 
 
 def _tolerates_loss(needs: Needs) -> bool:
@@ -52,7 +57,9 @@ def _tolerates_loss(needs: Needs) -> bool:
 
 
 @contextmanager
-def _open_peer(options: Options, console: Console, doing: str, needs: Needs, own: Session) -> Iterator[Site]:
+def _open_peer(
+    options: Options, console: Console, doing: str, needs: Needs, own: Session
+) -> Iterator[Runtime]:
     inventory = own.context.inventory
     peer = peer_of(inventory)
     with ExitStack() as stack:
@@ -65,4 +72,4 @@ def _open_peer(options: Options, console: Console, doing: str, needs: Needs, own
             if not _tolerates_loss(needs):
                 raise
             warning_printer(console)(f"warning: cannot query site {site_name(peer)}: {error.message}")
-        yield site_for_session(session, console)
+        yield runtime_for_session(session, console)

@@ -56,11 +56,11 @@ def switchover(
         old, new = (other, own) if own.name == to else (own, other)
         slots = list[str]()
         if old.read_state().writable:
-            differences = describe_differences(own.site.context.inventory)
+            differences = describe_differences(own.runtime.context.inventory)
             console.log([Line(f"warning: the sites differ in {each}", Style.WARNING) for each in differences])
-            slots = intact_slot_names(old.site)
+            slots = intact_slot_names(old.runtime)
             _confirm_slot_loss(options, console, slots, allowed=lose_slots)
-            confirm_switchover(options, console, old.site)
+            confirm_switchover(options, console, old.runtime)
         done = switch_sites(old, new, PauseOptions(cut=cut_transactions))
         lines = [
             Line(
@@ -70,7 +70,7 @@ def switchover(
             ),
             *(Line(f"clients of {name} waited {seconds:.1f} s") for name, seconds in done.waited.items()),
             *(Line(f"{name}: {problem}", Style.BAD) for name, problem in done.problems.items()),
-            *(Line(text, Style.HINT) for text in describe_slot_resets(new.site.context.inventory, slots)),
+            *(Line(text, Style.HINT) for text in describe_slot_resets(new.runtime.context.inventory, slots)),
         ]
         console.report(asdict(done) | {"lost_slots": slots}, lines)
     raise typer.Exit(int(Exit.FAILED if done.problems else Exit.OK))

@@ -53,7 +53,7 @@ def _promote_and_return(soak: Soak, random: Random) -> str:
         soak.clients.await_commits()
     finally:
         on_db_hosts("docker", "start", PATRONI)
-    own = SiteCluster(ground.site)
+    own = SiteCluster(ground.runtime)
     Poll(TIMEOUT, 1.0).until(
         lambda: sum(report.fenced for report in own.reports().values()) == len(ground.context.db_names)
     )

@@ -8,7 +8,7 @@ from dataclasses import replace
 from kbpg.cluster.assessment.problem import Problem, ProblemKind
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.engine.model import CLUSTER, Site
+from kbpg.engine.model import CLUSTER, Runtime
 from kbpg.health.batch import query_hosts
 from kbpg.health.status_hooks import StatusHooks, StatusSection
 from kbpg.inventory.topology import SiteRole
@@ -21,10 +21,10 @@ NOT_STREAMING = ProblemKind(("site-not-streaming",))
 LAGGING = ProblemKind(("site-lag",))
 
 
-def read_role(site: Site) -> SiteRole | None:
-    context = site.context
-    queries = {name: [site_fact(context)] for name in context.db_names if name in site.hosts}
-    report = site_report(context, query_hosts(site.hosts, queries, patient=False))
+def read_role(runtime: Runtime) -> SiteRole | None:
+    context = runtime.context
+    queries = {name: [site_fact(context)] for name in context.db_names if name in runtime.hosts}
+    report = site_report(context, query_hosts(runtime.hosts, queries, patient=False))
     return report.role if report else None
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.cluster.switchover import write_directly
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.inventory.site import SITE_KEY
 from kbpg.local import format_kbpg_command
@@ -28,19 +28,19 @@ def next_epoch(*reports: SiteReport) -> int:
 
 @dataclass(frozen=True)
 class SiteCluster:
-    site: Site
+    runtime: Runtime
 
     @property
     def name(self) -> str:
-        return site_name(self.site.context.inventory)
+        return site_name(self.runtime.context.inventory)
 
     def command(self, *words: str) -> str:
-        return format_kbpg_command(self.site.context.inventory.path, *words)
+        return format_kbpg_command(self.runtime.context.inventory.path, *words)
 
     def reports(self) -> dict[str, SiteReport]:
-        context = self.site.context
-        names = [name for name in context.db_names if name in self.site.hosts]
-        return site_reports(context, self.site.refresh_facts(dict.fromkeys(names, (site_fact(context),))))
+        context = self.runtime.context
+        names = [name for name in context.db_names if name in self.runtime.hosts]
+        return site_reports(context, self.runtime.refresh_facts(dict.fromkeys(names, (site_fact(context),))))
 
     def read(self) -> tuple[str, SiteReport]:
         """Return the leader and its report, or those of another node. Raises `Refused` if none responds."""
@@ -54,7 +54,7 @@ class SiteCluster:
     def await_leader(
         self, what: str, condition: Callable[[SiteReport], object], seconds: float = TIMEOUT
     ) -> tuple[str, SiteReport]:
-        for _ in self.site.poll(seconds, some=self.site.context.db_names):
+        for _ in self.runtime.poll(seconds, some=self.runtime.context.db_names):
             for host, report in self.reports().items():
                 if report.leader and condition(report):
                     return host, report
@@ -66,25 +66,25 @@ class SiteCluster:
     def await_writable(self) -> str:
         """Return the primary, once it has committed a write."""
         host, _ = self.await_leader("accept writes", lambda report: report.writable and not report.standby)
-        site = self.site
-        site.poll(TIMEOUT, each=[host]).retry(
-            lambda: write_directly(site.context, site.hosts[host]), HostError
+        runtime = self.runtime
+        runtime.poll(TIMEOUT, each=[host]).retry(
+            lambda: write_directly(runtime.context, runtime.hosts[host]), HostError
         )
         return host
 
     def require_not_paused(self) -> None:
-        node = self.site.read(NodeFact(self.site.context.inventory.ports.patroni), self.read()[0])
+        node = self.runtime.read(NodeFact(self.runtime.context.inventory.ports.patroni), self.read()[0])
         if node and node.paused:
             raise Refused(f"Patroni is paused at site {self.name}", hint=self.command("resume"))
 
     def patch(self, body: Mapping[str, Any]) -> None:
-        patch_dynamic_config(self.site, self.read()[0], body)
+        patch_dynamic_config(self.runtime, self.read()[0], body)
 
     def record(self, **state: int | str | None) -> None:
         self.patch({SITE_KEY: state})
 
     def standby_patch(self, **state: int | str | None) -> dict[str, Any]:
-        return {"standby_cluster": standby_cluster_config(self.site.context.inventory), SITE_KEY: state}
+        return {"standby_cluster": standby_cluster_config(self.runtime.context.inventory), SITE_KEY: state}
 
     def make_source(self, epoch: int) -> None:
         cleared = dict.fromkeys(("expects", "releasing", "superseded_by", "cloning"))

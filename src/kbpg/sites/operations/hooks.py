@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.topology import SiteRole
 from kbpg.operations.hooks import OperationHooks, SiteIdentity
@@ -13,10 +13,10 @@ from kbpg.sites.services.state import SiteReport, site_fact, site_name
 UNKNOWN = "unknown"
 
 
-def read_identity(site: Site) -> SiteIdentity | None:
+def read_identity(runtime: Runtime) -> SiteIdentity | None:
     """The nodes are asked even without `site:`, which may have been removed from the wrong file."""
-    context, fact = site.context, site_fact(site.context)
-    facts = site.refresh_facts({name: (fact,) for name in context.db_names if name in site.hosts})
+    context, fact = runtime.context, site_fact(runtime.context)
+    facts = runtime.refresh_facts({name: (fact,) for name in context.db_names if name in runtime.hosts})
     reports = [report for name in context.db_names if (report := facts.get_or_none(fact, name))]
     return identify(context.inventory, reports)
 

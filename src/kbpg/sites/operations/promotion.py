@@ -13,9 +13,9 @@ from kbpg.sites.services.state import SiteReport
 
 def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
     """Raise `Refused` if this site's nodes, or the controller, see a primary at the other site."""
-    context = other.site.context
+    context = other.runtime.context
     fact = recovery_state_fact(context)
-    facts = other.site.refresh_facts(dict.fromkeys(context.db_names, (fact,)))
+    facts = other.runtime.refresh_facts(dict.fromkeys(context.db_names, (fact,)))
     answers = filter(None, (facts.get_or_none(fact, name) for name in context.db_names))
     if any(not rows[0][0] for rows in answers) or any(each.peer_writable for each in own.reports().values()):
         remedy = ("rejoin",) if own.read_state().fenced else ("switchover", "--to", own.name)
@@ -27,7 +27,7 @@ def require_no_writes(other: SiteCluster, own: SiteCluster) -> None:
 
 def will_fence_itself(other: SiteCluster, state: SiteReport) -> bool:
     """Return whether all its nodes are in contact with this site, which then waits for them to stop."""
-    names = other.site.context.db_names
+    names = other.runtime.context.db_names
     return bool(names) and state.peer_responding == len(names)
 
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from kbpg.cluster.clone_size import read_data_size, require_disk_space
 from kbpg.cluster.replicas import MIN_CLONE_RATE, ReplicaState, RoomFact
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, Refused
 from kbpg.inventory.topology import SiteRole
@@ -62,30 +62,30 @@ def check_source(own: SiteCluster, source: SiteCluster) -> str:
 
 def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
     """Return the standby leader. Repeating it after an interruption or a success is safe."""
-    site, primary = own.site, check_source(own, source)
-    size = read_data_size(source.site, primary)
-    progress = Progress(site.say)
+    runtime, primary = own.runtime, check_source(own, source)
+    size = read_data_size(source.runtime, primary)
+    progress = Progress(runtime.say)
     if may_clone and needs_clone(own):
         _require_ready(own)
         _require_disk_space(own, source, primary)
-        _update_passwords(site)
+        _update_passwords(runtime)
         progress.begin(SiteRejoinPhase.STOP, name=own.name)
         stamp = own.read_state().rejoining or directory_timestamp()
         own.record(rejoining=stamp)
-        tablespaces = read_tablespace_locations(source.site, primary)
-        for name in site.context.db_names:
+        tablespaces = read_tablespace_locations(source.runtime, primary)
+        for name in runtime.context.db_names:
             progress.begin(SiteRejoinPhase.MOVE_DATA)
-            _move_data_aside(site, name, stamp, tablespaces)
+            _move_data_aside(runtime, name, stamp, tablespaces)
         progress.begin(SiteRejoinPhase.CLONE, source=source.name)
         cleared = dict.fromkeys(("rejoining", "superseded_by", "releasing", "expects"))
         # During an upgrade, the first db host may belong to the other cluster
-        first = site.context.topology.promotable[0]
+        first = runtime.context.topology.promotable[0]
         own.patch(own.standby_patch(cloning=first, **cleared))
     progress.begin(SiteRejoinPhase.CONFIRM)
     leader, _ = own.await_leader("stream", lambda report: report.streaming, TIMEOUT + size / MIN_CLONE_RATE)
     own.record(cloning=None)
-    for name in (each for each in site.context.db_names if each != leader):
-        await_streaming(site, name, clone=size)
+    for name in (each for each in runtime.context.db_names if each != leader):
+        await_streaming(runtime, name, clone=size)
     return leader
 
 
@@ -93,10 +93,10 @@ def _require_ready(own: SiteCluster) -> None:
     """A node that is left out would be rewound later, and lose the data that is to be kept."""
     own.require_not_paused()
     reports = own.reports()
-    for name in own.site.context.db_names:
+    for name in own.runtime.context.db_names:
         if name not in reports:
             raise Refused(f"Patroni on {name} is not responding", hint=own.command("diagnose"))
-    own.site.poll(TIMEOUT / 10).until(lambda: own.read_state().peer_writable)
+    own.runtime.poll(TIMEOUT / 10).until(lambda: own.read_state().peer_writable)
     if not own.read_state().peer_writable:
         raise Refused(
             f"site {own.name} cannot reach the other site's primary", hint="check the network between them"
@@ -104,33 +104,33 @@ def _require_ready(own: SiteCluster) -> None:
 
 
 def _require_disk_space(own: SiteCluster, source: SiteCluster, primary: str) -> None:
-    def used_and_free(site: Site, host: str) -> tuple[int, int]:
-        paths = host_paths(site.context)
-        return site.read(RoomFact(paths.data_mount, paths.pgdata), host) or (0, 0)
+    def used_and_free(runtime: Runtime, host: str) -> tuple[int, int]:
+        paths = host_paths(runtime.context)
+        return runtime.read(RoomFact(paths.data_mount, paths.pgdata), host) or (0, 0)
 
-    size, _ = used_and_free(source.site, primary)
+    size, _ = used_and_free(source.runtime, primary)
     then = f"run this again; or give up this site's data: {own.command('destroy', '--with-data')}, then apply-all"
-    for name in own.site.context.db_names:
-        seen = ReplicaState(name, (primary,), leader_size=size, free=used_and_free(own.site, name)[1])
-        require_disk_space(own.site, seen, keep=True, then=then, source=source.site)
+    for name in own.runtime.context.db_names:
+        seen = ReplicaState(name, (primary,), leader_size=size, free=used_and_free(own.runtime, name)[1])
+        require_disk_space(own.runtime, seen, keep=True, then=then, source=source.runtime)
 
 
-def _update_passwords(site: Site) -> None:
+def _update_passwords(runtime: Runtime) -> None:
     """They may have been rotated while this site was down."""
     step = replace(
         PATRONI_STEP, stages=lambda context: select_stages(PATRONI_STEP.stages(context), ["files"])
     )
-    if Run(site.context, site.hosts, site.controller, watched=False).apply([step]).has_failures:
+    if Run(runtime.context, runtime.hosts, runtime.controller, watched=False).apply([step]).has_failures:
         raise NotConverged("could not update Patroni's configuration files", hint="kbpg diagnose")
-    for name in site.context.db_names:
-        site.hosts[name].run(signal_container_command(PATRONI, "HUP"))
+    for name in runtime.context.db_names:
+        runtime.hosts[name].run(signal_container_command(PATRONI, "HUP"))
 
 
-def _move_data_aside(site: Site, name: str, stamp: str, tablespaces: list[str]) -> None:
-    inventory, host, path = site.context.inventory, site.hosts[name], host_paths(site.context).pgdata
+def _move_data_aside(runtime: Runtime, name: str, stamp: str, tablespaces: list[str]) -> None:
+    inventory, host, path = runtime.context.inventory, runtime.hosts[name], host_paths(runtime.context).pgdata
     if not (
-        site.wait_for(site_fact(site.context), name, TIMEOUT, lambda report: report.rejoining == stamp)
-        and site.wait_for(
+        runtime.wait_for(site_fact(runtime.context), name, TIMEOUT, lambda report: report.rejoining == stamp)
+        and runtime.wait_for(
             NodeFact(inventory.ports.patroni), name, TIMEOUT, lambda node: node.state == "stopped"
         )
     ):
@@ -147,11 +147,11 @@ def _move_data_aside(site: Site, name: str, stamp: str, tablespaces: list[str]) 
     )
 
 
-def list_kept_data(site: Site) -> dict[str, list[str]]:
+def list_kept_data(runtime: Runtime) -> dict[str, list[str]]:
     """Return the kept data directories by host, each after its kept tablespaces."""
     kept = {}
-    for name in site.context.db_names:
-        host, mount = site.hosts[name], host_paths(site.context).data_mount
+    for name in runtime.context.db_names:
+        host, mount = runtime.hosts[name], host_paths(runtime.context).data_mount
         found = host.run(["find", mount, "-maxdepth", "1", "-name", f"pgdata{DIVERGED_SUFFIX}*", "-print0"])
         if directories := sorted(found.stdout.split("\0")[:-1]):
             links = [f"{each}/pg_tblspc" for each in directories]
@@ -163,6 +163,6 @@ def list_kept_data(site: Site) -> dict[str, list[str]]:
     return kept
 
 
-def discard(site: Site, kept: dict[str, list[str]]) -> None:
+def discard(runtime: Runtime, kept: dict[str, list[str]]) -> None:
     for name, paths in kept.items():
-        site.hosts[name].run(["rm", "-rf", "--", *paths], timeout=FILE_OPERATION_TIMEOUT)
+        runtime.hosts[name].run(["rm", "-rf", "--", *paths], timeout=FILE_OPERATION_TIMEOUT)

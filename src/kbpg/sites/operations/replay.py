@@ -59,19 +59,19 @@ class Replayed:
 
 
 def read_replayed(own: SiteCluster, host: str) -> Replayed:
-    fact = RowsFact(own.site.context.superuser_login(), "last replayed commit", _REPLAY_QUERY, live=True)
-    rows = own.site.read(fact, host)
+    fact = RowsFact(own.runtime.context.superuser_login(), "last replayed commit", _REPLAY_QUERY, live=True)
+    rows = own.runtime.read(fact, host)
     return Replayed(*rows[0]) if rows and rows[0][0] else Replayed()
 
 
 def await_end_of_replay(own: SiteCluster) -> Replayed:
     """Wait until the standby leader has replayed what it has received, and what the archive has."""
     leader, _ = own.await_leader("have a standby leader", lambda report: report.lsn)
-    has_archive = own.site.context.inventory.backup is not None
+    has_archive = own.runtime.context.inventory.backup is not None
     if has_archive:
-        own.site.say("reading the remaining WAL from the archive")
+        own.runtime.say("reading the remaining WAL from the archive")
     last, changed = Replayed(), time.monotonic()
-    for _ in own.site.poll(REPLAY_TIMEOUT, each=[leader]):
+    for _ in own.runtime.poll(REPLAY_TIMEOUT, each=[leader]):
         found = read_replayed(own, leader)
         if found.lsn and found.lsn != last.lsn:
             last, changed = found, time.monotonic()
@@ -80,7 +80,7 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
                 last = _compare_with_archive(own, leader, last)
             if not last.may_fetch_more or time.monotonic() - changed > FETCH_TIMEOUT:
                 break
-            own.site.hosts[leader].run(RETRY_REPOSITORIES, check=False)
+            own.runtime.hosts[leader].run(RETRY_REPOSITORIES, check=False)
     if not last.lsn:
         raise Refused(f"could not read the replay position of {leader}", hint=own.command("diagnose"))
     return last
@@ -88,7 +88,7 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
 
 def _compare_with_archive(own: SiteCluster, leader: str, replayed: Replayed) -> Replayed:
     try:
-        found = call_agent(own.site.hosts[leader], CompareWithArchive(replayed.lsn))
+        found = call_agent(own.runtime.hosts[leader], CompareWithArchive(replayed.lsn))
     except HostError as error:
         return Replayed(
             replayed.lsn, replayed.last_commit, archive_errors=(error.message,), agent_failed=True

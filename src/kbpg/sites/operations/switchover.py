@@ -16,7 +16,7 @@ from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_li
 from kbpg.cluster.replicas import SERVERS, describe_missing_in_haproxy
 from kbpg.cluster.rewinds import await_rewinds
 from kbpg.cluster.switchover import await_first_promoted, checkpoint, resume_when_writable
-from kbpg.engine.model import Site
+from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.sql_facts import RowsFact
@@ -70,21 +70,21 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
     done = SiteSwitchover(new.name, old.name, changed=new.read_state().standby)
     if done.changed:
         _switch(old, new, pause_options, done)
-    Progress(old.site.say).begin(SiteSwitchoverPhase.CONFIRM, old=old.name)
+    Progress(old.runtime.say).begin(SiteSwitchoverPhase.CONFIRM, old=old.name)
     done.leader = new.await_writable()
     old.await_leader("stream", lambda report: report.standby and report.streaming and not report.releasing)
-    mark_slots_lost(old.site, old.read()[0])
+    mark_slots_lost(old.runtime, old.read()[0])
     return done
 
 
 def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, done: SiteSwitchover) -> None:
-    both = combine_sites(old.site, new.site)
+    both = combine_sites(old.runtime, new.runtime)
     primary = _require_ready(old, new, both)
     epoch = next_epoch(old.read_state(), new.read_state())
     progress = Progress(both.say)
     progress.begin(SiteSwitchoverPhase.ANNOUNCE, old=old.name, new=new.name)
-    checkpoint(old.site, primary)
-    mark_slots_lost(new.site, new.read()[0])
+    checkpoint(old.runtime, primary)
+    mark_slots_lost(new.runtime, new.read()[0])
     try:
         new.record(expects=epoch)
         new.await_leader("expect the switchover", lambda report: report.expects == epoch, READY_TIMEOUT)
@@ -92,10 +92,14 @@ def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, don
             ends = clients.since + pause_time_limit(both.context)
             progress.begin(SiteSwitchoverPhase.DEMOTE)
             demotion = old.standby_patch(releasing=epoch)
-            request_patroni_change(old.site.context, old.site.hosts[primary], "PATCH", "/config", demotion)
+            request_patroni_change(
+                old.runtime.context, old.runtime.hosts[primary], "PATCH", "/config", demotion
+            )
             progress.begin(SiteSwitchoverPhase.AWAIT_PROMOTION)
-            nodes = [name for name in new.site.context.db_names if name in new.site.hosts]
-            if not (leader := await_first_promoted(new.site, nodes, ends - GUARD_MARGIN, threading.Event())):
+            nodes = [name for name in new.runtime.context.db_names if name in new.runtime.hosts]
+            if not (
+                leader := await_first_promoted(new.runtime, nodes, ends - GUARD_MARGIN, threading.Event())
+            ):
                 raise NotConverged(
                     f"site {new.name} did not confirm in time that it has the last WAL of {primary}"
                 )
@@ -125,23 +129,23 @@ def _cancel_unless_promoted(old: SiteCluster, new: SiteCluster, epoch: int) -> S
     return source
 
 
-def _require_ready(old: SiteCluster, new: SiteCluster, both: Site) -> str:
+def _require_ready(old: SiteCluster, new: SiteCluster, both: Runtime) -> str:
     """Return the primary."""
     primary, state = old.read()
     if not state.writable:
         raise Refused(
             f"site {old.name} has no primary", hint=f"if it is lost: {new.command('site', 'promote')}"
         )
-    if IMPORT_STATE.hosts_having(old.site.context, IMPORT_STATE.read_all(old.site)):
+    if IMPORT_STATE.hosts_having(old.runtime.context, IMPORT_STATE.read_all(old.runtime)):
         raise Refused(f"site {old.name} has an unfinished import", hint=old.command("status"))
-    require_quorum(old.site)
+    require_quorum(old.runtime)
     leader, _ = new.await_leader(
         "catch up", lambda report: report.streaming and (report.lag or 0) < MAX_LAG, READY_TIMEOUT
     )
-    context = new.site.context
+    context = new.runtime.context
     ask = AssessmentQueries.for_nodes(context)
-    for _ in new.site.poll(READY_TIMEOUT):
-        health = assess(context, new.site.refresh_facts(ask.by_host(context)), ask)
+    for _ in new.runtime.poll(READY_TIMEOUT):
+        health = assess(context, new.runtime.refresh_facts(ask.by_host(context)), ask)
         if not (problems := health.blocking_for(leader, Blocks.OTHER_NODES)):
             break
     else:
@@ -152,21 +156,21 @@ def _require_ready(old: SiteCluster, new: SiteCluster, both: Site) -> str:
     for name in context.topology.voters:
         if missing := describe_missing_in_haproxy(both.context, facts, name):
             raise Refused(f"{name} cannot take over: {missing}", hint="run kbpg apply-all at both sites")
-    await_rewinds(old.site, primary)
+    await_rewinds(old.runtime, primary)
     _require_fast_link(old, new, primary)
     return primary
 
 
 def _require_fast_link(old: SiteCluster, new: SiteCluster, primary: str) -> None:
     """A primary that archives streams the rest of a WAL segment when it shuts down, so rehearse that."""
-    fact = RowsFact(old.site.context.superuser_login(), "WAL switch", _SWITCH_WAL, live=True)
-    if not (rows := old.site.read(fact, primary)):
+    fact = RowsFact(old.runtime.context.superuser_login(), "WAL switch", _SWITCH_WAL, live=True)
+    if not (rows := old.runtime.read(fact, primary)):
         raise Refused(f"a test write on {primary} failed", hint=old.command("diagnose"))
     try:
         new.await_leader(
             "replay a test write",
             lambda report: report.lsn >= rows[0][0],
-            pause_time_limit(old.site.context) / 2,
+            pause_time_limit(old.runtime.context) / 2,
         )
     except NotConverged as error:
         error.detail = (
