@@ -26,6 +26,8 @@ from kbpg.errors import AccessDenied, InputError, Unreachable
 from kbpg.services.consensus_record import ConsensusRecord
 from kbpg.steps import all_steps
 
+pytestmark = pytest.mark.external
+
 CONFIGURATION = "file:/opt/keybuzz/haproxy/haproxy.cfg"
 Capture = pytest.CaptureFixture[str]
 

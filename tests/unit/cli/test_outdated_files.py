@@ -34,6 +34,8 @@ from kbpg.prompts import Prompter
 from kbpg.services.files import NOT_FOUND_STATUS, FileFact
 from kbpg.steps import all_steps
 
+pytestmark = pytest.mark.external
+
 STATE = "/opt/keybuzz/kbpg"
 RECORD = f"{STATE}/applied.json"
 PROTECTED = {"name": "test", "protect": True}

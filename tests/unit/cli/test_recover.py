@@ -37,6 +37,8 @@ from kbpg.services.templates import render
 from kbpg.steps import all_steps
 from kbpg.steps.node import render_patroni_config, render_patroni_secrets
 
+pytestmark = pytest.mark.slow
+
 BASE = "/opt/keybuzz"
 SHARED = f"""\
 cluster: {{name: test}}
@@ -310,6 +312,7 @@ def git(command):
     subprocess.run(["git", *identity, *shlex.split(command)], check=True)
 
 
+@pytest.mark.external
 def test_an_outdated_shared_file_is_refused_and_pulled_and_git_may_revert_it(disaster):
     os.chdir(disaster.old)
     protected, apply = (

@@ -19,6 +19,7 @@ def read(fact):
     return fact.parse(LocalHost().run(["sh", "-c", fact.script], check=False))
 
 
+@pytest.mark.external
 def test_only_linked_tablespaces_of_this_version_are_measured(tmp_path):
     links, location = tmp_path / "pg data/pg_tblspc", tmp_path / "it's $fast"
     links.mkdir(parents=True)
@@ -34,10 +35,12 @@ def test_only_linked_tablespaces_of_this_version_are_measured(tmp_path):
     }
 
 
+@pytest.mark.external
 def test_a_missing_data_directory_has_no_tablespaces(tmp_path):
     assert read(TablespaceSizesFact(str(tmp_path / "pgdata"), 16)) == {}
 
 
+@pytest.mark.external
 def test_a_missing_location_is_on_the_file_system_of_its_parent(tmp_path):
     device, free = read(FileSystemFact(str(tmp_path / "it's not/there")))
     usage = os.statvfs(tmp_path)

@@ -174,6 +174,7 @@ SILENCES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silence", SILENCES, ids=["too late", "half an answer", "connection lost"])
 def test_clients_stay_paused_for_an_unanswered_request_that_succeeds(
     silence: HostError, scenario: Scenario
@@ -182,6 +183,7 @@ def test_clients_stay_paused_for_an_unanswered_request_that_succeeds(
     assert scenario.run().leader == "db-2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("silence", SILENCES, ids=["too late", "half an answer", "connection lost"])
 def test_timeout_error_includes_the_unanswered_request(silence: HostError, scenario: Scenario) -> None:
     scenario.answer, scenario.ends, scenario.leader = silence, False, None

@@ -165,6 +165,7 @@ def soak(*words):
     return run_command_line(["drill", "soak", "--seed", "1", *words])
 
 
+@pytest.mark.external
 def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
     assert soak("--seed", "8", "--events", "60", "--restores", "30", "--json") == 0
     result = json.loads(capsys.readouterr().out)
@@ -184,12 +185,14 @@ def test_a_correct_cluster_passes_and_is_cleaned_up(cluster, capsys, tmp_path):
     )
 
 
+@pytest.mark.external
 def test_accepting_outdated_files_fails_the_test(cluster, capsys, tmp_path):
     (tmp_path / "inventory.yaml").write_text(f"cluster: {{name: kb, protect: true}}\n{BACKUP}{HOSTS}")
     assert soak("--events", str(sum(event.count for event in all_events(CAPABILITIES)))) == 1
     assert "accepted outdated files" in capsys.readouterr().err
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("defect", "message"),
     [
@@ -214,6 +217,7 @@ def test_a_defect_fails_the_test_and_keeps_the_data(cluster, capsys, tmp_path, d
     )
 
 
+@pytest.mark.external
 def test_ctrl_c_ends_all_faults(cluster, tmp_path):
     cluster.defect = "interrupt"
     assert soak("--events", str(sum(event.count for event in all_events(CAPABILITIES)))) == 130

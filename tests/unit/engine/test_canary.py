@@ -253,6 +253,7 @@ def test_expected_downtime_is_tolerated(clock: Clock, cluster: Cluster, impact: 
     put(cluster.hosts["db-1"], bad="old")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("adopting", "seconds", "fails"), [(True, 29, False), (True, 40, True), (False, 29, True)]
 )

@@ -164,6 +164,7 @@ def test_all_accept_a_healthy_cluster(size, seconds, refused_restarts):
     assert refused_restarts(scenario) == NONE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", FAULTS)
 def test_all_report_a_fault(name, refused_restarts):
     fault, finding, refused = FAULTS[name]
@@ -174,6 +175,7 @@ def test_all_report_a_fault(name, refused_restarts):
     assert refused_restarts(scenario) == refused
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", list(combinations(FAULTS, 2))[::37], ids=" and ".join)
 def test_one_fault_does_not_hide_another(names, refused_restarts):
     scenario = broken(*(FAULTS[name][0] for name in names))

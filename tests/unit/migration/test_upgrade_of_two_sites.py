@@ -46,6 +46,7 @@ def assert_both_run(sites, major):
     assert sites.refusal("site promote") is sites.refusal("site switchover") is None
 
 
+@pytest.mark.slow
 @at_each_phase(live_only(STARTS))
 def test_killed_upgrade_is_completed_with_the_other_inventory(sites, commands, phase):
     with sites.killed_at(phase):
@@ -57,6 +58,7 @@ def test_killed_upgrade_is_completed_with_the_other_inventory(sites, commands, p
     assert_both_run(sites, 17)
 
 
+@pytest.mark.slow
 @at_each_phase(live_only(ENDS + STANDBY_ENDS))
 def test_killed_finish_or_undo_is_completed_by_the_same_command(sites, commands, phase):
     start, end = commands

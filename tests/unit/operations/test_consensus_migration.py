@@ -179,6 +179,7 @@ def test_the_replicas_move_first(cluster, old, new):
     assert CONTEXT.credentials.raft_password.reveal() not in str(host.journal)
 
 
+@pytest.mark.slow
 @every_phase(ConsensusMigrationPhase)
 @pytest.mark.parametrize(("old", "new", "node"), [("raft", "etcd", 3), ("etcd", "raft", 2)])
 def test_migration_is_resumed_from_every_failpoint(cluster, phase, old, new, node):

@@ -134,6 +134,7 @@ KEPT = {
 }
 
 
+@pytest.mark.external
 def test_data_and_ownership_record_are_kept_by_default(scenario: Scenario) -> None:
     removed = destroy(scenario.runtime(), before(), RemovalOptions())
     assert all(scenario.files(name) == KEPT for name in DATABASES)
@@ -141,18 +142,21 @@ def test_data_and_ownership_record_are_kept_by_default(scenario: Scenario) -> No
     assert removed.items["db-1"] == ["container patroni", "configuration"]
 
 
+@pytest.mark.external
 def test_with_data_nothing_is_left(scenario: Scenario) -> None:
     removed = destroy(scenario.runtime(), before(), RemovalOptions(with_data=True))
     assert not any(scenario.base(name).exists() for name in (*DATABASES, *PROXIES))
     assert removed.items["db-3"] == ["container patroni", "data", "configuration"]
 
 
+@pytest.mark.external
 def test_former_containers_with_unarchived_logs_are_removed(scenario: Scenario) -> None:
     destroy(scenario.runtime(), before(), RemovalOptions())
     asked = {host for host, did in scenario.did if did == "ps name=kbpg-former-"}
     assert asked == {*DATABASES, *PROXIES}
 
 
+@pytest.mark.external
 def test_firewall_rules_are_removed_regardless_of_the_inventory(scenario: Scenario) -> None:
     scenario.firewalled = ("db-1",)
     removed = destroy(scenario.runtime(), before(), RemovalOptions())
@@ -160,6 +164,7 @@ def test_firewall_rules_are_removed_regardless_of_the_inventory(scenario: Scenar
     assert "firewall rules" not in removed.items["db-2"]
 
 
+@pytest.mark.external
 def test_foreign_files_in_the_base_directory_are_kept(scenario: Scenario) -> None:
     for name in ("db-1", "px-1"):
         (scenario.base(name) / "notes").write_text("mine")
@@ -167,6 +172,7 @@ def test_foreign_files_in_the_base_directory_are_kept(scenario: Scenario) -> Non
     assert scenario.files("db-1") == scenario.files("px-1") == {"notes"}
 
 
+@pytest.mark.external
 def test_a_link_out_of_the_data_directory_is_removed_and_not_followed(
     scenario: Scenario, tmp_path: Path
 ) -> None:
@@ -182,6 +188,7 @@ def test_a_link_out_of_the_data_directory_is_removed_and_not_followed(
     assert (elsewhere / "precious").exists()
 
 
+@pytest.mark.external
 def test_only_the_data_is_removed_from_a_symlinked_disk(scenario: Scenario, tmp_path: Path) -> None:
     disk, data = tmp_path / "disk", scenario.base("db-1") / "postgres/data"
     data.rename(disk)
@@ -192,6 +199,7 @@ def test_only_the_data_is_removed_from_a_symlinked_disk(scenario: Scenario, tmp_
     assert not scenario.base("db-1").exists()
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("linked", [False, True])
 @pytest.mark.parametrize("with_data", [False, True])
 def test_spooled_wal_and_restored_copies_are_data(scenario: Scenario, linked: bool, with_data: bool) -> None:
@@ -208,6 +216,7 @@ def test_spooled_wal_and_restored_copies_are_data(scenario: Scenario, linked: bo
     assert (mount / "other/file").exists()
 
 
+@pytest.mark.external
 def test_passwords_saved_before_adoption_are_removed(scenario: Scenario) -> None:
     old = scenario.base("db-1") / "kbpg/before-adoption"
     old.mkdir()
@@ -216,6 +225,7 @@ def test_passwords_saved_before_adoption_are_removed(scenario: Scenario) -> None
     assert scenario.files("db-1") == KEPT
 
 
+@pytest.mark.external
 def test_stop_order_is_proxies_then_replicas_then_primary(scenario: Scenario) -> None:
     destroy(scenario.runtime(), before(), RemovalOptions())
     stopped = [host for host, did in scenario.did if did.startswith("stop")]
@@ -224,6 +234,7 @@ def test_stop_order_is_proxies_then_replicas_then_primary(scenario: Scenario) ->
     assert stopped[6] == "db-2"
 
 
+@pytest.mark.external
 def test_only_kbpg_images_are_removed(scenario: Scenario) -> None:
     destroy(scenario.runtime(), before(), RemovalOptions())
     removed = {did for host, did in scenario.did if host == "px-1" and did.startswith("rmi")}
@@ -233,6 +244,7 @@ def test_only_kbpg_images_are_removed(scenario: Scenario) -> None:
     assert not any(did.startswith("rmi") for _, did in scenario.did)
 
 
+@pytest.mark.external
 def test_a_run_that_was_killed_is_finished_by_the_next(scenario: Scenario) -> None:
     scenario.dies_at = ("db-3", "stop patroni")
     with pytest.raises(KeyboardInterrupt):
@@ -245,6 +257,7 @@ def test_a_run_that_was_killed_is_finished_by_the_next(scenario: Scenario) -> No
     assert not any(scenario.base(name).exists() for name in (*DATABASES, *PROXIES))
 
 
+@pytest.mark.external
 def test_failing_host_is_reported_and_does_not_block_the_others(scenario: Scenario) -> None:
     scenario.fails = "db-1"
     with pytest.raises(CommandFailed, match="db-1: "):
@@ -275,6 +288,7 @@ def ordered(scenario: Scenario, monkeypatch: pytest.MonkeyPatch, *seen: BeforeRe
         )
 
 
+@pytest.mark.external
 def test_primary_at_confirmation_time_is_stopped_last(
     scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,8 @@ from kbpg.errors import Refused
 from kbpg.operations.fence import FencePlan, plan_fencing, request_fencing
 from kbpg.services.patroni import ProbeReport
 
+pytestmark = pytest.mark.external
+
 SYNC = "quorum_standby"
 
 

@@ -13,6 +13,8 @@ from kbpg.backup.operations.restore_undo import prepare_undo
 from kbpg.backup.services.restore_state import RestorePhase
 from kbpg.services.state_file import RESTORE_STATE
 
+pytestmark = pytest.mark.external
+
 
 def phases(first, last):
     order = list(RestorePhase)

@@ -64,6 +64,7 @@ def test_copy_is_removed_once_there_is_a_primary_again(monkeypatch: pytest.Monke
     assert asked == ["holds-lock", "give-back", "remove", "remove", "remove"]
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("container", "moved", "error"),
     [
@@ -93,6 +94,7 @@ def test_data_of_a_running_server_is_not_moved_aside(
         assert there == [f"pgdata.before-{stamp}" if moved else "pgdata"]
 
 
+@pytest.mark.external
 def test_only_a_postgresql_process_is_stopped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """After a power loss, the PID in postmaster.pid may belong to another process, which a signal would kill."""
     (tmp_path / "postgres").symlink_to(shutil.which("sleep") or "")
@@ -182,6 +184,7 @@ def test_undo_records_the_primary_from_before_its_preparation(monkeypatch: pytes
 # --- The copy has been primary
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("there", "said"),
     [
@@ -202,6 +205,7 @@ def test_copy_location_shows_whether_it_has_been_primary(tmp_path: Path, there: 
     assert done.stdout.strip() == said
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(("place", "acts"), [("led", False), ("", True)])
 def test_guard_does_not_roll_back_a_copy_that_has_been_primary(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str, acts: bool

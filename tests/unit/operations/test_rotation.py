@@ -23,6 +23,8 @@ from kbpg.steps import s02_patroni
 from kbpg.steps.rotation import ALL_ROTATION_STEPS, APPLICATIONS_STEP, DB_HOST_PASSWORDS_STEP
 from kbpg.steps.settings import select_stages
 
+pytestmark = pytest.mark.slow
+
 USERS = {
     "kb_admin": "superuser_password",
     "kb_app": "app_password",

@@ -29,6 +29,8 @@ from kbpg.services.consensus import member_status_fact
 from kbpg.services.quorum import ConsensusMember
 from kbpg.session import read_context
 
+pytestmark = pytest.mark.slow
+
 ACTS = 19
 """The number of changes in a rotation, which one test verifies."""
 IN_THREADS = (6, 7)

@@ -48,6 +48,7 @@ def switch(old, new):
     return switchover.switch_sites(old, new, PauseOptions())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", "ab")
 @every_phase(SiteSwitchoverPhase)
 def test_a_killed_switchover_can_be_finished_or_reverted(sites, phase, target):
@@ -82,6 +83,7 @@ def test_a_standby_that_may_lack_commits_is_not_promoted(sites, node, fault):
     assert sites.writable == "a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_a_cancellation_races_with_the_promotion(sites, seed):
     random, a, b = Random(seed), sites.a, sites.b  # noqa: S311

@@ -104,6 +104,7 @@ def scenario(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Scenario:
     return found
 
 
+@pytest.mark.external
 def test_rules_are_checked_loaded_and_confirmed_and_no_guard_is_left(scenario: Scenario) -> None:
     load_rules(scenario.runtime(), b"the rules\n")
     assert scenario.table == "the rules\n"
@@ -111,6 +112,7 @@ def test_rules_are_checked_loaded_and_confirmed_and_no_guard_is_left(scenario: S
     assert scenario.guards == []
 
 
+@pytest.mark.external
 def test_invalid_rules_are_not_loaded_and_the_nft_error_is_reported(scenario: Scenario) -> None:
     (scenario.directory / "table").write_text("before")
     with pytest.raises(CommandFailed) as caught:
@@ -119,6 +121,7 @@ def test_invalid_rules_are_not_loaded_and_the_nft_error_is_reported(scenario: Sc
     assert (scenario.table, scenario.guards, scenario.calls) == ("before", [], ["-c -f -"])
 
 
+@pytest.mark.external
 def test_previous_rules_stay_if_the_kernel_rejects_the_new_ones(scenario: Scenario) -> None:
     (scenario.directory / "table").write_text("before")
     (scenario.directory / "broken").touch()
@@ -128,6 +131,7 @@ def test_previous_rules_stay_if_the_kernel_rejects_the_new_ones(scenario: Scenar
     assert (scenario.table, scenario.guards) == ("before", [])
 
 
+@pytest.mark.external
 def test_unconfirmed_rules_are_removed_by_the_guard(
     scenario: Scenario, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +153,7 @@ def test_unconfirmed_rules_are_removed_by_the_guard(
     assert (scenario.table, scenario.guards) == (None, [])
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", [each for each in ("dash", "bash", "sh") if shutil.which(each)])
 def test_confirmation_terminates_all_guard_processes(scenario: Scenario, shell: str) -> None:
     argv = ["sh", "-c", "sleep 60; true"]
@@ -160,6 +165,7 @@ def test_confirmation_terminates_all_guard_processes(scenario: Scenario, shell: 
     assert scenario.guards == []
 
 
+@pytest.mark.external
 def test_guard_of_an_earlier_run_is_cancelled(scenario: Scenario) -> None:
     (scenario.directory / "guard.dead").write_text("1\n")
     (scenario.directory / "table").write_text("before")
@@ -170,6 +176,7 @@ def test_guard_of_an_earlier_run_is_cancelled(scenario: Scenario) -> None:
     assert not scenario.asked().unconfirmed
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("before", [None, "table inet kbpg {\n}\n"])
 def test_undo_restores_the_previous_rules(scenario: Scenario, before: str | None) -> None:
     if before:
@@ -187,6 +194,7 @@ def test_undo_restores_the_previous_rules(scenario: Scenario, before: str | None
 # --- queries -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.external
 def test_rules_fact_reports_each_host_state(scenario: Scenario) -> None:
     assert scenario.asked() == LoadedRules()
     (scenario.directory / "table").touch()
@@ -262,6 +270,7 @@ def test_unreadable_rules_are_unknown_unless_the_firewall_is_off() -> None:
     ]
 
 
+@pytest.mark.external
 def test_removal_deletes_rules_and_guards(scenario: Scenario) -> None:
     (scenario.directory / "table").touch()
     (scenario.directory / "guard.dead").touch()
@@ -269,6 +278,7 @@ def test_removal_deletes_rules_and_guards(scenario: Scenario) -> None:
     assert (scenario.table, scenario.guards) == (None, [])
 
 
+@pytest.mark.external
 def test_destroy_removes_rules_and_unit(scenario: Scenario) -> None:
     unit = scenario.directory / "kbpg-firewall.service"
     unit.touch()
@@ -320,6 +330,7 @@ def test_drift_of_the_unit(found: UnitState, lines: list[str]) -> None:
     assert (gone.have(facts) is ABSENT) == (found.text is None)
 
 
+@pytest.mark.external
 def test_unit_is_removed_without_systemd(scenario: Scenario) -> None:
     path = scenario.directory / "unit"
     path.touch()

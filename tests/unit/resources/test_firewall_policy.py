@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 from ipaddress import ip_address, ip_network
 from pathlib import Path
@@ -197,7 +198,7 @@ def test_rules_file_lists_networks_under_their_address_family(given: list[firewa
 
 @pytest.mark.external
 @pytest.mark.skipif(
-    subprocess.run(["sh", "-c", "command -v systemd-analyze"], capture_output=True).returncode != 0,
+    not shutil.which("systemd-analyze"),
     reason="needs systemd-analyze (systemd)",
 )
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:

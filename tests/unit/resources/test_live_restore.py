@@ -177,6 +177,7 @@ def test_config_file_and_options_are_read_from_the_command_line() -> None:
     assert DaemonFileFact().parse(Output(45, "")) is None
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", [shell for shell in ("dash", "bash") if shutil.which(shell)])
 def test_daemon_json_is_read_through_a_symlink(tmp_path: Path, shell: str) -> None:
     pid, real, link = tmp_path / "pid", tmp_path / "managed.json", tmp_path / "daemon.json"
@@ -203,12 +204,14 @@ def test_daemon_json_is_read_through_a_symlink(tmp_path: Path, shell: str) -> No
     assert (found.content, found.owner, found.mode) == (OURS, f"{os.getuid()}:{os.getgid()}", 0o640)
 
 
+@pytest.mark.external
 @pytest.mark.parametrize("shell", [shell for shell in ("dash", "bash") if shutil.which(shell)])
 def test_shutdown_script_parses_in_each_shell(shell: str) -> None:
     script = templates_directory() / "docker/end-containers.sh"
     assert subprocess.run([shell, "-n", str(script)], capture_output=True).stderr == b""
 
 
+@pytest.mark.external
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd-analyze (systemd)")
 def test_systemd_accepts_the_shutdown_unit(tmp_path: Path) -> None:
     paths = host_paths(context())

@@ -508,6 +508,7 @@ APP = {"Name": "/app", "Id": "abc", "State": {}}
 FOUND = json.dumps([APP])
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("script", "answer"),
     [
@@ -545,6 +546,7 @@ esac
 """Fails for a combined inspect, but not for containers alone."""
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("docker", "label"),
     [
@@ -574,6 +576,7 @@ def test_containers_and_images_are_inspected_in_one_call(
     assert others.parse(answers[CONTAINERS.key]) == {}
 
 
+@pytest.mark.external
 def test_the_names_are_quoted(tmp_path: Path) -> None:
     fact = ContainersFact(("it's; touch hacked",))
     log = tmp_path / "arguments"

@@ -144,6 +144,7 @@ def test_the_smallest_disk_limits_wal() -> None:
     assert (parameters["max_wal_size"], parameters["max_slot_wal_keep_size"]) == ("2GB", "5GB")
 
 
+@pytest.mark.external
 def test_the_size_of_a_file_system_is_that_of_the_nearest_parent(tmp_path: Path) -> None:
     found = statvfs(tmp_path)
     for path in (tmp_path, tmp_path / "not" / "yet there"):

@@ -313,6 +313,7 @@ def test_wait_for_pg_rewind_ends_once_the_replica_streams(switched: list[str]) -
     assert watched.looked == 2
 
 
+@pytest.mark.external
 def test_rewind_check_finds_pg_rewind_but_not_itself() -> None:
     with subprocess.Popen(["sh", "-c", "read -r line", "pg_rewind"], stdin=subprocess.PIPE) as program:
         with subprocess.Popen(["sh", "-c", MENDING.script], stdout=subprocess.PIPE, text=True) as look:

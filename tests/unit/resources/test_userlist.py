@@ -147,6 +147,7 @@ def test_no_entry_is_removed_without_a_primary() -> None:
         AuthUserEntry(wanted).fix(Runtime(), Change(ABSENT, {}))  # type: ignore[arg-type]
 
 
+@pytest.mark.external
 def test_userlist_fact_returns_only_names_and_digests(tmp_path: Path) -> None:
     path = tmp_path / "user list.txt"
     fact = UserlistFact(str(path))
@@ -165,6 +166,7 @@ def test_userlist_fact_returns_only_names_and_digests(tmp_path: Path) -> None:
     assert "SCRAM" not in answers_of([fact])[fact.key].stdout
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     "content",
     [

@@ -21,6 +21,8 @@ from kbpg.operations.attach import LogRequest
 from kbpg.services import saved_logs
 from kbpg.services.saved_logs import RETIRED_PREFIX, remove_container_keeping_log, remove_retired_containers
 
+pytestmark = pytest.mark.external
+
 # A container is a directory with its log: lines that begin with their time, as `docker logs --timestamps` has them
 DOCKER = r"""#!/bin/sh
 cd "$(dirname "$0")/containers" || exit

@@ -260,6 +260,7 @@ def test_every_workflow_module_defines_unfinished() -> None:
         assert callable(importlib.import_module(operation.module).unfinished)
 
 
+@pytest.mark.external
 def test_session_module_imports_no_operation() -> None:
     above = "('kbpg.drills', 'kbpg.operations.')"
     script = f"import sys, kbpg.session; print([m for m in sys.modules if m.startswith({above})])"

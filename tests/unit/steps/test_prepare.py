@@ -163,6 +163,7 @@ def test_drift_of_the_data_directory(found: DataDirectory, differs: list[str]) -
     assert Change(resource.have(facts), resource.want(facts)).diff_lines() == differs
 
 
+@pytest.mark.external
 @pytest.mark.skipif(os.getuid() != 0, reason="needs root")
 def test_real_data_directory_drift_is_fixed_without_changing_its_content(tmp_path: Path) -> None:
     data, elsewhere = tmp_path / "pgdata", tmp_path / "tablespace"
@@ -304,6 +305,7 @@ def test_service_is_started_with_or_without_systemd(systemd: bool, started: list
     assert "until said=$(docker version 2>&1)" in waiting[2]
 
 
+@pytest.mark.external
 def test_service_is_polled_until_it_responds(tmp_path: Path) -> None:
     """Uses a real shell, which polls every half second."""
     there = tmp_path / "there"
@@ -312,6 +314,7 @@ def test_service_is_polled_until_it_responds(tmp_path: Path) -> None:
     assert there.exists()
 
 
+@pytest.mark.external
 def test_unresponsive_service_is_reported_with_its_last_output() -> None:
     with pytest.raises(NotConverged, match="did not respond within 1 s") as caught:
         start_service(runtime(), "kbpg-no-such-service", "echo nobody is there; false", deadline=1)

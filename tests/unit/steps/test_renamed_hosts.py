@@ -147,6 +147,7 @@ def test_partial_run_is_refused_during_a_rename(monkeypatch: pytest.MonkeyPatch)
     refuse_partial_run_during_rename(scenario.context, {"px-1": scenario.host}, "one step")
 
 
+@pytest.mark.external
 def test_server_state_file_gets_the_new_names(tmp_path: Path) -> None:
     """As `show servers state` writes it: columns 4 and 5 are the server's name and address."""
     head = "1\n# be_id be_name srv_id srv_name srv_addr srv_op_state\n"

@@ -111,6 +111,7 @@ def check(probe: Placed, answers: Answers) -> Comparison:
     return compare(probe, knowing(answers, probe.place))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", PROBES, ids=str)
 def test_healthy_cluster_passes_every_check(which: tuple[int, str, str]) -> None:
     assert check(PROBES[which], well()).change is None
@@ -328,6 +329,7 @@ def test_host_excluded_by_limit_may_be_down() -> None:
     assert said == {"1 of 2 replicas streaming; db-3 is excluded by --host"}
 
 
+@pytest.mark.slow
 def test_down_host_is_reported_without_a_limit() -> None:
     lines = {line for probe in PROBES.values() for line in check(probe, away()).lines}
     assert {"streaming: 1 → 2", "problems: db-1 cannot reach Raft member 192.0.2.3:7000 → none"} <= lines

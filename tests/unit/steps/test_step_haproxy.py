@@ -179,6 +179,7 @@ NEW_WAY = "4 primary 1 db-1 192.0.2.1 {} 0 1 1 20\n"
 READS = "5 replicas 1 db-1 192.0.2.1 2 0 1 1 20\n"
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("known", "early"),
     [
