@@ -11,6 +11,8 @@ import hypothesis
 import pytest
 from pytest_socket import socket_allow_hosts
 
+from kbpg.version import kbpg_version
+
 # An example's duration depends on the machine's load, so there is no deadline. Every run tries the same
 # examples, so that failures are reproducible; `--hypothesis-profile explore` searches for new ones
 hypothesis.settings.register_profile(
@@ -24,6 +26,8 @@ hypothesis.settings.load_profile("kbpg")
 LOOPBACK = ("127.0.0.1", "::1")
 LAB = Path(os.environ.get("KBPG_LAB") or Path(__file__).parents[1] / ".lab")
 """The directory of the lab that tests marked `lab` use."""
+SERVER_TESTS = [Path(__file__).with_name(name) for name in ("contract", "migration", "patroni")]
+"""The directories whose tests run against a real sshd, PostgreSQL or Patroni."""
 
 _umask = os.umask(0o022)
 importlib.import_module("patroni.file_perm")  # its first import would leave all tests with another umask
@@ -42,9 +46,22 @@ def lab_addresses() -> tuple[str, ...]:
     return tuple(running_addresses(LAB))
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """Two more workers than cores, because many tests wait for a subprocess, a socket or the disk."""
-    return (os.cpu_count() or 1) + 2
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """`-n auto` has two more workers than cores, because many tests wait for a subprocess, a socket or the disk."""
+    cores = os.cpu_count() or 1
+    return cores + 2 if config.option.numprocesses == "auto" else cores
+
+
+def pytest_sessionstart() -> None:
+    """Have kbpg cache its version now, because git is hidden from most tests."""
+    kbpg_version()
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.path.parent in SERVER_TESTS:
+        item.add_marker("external")
+    if item.path.parent == Path(__file__).with_name("patroni"):
+        item.add_marker("downloads")
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

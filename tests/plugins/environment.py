@@ -56,7 +56,8 @@ MACHINE_SETTINGS = (
     "SSL_CERT_*",
     "XDG_*",
 )
-"""These are needed to reach Docker and to build images. Only tests that are marked `lab` or `docker` see them."""
+"""These are needed to reach Docker and to download packages. Only tests with one of `MACHINE_MARKERS` see them."""
+MACHINE_MARKERS = ("lab", "docker", "downloads")
 
 FIXED_SETTINGS = {"GIT_CONFIG_NOSYSTEM": "1", "LANG": "C.UTF-8", "TERM": "xterm-256color", "TZ": "UTC"}
 UMASK = 0o022
@@ -100,7 +101,7 @@ class Isolation:
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("COLUMNS", "80")
-            if not (item.get_closest_marker("lab") or item.get_closest_marker("docker")):
+            if not any(item.get_closest_marker(name) for name in MACHINE_MARKERS):
                 for name in self._machine_settings:
                     patch.delenv(name)
                 patch.setenv("HOME", self._home)

@@ -51,6 +51,9 @@ def test_lab(): observe("lab")
 
 @pytest.mark.docker
 def test_docker(): observe("docker")
+
+@pytest.mark.downloads
+def test_downloads(): observe("downloads")
 """
 
 
@@ -69,6 +72,7 @@ def observations(tmp_path_factory):
     return directory
 
 
+@pytest.mark.external
 @pytest.mark.parametrize(
     ("place", "expected"),
     [
@@ -76,6 +80,7 @@ def observations(tmp_path_factory):
         ("fixture", RUN),
         ("lab", RUN | MACHINE),
         ("docker", RUN | MACHINE),
+        ("downloads", RUN | MACHINE),
         ("import", RUN | MACHINE),  # the lab's harness copies the environment when it is imported
     ],
 )

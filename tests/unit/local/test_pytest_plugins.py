@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.external
+
 CONFIG = Path(__file__).parents[3] / "pyproject.toml"
 STEPS = """
 def test_one(): pass
@@ -64,3 +66,39 @@ def test_speed_limits_apply_only_to_benchmark_runs(tmp_path: Path) -> None:
     source = "def test_slow(speed_limit): speed_limit(2, 1)\ndef test_other(): pass"
     assert "1 failed, 1 deselected" in run(tmp_path, source, "--benchmarks")[1]
     assert "2 passed" in run(tmp_path, source)[1]
+
+
+PROCESSES = """
+import os, subprocess, threading
+
+@pytest.fixture
+def server(): subprocess.run(["true"])
+
+@pytest.fixture(scope="module")
+def shared():
+    yield
+    subprocess.run(["true"])
+
+@pytest.mark.external
+def test_marked(server, shared): pass
+
+def test_directly(): os.system("true")
+def test_in_a_fixture(server): pass
+def test_git(): subprocess.run(["git", "--version"])
+
+def test_in_a_thread():
+    thread = threading.Thread(target=subprocess.run, args=[["true"]])
+    thread.start()
+    thread.join()
+
+def test_without_a_process(): pass
+"""
+
+
+def test_only_a_test_that_is_marked_external_may_start_a_process(tmp_path: Path) -> None:
+    _, output = run(tmp_path, PROCESSES, "-rp")
+    passed = [line.partition("::")[2] for line in output.splitlines() if line.startswith("PASSED")]
+    assert passed == ["test_marked", "test_without_a_process"]
+    assert "4 failed, 2 passed in" in output
+    assert "started true: mark the test with @pytest.mark.external" in output
+    assert "git is hidden; to use it, mark the test with @pytest.mark.external" in output

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.external
+
 ROOT = Path(__file__).parents[3]
 COMMON = ROOT / "script" / "_common.sh"
 REFUSED = (
@@ -271,6 +273,14 @@ def test_every_lab_test_is_in_the_gate_or_in_a_named_suite(checkout: Machine) ->
 def test_an_unknown_suite_starts_nothing(checkout: Machine) -> None:
     ran = script_test(checkout, "journey bakup")
     assert (ran.code, ran.said[0], ran.called) == (1, "error: unknown test suite: bakup", [])
+
+
+def test_the_quick_tier_needs_no_lab_no_lint_and_no_other_programs(checkout: Machine) -> None:
+    with (checkout.directory / "script" / "_common.sh").open("a") as common:
+        common.write("need_test_programs() { exit 1; }\n")
+    ran = script_test(checkout, "quick")
+    assert ran.code == 0
+    assert {line.split()[0] for line in ran.called} == {"python", "pytest"}
 
 
 def test_arguments_go_to_pytest_and_a_given_lab_keeps_running(checkout: Machine) -> None:
