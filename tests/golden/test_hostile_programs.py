@@ -338,7 +338,7 @@ def _role(name: str, password: Any) -> str:
 
 def _lookup(superuser: str, file: str) -> str:
     cluster, pooler = SimpleNamespace(superuser=superuser), SimpleNamespace(superuser_access=True)
-    return render(f"sql/{file}.j2", inventory=SimpleNamespace(cluster=cluster, pgbouncer=pooler))
+    return render(f"sql/{file}.j2", inventory=SimpleNamespace(cluster=cluster, pgbouncer=pooler, roles=()))
 
 
 @pytest.fixture(scope="module")
