@@ -12,6 +12,8 @@ import pytest
 from kbpg.backup.agent.host import DATA
 from kbpg.services.layout import CONTAINER_DATA_PATH, PATRONI_STOP_TIMEOUT
 
+pytestmark = pytest.mark.slow  # whichever test runs first parses all of the source
+
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
 
 
@@ -32,7 +34,6 @@ def constants(tree: ast.Module) -> set[str]:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "home"),
     [
