@@ -19,8 +19,8 @@ NAMES = set(get_args(ConsensusName))
 CLASSES = (*STORES.values(), *STORE_STAGES.values(), *STORE_OPERATIONS.values(), StoreProfile)
 CLASSES += (ExternalConsensus, ExternalEtcdView, ExternalSummary)
 WORDS = {*NAMES, "EXTERNAL_ETCD", *(each.__name__ for each in CLASSES)}
-EXEMPT = ("inventory/rules.py", "services/external_etcd.py")
-"""The inventory's validation, and an implementation that recognizes its own results."""
+EXEMPT = ("inventory/rules.py", "services/external_etcd.py", "cli/former_spellings.py")
+"""The inventory's validation, an implementation that recognizes its own results, and the former command `raft`."""
 
 
 def operands(node):
