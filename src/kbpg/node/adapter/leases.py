@@ -13,8 +13,9 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 
-from patroni.dcs.raft import KVStoreTTL, RaftError
+from patroni.dcs.raft import KVStoreTTL
 from pysyncobj.node import Node
 from pysyncobj.utility import TcpUtility
 
@@ -29,6 +30,8 @@ EXTEND = "kbpg_extend_lease"
 EXTEND_AFTER = 1.0
 """Seconds for a renewal to be committed."""
 EXTEND_TIMEOUT = 0.5
+MAX_PENDING_RENEWALS = 1000
+"""More than can begin within `retry_timeout`. A thread is started only if none is idle."""
 
 WriteResult = bool | Document
 """The new entry, or whether the write has succeeded."""
@@ -50,19 +53,15 @@ def extend_on_all_members(store: KVStoreTTL, key: str, holder: str, ttl: int) ->
     return all(map(agrees, [*store.otherNodes, store.selfNode]))
 
 
-def renew_or_extend(
-    store: KVStoreTTL, renew: Callable[..., WriteResult], extend: Callable[[], bool]
-) -> WriteResult:
-    """Take no longer than Patroni's own renewal. Raises `RaftError` as that does."""
-    deadline = seconds_since_boot() + store._KVStoreTTL__retry_timeout
-    try:
-        return renew(timeout=EXTEND_AFTER)
-    except RaftError:
-        if extend():
-            return True
-        if (remaining := deadline - seconds_since_boot()) <= 0:
-            raise
-    return renew(timeout=remaining)
+def renew_or_extend(renewal: Future[WriteResult], extend: Callable[[], bool]) -> WriteResult:
+    """Raises `RaftError` as Patroni's own renewal does.
+
+    The renewal continues meanwhile, and keeps all of `retry_timeout`: with busy CPUs, the extension is slow too.
+    """
+    wait([renewal], EXTEND_AFTER)
+    if not renewal.done() and extend():
+        return True
+    return renewal.result()
 
 
 class LeaseState:
@@ -71,6 +70,7 @@ class LeaseState:
     def __init__(self) -> None:
         self.leases = Leases()
         self.held_since: dict[str, float] = {}
+        self.renewals = ThreadPoolExecutor(MAX_PENDING_RENEWALS)
 
 
 @HOOKS.replaces(KVStoreTTL, KVStoreTTL.__init__)
@@ -85,6 +85,7 @@ def create_leases(
     store.kbpg_leases = LeaseState()  # before pysyncobj's constructor, or it would be replicated
     original(on_ready, on_set, on_delete, **config)
     store._SyncObj__transport.setOnUtilityMessageCallback(EXTEND, functools.partial(on_extend, store))
+    utility(store.conf.password)  # now, because it is first needed when the host is short of time
 
 
 def on_extend(
@@ -132,7 +133,8 @@ def set_or_extend(
     is_renewal = kwargs.get("prevValue") == value
     is_held = ttl is not None and started - held_since.get(key, -math.inf) < ttl
     if ttl and is_renewal and is_held:
-        result = renew_or_extend(store, write, lambda: extend_on_all_members(store, key, value, ttl))
+        renewal = store.kbpg_leases.renewals.submit(write)
+        result = renew_or_extend(renewal, lambda: extend_on_all_members(store, key, value, ttl))
     else:
         result = write()
     if ttl and result is not False:
