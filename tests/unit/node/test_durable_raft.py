@@ -3,6 +3,7 @@
 import gc
 import threading
 import time
+from concurrent.futures import Future
 from pathlib import Path
 
 import pytest
@@ -153,6 +154,7 @@ def test_the_lock_outlasts_hung_disks_only_while_all_members_respond(members):
     until(lambda: not members.stores[leader].get("lock"))
 
 
+@pytest.mark.slow
 def test_a_lock_that_is_being_released_is_not_extended(members):
     members.start()
     store = members.stores[members.leader_first()[0]]
@@ -161,3 +163,14 @@ def test_a_lock_that_is_being_released_is_not_extended(members):
     assert not store.delete("lock", prevValue="holder", timeout=0.1)
     with pytest.raises(RaftError):
         store.set("lock", "holder", **(LOCK | {"ttl": 30}))
+
+
+def test_a_renewal_counts_if_it_is_committed_during_a_failed_extension(monkeypatch):
+    monkeypatch.setattr(leases, "EXTEND_AFTER", 0)
+    renewal = Future()
+
+    def fail_slowly():
+        renewal.set_result({"value": "holder"})
+        return False
+
+    assert leases.renew_or_extend(renewal, fail_slowly) == {"value": "holder"}
