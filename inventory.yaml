@@ -70,23 +70,23 @@ versions:
 #external_etcd: null
 
 # How quickly a failure leads to a failover: a preset for the timers of Patroni, HAProxy and PgBouncer.
-#   instant   after the primary is unresponsive for 10 s; health checks every 0.5 s
+#   instant   after the primary is unresponsive for 10 s; health checks every 0.5 s; needs spare CPU time
 #   fast      20 s; checks every 0.5 s; the default if this key is omitted
 #   balanced  30 s; checks every second
 #   tolerant  60 s; checks every 2 s; a crashed PostgreSQL gets a minute to restart on the same host
 # docs/inventory.md lists each preset's keys, its predicted recovery times, and the disturbances it tolerates.
-# The defaults shown below are those of instant; a key that you set overrides the preset.
-failover: instant
+# The defaults shown below are those of fast; a key that you set overrides the preset.
+failover: fast
 
 # Patroni's timers. Patroni requires loop_wait + 2 * retry_timeout <= ttl.
 timers:
   # Seconds until the leader lock of an unresponsive primary expires, at least 10. Losing its host stops writes for
   # about that long.
-  #ttl: 10
+  #ttl: 20
   # Seconds between runs of Patroni's HA loop; at least 1.
-  #loop_wait: 1
+  #loop_wait: 2
   # Seconds for which Patroni retries PostgreSQL and the consensus store before it demotes the primary; at least 3.
-  #retry_timeout: 4
+  #retry_timeout: 5
   # Seconds a crashed primary may take to restart before a failover; 0: fail over immediately.
   #primary_start_timeout: 0
   # Seconds for which the primary's disk or postmaster may hang before a failover; 0: never (docs/incidents.md).

@@ -26,8 +26,8 @@ def changed(before: str, after: str) -> list[str]:
 @pytest.mark.parametrize(
     ("path", "value", "diff"),
     [
-        (("timers", "ttl"), "30", ["-   #ttl: 10\n", "+   ttl: 30\n"]),
-        (("failover",), "tolerant", ["- failover: instant\n", "+ failover: tolerant\n"]),
+        (("timers", "ttl"), "30", ["-   #ttl: 20\n", "+   ttl: 30\n"]),
+        (("failover",), "tolerant", ["- failover: fast\n", "+ failover: tolerant\n"]),
         (
             ("postgresql", "max_connections"),
             "200",

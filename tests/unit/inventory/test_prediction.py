@@ -68,10 +68,16 @@ def test_a_power_loss_costs_the_ttl_plus_election_promotion_and_routing(tmp_path
     assert power.formula.startswith("leader lock expiry 18–20 s + ")
 
 
-def test_the_shipped_inventory_replaces_a_dead_primary_in_twelve_seconds() -> None:
+def test_instant_replaces_a_dead_primary_in_twelve_seconds(tmp_path: Path) -> None:
+    instant = inventory(tmp_path, "failover: instant\n")
+    assert predict_recovery_time(instant, Fault.POWER).typical_seconds <= 12.5
+    assert predict_recovery_time(instant, Fault.NETWORK).typical_seconds <= 12.5
+
+
+def test_the_shipped_inventory_has_the_default_timers(tmp_path: Path) -> None:
+    """Those are the ones that the lab tests with starved CPUs."""
     shipped = load(Path(__file__).parents[3] / "inventory.yaml")
-    assert predict_recovery_time(shipped, Fault.POWER).typical_seconds <= 12.5
-    assert predict_recovery_time(shipped, Fault.NETWORK).typical_seconds <= 12.5
+    assert shipped.timers == inventory(tmp_path).timers
 
 
 def test_a_lost_replica_stalls_commits_only_with_a_named_synchronous_standby(tmp_path: Path) -> None:

@@ -2,9 +2,9 @@
 # read once; afterwards Patroni's dynamic configuration is in the consensus store.
 bootstrap:
   dcs:
-    ttl: 10
-    loop_wait: 1
-    retry_timeout: 4
+    ttl: 20
+    loop_wait: 2
+    retry_timeout: 5
     maximum_lag_on_failover: 1125899906842624
     primary_start_timeout: 0
     stall_timeout: 20
