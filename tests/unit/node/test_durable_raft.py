@@ -174,3 +174,26 @@ def test_a_renewal_counts_if_it_is_committed_during_a_failed_extension(monkeypat
         return False
 
     assert leases.renew_or_extend(renewal, fail_slowly) == {"value": "holder"}
+
+
+@pytest.mark.slow
+def test_a_former_leader_with_uncommitted_entries_catches_up_on_several_batches(members):
+    members.start()
+    former, *others = members.leader_first()
+    for address in others:
+        members.stop(address)
+    for number in range(10):
+        assert members.stores[former].set(f"uncommitted {number}", "value", timeout=0.1) is False
+    members.stop(former)
+
+    members.start(*others)
+    for _ in range(20):
+        assert members.stores[others[0]].set("large", "x" * 10_000, timeout=30)
+    for address in others:  # the next leader does not know where the logs diverge
+        members.stop(address)
+    members.start(*others)
+    assert members.stores[others[0]].set("last", "value", timeout=30)
+
+    members.start(former)
+    until(lambda: members.stores[former].get("last"))
+    assert not members.stores[former].get("uncommitted 0")

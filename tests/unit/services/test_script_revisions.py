@@ -12,7 +12,7 @@ from kbpg.services.scripts import WAL_RECEIVER
 REVIEWED = {
     WAL_RECEIVER: "ca98223e7ace863dbb5e89a1a53a1864c21f60c06f71b29dce9a309c702a519e",
 }
-REVIEWED_NODE_PACKAGE = "5289ffe5cacd33f3"
+REVIEWED_NODE_PACKAGE = "8bc34b3b1ba3bf3e"
 
 
 @pytest.mark.parametrize("script", REVIEWED, ids=lambda script: script.name)

@@ -37,6 +37,8 @@ class Member:
         self._held: list[tuple[Node, Message]] = []
         self._synced: dict[tuple[int, Node], int] = {}
         """As the leader: the followers' durable indexes, by term and node."""
+        self._requested: dict[int, int] = {}
+        """As a follower: the index from which it has asked the leader to send again, by term."""
         self._commit_index = store.raftCommitIndex
 
     def send(self, node: Node, message: Message) -> bool:
@@ -45,11 +47,21 @@ class Member:
             if not self._log.is_vote_saved:
                 self._held.append((node, message))
                 return True
+        if message["type"] == "next_node_idx" and message["reset"]:
+            message = {**message, "next_node_idx": self._lowest_request(message["next_node_idx"])}
         if message["type"] == "next_node_idx" and message["success"]:
+            self._requested.clear()
             self._wait_briefly()
             synced = min(self._log.synced_index, message["next_node_idx"] - 1)
             message = {**message, "synced": synced, "term": self._store.raftCurrentTerm}
         return self._transmit(node, message)
+
+    def _lowest_request(self, index: int) -> int:
+        """The leader steps back until the logs match. The rejection of its next batch must not undo a step."""
+        term = self._store.raftCurrentTerm
+        lowest = min(index, self._requested.get(term, index))
+        self._requested = {term: lowest}
+        return lowest
 
     def _wait_briefly(self) -> None:
         if self._log.save_seconds < REPLY_DELAY:
