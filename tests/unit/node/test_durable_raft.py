@@ -78,10 +78,14 @@ def members(tmp_path, monkeypatch, request):
     monkeypatch.setattr(raft_log, "overwrite", on_disk(raft_log.overwrite))
     monkeypatch.setattr(raft_log, "create_durably", on_disk(raft_log.create_durably))
     monkeypatch.setattr("patroni.dcs.raft.SyncObjUtility.getMembers", lambda _: None)
+    earlier_threads = set(threading.enumerate())
     yield result
     result.recover_disks()
     for address in list(result.stores):
         result.stop(address)
+    for thread in set(threading.enumerate()) - earlier_threads:
+        if thread.name == "raft log":  # or its last write would reach the next test's disks
+            thread.join(10)
     gc.collect()  # so that an unclosed socket is not reported in another test
 
 
