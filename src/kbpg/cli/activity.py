@@ -13,7 +13,6 @@ from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group, command_with_subcommands, defers_to_subcommand
 from kbpg.cli.output import format_table
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
-from kbpg.cluster.assessment.state import format_bytes
 from kbpg.credentials.model import NODE_SECRETS
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
@@ -26,6 +25,7 @@ from kbpg.health.activity import (
     list_top_statements,
     reset_statement_stats,
 )
+from kbpg.meter import format_bytes
 from kbpg.needs import READ_REACHABLE_HOSTS, Access, Needs, Situation
 
 app = command_group()

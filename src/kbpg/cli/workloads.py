@@ -10,7 +10,6 @@ from pathlib import Path
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_session_with_spinner
-from kbpg.cluster.assessment.state import format_bytes
 from kbpg.drills import undo
 from kbpg.drills.observer import DrillCluster, reconnecting_host_links, wait_until_healthy
 from kbpg.drills.run import recreate_drill_table, require_lab_or_confirmation, temporary_drill_database
@@ -21,6 +20,7 @@ from kbpg.drills.workloads.runner import Result, run_jobs_with_writers
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, UsageError
 from kbpg.inventory.load import load
+from kbpg.meter import format_bytes
 from kbpg.needs import Access, Needs
 from kbpg.version import kbpg_version
 

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 
 from kbpg.cdc.services.publications import no_identity_facts
 from kbpg.cdc.services.slots import NodeSlots, PermanentSlot, SlotsFact, is_upgrade_slot, permanent_slots
-from kbpg.cluster.assessment.state import format_bytes
 from kbpg.engine.context import Context
 from kbpg.engine.facts import FactsByHost
 from kbpg.engine.model import CLUSTER
@@ -16,6 +15,7 @@ from kbpg.health.diagnosis_hooks import DiagnosisHooks
 from kbpg.health.finding import Severity
 from kbpg.health.queries import without_extra_logins
 from kbpg.health.snapshot import Snapshot
+from kbpg.meter import format_bytes
 
 MAX_LISTED_TABLES = 12
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from kbpg.meter import format_bytes
 from kbpg.services.haproxy import Server
 from kbpg.services.patroni import ProbeReport
 from kbpg.services.quorum import Consensus, ConsensusSummary
@@ -198,16 +199,6 @@ def format_replication_lag(member: MemberStatus) -> str:
         "" if member.lag_seconds is None else _format_duration(member.lag_seconds),
     )
     return ", ".join(text for text in known if text) or "-"
-
-
-def format_bytes(count: int) -> str:
-    """Return a size in a unit that needs at most four integer digits: 20.0 MB."""
-    size = float(count)
-    for unit in ("B", "kB", "MB", "GB"):
-        if size < 1024:
-            return f"{size:.0f} B" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} TB"
 
 
 def _format_duration(seconds: float) -> str:

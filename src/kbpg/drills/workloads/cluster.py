@@ -7,7 +7,6 @@ from typing import Any
 import psycopg
 from psycopg.sql import SQL, Composed, Identifier
 
-from kbpg.cluster.assessment.state import format_bytes
 from kbpg.drills.observer import DrillCluster
 from kbpg.drills.workloads.catalogue import DIRECT_CONNECTIONS, REPORT_ROWS, REPORT_TABLE, WAL_PER_MINUTE
 from kbpg.drills.workloads.clients import numbered_rows
@@ -16,6 +15,7 @@ from kbpg.hosts import sql
 from kbpg.hosts.host import Writer
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE
+from kbpg.meter import format_bytes
 from kbpg.services.layout import host_paths, repository_path
 from kbpg.services.machine import DiskFact
 from kbpg.wait import Poll
