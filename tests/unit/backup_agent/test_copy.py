@@ -12,6 +12,7 @@ from kbpg.backup.agent.catalog import Catalog
 from kbpg.backup.agent.instance import Instance
 from kbpg.backup.agent.planner import RecoveryPlan
 from kbpg.backup.agent.sources import WalSources
+from kbpg.backup.agent.wal_feeder import WalFeeder
 
 FULL = 'could not write to file "pg_wal/xlogtemp.29": No space left on device'
 EARLY = "2026-12-24 16:55:40 UTC [91] FATAL:  the database system is in recovery mode"
@@ -82,7 +83,7 @@ def test_the_restore_command_serves_only_the_planned_history(disk):
     served = {segment(1): True, segment(2, 2): True, segment(2): False, segment(3): False}
     sources, target = WalSources(STANZA), disk / "RECOVERYXLOG"
     sources.add_files(write_wal(disk / name, name.encode()) for name in served)
-    with recovery.WalFeeder(sources, history(2, (1, 2 * SIZE + 99)), SIZE).serve_restore_command(
+    with WalFeeder(sources, history(2, (1, 2 * SIZE + 99)), SIZE).serve_restore_command(
         disk / "feed"
     ) as command:
         for name, expected in [*served.items(), (segment(1), True), ("00000003.history", False)]:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import cluster, host
+from kbpg.backup.agent import cluster, host, parallelism
 from kbpg.backup.agent.catalog import OTHER_KEY, SeenBackup
 from kbpg.wait import Poll
 from kbpg.wal import is_segment
@@ -190,6 +190,10 @@ class Repo:
                 f"--pg1-port={settings.port}",
                 f"--pg1-user={settings.superuser}",
             ]
+        if action == "backup":
+            argv.append(f"--process-max={parallelism.backup_processes()}")
+        if action == "restore":
+            argv.append(f"--process-max={parallelism.restore_processes()}")
         return [*argv, action, *options]
 
     def info(self, *options: str) -> list[dict[str, Any]]:
