@@ -183,6 +183,9 @@ haproxy:
 
 # Transaction pooling.
 pgbouncer:
+  # Processes on each proxy. Raise it if PgBouncer saturates a core. The pools are divided among the processes, and a
+  # change restarts PgBouncer.
+  #processes: 1
   # Client connections each PgBouncer accepts.
   #max_client_connections: 2000
   # Memory limit of PgBouncer's container: at least 64MB plus 64 kB per client or server connection. Changed without

@@ -636,9 +636,19 @@ class Haproxy(Section):
     )
 
 
+MAX_PGBOUNCER_PROCESSES = 8
+
+
 class Pgbouncer(Section):
     """PgBouncer's pools (transaction mode)."""
 
+    processes: int = Field(
+        1,
+        ge=1,
+        le=MAX_PGBOUNCER_PROCESSES,
+        description="processes on each proxy, each of which can use one core; the pools are divided among them, and "
+        "a change restarts PgBouncer",
+    )
     max_client_connections: int = Field(
         2000, ge=1, le=1_000_000, description="client connections each PgBouncer accepts"
     )
