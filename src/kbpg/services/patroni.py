@@ -185,6 +185,8 @@ class NodeStatus:
     progress: ProbeReport = ProbeReport()
     replay_paused: bool = False
     received_lsn: int = 0
+    current_lsn: int = 0
+    """What a primary has written, or a replica has replayed."""
 
     @property
     def is_replaying_backlog(self) -> bool:
@@ -231,6 +233,7 @@ class NodeFact(RestFact[NodeStatus]):
     def parse(self, status: int, body: Any) -> NodeStatus:
         if not isinstance(body, dict) or "state" not in body:
             raise NotKnown(f"Patroni returned HTTP {status} without a node status")
+        wal = body.get("xlog", {})
         return NodeStatus(
             state=str(body["state"]),
             role=str(body.get("role", "unknown")),
@@ -245,8 +248,9 @@ class NodeFact(RestFact[NodeStatus]):
             name=str(body.get("patroni", {}).get("name", "")),
             started=str(body.get("postmaster_start_time") or ""),
             failsafe=bool(body.get("failsafe_mode_is_active")),
-            replay_paused=bool(body.get("xlog", {}).get("paused")),
-            received_lsn=int(body.get("xlog", {}).get("received_location") or 0),
+            replay_paused=bool(wal.get("paused")),
+            received_lsn=int(wal.get("received_location") or 0),
+            current_lsn=int(wal.get("location") or wal.get("replayed_location") or 0),
             progress=ProbeReport(
                 **{k: v for k, v in body.get("kbpg", {}).items() if k in ProbeReport.__annotations__}
             ),

@@ -1,0 +1,156 @@
+"""Wait for nodes for as long as they advance: in crash recovery, pg_rewind, a clone, at startup, or catching up."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Collection, Sequence
+
+from kbpg.cluster.clone_size import read_data_size
+from kbpg.engine.model import Runtime
+from kbpg.meter import Meter, StallTimer
+from kbpg.services.node_work import Activity, NodeWork, NodeWorkFact, Process
+from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.services.sql_facts import RowsFact
+from kbpg.wait import Poll
+
+SAMPLE_INTERVAL = 3.0
+"""A shorter wait queries nothing."""
+MAX_ATTEMPTS = 3
+"""An activity that starts over more often than this is a crash loop."""
+NEGLIGIBLE_LAG = 16 << 20
+"""Bytes. The positions of two nodes are not read at the same instant."""
+
+DESCRIPTIONS = {
+    Activity.CRASH_RECOVERY: "running crash recovery",
+    Activity.SAVING_WAL: "preparing for pg_rewind",
+    Activity.REWIND: "running pg_rewind",
+    Activity.CLONE: "cloning the primary",
+    Activity.RESTORE: "restoring a backup",
+    Activity.STARTUP: "replaying WAL at startup",
+    Activity.FINAL_CHECKPOINT: "writing a checkpoint",
+    Activity.CHECKPOINT: "writing a checkpoint",
+}
+CATCHING_UP = "catching up"
+_CHECKPOINT_WAITERS = (
+    "select pid from pg_stat_activity where wait_event in ('CheckpointStart', 'CheckpointDone')"
+)
+
+
+def poll_while_advancing(runtime: Runtime, hosts: Collection[str], seconds: float) -> Poll:
+    """Return attempts that end after `seconds` without progress on any of `hosts`, or if one of them is lost."""
+    return runtime.poll(each=hosts, over=NodeProgress(runtime, hosts, seconds).has_stalled)
+
+
+class _Attempts:
+    """What has been seen of one activity on one node."""
+
+    def __init__(self) -> None:
+        self._positions: dict[int, set[int]] = defaultdict(set)
+
+    def has_advanced(self, processes: Sequence[Process]) -> bool:
+        """A new process is no progress in itself, and neither is its return to an earlier position."""
+        seen = self._positions[min(each.pid for each in processes)]
+        position = sum(each.position for each in processes)
+        is_further = bool(seen) and position not in seen
+        seen.add(position)
+        attempts = sum(len(positions) > 1 for positions in self._positions.values())
+        return is_further and attempts <= MAX_ATTEMPTS
+
+
+class _Node:
+    """The progress of one node. `steps` grows whenever it advances."""
+
+    def __init__(self, name: str, report: Callable[[str], None]) -> None:
+        self.name = name
+        self.steps = 0
+        self.attempts: dict[Activity, _Attempts] = defaultdict(_Attempts)
+        self._report = report
+        self._meters: dict[str, Meter] = {}
+        self._lowest_lag: int | None = None
+
+    def advance(self, description: str, remaining: int | None) -> None:
+        self.steps += 1
+        title = f"{self.name} is {description}"
+        if title not in self._meters:
+            self._meters[title] = Meter(title, self._report)
+            self._report(title)
+        if remaining is not None:
+            self._meters[title].update(remaining)
+
+    def observe_lag(self, lag: int) -> None:
+        """Replay alone is no progress: on a busy cluster it never ends."""
+        if lag < NEGLIGIBLE_LAG:
+            return
+        if self._lowest_lag is None:
+            self._lowest_lag = lag
+        elif lag < self._lowest_lag:
+            self._lowest_lag = lag
+            self.advance(CATCHING_UP, lag)
+
+
+class NodeProgress:
+    """Reports what `hosts` are doing, and the time remaining. Pass `has_stalled` to `Poll` as `over`."""
+
+    def __init__(self, runtime: Runtime, hosts: Collection[str], seconds: float) -> None:
+        self.timer = StallTimer(seconds)
+        self._runtime = runtime
+        self._hosts = hosts
+        self._status = NodeFact(runtime.context.inventory.ports.patroni)
+        self._nodes = {name: _Node(name, runtime.say) for name in runtime.context.db_names}
+        self._sampled_at = time.monotonic()
+        self._primary: str | None = None
+        self._primary_lsn = 0
+        self._primary_size: int | None = None
+
+    def has_stalled(self) -> bool:
+        if time.monotonic() - self._sampled_at >= SAMPLE_INTERVAL:
+            self._sample()
+            self._sampled_at = time.monotonic()
+            self.timer.observe(sum(node.steps for node in self._nodes.values()) or None)
+        return self.timer.expired()
+
+    def _sample(self) -> None:
+        connected = [name for name in self._nodes if name in self._runtime.hosts]
+        facts = self._runtime.refresh_facts(dict.fromkeys(connected, (self._status, NodeWorkFact())))
+        statuses = {name: found for name in connected if (found := facts.get_or_none(self._status, name))}
+        self._primary = next((name for name, status in statuses.items() if status.is_primary), None)
+        self._primary_lsn = statuses[self._primary].current_lsn if self._primary else 0
+        for name in connected:
+            if name not in (*self._hosts, self._primary):
+                continue
+            if work := facts.get_or_none(NodeWorkFact(), name):
+                self._observe_processes(self._nodes[name], work)
+            if name in statuses:
+                self._observe_replay(self._nodes[name], statuses[name])
+
+    def _observe_processes(self, node: _Node, work: NodeWork) -> None:
+        for activity in Activity:
+            processes = [each for each in work.processes if each.activity is activity]
+            if not processes or not node.attempts[activity].has_advanced(processes):
+                continue
+            if activity is not Activity.CHECKPOINT or self._is_checkpoint_awaited(node.name):
+                node.advance(DESCRIPTIONS[activity], self._bytes_remaining(processes[0], work))
+
+    def _observe_replay(self, node: _Node, status: NodeStatus) -> None:
+        if status.current_lsn and not status.progress.apply_delay:
+            node.observe_lag(max(self._primary_lsn, status.received_lsn) - status.current_lsn)
+
+    def _is_checkpoint_awaited(self, host: str) -> bool:
+        """pg_rewind and a clone both begin with a checkpoint on the primary. Regular checkpoints do not count."""
+        login = self._runtime.context.superuser_login()
+        return bool(
+            self._runtime.read(RowsFact(login, "checkpoint waiters", _CHECKPOINT_WAITERS, live=True), host)
+        )
+
+    def _bytes_remaining(self, process: Process, work: NodeWork) -> int | None:
+        match process.activity:
+            case Activity.REWIND:
+                return work.bytes_to_rewind
+            case Activity.CRASH_RECOVERY | Activity.STARTUP if process.lsn and self._primary_lsn:
+                return self._primary_lsn - process.lsn
+            case Activity.CLONE if self._primary:
+                if self._primary_size is None:
+                    self._primary_size = read_data_size(self._runtime, self._primary)
+                return self._primary_size - process.bytes_written
+        return None

@@ -1,0 +1,77 @@
+"""The long-running processes in Patroni's container. They are read from /proc, as PostgreSQL may not be running."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from dataclasses import dataclass
+from enum import Enum
+
+from kbpg.engine.facts import ShellFact
+from kbpg.hosts.host import Output
+from kbpg.local import load_host_script
+from kbpg.services.layout import PATRONI
+from kbpg.wal import segment_number
+
+SCRIPT = load_host_script("node-work.sh")
+
+
+class Activity(Enum):
+    CRASH_RECOVERY = "crash-recovery"
+    SAVING_WAL = "saving-wal"
+    REWIND = "rewind"
+    CLONE = "clone"
+    RESTORE = "restore"
+    STARTUP = "startup"
+    FINAL_CHECKPOINT = "final-checkpoint"
+    """That of a shutdown, or at the end of recovery."""
+    CHECKPOINT = "checkpoint"
+
+
+_PROCESS = re.compile(
+    rf"^(?P<activity>{'|'.join(each.value for each in Activity)}) (?P<pid>\d+) (?P<position>\d+) (?P<written>\d+)"
+    r"( (?P<segment>[0-9A-F]{24}) (?P<size>[1-9]\d*))?",
+    re.MULTILINE,
+)
+_REWIND_PROGRESS = re.compile(r"(?P<done>\d+)/(?P<total>\d+) kB \(")
+
+
+@dataclass(frozen=True)
+class Process:
+    """`position` is a checksum that changes as it advances. `lsn` is the start of its open WAL segment."""
+
+    activity: Activity
+    pid: int
+    position: int
+    bytes_written: int = 0
+    lsn: int | None = None
+
+
+@dataclass(frozen=True)
+class NodeWork:
+    processes: tuple[Process, ...] = ()
+    bytes_to_rewind: int | None = None
+
+
+@dataclass(frozen=True)
+class NodeWorkFact(ShellFact[NodeWork]):
+    """A container that is stopped or hangs does no work."""
+
+    key = "node work"
+    live = True
+    script = f"timeout 10 docker exec {PATRONI} sh -c {shlex.quote(SCRIPT)}; true"
+
+    def parse(self, output: Output) -> NodeWork:
+        processes = tuple(_parse_process(line) for line in _PROCESS.finditer(output.stdout))
+        rewind = _REWIND_PROGRESS.search(output.stdout)
+        return NodeWork(processes, (int(rewind["total"]) - int(rewind["done"])) * 1024 if rewind else None)
+
+
+def _parse_process(line: re.Match[str]) -> Process:
+    lsn = None
+    if line["segment"]:
+        size = int(line["size"])
+        lsn = segment_number(line["segment"], size) * size
+    return Process(
+        Activity(line["activity"]), int(line["pid"]), int(line["position"]), int(line["written"]), lsn
+    )

@@ -1,0 +1,102 @@
+"""A wait for a node lasts for as long as the node advances."""
+
+from dataclasses import replace
+
+import pytest
+from tests.fakes.small_cluster import DATABASES, context, hosts, looking
+
+from kbpg.cluster.node_progress import poll_while_advancing
+from kbpg.hosts.host import Output
+from kbpg.services.node_work import NodeWorkFact
+from kbpg.services.patroni import NodeFact
+from kbpg.services.sql_facts import RowsFact
+from kbpg.wal import segment_name
+
+NODE = NodeFact(8008)
+WORK = NodeWorkFact()
+WAITERS = RowsFact(context().superuser_login(), "checkpoint waiters", "")
+MB = 1 << 20
+HOUR = 3600
+TIMEOUT = 120
+PRIMARY_LSN = 16 * MB * HOUR
+
+
+@pytest.fixture
+def wait(clock):
+    """Wait for db-2. Its work and lag are functions of the second, and stand still after an hour."""
+
+    def run(work=lambda _: "", *, on="db-2", lag=None, waiters=()):
+        def facts(name):
+            second = min(int(clock.now), HOUR)
+            lsn = PRIMARY_LSN + (second * MB if lag else 0)
+            status = {"state": "starting"}
+            if name == "db-1":
+                status = {"state": "running", "role": "primary", "xlog": {"location": lsn}}
+            elif lag:
+                status = {"state": "running", "xlog": {"replayed_location": lsn - lag(second)}}
+            return {
+                NODE.key: NODE.parse(200, status),
+                WORK.key: WORK.parse(Output(0, work(second) if name == on else "")),
+                WAITERS.key: waiters,
+                "room:/opt/keybuzz/postgres/data/pgdata": (HOUR * MB, 0),
+            }
+
+        printed = []
+        runtime = replace(looking(hosts(DATABASES), context(), facts), say=printed.append)
+        list(poll_while_advancing(runtime, ["db-2"], TIMEOUT))
+        return printed
+
+    return run
+
+
+@pytest.mark.parametrize(
+    ("work", "halfway"),
+    [
+        (lambda s: f"rewind 7 {s} 0\n {s * 1024}/{HOUR * 1024} kB (1%) copied", "running pg_rewind: 1.8 GB"),
+        (lambda s: f"clone 7 {s} {s * MB}", "cloning the primary: 1.8 GB"),
+        (
+            lambda s: f"startup 7 {s} 0 {segment_name(1, s, 16 * MB)} {16 * MB}",
+            "replaying WAL at startup: 28.1 GB",
+        ),
+    ],
+)
+def test_long_work_is_awaited_and_estimated(wait, clock, work, halfway):
+    assert f"db-2 is {halfway} remaining, about 30 min" in wait(work)
+    assert clock.now == HOUR + TIMEOUT
+
+
+@pytest.mark.parametrize(
+    "work",
+    [
+        pytest.param(lambda s: "rewind 7 1 0", id="hung"),
+        pytest.param(lambda s: f"startup {s} {s} 0", id="quick crash loop"),
+        pytest.param(lambda s: f"crash-recovery {s // 20} {s} 0", id="slow crash loop"),
+        pytest.param(lambda s: f"startup 7 {s % 2} 0", id="missing WAL"),
+        pytest.param(lambda s: f"checkpoint 7 {s} 0", id="regular checkpoints"),
+    ],
+)
+def test_being_busy_is_no_progress(wait, clock, work):
+    wait(work)
+    assert TIMEOUT <= clock.now <= TIMEOUT + 60
+
+
+def test_another_replicas_work_does_not_count(wait, clock):
+    wait(lambda s: f"rewind 7 {s} 0", on="db-3")
+    assert clock.now == TIMEOUT
+
+
+def test_an_awaited_checkpoint_on_the_primary_counts(wait, clock):
+    assert wait(lambda s: f"checkpoint 7 {s} 0", on="db-1", waiters=((1,),)) == [
+        "db-1 is writing a checkpoint"
+    ]
+    assert clock.now == HOUR + TIMEOUT
+
+
+def test_a_shrinking_lag_counts(wait, clock):
+    assert "db-2 is catching up: 1.8 GB remaining, about 30 min" in wait(lag=lambda s: (HOUR - s) * MB)
+    assert clock.now > HOUR
+
+
+def test_a_replica_that_replays_but_never_catches_up_has_stalled(wait, clock):
+    wait(lag=lambda s: 100 * MB)
+    assert clock.now == TIMEOUT
