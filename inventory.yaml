@@ -196,6 +196,8 @@ pgbouncer:
   #reserve_pool_size: 10
   # Server connections in the application database's read-only pool (keybuzz_ro), for all roles together.
   #read_pool_size: 20
+  # Server connections from each proxy that are divided among the other databases, unless they have a pool_size.
+  #shared_connections: 600
   # Prepared statements cached per connection; 0: clients cannot use prepared statements.
   #max_prepared_statements: 200
   # How long a query may wait for a server connection; should be longer than a failover takes. 0: no timeout.

@@ -152,12 +152,10 @@ class OwnDatabase(Section):
         (),
         description="logical replication slots (docs/cdc.md); one that is removed here is kept until kbpg slots drop",
     )
-    pool_size: int = Field(
-        20,
-        ge=1,
-        le=10_000,
+    pool_size: Annotated[int, Field(ge=1, le=10_000)] | None = Field(
+        None,
         description="server connections from each PgBouncer to this database, for all roles together; the read-only "
-        "pool has the same size",
+        "pool has the same size (null: its share of `pgbouncer.shared_connections`, at most 20)",
     )
     locale: Text | None = Field(
         None,

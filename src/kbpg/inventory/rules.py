@@ -28,6 +28,7 @@ from kbpg.inventory.extensions import extension_catalog
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory, Setting
+from kbpg.inventory.pools import pooled_connections
 from kbpg.inventory.services import MANAGED_PARAMETERS, UNPATCHED_MIN_TTL
 from kbpg.inventory.types import (
     READ_SUFFIX,
@@ -435,7 +436,7 @@ def check_application_database_entry(inventory: Inventory) -> Iterator[Violation
                 ("databases", index, "owner"),
                 f"must be {user} or omitted: the application role owns the application database",
             )
-        if "pool_size" in database.model_fields_set:
+        if database.pool_size is not None:
             yield (
                 ("databases", index, "pool_size"),
                 "cannot be set for the application database: set pgbouncer.pool_size (per role) and "
@@ -824,6 +825,7 @@ def check_haproxy_memory_limit(inventory: Inventory) -> Iterator[Violation]:
     "pgbouncer.pool_size",
     "pgbouncer.reserve_pool_size",
     "pgbouncer.read_pool_size",
+    "pgbouncer.shared_connections",
     "databases",
 )
 def check_pgbouncer_memory_limit(inventory: Inventory) -> Iterator[Violation]:
@@ -880,7 +882,7 @@ def max_pgbouncer_connections(inventory: Inventory) -> int:
     Includes an allowance for the pools of a few databases that are not in the inventory.
     """
     own = inventory.pgbouncer
-    listed = own.read_pool_size + sum(2 * database.pool_size for database in inventory.other_databases)
+    listed = own.read_pool_size + pooled_connections(inventory)
     return own.max_client_connections + 10 * (own.pool_size + own.reserve_pool_size) + listed
 
 

@@ -670,6 +670,13 @@ class Pgbouncer(Section):
         description="server connections in the application database's read-only pool (NAME_ro), for all roles "
         "together",
     )
+    shared_connections: int = Field(
+        600,
+        ge=1,
+        le=100_000,
+        description="server connections from each proxy that are divided among the `databases` without a "
+        "`pool_size`; each gets at least 2 for writes and 1 for reads",
+    )
     max_prepared_statements: int = Field(
         200,
         ge=0,

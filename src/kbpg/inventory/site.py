@@ -16,7 +16,7 @@ SHARED_KEYS = (
     *("cluster.name", "cluster.database", "cluster.superuser", "cluster.app_user", "cluster.base_dir"),
     *("versions.postgresql", "postgresql.mounts", "postgresql.locale", "ports.primary", "ports.pgbouncer"),
     *("pgbouncer.pool_size", "pgbouncer.reserve_pool_size", "pgbouncer.read_pool_size"),
-    *("databases", "access.pg_hba"),
+    *("pgbouncer.shared_connections", "databases", "access.pg_hba"),
 )
 """They must have the same value at both sites, as must `roles` and `backup`."""
 BEHAVIOR_KEYS = (

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_libraries, extension_settings
+from kbpg.inventory.pools import pooled_connections
 from kbpg.inventory.rules import FIXED_HNSW
 from kbpg.inventory.services import Parameter, parse_memory_setting
 
@@ -285,7 +286,7 @@ def connections_needed(inventory: Inventory) -> int:
     """
     # Reads count too: the primary serves them when no replica can
     own = database_connections(inventory) + inventory.pgbouncer.read_pool_size
-    named = sum(2 * database.pool_size for database in inventory.other_databases)
+    named = pooled_connections(inventory)
     one = own + named + 2 * maintenance_connections(inventory) + UNLISTED_CONNECTIONS
     return _proxy_count(inventory) * one + DIRECT_CONNECTIONS + RESERVED_CONNECTIONS
 

@@ -20,6 +20,7 @@ from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory import access_rules
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_packages
+from kbpg.inventory.pools import pool_sizes
 from kbpg.inventory.types import (
     DRILL_DATABASE,
     METRICS_ROLE,
@@ -205,6 +206,7 @@ def _jinja_environment() -> Environment:
         stream_role=STREAM_ROLE,
         old_suffix=OLD_SUFFIX,
         other_connections=postgres.OTHER_CONNECTIONS,
+        pool_sizes=pool_sizes,
         read_pool_name="kbpg-read",
         read_suffix=READ_SUFFIX,
         superuser_connections=postgres.SUPERUSER_CONNECTIONS,

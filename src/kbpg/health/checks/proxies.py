@@ -24,6 +24,7 @@ from kbpg.health.queries import OutdatedPgbouncerFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.inventory.pools import pool_sizes
 from kbpg.inventory.types import read_only_database_name
 from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.resources.roles import AuthQuery
@@ -392,11 +393,15 @@ def check_vector_queries(snapshot: Snapshot) -> Iterable[Observation]:
 
 
 def check_waiting_clients(snapshot: Snapshot) -> Iterable[Observation]:
+    listed = _listed_pool_sizes(snapshot)
     for proxy in snapshot.health.state.proxies:
         for pool in rules.saturated_pools(proxy):
             name = f"{pool.user}@{pool.database}"
             size, remedy = snapshot.inventory.pgbouncer.pool_size, ""
-            if pool.database not in _configured_database_names(snapshot):
+            if pool.database in listed:
+                size = listed[pool.database]
+                remedy = "give this database a larger pool_size in the inventory, then {kbpg} apply-all"
+            elif pool.database not in _configured_database_names(snapshot):
                 size = UNLISTED_CONNECTIONS
                 remedy = (
                     "add the database to databases: in the inventory with a pool_size, then {kbpg} apply-all"
@@ -408,6 +413,15 @@ def check_waiting_clients(snapshot: Snapshot) -> Iterable[Observation]:
                 remedy,
                 subject=name,
             )
+
+
+def _listed_pool_sizes(snapshot: Snapshot) -> dict[str, int]:
+    """Return the pool sizes of the inventory's other databases, by their names in pgbouncer.ini."""
+    found = {}
+    for name, size in pool_sizes(snapshot.inventory).items():
+        found[name] = size.write
+        found[read_only_database_name(name)] = size.read
+    return found
 
 
 def _configured_database_names(snapshot: Snapshot) -> set[str]:
