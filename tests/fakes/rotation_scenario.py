@@ -186,7 +186,7 @@ class Connection:
     connection: None = None
     rows: Sequence[tuple[Any, ...]] = ()
     later_results: Sequence[list[tuple[Any, ...]]] = ()
-    description = (SimpleNamespace(name="sv_login"),)  # only the columns of SHOW POOLS are read by name
+    description: Sequence[SimpleNamespace] = ()
 
     def __enter__(self) -> Connection:
         return self
@@ -230,15 +230,16 @@ class Connection:
             return [(self.host != scenario.leader,)]
         elif "inet_server_addr" in text:
             return [(ADDRESSES[scenario.leader],)]
+        elif text == "SHOW CONFIG":
+            return []
         elif text == "SHOW POOLS":
-            return [(0,)]
-        elif text == "show pools":
-            gone = ("gone", "kb_app", 0, 0)  # a pool outlives its database
+            columns = ("database", "user", "cl_active", "cl_waiting", "sv_login")
+            self.description = [SimpleNamespace(name=name) for name in columns]
             return [
-                ("keybuzz", "kb_app", 2, 0),
-                ("keybuzz_ro", "kb_app", 0, 0),
-                ("keybuzz", "reporting", 0, 0),
-                gone,
+                ("keybuzz", "kb_app", 2, 0, 0),
+                ("keybuzz_ro", "kb_app", 0, 0, 0),
+                ("keybuzz", "reporting", 0, 0, 0),
+                ("gone", "kb_app", 0, 0, 0),  # a pool outlives its database
             ]
         elif "pg_database" in text:
             return [("keybuzz",), ("postgres",)]

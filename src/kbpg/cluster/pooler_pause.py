@@ -9,13 +9,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future
-from concurrent.futures import TimeoutError as NotInTime
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
+from kbpg.cluster.process_pause import RESUME_TIMEOUT, ProcessPause
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged
@@ -37,8 +36,6 @@ from kbpg.wait import Poll
 from kbpg.workflow import OpeningSession, UnfinishedWork
 
 if TYPE_CHECKING:
-    import psycopg
-
     from kbpg.engine.options import Options
 
 
@@ -209,12 +206,6 @@ def parse_pause_state_file(text: str | None) -> LeftoverPause | None:
 
 TRANSACTION_TIMEOUT = 2.5
 """Seconds for transactions in flight to finish; all other clients wait for them."""
-LOGIN_TIMEOUT = 0.5
-"""Seconds to wait for server logins in progress. They take milliseconds unless the server is unresponsive."""
-CONSOLE_POLL_INTERVAL = 0.005
-"""Seconds between queries to the console while waiting for a login or a pause."""
-RESUME_TIMEOUT = 3.0
-"""Seconds for RESUME, before the guard is told to do it."""
 
 Result = TypeVar("Result")
 
@@ -238,23 +229,8 @@ def proxies_with_running_pgbouncer(runtime: Runtime, without: Iterable[str] = ()
     return [name for name in names if is_container_running(facts.get_or_none(fact, name), PGBOUNCER)]
 
 
-def await_no_server_login(console: psycopg.Connection[Any]) -> None:
-    """Wait briefly until PgBouncer is not logging in to a server.
-
-    PAUSE aborts such a login, and PgBouncer counts that as a failure. After RESUME it then rejects every client
-    that is not queued yet, until another login succeeds (`per_loop_pause` and `check_fast_fail` in 1.24.1).
-    """
-    import psycopg
-
-    # If the console is broken, the next command fails too and reports it
-    with suppress(OSError, psycopg.Error), sql.disconnect_after(console, RESUME_TIMEOUT):
-        for _ in Poll(LOGIN_TIMEOUT, CONSOLE_POLL_INTERVAL):
-            if not any(row["sv_login"] for row in pgbouncer.fetch_show_rows(console, "POOLS")):
-                return
-
-
 class PgBouncerControl:
-    """Pauses and resumes one PgBouncer. `problem` explains why its clients may wait longer than necessary."""
+    """Pauses and resumes all processes of one PgBouncer. `problem` explains why its clients may wait longer."""
 
     def __init__(self, context: Context, host: Writer) -> None:
         self.name, self.problem = host.name, ""
@@ -262,56 +238,48 @@ class PgBouncerControl:
         self._stack = ExitStack()
         self._lock = threading.Lock()
         self._guard: PauseGuard | None = None
-        self._paused: Future[None] | None = None
+        self._processes: list[ProcessPause] = []
         self.over = False
 
     def prepare_pause(self, doing: str, leaving: str) -> None:
-        """Start the guard and open two console connections, for PAUSE and for RESUME. Raises `HostError`."""
+        """Open two connections to each process's console, and start the guard. Raises `HostError`."""
         import psycopg
 
-        self._guard = start_pause_guard(self._context, self._host, doing, leaving)
-        seconds = pause_time_limit(self._context) + 2 * RESUME_TIMEOUT
+        seconds = GUARD_START_TIMEOUT + pause_time_limit(self._context) + 2 * RESUME_TIMEOUT
         login = pgbouncer.console_login(self._context)
-
-        def open_console() -> psycopg.Connection[Any]:
-            return self._stack.enter_context(sql.connect(self._host, login, pooled=True, seconds=seconds))
-
         try:
-            self._for_pause, self._for_resume = open_console(), open_console()
+            for_pause = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
+            for_resume = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
         except (OSError, psycopg.Error) as error:
             why = f"could not connect to the PgBouncer console: {sql.short_error_message(error)}"
             raise HostError(self.name, why) from error
+        self._processes = list(map(ProcessPause, for_pause.processes, for_resume.processes))
+        with self._lock:
+            if not self.over:  # after Ctrl-C, nobody would stop the guard
+                self._guard = start_pause_guard(self._context, self._host, doing, leaving)
 
     def pause(self) -> None:
         """Send PAUSE between server logins, without waiting for its result; `wait_until_paused` does that."""
-        await_no_server_login(self._for_pause)
+        parallel_map(self._pause_process, self._processes)
+
+    def _pause_process(self, process: ProcessPause) -> None:
+        process.await_no_server_login()
         with self._lock:
             if not self.over:  # after Ctrl-C, another thread may have stopped the guard
-                self._paused = run_in_background(
-                    lambda: pgbouncer.execute_on_console(self._host, self._for_pause, "PAUSE")
-                )
+                process.send_pause()
 
     def wait_until_paused(self, ends: float) -> bool:
-        """Return whether all transactions finished by `ends` (monotonic). Raises `HostError` if PAUSE failed.
-
-        A pause that someone else started is left in place.
-        """
+        """Return whether all transactions finished by `ends` (monotonic). Raises `HostError` if PAUSE failed."""
         import psycopg
 
-        assert self._paused is not None  # noqa: S101 (`pause` is called first)
         try:
-            self._paused.result(max(0.0, ends - time.monotonic()))
-        except NotInTime:
-            return False
+            return all(parallel_map(lambda process: process.wait_until_paused(ends), self._processes))
         except (OSError, psycopg.Error) as error:
-            if "already suspended/paused" in str(error):  # admin_cmd_pause in PgBouncer's src/admin.c
-                self._paused = None
             raise HostError(
                 self.name,
                 f"could not pause PgBouncer: {sql.short_error_message(error)}",
                 hint="kbpg diagnose shows whether it is already paused; kbpg diagnose repair resumes it",
             ) from error
-        return True
 
     def send_heartbeat(self) -> None:
         if self._guard and not self.over:
@@ -331,7 +299,7 @@ class PgBouncerControl:
                 return
             self.over = True
             guard = self._guard
-            if guard and self._paused is not None and not self._resume_through_console():
+            if guard and not all(parallel_map(ProcessPause.resume, self._processes)):
                 self.problem = self._resume_through_guard(guard)
             elif guard:
                 guard.stop_guard()
@@ -351,25 +319,10 @@ class PgBouncerControl:
             )
         return ""
 
-    def _resume_through_console(self) -> bool:
-        """Return whether RESUME succeeded, or PgBouncer was no longer paused."""
-        import psycopg
-
-        try:
-            with sql.disconnect_after(self._for_resume, RESUME_TIMEOUT):
-                pgbouncer.execute_on_console(self._host, self._for_resume, "RESUME")
-        except (OSError, psycopg.Error) as error:
-            return "not paused" in str(error)
-        except KbpgError:  # the journal cannot be written; the guard makes sure that PgBouncer resumes
-            return False
-        return True
-
     def close(self) -> None:
         """Close the console connections. Never raises."""
-        # PgBouncer never answers a PAUSE that RESUME has overtaken, and closing would wait for that answer
-        if self._paused is not None and not self._paused.done():
-            with suppress(Exception):
-                sql.disconnect(self._for_pause)
+        for process in self._processes:
+            process.abandon_reply()
         with suppress(Exception):
             self._stack.close()
 
@@ -394,12 +347,12 @@ class PoolerPause:
 
     def __enter__(self) -> PoolerPause:
         self._progress.begin(PausePhase.START_GUARDS)
+        threading.Thread(target=self._send_heartbeats, name="beat", daemon=True).start()
         try:
             self._run_per_proxy_in_parallel(self._prepare_pause)
         except BaseException:
             self.__exit__()
             raise
-        threading.Thread(target=self._send_heartbeats, name="beat", daemon=True).start()
         return self
 
     def _prepare_pause(self, clients: PgBouncerControl) -> None:

@@ -12,23 +12,16 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
-from typing import TYPE_CHECKING, Any
 
-from kbpg.cluster.pooler_pause import (
-    CONSOLE_POLL_INTERVAL,
-    TRANSACTION_TIMEOUT,
-    PgBouncerControl,
-    await_no_server_login,
-)
+from kbpg.cluster.pooler_pause import TRANSACTION_TIMEOUT, PgBouncerControl
+from kbpg.cluster.process_pause import CONSOLE_POLL_INTERVAL, await_no_server_login
 from kbpg.engine.context import Context
 from kbpg.errors import HostError
-from kbpg.hosts import sql
 from kbpg.hosts.host import Writer
+from kbpg.local import parallel_map
 from kbpg.services import pgbouncer
+from kbpg.services.pgbouncer import AdminConsole, ProcessConsole
 from kbpg.wait import Poll
-
-if TYPE_CHECKING:
-    import psycopg
 
 PAUSE_DURATION = 0.25
 """Seconds to stay paused, in case a login began just before PAUSE and was aborted. By then active clients are
@@ -40,22 +33,16 @@ def reconnect_servers(context: Context, host: Writer, through: str | None = None
 
     With `through`, do so only if some server connection goes to that address.
     """
-    import psycopg
+    with _host_lock(host.name), pgbouncer.console_for(context, host, "RECONNECT") as console:
+        if through and all(row["addr"] != through for row in console.show("SERVERS")):
+            return
+        with _paused(context, host, console):
+            parallel_map(_reconnect_process, console.processes)
 
-    login = pgbouncer.console_login(context)
-    try:
-        with _host_lock(host.name), sql.connect(host, login, pooled=True) as console:
-            if through and all(
-                row["addr"] != through for row in pgbouncer.fetch_show_rows(console, "SERVERS")
-            ):
-                return
-            with _paused(context, host, console):
-                await_no_server_login(console)  # in case PgBouncer could not be paused
-                pgbouncer.execute_on_console(host, console, "RECONNECT")
-    except (OSError, psycopg.Error) as error:
-        raise HostError(
-            host.name, f"could not run RECONNECT on PgBouncer: {sql.short_error_message(error)}"
-        ) from error
+
+def _reconnect_process(console: ProcessConsole) -> None:
+    await_no_server_login(console)  # in case PgBouncer could not be paused
+    console.execute("RECONNECT")
 
 
 @cache
@@ -65,7 +52,7 @@ def _host_lock(host: str) -> threading.Lock:
 
 
 @contextmanager
-def _paused(context: Context, host: Writer, console: psycopg.Connection[Any]) -> Iterator[None]:
+def _paused(context: Context, host: Writer, console: AdminConsole) -> Iterator[None]:
     """Keep PgBouncer paused during the context. An existing pause is left in place.
 
     If the guard cannot start, for example on a full disk, PgBouncer is not paused.
@@ -92,9 +79,5 @@ def _paused(context: Context, host: Writer, console: psycopg.Connection[Any]) ->
         raise HostError(host.name, control.problem)
 
 
-def _is_paused(console: psycopg.Connection[Any]) -> bool:
-    """Return whether PAUSE is in effect, which it is before the open transactions have ended."""
-    return any(
-        row["key"] == "paused" and row["value"] == "yes"
-        for row in pgbouncer.fetch_show_rows(console, "STATE")
-    )
+def _is_paused(console: AdminConsole) -> bool:
+    return all(parallel_map(ProcessConsole.is_paused, console.processes))

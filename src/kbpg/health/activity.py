@@ -66,10 +66,10 @@ def _client_addresses_by_backend_pid(runtime: Runtime) -> dict[int, str]:
     for name in (name for name in runtime.context.proxy_names if name in runtime.hosts):
         with suppress(HostError):  # the clients of an unresponsive PgBouncer stay unknown
             clients = pgbouncer.run_show_command(runtime.context, runtime.hosts[name], "CLIENTS")
-            by_link = {client["ptr"]: client["addr"] for client in clients}
+            by_link = {(client["process"], client["ptr"]): client["addr"] for client in clients}
             for server in pgbouncer.run_show_command(runtime.context, runtime.hosts[name], "SERVERS"):
-                if server["link"] in by_link:
-                    found[int(server["remote_pid"])] = f"{by_link[server['link']]} via {name}"
+                if address := by_link.get((server["process"], server["link"])):
+                    found[int(server["remote_pid"])] = f"{address} via {name}"
     return found
 
 

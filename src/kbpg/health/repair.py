@@ -32,7 +32,6 @@ from kbpg.services.consensus import consensus_store
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact
-from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.raft import require_no_unfinished_rebuild
 from kbpg.services.templates import sql_identifier
 from kbpg.steps.partial_run import access_check_steps
@@ -219,22 +218,27 @@ def _resume_wal_replay(bench: RepairContext, repair: Repair) -> str:
 
 
 def _resume_pooler(bench: RepairContext, repair: Repair) -> str:
-    """Send a global RESUME, and RESUME or ENABLE for each paused or disabled database.
+    sent = []
+    with pgbouncer.console_for(bench.runtime.context, bench.runtime.hosts[repair.host], "RESUME") as console:
+        for process in console.processes:
+            for command in _resume_commands(process):
+                process.execute(command)
+                sent.append(command)
+    return f"{', '.join(dict.fromkeys(sent)) or 'nothing left to resume'} on {repair.host}"
+
+
+def _resume_commands(process: pgbouncer.ProcessConsole) -> list[str]:
+    """Return a global RESUME, and RESUME or ENABLE for each paused or disabled database.
 
     A global RESUME does not affect databases paused by name, and PgBouncer rejects needless commands (admin.c).
     """
-    context, host = bench.runtime.context, repair.host
-    fact = PoolerFact(pgbouncer.console_login(context))
-    shown = bench.runtime.refresh_facts({host: (fact,)}).get(fact, host)
-    words = ["RESUME"] if shown.state.get("paused") == "yes" else []
-    for row in shown.databases:
+    commands = ["RESUME"] if process.is_paused() else []
+    for row in process.show("DATABASES"):
         held = {key for key in ("paused", "disabled") if str(row.get(key, 0)) not in ("0", "", "None", "no")}
         name = sql_identifier(str(row["name"]))
-        words += [f"RESUME {name}"] if "paused" in held else []
-        words += [f"ENABLE {name}"] if "disabled" in held else []
-    for text in words:
-        pgbouncer.run_console_command(context, bench.runtime.hosts[host], text)
-    return f"{', '.join(words) or 'nothing left to resume'} on {host}"
+        commands += [f"RESUME {name}"] if "paused" in held else []
+        commands += [f"ENABLE {name}"] if "disabled" in held else []
+    return commands
 
 
 def _reconnect_pooler(bench: RepairContext, repair: Repair) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kbpg.engine.facts import Fact, Facts, RestFact, ShellFact, SqlFact
-from kbpg.services.pgbouncer import PoolerFact
+from kbpg.services.pgbouncer import ConsoleFact
 from kbpg.services.quorum import MemberFact
 
 
@@ -60,7 +60,7 @@ def _describe_query(fact: Fact[object]) -> str:
         return f"SQL on port {fact.login.port}"
     if isinstance(fact, RestFact):
         return f"HTTP on port {fact.port}"
-    if isinstance(fact, PoolerFact):
+    if isinstance(fact, ConsoleFact):
         return "PgBouncer's console"
     if isinstance(fact, MemberFact):
         return "the consensus store"

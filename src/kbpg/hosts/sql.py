@@ -33,7 +33,7 @@ class Login:
     """Connection parameters: a user and password, a database, and a port on the host.
 
     `former` is the old password, which may still be in effect during an unfinished rotation. `connect` tries it if
-    `password` is rejected.
+    `password` is rejected. `address` is where the host connects to, if not to its own address.
     """
 
     user: str
@@ -41,6 +41,7 @@ class Login:
     database: str
     port: int
     former: Secret | None = None
+    address: str | None = None
 
     def __str__(self) -> str:
         return f"{self.user}@{self.database}:{self.port}"
@@ -100,7 +101,7 @@ def connect(
     import psycopg
 
     options = _startup_options(pooled=pooled, unlogged=unlogged, catalog=catalog)
-    with reader.forward_port(login.port) as port:
+    with reader.forward_port(login.port, address=login.address) as port:
         log_in = partial(connect_via_local_port, reader, application_name="kbpg", options=options)
         try:
             connection = log_in(login, port)
@@ -181,7 +182,7 @@ def accepts_password(
     import psycopg
 
     try:
-        with reader.forward_port(login.port) as port:
+        with reader.forward_port(login.port, address=login.address) as port:
             connection = connect_via_local_port(
                 reader,
                 login,

@@ -78,27 +78,25 @@ def _load_lists(runtime: Runtime, known: ClientCertificates) -> None:
         raise HostError(runtime.place, "PgBouncer could not reload its TLS files")
     if loaded and loaded.text:
         runtime.host.write(marker.path, loaded.text.encode(), owner=loaded.owner, mode=loaded.mode)
-    config = {row["key"]: row["value"] for row in pgbouncer.run_show_command(context, runtime.host, "CONFIG")}
+    config = pgbouncer.read_settings(context, runtime.host)
     if certificate_roles(context.inventory) and not config.get("client_tls_ca_file"):
         raise HostError(runtime.place, "PgBouncer does not have the inventory's access rules yet")
 
 
 def _disconnect_clients(runtime: Runtime, role: str) -> None:
     """PgBouncer does not show which certificate a client has used, so all of the role's are closed."""
+    with pgbouncer.console_for(runtime.context, runtime.host, f"KILL_CLIENT for {role}") as console:
+        for process in console.processes:  # each numbers its own clients
+            for row in process.show("CLIENTS"):
+                if row["user"] == role:
+                    _kill_client(process, int(row["id"]))
+
+
+def _kill_client(process: pgbouncer.ProcessConsole, client_id: int) -> None:
     import psycopg
 
-    from kbpg.hosts import sql
-
     try:
-        with sql.connect(runtime.host, pgbouncer.console_login(runtime.context), pooled=True) as console:
-            for row in pgbouncer.fetch_show_rows(console, "CLIENTS"):
-                try:
-                    if row["user"] == role:
-                        pgbouncer.execute_on_console(runtime.host, console, f"KILL_CLIENT {int(row['id'])}")
-                except psycopg.Error as error:
-                    if "client not found" not in str(error):
-                        raise
-    except (OSError, psycopg.Error) as error:
-        raise HostError(
-            runtime.place, f"could not disconnect {role}: {sql.short_error_message(error)}"
-        ) from error
+        process.execute(f"KILL_CLIENT {client_id}")
+    except psycopg.Error as error:
+        if "client not found" not in str(error):
+            raise

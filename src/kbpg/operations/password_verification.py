@@ -26,6 +26,7 @@ from kbpg.hosts import rest
 from kbpg.hosts.host import Reader
 from kbpg.hosts.sql import Login
 from kbpg.inventory.access_rules import default_database
+from kbpg.inventory.pooler_processes import pooler_processes
 from kbpg.inventory.types import READ_SUFFIX
 from kbpg.local import run_in_background
 from kbpg.operations.access import accepts_password_on_proxy
@@ -63,6 +64,8 @@ class LoginEndpoint:
     host: str
     service: str
     accepts: PasswordTest
+    address: str | None = None
+    """That of one PgBouncer process, if there are several."""
 
 
 def verify_passwords(runtimes: Sequence[Runtime], names: Collection[str]) -> list[str]:
@@ -140,16 +143,25 @@ def pools_in_use(runtime: Runtime, names: Collection[str]) -> list[LoginEndpoint
         name_of[credentials.superuser] = "POSTGRES_SUPERPASS"
     facts = runtime.refresh_facts(dict.fromkeys(context.proxy_names, (fact,)))
     return [
-        _sql_endpoint(runtime, name_of[user], proxy, user, database, port, query="")
+        _sql_endpoint(
+            runtime,
+            name_of[pool["user"]],
+            proxy,
+            pool["user"],
+            pool["database"],
+            port,
+            query="",
+            address=pool["process"].address,
+        )
         for proxy in context.proxy_names
-        for database, user, active, waiting, *_ in facts.get_or_none(fact, proxy) or ()
-        if user in name_of and (int(active) or int(waiting))
-        if accepts_password_on_proxy(context.inventory, proxy, port, user, database)
+        for pool in facts.get_or_none(fact, proxy) or ()
+        if pool["user"] in name_of and (int(pool["cl_active"]) or int(pool["cl_waiting"]))
+        if accepts_password_on_proxy(context.inventory, proxy, port, pool["user"], pool["database"])
     ]
 
 
 def log_in_to_pools(runtime: Runtime, names: Collection[str]) -> None:
-    """Give each PgBouncer the keys of the new passwords. A failure is left for the verification to report.
+    """Give each PgBouncer process the keys of the new passwords. A failure is left for the verification to report.
 
     A role's pools share its keys, so the first login that finishes is enough.
     """
@@ -158,14 +170,13 @@ def log_in_to_pools(runtime: Runtime, names: Collection[str]) -> None:
     logins = defaultdict(list)
     for pool in pools:
         log_in = partial(_await_login_result, pool, passwords[pool.name], ends, wanted=True)
-        logins[pool.host, pool.name].append(run_in_background(log_in))
+        logins[pool.host, pool.address, pool.name].append(run_in_background(log_in))
     for alternatives in logins.values():
         wait(alternatives, max(0.0, ends - time.monotonic()), FIRST_COMPLETED)
 
 
-def _pools_fact(context: Context) -> RowsFact:
-    """Its first columns are database, user, cl_active and cl_waiting (PgBouncer's manual)."""
-    return RowsFact(pgbouncer.console_login(context), "pools", "show pools", pooled=True, live=True)
+def _pools_fact(context: Context) -> pgbouncer.PoolsFact:
+    return pgbouncer.PoolsFact(pgbouncer.console_login(context))
 
 
 # --- Login endpoints ---
@@ -201,8 +212,8 @@ def _endpoints_for_password(runtime: Runtime, name: str) -> Iterator[LoginEndpoi
             )
     elif name == "PGBOUNCER_AUTH_PASS":
         for proxy in context.proxy_names:
-            yield _sql_endpoint(runtime, name, proxy, POOLER_USER, "pgbouncer", ports.pgbouncer, _CONSOLE)
-            yield _sql_endpoint(runtime, name, proxy, POOLER_USER, "postgres", ports.pgbouncer)
+            yield from _pooled_endpoints(runtime, name, proxy, POOLER_USER, "pgbouncer", _CONSOLE)
+            yield from _pooled_endpoints(runtime, name, proxy, POOLER_USER, "postgres")
     elif user := role_for_password_key(own, name):
         yield from _application_role_endpoints(runtime, name, user)
 
@@ -228,19 +239,36 @@ def _application_role_endpoints(runtime: Runtime, name: str, user: str) -> Itera
     existing = {row[0] for host in context.topology.current for row in facts.get_or_none(there, host) or ()}
     for proxy in context.proxy_names:
         rows = facts.get_or_none(pools, proxy) or ()
-        used = [row[0] for row in rows if row[1] == user and row[0].removesuffix(READ_SUFFIX) in existing]
+        pooled = [row["database"] for row in rows if row["user"] == user]
+        used = [database for database in pooled if database.removesuffix(READ_SUFFIX) in existing]
         own = default_database(inventory, user)
-        routes = [
-            (own, inventory.ports.primary),
-            *((each, inventory.ports.pgbouncer) for each in (own, *used)),
-        ]
-        for database, port in dict.fromkeys(routes):
-            if accepts_password_on_proxy(inventory, proxy, port, user, database):
-                yield _sql_endpoint(runtime, name, proxy, user, database, port)
+        if accepts_password_on_proxy(inventory, proxy, inventory.ports.primary, user, own):
+            yield _sql_endpoint(runtime, name, proxy, user, own, inventory.ports.primary)
+        for database in dict.fromkeys((own, *used)):
+            if accepts_password_on_proxy(inventory, proxy, inventory.ports.pgbouncer, user, database):
+                yield from _pooled_endpoints(runtime, name, proxy, user, database)
+
+
+def _pooled_endpoints(
+    runtime: Runtime, name: str, proxy: str, user: str, database: str, query: str = _QUERY
+) -> Iterator[LoginEndpoint]:
+    """Yield an endpoint for each PgBouncer process. A rotation starts only if the inventory has been applied."""
+    inventory = runtime.context.inventory
+    for process in pooler_processes(inventory.pgbouncer.processes):
+        yield _sql_endpoint(
+            runtime, name, proxy, user, database, inventory.ports.pgbouncer, query, process.address
+        )
 
 
 def _sql_endpoint(
-    runtime: Runtime, name: str, host: str, user: str, database: str, port: int, query: str = _QUERY
+    runtime: Runtime,
+    name: str,
+    host: str,
+    user: str,
+    database: str,
+    port: int,
+    query: str = _QUERY,
+    address: str | None = None,
 ) -> LoginEndpoint:
 
     def accepts_password(password: Secret) -> bool:
@@ -251,7 +279,7 @@ def _sql_endpoint(
         try:
             return sql.accepts_password(
                 runtime.hosts[host],
-                Login(user, password, database, port),
+                Login(user, password, database, port, address=address),
                 query,
                 pooled=port == runtime.context.inventory.ports.pgbouncer,
                 replication=user == REPLICATION_USER,
@@ -262,7 +290,8 @@ def _sql_endpoint(
         except (OSError, psycopg.Error) as error:
             raise LoginInconclusive(sql.short_error_message(error)) from error
 
-    return LoginEndpoint(name, host, f"{user} in {database}, port {port}", accepts_password)
+    place = f"{address}:{port}" if address else f"port {port}"
+    return LoginEndpoint(name, host, f"{user} in {database}, {place}", accepts_password, address)
 
 
 def _store_accepts_password(context: Context, host: Reader, password: Secret) -> bool:

@@ -16,12 +16,10 @@ from typing import Any
 
 from kbpg.cluster.replicas import RoomFact
 from kbpg.engine.context import Context
-from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown, merge_facts
+from kbpg.engine.facts import Fact, Facts, NotKnown, merge_facts
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, Refused
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader, Writer
-from kbpg.hosts.sql import Login
+from kbpg.hosts.host import Writer
 from kbpg.inventory.hosts import Role
 from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
 from kbpg.inventory.types import METRICS_ROLE, STREAM_ROLE
@@ -281,27 +279,12 @@ from pg_catalog.pg_stat_activity where pid <> pg_backend_pid()
   and (backend_type = 'client backend' or (backend_type = 'walsender' and usename <> '{REPLICATION_USER}'))"""  # noqa: S608 (a constant)
 
 
-@dataclass(frozen=True)
-class PoolFact(CallFact[tuple[int, tuple[int, ...]]]):
+class PoolFact(pgbouncer.ConsoleFact[tuple[int, tuple[int, ...]]]):
     """The number of clients of a PgBouncer, and the pids of its PostgreSQL backends."""
 
-    login: Login
-    live = True
-
-    def fetch(self, reader: Reader) -> tuple[int, tuple[int, ...]]:
-        """Query the console. Raises `NotKnown` if it does not respond."""
-        import psycopg
-
-        try:
-            with sql.connect(reader, self.login, pooled=True) as connection:
-                own = (POOLER_USER, METRICS_ROLE)
-                clients = [
-                    row for row in pgbouncer.fetch_show_rows(connection, "CLIENTS") if row["user"] not in own
-                ]
-                servers = pgbouncer.fetch_show_rows(connection, "SERVERS")
-                return len(clients), tuple(int(row["remote_pid"]) for row in servers)
-        except (OSError, psycopg.Error) as error:
-            raise NotKnown(f"port {self.login.port}: {sql.short_error_message(error)}") from None
+    def read(self, console: pgbouncer.AdminConsole) -> tuple[int, tuple[int, ...]]:
+        clients = [row for row in console.show("CLIENTS") if row["user"] not in (POOLER_USER, METRICS_ROLE)]
+        return len(clients), tuple(int(row["remote_pid"]) for row in console.show("SERVERS"))
 
 
 def count_connected_clients(runtime: Runtime) -> dict[str, int]:

@@ -7,11 +7,8 @@ from dataclasses import dataclass
 
 from kbpg.cluster.pooler_reconnect import reconnect_servers
 from kbpg.engine.context import Context
-from kbpg.engine.facts import CallFact, Fact, Facts, NotKnown
+from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import Change, Impact, Resource, Runtime, Want
-from kbpg.hosts import sql
-from kbpg.hosts.host import Reader
-from kbpg.hosts.sql import Login
 from kbpg.inventory import access_rules
 from kbpg.inventory.hba import Connection, first_match
 from kbpg.resources.roles import role_attributes_fact
@@ -25,21 +22,11 @@ class Pool:
     database: str
 
 
-@dataclass(frozen=True)
-class OpenPoolsFact(CallFact[frozenset[Pool]]):
+class OpenPoolsFact(pgbouncer.ConsoleFact[frozenset[Pool]]):
     """PgBouncer's pools with a server connection that it will use again."""
 
-    login: Login
-    live = True
-
-    def fetch(self, reader: Reader) -> frozenset[Pool]:
-        import psycopg
-
-        try:
-            with sql.connect(reader, self.login, pooled=True) as connection:
-                servers = pgbouncer.fetch_show_rows(connection, "SERVERS")
-        except (OSError, psycopg.Error) as error:
-            raise NotKnown(f"port {self.login.port}: {sql.short_error_message(error)}") from None
+    def read(self, console: pgbouncer.AdminConsole) -> frozenset[Pool]:
+        servers = console.show("SERVERS")
         reusable = (row for row in servers if row["state"] != "new" and not row["close_needed"])
         return frozenset(Pool(row["user"], row["database"]) for row in reusable)
 

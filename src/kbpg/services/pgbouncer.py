@@ -1,17 +1,24 @@
-"""Run commands on PgBouncer's admin console, through a connection that the host opens."""
+"""PgBouncer's admin console, through connections that the host opens.
+
+Each process has its own console, and the shared port leads to a random one. `open_console` reaches all.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kbpg.engine.facts import CallFact, ConnectTimeout, NotKnown
 from kbpg.errors import HostError
 from kbpg.hosts import sql
 from kbpg.hosts.host import journaled_change
 from kbpg.hosts.sql import Login
+from kbpg.inventory.pooler_processes import PoolerProcess, pooler_processes
+from kbpg.local import parallel_map
 from kbpg.services.layout import POOLER_USER
 
 if TYPE_CHECKING:
@@ -20,6 +27,9 @@ if TYPE_CHECKING:
     from kbpg.engine.context import Context
     from kbpg.hosts.host import Reader
 
+
+T = TypeVar("T")
+Row = dict[str, Any]
 
 RESUME_COMMANDS: Final = ("RESUME", "ENABLE")
 """Commands that clients are waiting for. They are run even if the host's lock was lost."""
@@ -31,26 +41,131 @@ def console_login(context: Context) -> Login:
     return context.make_login(POOLER_USER, "pgbouncer_password", "pgbouncer", port)
 
 
-def execute_on_console(host: Reader, connection: psycopg.Connection[Any], text: str) -> None:
-    """Run a console command on an open connection, and record it in the journal.
+@dataclass(frozen=True)
+class ProcessConsole:
+    """A connection to the console of one process. Its methods raise `psycopg.Error`."""
 
-    Raises `psycopg.Error`, and `LockLost` except for `RESUME_COMMANDS`.
+    host: Reader
+    connection: psycopg.Connection[Any]
+    process: PoolerProcess
+
+    def execute(self, command: str) -> None:
+        """Run a command, and record it in the journal. Raises `LockLost`, except for `RESUME_COMMANDS`."""
+        with journaled_change(
+            self.host, ("PgBouncer", command), anyway=command.split()[0] in RESUME_COMMANDS
+        ):
+            self.connection.execute(command.encode())
+
+    def show(self, what: str) -> list[Row]:
+        return fetch_show_rows(self.connection, what)
+
+    def is_paused(self) -> bool:
+        """Return whether PAUSE is in effect, which it is before the open transactions have ended."""
+        return {"key": "paused", "value": "yes"} in self.show("STATE")
+
+
+@dataclass(frozen=True)
+class AdminConsole:
+    """The consoles of all processes on one proxy. Its methods raise `psycopg.Error`."""
+
+    processes: Sequence[ProcessConsole]
+
+    def execute(self, command: str) -> None:
+        """Run a command on every process, even if it fails on one."""
+        parallel_map(lambda each: each.execute(command), self.processes)
+
+    def show(self, what: str) -> list[Row]:
+        """Return the rows of all processes. The added column `process` has the `PoolerProcess`."""
+
+        def rows_of(console: ProcessConsole) -> list[Row]:
+            return [{**row, "process": console.process} for row in console.show(what)]
+
+        return [row for rows in parallel_map(rows_of, self.processes) for row in rows]
+
+
+@contextmanager
+def open_console(host: Reader, login: Login, seconds: float = sql.SESSION_DEADLINE) -> Iterator[AdminConsole]:
+    """Connect to every process. Raises `psycopg.Error` or `OSError` if one of them does not respond.
+
+    Their number comes from PgBouncer, because the inventory's may not have been applied yet.
     """
-    with journaled_change(host, ("PgBouncer", text), anyway=text.split()[0] in RESUME_COMMANDS):
-        connection.execute(text.encode())
+    import psycopg
+
+    with ExitStack() as stack:
+
+        def connect(address: str | None) -> ProcessConsole:
+            connection = stack.enter_context(
+                sql.connect(host, replace(login, address=address), pooled=True, seconds=seconds)
+            )
+            return ProcessConsole(host, connection, _identify_process(connection))
+
+        first = connect(None)
+
+        def connect_to(process: PoolerProcess) -> ProcessConsole:
+            if process == first.process:
+                return first
+            try:
+                console = connect(process.address)
+            except psycopg.OperationalError as error:
+                raise type(error)(f"{process.name}: {sql.short_error_message(error)}") from error
+            if console.process != process:  # with `proxy_listen: any`, another answers in its place
+                raise psycopg.OperationalError(f"{process.name} is not running")
+            return console
+
+        yield AdminConsole(parallel_map(connect_to, pooler_processes(first.process.count)))
 
 
-def run_console_command(context: Context, host: Reader, text: str) -> None:
-    """Run one console command (RECONNECT, PAUSE, RESUME). Raises `HostError`."""
+def _identify_process(connection: psycopg.Connection[Any]) -> PoolerProcess:
+    for row in fetch_show_rows(connection, "CONFIG"):
+        if row.get("key") == "unix_socket_dir":
+            return PoolerProcess.from_socket_directory(str(row["value"]))
+    return PoolerProcess()
+
+
+def fetch_show_rows(connection: psycopg.Connection[Any], what: str) -> list[Row]:
+    """Return the rows of SHOW `what`, by column. Raises `psycopg.Error`."""
+    cursor = connection.execute(f"SHOW {what}".encode())
+    names = [column.name for column in cursor.description or ()]
+    return [dict(zip(names, values, strict=True)) for values in cursor.fetchall()]
+
+
+@contextmanager
+def console_for(context: Context, host: Reader, command: str) -> Iterator[AdminConsole]:
+    """Open the console. Any failure is raised as a `HostError` that names `command`."""
     import psycopg
 
     try:
-        with sql.connect(host, console_login(context), pooled=True) as connection:
-            execute_on_console(host, connection, text)
+        with open_console(host, console_login(context)) as console:
+            yield console
     except (OSError, psycopg.Error) as error:
         raise HostError(
-            host.name, f"could not run {text} on PgBouncer: {sql.short_error_message(error)}"
+            host.name, f"could not run {command} on PgBouncer: {sql.short_error_message(error)}"
         ) from error
+
+
+def run_console_command(context: Context, host: Reader, text: str) -> None:
+    """Run one console command on every process. Raises `HostError`."""
+    with console_for(context, host, text) as console:
+        console.execute(text)
+
+
+def run_show_command(context: Context, host: Reader, what: str) -> list[Row]:
+    """Return the rows of SHOW `what` from every process. Raises `HostError`."""
+    with console_for(context, host, f"SHOW {what}") as console:
+        return console.show(what)
+
+
+def merge_settings(rows: Sequence[Row]) -> dict[str, str]:
+    """Return SHOW CONFIG by setting. A value is empty if any process lacks it, and otherwise lists all that occur."""
+    values: dict[str, set[str]] = {}
+    for row in rows:
+        values.setdefault(row["key"], set()).add(str(row["value"] or ""))
+    return {key: " or ".join(sorted(found)) if all(found) else "" for key, found in values.items()}
+
+
+def read_settings(context: Context, host: Reader) -> dict[str, str]:
+    """Return the settings in effect, as `merge_settings` does. Raises `HostError`."""
+    return merge_settings(run_show_command(context, host, "CONFIG"))
 
 
 def has_invalid_certificate(error: HostError) -> bool:
@@ -63,29 +178,48 @@ def needs_reload_to_log_in(error: HostError) -> bool:
     return has_invalid_certificate(error) or sql.AUTHENTICATION_FAILED in error.reason
 
 
-def fetch_show_rows(connection: psycopg.Connection[Any], what: str) -> list[dict[str, Any]]:
-    """Return the rows of SHOW `what`, by column. Raises `psycopg.Error`."""
-    cursor = connection.execute(f"SHOW {what}".encode())
-    names = [column.name for column in cursor.description or ()]
-    return [dict(zip(names, values, strict=True)) for values in cursor.fetchall()]
+# --- Facts ---
 
 
-def run_show_command(context: Context, host: Reader, what: str) -> list[dict[str, Any]]:
-    """Return the rows of SHOW `what`, by column. Raises `HostError`."""
-    import psycopg
+@dataclass(frozen=True)
+class ConsoleFact(CallFact[T]):
+    """Something that is read from all processes. It is unknown if one of them does not respond."""
 
-    try:
-        with sql.connect(host, console_login(context), pooled=True) as connection:
-            return fetch_show_rows(connection, what)
-    except (OSError, psycopg.Error) as error:
-        raise HostError(
-            host.name, f"could not run SHOW {what} on PgBouncer: {sql.short_error_message(error)}"
-        ) from error
+    login: Login
+    live = True
+
+    @abstractmethod
+    def read(self, console: AdminConsole) -> T: ...
+
+    def fetch(self, reader: Reader) -> T:
+        import psycopg
+
+        started = time.monotonic()
+        try:
+            with open_console(reader, self.login) as console:
+                return self.read(console)
+        except (OSError, psycopg.Error) as error:
+            kind = ConnectTimeout if sql.is_timeout(error, time.monotonic() - started) else NotKnown
+            raise kind(f"port {self.login.port}: {sql.short_error_message(error)}") from None
+
+
+class PoolerConfigFact(ConsoleFact[Mapping[str, str]]):
+    """The settings in effect."""
+
+    def read(self, console: AdminConsole) -> Mapping[str, str]:
+        return merge_settings(console.show("CONFIG"))
+
+
+class PoolsFact(ConsoleFact[Sequence[Row]]):
+    """SHOW POOLS, with a row for each pool of each process."""
+
+    def read(self, console: AdminConsole) -> Sequence[Row]:
+        return console.show("POOLS")
 
 
 @dataclass(frozen=True)
 class PgBouncerStatus:
-    """The output of PgBouncer's SHOW commands, as rows by column name."""
+    """The rows of PgBouncer's SHOW commands from all processes. A `state` is "yes" if any process is in it."""
 
     pools: tuple[Mapping[str, Any], ...] = ()
     databases: tuple[Mapping[str, Any], ...] = ()
@@ -94,25 +228,15 @@ class PgBouncerStatus:
     version: str = ""
 
 
-@dataclass(frozen=True)
-class PoolerFact(CallFact[PgBouncerStatus]):
-    """PgBouncer's status, read over a single console connection."""
+class PoolerFact(ConsoleFact[PgBouncerStatus]):
+    """PgBouncer's status."""
 
-    login: Login
-    live = True
-
-    def fetch(self, reader: Reader) -> PgBouncerStatus:
-        import psycopg
-
-        started = time.monotonic()
-        try:
-            with sql.connect(reader, self.login, pooled=True) as connection:
-                pools, databases, servers = (
-                    tuple(fetch_show_rows(connection, what)) for what in ("POOLS", "DATABASES", "SERVERS")
-                )
-                state = {str(row["key"]): str(row["value"]) for row in fetch_show_rows(connection, "STATE")}
-                version = connection.info.parameter_status("server_version") or ""
-        except (OSError, psycopg.Error) as error:
-            kind = ConnectTimeout if sql.is_timeout(error, time.monotonic() - started) else NotKnown
-            raise kind(f"port {self.login.port}: {sql.short_error_message(error)}") from None
-        return PgBouncerStatus(pools, databases, servers, state, version.removesuffix("/bouncer"))
+    def read(self, console: AdminConsole) -> PgBouncerStatus:
+        version = console.processes[0].connection.info.parameter_status("server_version") or ""
+        return PgBouncerStatus(
+            pools=tuple(console.show("POOLS")),
+            databases=tuple(console.show("DATABASES")),
+            servers=tuple(console.show("SERVERS")),
+            state={row["key"]: "yes" for row in console.show("STATE") if row["value"] == "yes"},
+            version=version.removesuffix("/bouncer"),
+        )

@@ -14,7 +14,6 @@ from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running
 from kbpg.services.files import FileFact
 from kbpg.services.layout import OWNER, PGBOUNCER, host_paths
-from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps.images import patroni_image
 from kbpg.steps.s04_pgbouncer import CERTIFICATE_SETTING, own_certificate_file, reload_while_paused
@@ -53,9 +52,7 @@ class PoolerPresentsCertificate(Resource):
 
     def __init__(self, context: Context) -> None:
         self._ini = FileFact(f"{host_paths(context).pgbouncer_dir}/pgbouncer.ini")
-        self._loaded = RowsFact(
-            pgbouncer.console_login(context), "settings", "show config", pooled=True, live=True
-        )
+        self._loaded = pgbouncer.PoolerConfigFact(pgbouncer.console_login(context))
         self.facts = (PROXY_CONTAINERS, self._ini, self._loaded)
 
     def want(self, facts: Facts) -> Want:
@@ -63,12 +60,12 @@ class PoolerPresentsCertificate(Resource):
 
     def have(self, facts: Facts) -> Want:
         """A PgBouncer whose console does not respond is left to step 04, which may be the cure."""
-        rows = facts.get_or_none(self._loaded)
+        settings = facts.get_or_none(self._loaded)
         if not (
-            rows and facts.get(self._ini) and is_container_running(facts.get(PROXY_CONTAINERS), PGBOUNCER)
+            settings and facts.get(self._ini) and is_container_running(facts.get(PROXY_CONTAINERS), PGBOUNCER)
         ):
             return self.want(facts)
-        return {"presented to PostgreSQL": any(row[0] == CERTIFICATE_SETTING and row[1] for row in rows)}
+        return {"presented to PostgreSQL": bool(settings.get(CERTIFICATE_SETTING))}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RELOAD

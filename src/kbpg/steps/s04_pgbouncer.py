@@ -270,7 +270,7 @@ class _ServerTls:
 
 
 def _current_server_tls(context: Context, runtime: Runtime) -> _ServerTls:
-    config = {row["key"]: row["value"] for row in pgbouncer.run_show_command(context, runtime.host, "CONFIG")}
+    config = pgbouncer.read_settings(context, runtime.host)
     return _ServerTls(
         sslmode=str(config.get("server_tls_sslmode", "")),
         presents_certificate=bool(config.get(CERTIFICATE_SETTING)),

@@ -10,7 +10,7 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import context
 from tests.fakes.waiting import HANG_TIMEOUT
 
-from kbpg.cluster import pooler_pause, pooler_reconnect
+from kbpg.cluster import pooler_pause, pooler_reconnect, process_pause
 from kbpg.errors import HostError
 from kbpg.hosts import sql
 from kbpg.services import pgbouncer
@@ -30,6 +30,8 @@ class BusyPgBouncer:
         yield self
 
     def show(self, _, what):
+        if what == "CONFIG":
+            return []
         if what == "STATE":
             return [{"key": "paused", "value": "yes" if self.paused else "no"}]
         if what == "SERVERS":
@@ -64,7 +66,7 @@ def pooler(monkeypatch):
     monkeypatch.setattr(sql, "disconnect_after", lambda *_: nullcontext())
     monkeypatch.setattr(sql, "disconnect", lambda _: pooler.disconnected.set())
     monkeypatch.setattr(pgbouncer, "fetch_show_rows", pooler.show)
-    monkeypatch.setattr(pooler_pause, "LOGIN_TIMEOUT", HANG_TIMEOUT)
+    monkeypatch.setattr(process_pause, "LOGIN_TIMEOUT", HANG_TIMEOUT)
     monkeypatch.setattr(pooler_reconnect, "PAUSE_DURATION", 0)
     monkeypatch.setattr(pooler_reconnect, "TRANSACTION_TIMEOUT", HANG_TIMEOUT)
     return pooler
@@ -84,7 +86,7 @@ def test_concurrent_reconnects_close_no_login_and_wait_for_no_transaction(pooler
 
 
 def test_a_stuck_login_does_not_prevent_the_reconnect(pooler, monkeypatch):
-    monkeypatch.setattr(pooler_pause, "LOGIN_TIMEOUT", 0)
+    monkeypatch.setattr(process_pause, "LOGIN_TIMEOUT", 0)
     reconnect()
     assert pooler.commands == ["PAUSE", "RECONNECT", "RESUME"]
 
@@ -96,7 +98,6 @@ def test_no_pause_is_sent_once_the_guard_has_been_stopped(pooler):
     control.resume_clients()
     control.pause()
     control.close()
-    assert control._paused is None
     assert pooler.commands == []
 
 

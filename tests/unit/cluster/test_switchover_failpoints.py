@@ -34,7 +34,10 @@ class SwitchoverSimulation(Simulation):
             self.hosts[name].start_background = partial(self.start_guard, name)
         monkeypatch.setattr(switchover, "PROBE_INTERVAL", 0.002)
         self.simulate(sql, connect=lambda *_, **__: nullcontext(), disconnect_after=lambda *_: nullcontext())
-        self.simulate(pgbouncer, fetch_show_rows=lambda *_: [], execute_on_console=self.console)
+        self.simulate(pgbouncer, fetch_show_rows=lambda *_: [])
+        self.simulate(
+            pgbouncer.ProcessConsole, execute=lambda console, command: self.console(console.host, command)
+        )
         self.simulate(
             switchover,
             "require_quorum",
@@ -60,7 +63,7 @@ class SwitchoverSimulation(Simulation):
             self.violations.append("switched over while clients could reach the old primary")
         self.primary = candidate
 
-    def console(self, host, connection, command):
+    def console(self, host, command):
         {"PAUSE": self.paused.add, "RESUME": self.paused.discard}[command](host.name)
 
     def start_guard(self, name, argv, **_):

@@ -99,7 +99,11 @@ def impatient(consoles: Consoles, monkeypatch: pytest.MonkeyPatch) -> None:
         said = consoles.said[clients.name]
         before = len(said)
         pause(clients)
-        until(lambda: len(said) > before if clients.name in consoles.busy else clients._paused.done())
+        until(
+            lambda: (
+                len(said) > before if clients.name in consoles.busy else clients._processes[0]._reply.done()
+            )
+        )
 
     monkeypatch.setattr(pooler_pause.PgBouncerControl, "pause", delivered)
     monkeypatch.setattr(pooler_pause, "TRANSACTION_TIMEOUT", 0.2)
@@ -307,7 +311,7 @@ def test_unreachable_console_stops_a_switchover_but_not_a_rollout(consoles: Cons
     ):
         pass
     assert consoles.said == {"px-1": [], "px-2": []}
-    assert [told(scenario, name) for name in PROXIES] == [b"d", b"d"]
+    assert [told(scenario, name) for name in PROXIES] == [b"d", b""]
     said: list[str] = []
     with PoolerPause(there(said), PROXIES, "x", lenient=True) as clients:
         assert clients.pause()

@@ -46,8 +46,14 @@ def test_client_address_is_resolved_through_pgbouncer(monkeypatch: pytest.Monkey
 
     row = (7, "kb_app", "shop", "", "192.0.2.11", "active", 1.0, 1.0, "", [], "select 1")
     answers: dict[str, list[dict[str, Any]]] = {
-        "CLIENTS": [{"ptr": "0x1", "addr": "192.0.2.77"}],
-        "SERVERS": [{"link": "0x1", "remote_pid": 7}, {"link": "", "remote_pid": 8}],
+        "CLIENTS": [
+            {"process": 1, "ptr": "0x1", "addr": "192.0.2.77"},
+            {"process": 2, "ptr": "0x1", "addr": "192.0.2.78"},
+        ],
+        "SERVERS": [
+            {"process": 1, "link": "0x1", "remote_pid": 7},
+            {"process": 1, "link": "", "remote_pid": 8},
+        ],
     }
     monkeypatch.setattr(activity, "_query_primary", lambda runtime, query: [row])
     monkeypatch.setattr(activity.pgbouncer, "run_show_command", lambda context, host, what: answers[what])

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pytest
 from tests.fakes.fake_host import FakeHost
+from tests.fakes.fake_pgbouncer import FakePgBouncer
 from tests.fakes.small_cluster import context
 
-from kbpg.engine.facts import Fact, Facts, FactStore
+from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import Runtime
 from kbpg.health import repair
 from kbpg.health.finding import Action, Repair
-from kbpg.services import pgbouncer
-from kbpg.services.pgbouncer import PgBouncerStatus, PoolerFact
 
 
 def database(name: str, *, paused: int = 0, disabled: int = 0) -> dict[str, Any]:
@@ -45,19 +43,16 @@ def test_every_paused_or_disabled_pgbouncer_database_is_resumed(
     monkeypatch: pytest.MonkeyPatch, state: str, databases: list[dict[str, Any]], said: list[str]
 ) -> None:
     """A name on PgBouncer's console consists of letters, digits and underscores, or is double-quoted (admin.c)."""
-    given: list[str] = []
-    monkeypatch.setattr(pgbouncer, "run_console_command", lambda context, host, text: given.append(text))
+    healthy, held = FakePgBouncer(monkeypatch, 2).processes
+    held.paused = state == "yes"
+    held.rows["DATABASES"] = databases
     knowledge, here = FactStore(), context()
-    shown = PgBouncerStatus(databases=tuple(databases), state={"paused": state})
-
-    def look(wanted: Mapping[str, Sequence[Fact[object]]]) -> None:
-        knowledge.put("proxy-1", {PoolerFact(pgbouncer.console_login(here)).key: shown})
-
     hosts, controller = {"proxy-1": FakeHost("proxy-1")}, FakeHost("controller")
     facts = Facts(knowledge, "cluster")
-    runtime = Runtime("cluster", hosts, controller, here, facts, look, lambda text: None)
+    runtime = Runtime("cluster", hosts, controller, here, facts, lambda queries: None, lambda text: None)
     what = repair.perform_repair(
         repair.RepairContext(runtime, None, ()), Repair(Action.RESUME_POOLER, "proxy-1", "resume")
     )
-    assert given == said
+    assert held.commands == said
+    assert healthy.commands == []
     assert what == f"{', '.join(said) or 'nothing left to resume'} on proxy-1"

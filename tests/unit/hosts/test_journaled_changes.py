@@ -23,6 +23,7 @@ from kbpg.errors import LockLost
 from kbpg.hosts import rest, sql
 from kbpg.hosts.controller import LocalHost
 from kbpg.hosts.host import Writer, journaled_change
+from kbpg.inventory.pooler_processes import PoolerProcess
 from kbpg.secret import Secret
 from kbpg.services import pgbouncer, raft
 
@@ -102,9 +103,9 @@ class Connection:
 
 def test_pgbouncer_console_commands_are_journaled(journal: Kept) -> None:
     connection = Connection()
-    pgbouncer.execute_on_console(
-        LocalHost(journal, name="proxy-1"), cast("psycopg.Connection[Any]", connection), "PAUSE"
-    )
+    pgbouncer.ProcessConsole(
+        LocalHost(journal, name="proxy-1"), cast("psycopg.Connection[Any]", connection), PoolerProcess()
+    ).execute("PAUSE")
     assert connection.taken == b"PAUSE"
     assert journal.kept == [("proxy-1", ("PgBouncer", "PAUSE"), 0)]
 
@@ -157,7 +158,9 @@ def test_lost_lock_allows_only_pgbouncer_commands_that_resume_clients(
 ) -> None:
     connection = Connection()
     with nullcontext() if given else pytest.raises(LockLost):
-        pgbouncer.execute_on_console(unlocked(journal), cast("psycopg.Connection[Any]", connection), text)
+        pgbouncer.ProcessConsole(
+            unlocked(journal), cast("psycopg.Connection[Any]", connection), PoolerProcess()
+        ).execute(text)
     assert connection.taken == (text.encode() if given else b"")
 
 

@@ -26,7 +26,7 @@ class Host:
     name, address, trust = "db-1", "192.0.2.1", None
     min_timeout = 0.0
 
-    def forward_port(self, port: int) -> AbstractContextManager[int]:
+    def forward_port(self, port: int, *, address: str | None = None) -> AbstractContextManager[int]:
         return nullcontext(port)
 
 

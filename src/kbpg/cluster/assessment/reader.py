@@ -299,25 +299,33 @@ def _servers_up(servers: Sequence[Server] | None, proxy: str) -> tuple[str, ...]
 
 def held_databases(console: PgBouncerStatus) -> list[str]:
     """Return PgBouncer's paused and disabled databases."""
-    return [str(row["name"]) for row in console.databases if _sum_columns(row, "paused", "disabled")]
+    held = (str(row["name"]) for row in console.databases if _sum_columns([row], "paused", "disabled"))
+    return list(dict.fromkeys(held))
 
 
 def _parse_pools(console: PgBouncerStatus) -> tuple[PoolStatus, ...]:
-    """Return the pools except that of the admin console (PgBouncer usage documentation, SHOW POOLS)."""
+    """Return each pool's totals over all processes, except the admin console's (PgBouncer's manual, SHOW POOLS)."""
+    by_pool: dict[tuple[str, str], list[Mapping[str, Any]]] = {}
+    for row in console.pools:
+        by_pool.setdefault((str(row["database"]), str(row["user"])), []).append(row)
     return tuple(
         PoolStatus(
-            str(row["database"]),
-            str(row["user"]),
-            _sum_columns(row, "cl_active"),
-            _sum_columns(row, "cl_waiting"),
-            _sum_columns(row, "sv_active", "sv_active_cancel", "sv_being_canceled"),
-            _sum_columns(row, "sv_idle", "sv_used", "sv_tested", "sv_login"),
-            _sum_columns(row, "maxwait") + _sum_columns(row, "maxwait_us") / 1e6,
+            database,
+            user,
+            _sum_columns(rows, "cl_active"),
+            _sum_columns(rows, "cl_waiting"),
+            _sum_columns(rows, "sv_active", "sv_active_cancel", "sv_being_canceled"),
+            _sum_columns(rows, "sv_idle", "sv_used", "sv_tested", "sv_login"),
+            max(map(_longest_wait, rows)),
         )
-        for row in console.pools
-        if row["database"] != "pgbouncer"
+        for (database, user), rows in by_pool.items()
+        if database != "pgbouncer"
     )
 
 
-def _sum_columns(row: Mapping[str, Any], *names: str) -> int:
-    return sum(int(row.get(name) or 0) for name in names)
+def _longest_wait(pool: Mapping[str, Any]) -> float:
+    return int(pool.get("maxwait") or 0) + int(pool.get("maxwait_us") or 0) / 1e6
+
+
+def _sum_columns(rows: Sequence[Mapping[str, Any]], *names: str) -> int:
+    return sum(int(row.get(name) or 0) for row in rows for name in names)

@@ -649,13 +649,11 @@ def check_connections_encrypted(subject: AcceptanceSubject) -> CheckVerdict:
             with sql.connect(subject.hosts[name], login) as connection:
                 found += sql.fetch_rows(connection, SSL_SESSIONS_QUERY)
         if name in context.proxy_names:
-            with sql.connect(
-                subject.hosts[name], pgbouncer.console_login(context), pooled=True
-            ) as connection:
+            with pgbouncer.open_console(subject.hosts[name], pgbouncer.console_login(context)) as console:
                 found += [
                     (kind, str(row["user"]), bool(row["tls"]), str(row["tls"]).split("/")[0])
                     for what, kind in PGBOUNCER_CONNECTION_LABELS.items()
-                    for row in pgbouncer.fetch_show_rows(connection, what)
+                    for row in console.show(what)
                 ]
         return found
 

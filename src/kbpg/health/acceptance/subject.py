@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from kbpg.cluster.assessment.problem import ProblemKind
 from kbpg.credentials.file import ParsedCredentialsFile
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, NotKnown, ShellFact, SqlFact
+from kbpg.engine.facts import Fact, NotKnown, ShellFact
 from kbpg.errors import HostError
 from kbpg.health.acceptance.attempts import AttemptFailed, run_concurrently
 from kbpg.health.acceptance.trial_table import TrialTable
@@ -24,20 +24,9 @@ from kbpg.inventory.types import read_only_database_name
 from kbpg.services import pgbouncer
 from kbpg.services.consensus import consensus_store
 from kbpg.services.layout import HAPROXY
+from kbpg.services.pgbouncer import PoolerConfigFact
 
 T = TypeVar("T")
-
-
-@dataclass(frozen=True)
-class PoolerConfigFact(SqlFact[Mapping[str, str]]):
-    """PgBouncer's current settings."""
-
-    login: Login
-    pooled = True
-    query = "SHOW CONFIG"
-
-    def parse(self, rows: Sequence[tuple[Any, ...]]) -> Mapping[str, str]:
-        return {str(row[0]): str(row[1]) for row in rows}
 
 
 @dataclass(frozen=True)
