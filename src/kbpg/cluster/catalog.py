@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
+from kbpg.engine.facts import LoginRejected
 from kbpg.engine.model import Runtime
 from kbpg.services.sql_facts import RowsFact
+
+DATABASES_AT_A_TIME = 8
 
 # Templates are omitted, because a connection to one makes CREATE DATABASE wait. A limit of -2 marks a database whose
 # DROP was interrupted.
@@ -17,11 +21,20 @@ _DATABASES_QUERY = (
 
 def query_all_databases(runtime: Runtime, host: str, title: str, query: str) -> list[tuple[Any, ...]]:
     """Return the rows of `query` from all databases. Raises `NotKnown` if any of them cannot be read."""
+    login = runtime.context.superuser_login
+    listing = RowsFact(login("postgres"), "connectable databases", _DATABASES_QUERY, live=True)
+    databases = _fetch_rows(runtime, host, [listing])
+    queries = [RowsFact(login(database), title, query, live=True) for (database,) in databases]
+    rows = []
+    for start in range(0, len(queries), DATABASES_AT_A_TIME):
+        batch = queries[start : start + DATABASES_AT_A_TIME]
+        try:
+            rows += _fetch_rows(runtime, host, batch)
+        except LoginRejected:  # there may be only one free connection
+            rows += [row for fact in batch for row in _fetch_rows(runtime, host, [fact])]
+    return rows
 
-    def fetch_rows(database: str, name: str, statement: str) -> tuple[tuple[Any, ...], ...]:
-        fact = RowsFact(runtime.context.superuser_login(database), name, statement, live=True)
-        return runtime.refresh_facts({host: (fact,)}).get(fact, host)
 
-    # One at a time: there may be more databases than free connections
-    databases = fetch_rows("postgres", "connectable databases", _DATABASES_QUERY)
-    return [row for (database,) in databases for row in fetch_rows(database, title, query)]
+def _fetch_rows(runtime: Runtime, host: str, queries: Sequence[RowsFact]) -> list[tuple[Any, ...]]:
+    facts = runtime.refresh_facts({host: queries})
+    return [row for fact in queries for row in facts.get(fact, host)]

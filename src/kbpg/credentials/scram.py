@@ -123,7 +123,7 @@ def _bidirectional_rules_hold(text: str) -> bool:
     return right_to_left[0] and right_to_left[-1] and not any(map(stringprep.in_table_d2, text))
 
 
-@lru_cache(maxsize=64)  # 2 ms each, and a run compares every role more than once
+@lru_cache(maxsize=4096)  # 2 ms each, and a run compares every role more than once
 def _derive_keys(password: Secret, salt: bytes, iterations: int) -> tuple[bytes, bytes]:
     """Return StoredKey and ServerKey (RFC 5802, section 3)."""
     given = password.reveal()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.engine.context import Context
@@ -25,6 +26,8 @@ from kbpg.services.serving import effective_context
 
 SECONDS_PER_DATABASE = 0.1
 """Added to the timeout for each additional database: reading them slows down the primary's other queries."""
+LATE_SECONDS_PER_DATABASE = 1.0
+"""Added to the limit for late answers, which applies only while the host keeps answering."""
 
 
 def take_snapshot(
@@ -39,12 +42,14 @@ def take_snapshot(
     """
     items = list_step_resources(context)
     wanted = merge_facts(snapshot_queries(context, items), more or {})
-    deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * (len(context.inventory.database_names) - 1)
-    facts = query_hosts(hosts, wanted, deadline=deadline, late=DIAGNOSIS_PATIENCE)
+    databases = len(context.inventory.other_databases)
+    deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * databases
+    late = replace(DIAGNOSIS_PATIENCE, limit=DIAGNOSIS_PATIENCE.limit + LATE_SECONDS_PER_DATABASE * databases)
+    facts = query_hosts(hosts, wanted, deadline=deadline, late=late)
     if (in_use := effective_context(context, facts)) is not context:
         return take_snapshot(in_use, hosts, unreachable, more=more)
     if skipped := _skipped_collation_queries(context, facts):
-        facts = facts.merged_with(query_hosts(hosts, skipped))
+        facts = facts.merged_with(query_hosts(hosts, skipped, deadline=deadline))
     facts = confirm_connect_timeouts(context, hosts, facts)
     return Snapshot(context, facts, items, unreachable, time.time())
 

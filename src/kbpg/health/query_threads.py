@@ -43,9 +43,7 @@ class QueryBatch:
             for group in sorted(groups, key=lambda group: bool(_deciding_keys(group))):
                 keys = _deciding_keys(group)
                 deciding = [job for job in self._jobs if job.host == name and keys & job.fact_keys]
-                job = _QueryThread(
-                    readers, name, group, deciding, self._logins if deciding else nullcontext()
-                )
+                job = _QueryThread(readers, name, group, deciding, self._logins if keys else nullcontext())
                 job.start()
                 self._jobs.append(job)
 

@@ -59,6 +59,16 @@ def choose_limit(budget: int, in_use: int, present: Limit | None, *, explicit: b
     return Limit(budget if suffices else math.ceil(in_use * HEADROOM), budget)
 
 
+def configured_max_connections(context: Context, facts: Facts) -> int | None:
+    """Return the value in Patroni's dynamic configuration; None if no node reports one."""
+    config = ConfigFact(context.inventory.ports.patroni)
+    for name in context.db_names:
+        section = (facts.get_or_none(config, name) or {}).get("postgresql") or {}
+        if (value := str((section.get("parameters") or {}).get("max_connections"))).isdecimal():
+            return int(value)
+    return None
+
+
 class DirectLimit(File):
     """The file that templates/haproxy/direct.lua reads."""
 
@@ -84,7 +94,8 @@ class DirectLimit(File):
         inventory, file = self._context.inventory, facts.get_or_none(self._fact)
         numbers = re.fullmatch(r"limit (\d+)\nbudget (\d+)\n", (file and file.text) or "")
         present = Limit(*map(int, numbers.groups())) if numbers else None
-        explicit, connections = inventory.haproxy.max_direct_connections, self._max_connections(facts)
+        explicit = inventory.haproxy.max_direct_connections
+        connections = configured_max_connections(self._context, facts)
         if present and explicit is None and connections is None:
             return present
         budget = postgres.direct_connections(inventory, connections) if explicit is None else explicit
@@ -94,13 +105,6 @@ class DirectLimit(File):
         """Count the clients of all proxies, since they move to one if the others fail."""
         found = filter(None, (facts.get_or_none(self._clients, name) for name in self._context.proxy_names))
         return max(map(sum, zip(*found, strict=True)), default=0)
-
-    def _max_connections(self, facts: Facts) -> int | None:
-        for name in self._context.db_names:
-            section = (facts.get_or_none(self._config, name) or {}).get("postgresql") or {}
-            if (value := str((section.get("parameters") or {}).get("max_connections"))).isdecimal():
-                return int(value)
-        return None
 
     def diff(self, change: Change, facts: Facts) -> list[str]:
         if "content" not in change.changed_keys():

@@ -220,7 +220,7 @@ class KernelSetting:
 # it Docker's own processes, which reserve far more than they use, fail to start on hosts with little memory.
 COMMON_SYSCTLS = (
     # Length of the accept queue; HAProxy, PgBouncer and PostgreSQL request up to this many.
-    KernelSetting("net.core.somaxconn", 4096, at_least=True),
+    KernelSetting("net.core.somaxconn", 16384, at_least=True),
     # Detect a dead peer after 120 s instead of 2 hours. The services set shorter times on their own sockets; this
     # covers sockets that set none.
     KernelSetting("net.ipv4.tcp_keepalive_time", 60),

@@ -46,6 +46,7 @@ from kbpg.resources.patroni import (
 )
 from kbpg.resources.roles import RewindPrivileges, SuperuserAccess
 from kbpg.resources.rolling import RestartOrder
+from kbpg.resources.shrinking_pools import ShrunkPools
 from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
 from kbpg.services.patroni import NodeFact
@@ -149,10 +150,12 @@ def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     hosts = context.db_hosts
     reload = partial(reload_haproxy, context)
     files = tuple(Placed(host.name, file) for host in hosts for file in patroni_file_resources(context, host))
+    pools = tuple(Placed(host.name, ShrunkPools(context, host)) for host in context.inventory.proxies)
     nodes = tuple(p for host in hosts for p in patroni_container_resources(context, host))
     return (
         Stage("certificate names", on_each(context.proxy_names, HaproxyServerNames(context, reload))),
         Stage("new servers", on_each(context.proxy_names, HaproxyNewServers(context, reload))),
+        Stage("pools", pools),
         Stage("files", files),
         Stage("ownership record", tuple(Placed(host.name, HostClaim(context)) for host in hosts)),
         Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap_file(context)),)),

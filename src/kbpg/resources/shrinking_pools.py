@@ -1,0 +1,88 @@
+"""Lowering `max_connections`: the pools must shrink before step 02 does that, and step 04 comes later."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts
+from kbpg.engine.model import Change, Impact, Resource, Runtime, Want
+from kbpg.inventory.hosts import Host
+from kbpg.resources.connection_budget import configured_max_connections
+from kbpg.services import postgres
+from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
+from kbpg.services.files import FileFact
+from kbpg.services.layout import OWNER, PGBOUNCER, host_paths
+from kbpg.services.patroni import ConfigFact
+from kbpg.services.templates import render
+
+_DATABASE_LIMIT = re.compile(
+    r"^(?P<start>(?P<name>\S+) = .* max_db_connections=)(?P<limit>\d+)", re.MULTILINE
+)
+
+
+def lower_database_limits(current: str, desired: str) -> str:
+    """Return the configuration `current`, with no `max_db_connections` higher than in `desired`."""
+    limits = {line["name"]: int(line["limit"]) for line in _DATABASE_LIMIT.finditer(desired)}
+
+    def lower(line: re.Match[str]) -> str:
+        limit = int(line["limit"])
+        return line["start"] + str(min(limit, limits.get(line["name"], limit)))
+
+    return _DATABASE_LIMIT.sub(lower, current)
+
+
+class ShrunkPools(Resource):
+    """If `max_connections` is about to be lowered, a running PgBouncer already has its new, lower limits.
+
+    Connections beyond them are closed at the latest when the clients are paused for the primary's restart.
+    """
+
+    id = "pgbouncer:pools"
+
+    def __init__(self, context: Context, host: Host) -> None:
+        self._context = context
+        self._host = host
+        directory = host_paths(context).pgbouncer_dir
+        self._files = (FileFact(f"{directory}/fallback.ini"), FileFact(f"{directory}/pgbouncer.ini"))
+        self.facts = (PROXY_CONTAINERS, *self._files)
+
+    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
+        yield from ((place, fact) for fact in self.facts)
+        yield from ((name, ConfigFact(context.inventory.ports.patroni)) for name in context.db_names)
+
+    def want(self, facts: Facts) -> Want:
+        return {"too large": False}
+
+    def have(self, facts: Facts) -> Want:
+        return {"too large": self._is_needed(facts) and bool(self._edited_files(facts))}
+
+    def impact(self, change: Change, facts: Facts) -> Impact:
+        return Impact.RELOAD
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        return [
+            "the pools shrink before max_connections is lowered (pool_size, pgbouncer.shared_connections)"
+        ]
+
+    def fix(self, runtime: Runtime, change: Change) -> None:
+        for path, text in self._edited_files(runtime.facts).items():
+            runtime.host.write(path, text.encode(), owner=OWNER, mode=0o600)
+        runtime.host.run(signal_container_command(PGBOUNCER, "HUP"))
+
+    def _is_needed(self, facts: Facts) -> bool:
+        present = configured_max_connections(self._context, facts)
+        if present is None or postgres.max_connections(self._context.inventory, present) >= present:
+            return False
+        return is_container_running(facts.get(PROXY_CONTAINERS), PGBOUNCER)
+
+    def _edited_files(self, facts: Facts) -> dict[str, str]:
+        """Return, by path, the new text of each file that has a limit to lower."""
+        desired = render("pgbouncer/fallback.ini.j2", inventory=self._context.inventory, host=self._host)
+        edited = {}
+        for fact in self._files:
+            file = facts.get(fact)
+            if file and file.text and (text := lower_database_limits(file.text, desired)) != file.text:
+                edited[fact.path] = text
+        return edited
