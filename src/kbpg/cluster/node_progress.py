@@ -111,18 +111,28 @@ class NodeProgress:
         return self.timer.expired()
 
     def _sample(self) -> None:
-        connected = [name for name in self._nodes if name in self._runtime.hosts]
-        facts = self._runtime.refresh_facts(dict.fromkeys(connected, (self._status, NodeWorkFact())))
-        statuses = {name: found for name in connected if (found := facts.get_or_none(self._status, name))}
-        self._primary = next((name for name, status in statuses.items() if status.is_primary), None)
-        self._primary_lsn = statuses[self._primary].current_lsn if self._primary else 0
-        for name in connected:
-            if name not in (*self._hosts, self._primary):
-                continue
+        self._find_primary()
+        watched = self._connected([*self._hosts, self._primary])
+        facts = self._runtime.refresh_facts(dict.fromkeys(watched, (self._status, NodeWorkFact())))
+        for name in watched:
             if work := facts.get_or_none(NodeWorkFact(), name):
                 self._observe_processes(self._nodes[name], work)
-            if name in statuses:
-                self._observe_replay(self._nodes[name], statuses[name])
+            if status := facts.get_or_none(self._status, name):
+                self._observe_replay(self._nodes[name], status)
+
+    def _connected(self, names: Collection[str | None]) -> list[str]:
+        return [name for name in self._nodes if name in names and name in self._runtime.hosts]
+
+    def _find_primary(self) -> None:
+        """Query all nodes only while it is unknown, because one that hangs would delay every sample."""
+        candidates = self._connected([self._primary] if self._primary else self._nodes)
+        facts = self._runtime.refresh_facts(dict.fromkeys(candidates, (self._status,)))
+        self._primary = None
+        self._primary_lsn = 0
+        for name in candidates:
+            if (status := facts.get_or_none(self._status, name)) and status.is_primary:
+                self._primary = name
+                self._primary_lsn = status.current_lsn
 
     def _observe_processes(self, node: _Node, work: NodeWork) -> None:
         for activity in Activity:

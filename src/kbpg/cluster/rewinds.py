@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kbpg.cluster.node_progress import NodeProgress
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
@@ -9,7 +10,7 @@ from kbpg.services.layout import REWIND_USER
 from kbpg.services.sql_facts import RowsFact
 
 TIMEOUT = 60.0
-"""Seconds to wait for pg_rewind to finish."""
+"""Seconds without progress of pg_rewind."""
 _CLIENTS = f"select distinct host(client_addr) from pg_stat_activity where usename = '{REWIND_USER}'"  # noqa: S608
 
 
@@ -19,10 +20,11 @@ def rewind_clients_fact(context: Context) -> RowsFact:
 
 
 def await_rewinds(runtime: Runtime, primary: str) -> None:
-    """Wait until no pg_rewind reads from `primary`. Raises `Refused` after `TIMEOUT`."""
+    """Wait until no pg_rewind reads from `primary`. Raises `Refused` if one stalls."""
     fact, names = rewind_clients_fact(runtime.context), ""
     hosts = {str(host.address): host.name for host in runtime.context.inventory.db}
-    for _ in runtime.poll(TIMEOUT, each=[primary]):
+    progress = NodeProgress(runtime, runtime.context.db_names, TIMEOUT)
+    for _ in runtime.poll(each=[primary], over=progress.has_stalled):
         rows = runtime.read(fact, primary)
         if not rows:
             return

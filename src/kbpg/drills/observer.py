@@ -15,6 +15,7 @@ from kbpg.cluster import consensus_members
 from kbpg.cluster.assessment import rules
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.node_progress import NodeProgress
 from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.drills.workload import Workload, connect_as_application
 from kbpg.engine.context import Context
@@ -209,12 +210,13 @@ def wait_until_healthy(
 ) -> str:
     """Wait until all replicas stream, all members are connected and every proxy serves; return the primary.
 
-    Raises `NotConverged` with the remaining problem after `seconds`.
+    Raises `NotConverged` with the remaining problem after `seconds` without progress.
     """
     if observer is None:
         with Observer(ground.context, ground.links, time.monotonic) as own:
             return wait_until_healthy(ground, own, seconds)
-    for _ in Poll(seconds, WAIT_INTERVAL):
+    progress = NodeProgress(ground.runtime, ground.context.db_names, seconds)
+    for _ in Poll(seconds, WAIT_INTERVAL, over=progress.has_stalled):
         missing = observer.replication_problem() or routing_problem(ground) or consensus_problem(ground)
         if not missing:
             return observer.current_primary

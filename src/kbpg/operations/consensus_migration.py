@@ -13,6 +13,7 @@ from functools import partial
 
 from kbpg import steps
 from kbpg.cluster.consensus_members import read_consensus
+from kbpg.cluster.node_progress import NodeProgress, poll_while_advancing
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import REJOIN_TIMEOUT, restart_primary_in_place
 from kbpg.engine.context import Context
@@ -171,7 +172,7 @@ class Migration:
 
     def _await_moved_nodes(self) -> None:
         moved = set(self._hosts) - set(self._unmoved_hosts())
-        for _ in self._runtime.poll(REJOIN_TIMEOUT, each=moved):
+        for _ in poll_while_advancing(self._runtime, moved, REJOIN_TIMEOUT):
             facts = self._runtime.refresh_facts(dict.fromkeys(moved, (self._node,)))
             if all(
                 (n := facts.get_or_none(self._node, each)) and (n.receiving or n.is_primary) for each in moved
@@ -185,7 +186,8 @@ class Migration:
         raise NotConverged("there is no primary", detail=detail, hint="kbpg diagnose")
 
     def _await_primary(self, seconds: float) -> str | None:
-        return self._runtime.poll(seconds, some=self._hosts).until(
+        progress = NodeProgress(self._runtime, self._hosts, seconds)
+        return self._runtime.poll(some=self._hosts, over=progress.has_stalled).until(
             partial(find_primary, self._runtime), Refused
         )
 

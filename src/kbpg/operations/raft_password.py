@@ -31,6 +31,7 @@ from threading import Event
 from typing import TypeVar
 
 from kbpg.cluster import consensus_members
+from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind
@@ -444,7 +445,8 @@ def _await_condition(
 
     The rotation needs every member, so a lost connection to any of them raises `HostError`.
     """
-    if found := runtime.poll(seconds, each=runtime.context.topology.voters).until(check, NotKnown, HostError):
+    attempts = poll_while_advancing(runtime, runtime.context.topology.voters, seconds)
+    if found := attempts.until(check, NotKnown, HostError):
         return found
     detail = read_log_tail(runtime, PATRONI, host) if host else ()
     raise NotConverged(

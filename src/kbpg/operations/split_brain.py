@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.clone_size import require_disk_space
+from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import patch_dynamic_config, request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.model import Runtime
@@ -166,7 +167,7 @@ def _await_leader_lock(runtime: Runtime, primary: str) -> None:
     """A paused Patroni takes a free lock for a running primary, but neither starts nor promotes PostgreSQL."""
     context, host = runtime.context, runtime.hosts[primary]
     node, cluster = NodeFact(context.inventory.ports.patroni), ClusterFact(context.inventory.ports.patroni)
-    for _ in runtime.poll(context.inventory.timers.ttl + TIMEOUT, each=[primary]):
+    for _ in poll_while_advancing(runtime, [primary], context.inventory.timers.ttl + TIMEOUT):
         facts = runtime.refresh_facts({primary: (node, cluster)})
         if (found := facts.get_or_none(node, primary)) is None:
             continue

@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.restart import REJOIN_TIMEOUT
 from kbpg.cluster.startup import FAILED_STATES, read_startup_error
@@ -47,7 +48,7 @@ def _as_config(parameters: Mapping[str, Any]) -> dict[str, Any]:
 def _await_running(runtime: Runtime, hosts: Collection[str], seconds: float) -> list[str]:
     """Wait for a primary, and for PostgreSQL to run on `hosts`. Return those on which it does."""
     node, names = NodeFact(runtime.context.inventory.ports.patroni), runtime.context.db_names
-    for _ in runtime.poll(seconds, each=hosts):
+    for _ in poll_while_advancing(runtime, hosts, seconds):
         facts = runtime.refresh_facts(dict.fromkeys(names, (node,)))
         statuses = {name: found for name in names if (found := facts.get_or_none(node, name))}
         running = [name for name in hosts if name in statuses and statuses[name].is_running]

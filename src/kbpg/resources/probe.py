@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 
-from kbpg.cluster.restart import CloneAwareTimeout, WaitTimeout
+from kbpg.cluster.node_progress import NodeProgress
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Fact, Facts, NotKnown
 from kbpg.engine.model import Change, Have, Resource, Runtime, State, Unknown, Want
@@ -19,7 +19,7 @@ class Probe(Resource):
     `sources`: the facts to poll, each with its host.
     `evidence_of`: returns details that explain a timeout.
     `remarks_of`: returns what was skipped although the condition holds, such as hosts that `--host` excludes.
-    `clones`: extend the timeout while a replica is being cloned; `sources` must include every db host's `NodeFact`.
+    `follows_nodes`: count only the time in which no db host makes progress, such as with a clone or WAL replay.
     """
 
     waits = True
@@ -34,11 +34,12 @@ class Probe(Resource):
         deadline: float,
         evidence_of: Callable[[Runtime], list[str]] | None = None,
         remarks_of: Callable[[Facts], list[str]] | None = None,
-        clones: bool = False,
+        follows_nodes: bool = False,
     ) -> None:
         self.id = f"probe:{name}"
         self._wanted, self._see, self._sources = wanted, see, tuple(sources)
-        self._deadline, self._clones = deadline, clones
+        self._deadline = deadline
+        self._follows_nodes = follows_nodes
         self._evidence_of, self._remarks_of = evidence_of, remarks_of
 
     def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
@@ -61,12 +62,14 @@ class Probe(Resource):
 
         Raises `NotConverged` with the last observed state on timeout, and `HostError` if a connection is lost.
         """
-        patience = CloneAwareTimeout(runtime, self._deadline) if self._clones else WaitTimeout(self._deadline)
+        has_stalled = None
+        if self._follows_nodes:
+            has_stalled = NodeProgress(runtime, runtime.context.db_names, self._deadline).has_stalled
         by_host: dict[str, list[Fact[object]]] = {}
         for host, fact in self._sources:
             by_host.setdefault(host, []).append(fact)
         have: Have = Unknown("not checked yet")
-        for _ in runtime.poll(each=by_host, over=patience.has_expired):
+        for _ in runtime.poll(self._deadline, each=by_host, over=has_stalled):
             runtime.refresh_facts(by_host)
             try:
                 have = self._see(runtime.facts)
@@ -75,7 +78,7 @@ class Probe(Resource):
             if have == self._wanted:
                 return
         seen = "; ".join(Change(have, self._wanted).diff_lines())
-        raise NotConverged(f"timed out after {patience.seconds:g} s: {seen}")
+        raise NotConverged(f"timed out after {self._deadline:g} s: {seen}")
 
     def failure_details(self, runtime: Runtime) -> list[str]:
         return self._evidence_of(runtime) if self._evidence_of else []

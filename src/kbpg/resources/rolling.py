@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from kbpg.cluster.assessment.problem import Blocks, Problem
+from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.node_progress import NodeProgress, poll_while_advancing
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions
-from kbpg.cluster.restart import REJOIN_TIMEOUT, CloneAwareTimeout, await_rewind, restart_postgresql
+from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind, restart_postgresql
 from kbpg.cluster.startup import raise_if_start_keeps_failing, require_startable
 from kbpg.cluster.switchover import switchover
 from kbpg.engine.context import Context
@@ -31,7 +31,7 @@ from kbpg.services.patroni import (
 from kbpg.wait import Poll
 
 JOIN_DEADLINE = 180.0
-"""Seconds, excluding cloning time, for newly started nodes to stream before a serving node is restarted."""
+"""Seconds without progress for newly started nodes to stream before a serving node is restarted."""
 LISTEN_DEADLINE = 10.0
 """Seconds for a newly started container to listen on its member port; measured: under 1 s."""
 
@@ -104,18 +104,13 @@ class OneNodeAtATime:
 
     def _require_safe_restart(self, runtime: Runtime) -> None:
         """Wait for as long as all blockers may resolve by themselves. Raises `NotConverged`."""
-        began = time.monotonic()
-        joining = CloneAwareTimeout(runtime, JOIN_DEADLINE) if self._joining else None
-        blockers: list[Problem] = []
-
-        def has_expired() -> bool:
-            patience = min(problem.kind.settles_within for problem in blockers)
-            return joining.has_expired() if joining else time.monotonic() - began >= patience
-
-        for _ in runtime.poll(each=self._context.db_names, over=has_expired):
+        progress = NodeProgress(runtime, self._context.db_names, JOIN_DEADLINE)
+        for _ in runtime.poll(each=self._context.db_names, over=progress.has_stalled):
             facts = runtime.refresh_facts(self._facts_by_db_host())
             if not (blockers := assess(self._context, facts, self._ask).restart_blockers(runtime.place)):
                 return
+            if not self._joining:
+                progress.timer.seconds = min(problem.kind.settles_within for problem in blockers)
         raise NotConverged(
             f"cannot restart this node safely: {'; '.join(map(str, blockers))}",
             hint="repair the other nodes first: kbpg diagnose",
@@ -177,7 +172,7 @@ class OneNodeAtATime:
         wanted = dict.fromkeys(
             self._context.db_names, tuple(f for f in self.facts if f != self._ask.postgres)
         )
-        for _ in runtime.poll(REJOIN_TIMEOUT, each=self._context.db_names):
+        for _ in poll_while_advancing(runtime, self._context.db_names, REJOIN_TIMEOUT):
             health = assess(self._context, runtime.refresh_facts(wanted), ask)
             problems = [str(problem) for problem in health.blocking_for(runtime.place, Blocks.OTHER_NODES)]
             if not problems:
@@ -185,7 +180,8 @@ class OneNodeAtATime:
             if fail_early:
                 raise_if_start_keeps_failing(runtime)
         raise NotConverged(
-            f"timed out after {REJOIN_TIMEOUT:g} s waiting for the cluster to be healthy: {'; '.join(problems)}"
+            f"timed out after {REJOIN_TIMEOUT:g} s waiting for the cluster to be healthy: {'; '.join(problems)}",
+            detail=["no node has made progress in that time"],
         )
 
     def _wait_for_member_port(self, runtime: Runtime) -> None:

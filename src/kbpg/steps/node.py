@@ -149,7 +149,7 @@ class ConfigDirectory:
 
 
 FORM_DEADLINE = 180.0
-"""Seconds until there is a primary and all replicas stream, not counting clones. Measured on empty hosts: 7 s."""
+"""Seconds without progress until there is a primary and all replicas stream. Measured on empty hosts: 7 s."""
 
 
 def cluster_healthy_probe(context: Context) -> Probe:
@@ -211,7 +211,7 @@ def cluster_healthy_probe(context: Context) -> Probe:
         deadline=FORM_DEADLINE,
         evidence_of=collect_node_logs,
         remarks_of=describe_excluded_replicas,
-        clones=True,
+        follows_nodes=True,
     )
 
 

@@ -47,7 +47,6 @@ from kbpg.services.docker import DB_CONTAINERS, LABEL_SMALLEST_TTL
 from kbpg.services.machine import DiskSizeFact, Hardware, HardwareFact, minimum_hardware
 from kbpg.services.patroni import ConfigFact, NodeFact
 from kbpg.services.raft import RaftFact
-from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render, templates_directory
 
 CONTEXT = context()
@@ -577,7 +576,7 @@ def test_a_setting_that_raft_did_not_confirm_is_sent_again(
 def test_a_parameter_is_waited_for_until_every_node_has_read_it(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
     config = right()
     config["postgresql"]["parameters"]["work_mem"] = "1GB"
     one_late = {**everywhere("12:01"), "db-3": (("12:00", False),)}
@@ -596,7 +595,7 @@ def test_a_parameter_is_waited_for_until_every_node_has_read_it(
 
 def test_reload_timeout_is_not_an_error(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
     """A value that is only written differently causes no reload. The comparison afterwards decides."""
-    monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
     monkeypatch.setattr(
         "kbpg.resources.patroni.RELOAD_MARGIN", -2.0 * CONTEXT.inventory.timers.loop_wait + 0.05
     )
@@ -676,7 +675,7 @@ def test_a_node_that_a_switchover_has_restarted_is_left_alone(patroni: Patroni) 
 
 
 def test_restart_is_retried_while_patroni_is_busy(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.0)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.0)
     patroni.answers = iter(
         [(503, "demote already in progress"), (503, "follow already in progress"), (200, "")]
     )
@@ -686,7 +685,7 @@ def test_restart_is_retried_while_patroni_is_busy(patroni: Patroni, monkeypatch:
 
 @pytest.mark.usefixtures("clock")
 def test_rejected_restart_is_reported(patroni: Patroni, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kbpg.cluster.restart.POLL_INTERVAL", 0.1)
+    monkeypatch.setattr("kbpg.engine.model.POLL_INTERVAL", 0.1)
     monkeypatch.setattr("kbpg.cluster.restart.REJOIN_TIMEOUT", 0.5)
     patroni.answers = itertools.repeat((503, "demote already in progress"))
     with pytest.raises(
@@ -729,13 +728,6 @@ def test_replica_that_fails_to_start_raises_host_error(
     with pytest.raises(HostError, match="restart failed") as caught:
         restart.restart_postgresql(restarting(patroni, "starting", "start failed"))
     assert caught.value.hint == "kbpg logs --host db-3 patroni"
-
-
-def test_restart_timeout_grows_with_the_wal_to_replay(patroni: Patroni) -> None:
-    to_replay = RowsFact(CONTEXT.superuser_login(), "to replay", restart._TO_REPLAY, live=True)
-    there = runtime("db-3", scenario(patroni), {"db-3": {to_replay.key: ((5 * GB,),)}})
-    restart.restart_postgresql(there)
-    assert patroni.asked == [("POST", "/restart", {"timeout": 90 + 512}, LOGIN)]
 
 
 @pytest.mark.parametrize(

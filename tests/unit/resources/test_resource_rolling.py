@@ -26,6 +26,7 @@ from kbpg.resources import rolling
 from kbpg.resources.parameter_recovery import unapplied_parameters_fact
 from kbpg.resources.patroni import PrimarySettings
 from kbpg.resources.rolling import OneNodeAtATime, RestartOrder
+from kbpg.services.node_work import NodeWorkFact
 from kbpg.services.patroni import ConfigFact, NodeFact, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftFact
@@ -160,6 +161,8 @@ class Watched:
         controller = FakeHost("controller")
 
         def refresh(wanted):
+            if all(set(facts) <= {NODE, NodeWorkFact()} for facts in wanted.values()):
+                return  # no node makes progress
             if wanted != {place: (unapplied_parameters_fact(CONTEXT),)}:
                 self.look(wanted)
 

@@ -10,7 +10,6 @@ from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, knowing, 
 from tests.fakes.steps import ALL_STEPS
 
 from kbpg.cluster.assessment.queries import PostgresFact, PostgresStatus, ReplicationConnection
-from kbpg.cluster.restart import CloneAwareTimeout
 from kbpg.credentials import scram
 from kbpg.engine.compare import Comparison, compare
 from kbpg.engine.context import Context
@@ -367,19 +366,11 @@ def test_primary_is_required_despite_a_limit() -> None:
     assert formed.lines == ("not known yet: there is no primary",)
 
 
-def test_running_clone_extends_the_deadline(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    class Hour(CloneAwareTimeout):
-        """A clone that took an hour and then failed."""
-
-        def has_expired(self) -> bool:
-            self.seconds = 3600
-            return True
-
-    monkeypatch.setattr(probe, "CloneAwareTimeout", Hour)
+def test_the_wait_for_a_healthy_cluster_lasts_until_the_nodes_stall(monkeypatch, clock) -> None:
+    monkeypatch.setattr(probe.NodeProgress, "has_stalled", lambda _: clock.now >= 600)
     formed = next(p.resource for (step, _, _), p in PROBES.items() if step == 2)
     answers = well()
     become("db-1", replicas=only_one)(answers)
-    with pytest.raises(NotConverged, match="timed out after 3600 s: streaming: 1 → 2"):
+    with pytest.raises(NotConverged, match="timed out after 180 s: streaming: 1 → 2"):
         formed.fix(runtime("cluster", {}, answers), Change(ABSENT, {}))
+    assert clock.now == 600

@@ -124,7 +124,7 @@ def _session_problems(state: ClusterState) -> Iterable[Problem]:
 MAX_REPLAY_LAG_SECONDS = 10.0
 """Replay lag, in seconds, above which a replica is reported as lagging; a healthy one is milliseconds behind."""
 CATCH_UP_DEADLINE = 120.0
-"""Seconds for a lagging replica to catch up, such as after its own restart."""
+"""Seconds within which a replica's lag must shrink, such as after its own restart."""
 SYNCHRONOUS_DEADLINE = 20.0
 """Seconds for a streaming replica to become synchronous again: a few Patroni loops."""
 STREAMING_FAILURES = (

@@ -27,6 +27,7 @@ def _streaming_stage(context: Context) -> Iterator[Stage]:
             read_state,
             sources,
             deadline=STREAMING_DEADLINE,
+            follows_nodes=True,
         )
         yield Stage("other site", (Placed(CLUSTER, probe),))
 
