@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, TypeVar
 
+from kbpg.cluster.login_burst import await_end_of_login_burst
 from kbpg.cluster.process_pause import RESUME_TIMEOUT, ProcessPause
 from kbpg.engine.context import Context
 from kbpg.engine.model import Runtime
@@ -346,6 +347,10 @@ class PoolerPause:
         self.since = 0.0
 
     def __enter__(self) -> PoolerPause:
+        runtime = self._runtime
+        parallel_map(
+            lambda name: await_end_of_login_burst(runtime.context, runtime.hosts[name]), list(self.each)
+        )
         self._progress.begin(PausePhase.START_GUARDS)
         threading.Thread(target=self._send_heartbeats, name="beat", daemon=True).start()
         try:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 
+from kbpg.cluster.login_burst import await_end_of_login_burst
 from kbpg.cluster.pooler_pause import TRANSACTION_TIMEOUT, PgBouncerControl
 from kbpg.cluster.process_pause import CONSOLE_POLL_INTERVAL, await_no_server_login
 from kbpg.engine.context import Context
@@ -60,6 +61,7 @@ def _paused(context: Context, host: Writer, console: AdminConsole) -> Iterator[N
     if _is_paused(console):
         yield
         return
+    await_end_of_login_burst(context, host)
     control = PgBouncerControl(context, host)
     try:
         with suppress(HostError):

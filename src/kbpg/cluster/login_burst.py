@@ -1,0 +1,39 @@
+"""After a pause or a failover, every busy pool logs in again. With hundreds of databases that takes seconds.
+
+PAUSE would abort those logins, and their pools would then reject clients: see `await_no_server_login`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from kbpg.engine.context import Context
+from kbpg.errors import HostError
+from kbpg.hosts.host import Writer
+from kbpg.meter import StallTimer
+from kbpg.services import pgbouncer
+from kbpg.wait import Poll
+
+FEW_LOGINS = 3
+"""That many are left to the brief wait just before PAUSE. A pool has only one login at a time."""
+STALL_TIMEOUT = 10.0
+"""Seconds without another server connection. Concurrent logins share the CPU, so even the first one is slow."""
+POLL_INTERVAL = 0.2
+_CONNECTED_COLUMNS = ("sv_active", "sv_idle", "sv_used", "sv_tested")
+
+
+def await_end_of_login_burst(context: Context, host: Writer) -> None:
+    """Wait while many pools of this proxy are logging in, and make progress. Call it before anyone is paused."""
+    if len(context.inventory.other_databases) <= FEW_LOGINS:
+        return
+    stall = StallTimer(STALL_TIMEOUT)
+    most_connected = 0
+    # If the console is broken, the pause fails too and reports it
+    with suppress(HostError), pgbouncer.console_for(context, host, "SHOW POOLS") as console:
+        for _ in Poll(STALL_TIMEOUT, POLL_INTERVAL, over=stall.expired):
+            pools = console.show("POOLS")
+            if sum(pool["sv_login"] for pool in pools) <= FEW_LOGINS:
+                return
+            connected = sum(pool[column] for pool in pools for column in _CONNECTED_COLUMNS)
+            most_connected = max(most_connected, connected)
+            stall.observe(most_connected)
