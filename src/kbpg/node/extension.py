@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 from kbpg.node import first_primary, startup
 from kbpg.node.adapter.node import STANDBY_LEADER, WRITABLE_ROLES, Node
+from kbpg.node.election import Election
 from kbpg.node.monitor import Monitor
 from kbpg.node.site import LocalSite
+from kbpg.node.table_statistics import TableStatistics
 from kbpg.node.timeline import TimelineCheck
 
 logger = logging.getLogger("kbpg")
@@ -19,11 +22,13 @@ class Extension:
         self.node = node
         self.monitor = monitor
         self.timelines = TimelineCheck(node)
+        self.election = Election(node)
         self.site = LocalSite(node)
 
     def start(self) -> None:
         self.monitor.start()
         self.site.start()
+        TableStatistics(self.node).start()
 
     def run_cycle(self, patroni_cycle: Callable[[], str]) -> str:
         """Return the line for Patroni's log. A fenced node skips Patroni's cycle, which would start PostgreSQL."""
@@ -32,6 +37,7 @@ class Extension:
         if reason := self.monitor.fence.enforce():
             return f"fenced: {reason}"
         self.timelines.observe_cluster(is_streaming=self.monitor.wal.sample.last_message is not None)
+        self.election.begin_cycle()
         startup.remove_markers()
         was_chosen = first_primary.is_chosen(self.node)
         message = patroni_cycle()
@@ -54,7 +60,8 @@ class Extension:
             return not self.node.postgres.is_starting
         if self.monitor.yields_election():
             return False
-        return self.timelines.may_take_lock(lambda: first_primary.may_take_lock(self.node, patroni_agrees))
+        wins_election = partial(self.election.may_take_lock, patroni_agrees)
+        return self.timelines.may_take_lock(lambda: first_primary.may_take_lock(self.node, wins_election))
 
     def promote(self, patroni_promotes: Callable[[], str]) -> str:
         """Patroni calls this in every cycle in which the node has the leader lock, also once it is the primary."""

@@ -179,7 +179,9 @@ class Wal:
         before = self.sample
         self.sample = now
         unchanged = now.flushed == before.flushed
-        self.unchanged.observe(unchanged or not (now.flushed and before.flushed))
+        # A node that is being promoted flushes no WAL until it has replayed its backlog
+        standing_still = unchanged and now.replayed == before.replayed
+        self.unchanged.observe(standing_still or not (now.flushed and before.flushed))
         self.unchanged.observe(True)  # it must keep running if the next query hangs
         self.blocked.observe(unchanged and now.waits_for_wal)
         stuck = (

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from patroni.__main__ import Patroni
 from patroni.api import RestApiHandler, RestApiServer, check_access
 from patroni.collections import CaseInsensitiveDict
-from patroni.dcs import Leader, Member, RemoteMember
-from patroni.ha import Ha
+from patroni.dcs import Cluster, Leader, Member, RemoteMember
+from patroni.ha import Ha, _MemberStatus
 from patroni.postgresql import Postgresql
 from patroni.postgresql.config import ConfigHandler
 from patroni.postgresql.connection import get_connection_cursor
@@ -21,6 +21,7 @@ from patroni.postgresql.rewind import Rewind
 from kbpg.node import rest, strict
 from kbpg.node.adapter.node import Document, Node
 from kbpg.node.adapter.patching import HookSet
+from kbpg.node.adapter.rivals import find_rivals
 from kbpg.node.adapter.settings import Settings
 from kbpg.node.extension import Extension
 from kbpg.node.monitor import Monitor
@@ -81,6 +82,25 @@ def touch_member(_: Ha, original: Callable[[], bool]) -> bool:
 @HOOKS.replaces(Ha, Ha.is_healthiest_node)
 def is_healthiest_node(_: Ha, original: Callable[[], bool]) -> bool:
     return process.extension.may_take_lock(original)
+
+
+@HOOKS.replaces(Ha, Ha.fetch_nodes_statuses)
+def fetch_nodes_statuses(
+    _: Ha, original: Callable[[list[Member]], list[_MemberStatus]], members: list[Member]
+) -> list[_MemberStatus]:
+    statuses = original(members)
+    process.extension.election.rivals = find_rivals(statuses)
+    return statuses
+
+
+@HOOKS.replaces(Ha, Ha._get_node_to_follow)
+def get_node_to_follow(
+    _: Ha, original: Callable[[Cluster], Leader | Member | None], cluster: Cluster
+) -> Leader | Member | None:
+    source = process.extension.election.wal_source
+    if source and cluster.is_unlocked():
+        return RemoteMember(source.name, {"conn_url": source.connection_url, "no_replication_slot": True})
+    return original(cluster)
 
 
 @HOOKS.replaces(Ha, Ha.enforce_primary_role)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -11,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import urllib3
 
 from kbpg.node.adapter.settings import Settings, listed_hosts
+from patroni import psycopg
 
 if TYPE_CHECKING:
     from patroni.dcs import Cluster
@@ -93,6 +95,19 @@ class Postgres:
     def query_from_thread(self, text: str, *parameters: object) -> Rows:
         """Use the connection of the REST API."""
         return self._ha.patroni.api.query(text, *parameters)
+
+    def query_in_new_session(
+        self, database: str, settings: Mapping[str, str], text: str, *parameters: object
+    ) -> Rows:
+        """Log in as the superuser. Patroni sets `search_path` to pg_catalog."""
+        login = self._server.connection_pool.conn_kwargs | {
+            "dbname": database,
+            "options": " ".join(f"-c {name}={value}" for name, value in settings.items()),
+            "fallback_application_name": None,  # it would override the one in `settings`
+        }
+        with closing(psycopg.connect(**login)) as connection, connection.cursor() as cursor:
+            cursor.execute(text.encode(), parameters or None)
+            return cursor.fetchall() if cursor.description else []
 
     def shut_down(self, timeout: int) -> None:
         self._server.stop("fast", checkpoint=False, stop_timeout=timeout)
