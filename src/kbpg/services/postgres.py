@@ -47,8 +47,8 @@ RESERVED_CONNECTIONS = 5
 """superuser_reserved_connections, so that Patroni and an administrator can always connect."""
 MEMORY_ROUNDING = 256 * MB
 """Memory is rounded down to this, so that a kernel that reserves 3 MB more does not cause a PostgreSQL restart."""
-WAL_DISK_PERCENT = {"max_wal_size": 10, "wal_keep_size": 5, "max_slot_wal_keep_size": 25}
-"""The maximum of each limit in percent of the data file system. Together they leave more than half for the data."""
+WAL_DISK_PERCENT = {"max_wal_size": 10, "wal_keep_size": 15, "max_slot_wal_keep_size": 25}
+"""The maximum of each limit in percent of the data file system. The last two retain the same files."""
 MIN_WAL_LIMIT = 256 * MB
 """The minimum of these limits in bytes, however small the disk: 16 segments."""
 
@@ -142,7 +142,7 @@ def compute_parameters(
         **extension_settings(inventory),
         "max_connections": max_connections(inventory, connections),
         **_memory_parameters(memory, _connections_sharing_memory(inventory, connections)),
-        **_wal_parameters(memory, disk),
+        **_wal_parameters(memory, disk, own),
         **_replication_parameters(inventory, {*inventory.slot_names, *slots}, senders),
     }
     possible = {name: value for name, (value, _) in adjusted_parameters(memory, inventory).items()}
@@ -344,18 +344,19 @@ def _memory_parameters(memory: int, connections: int) -> dict[str, Parameter]:
     }
 
 
-def _wal_parameters(memory: int, disk: int | None) -> dict[str, Parameter]:
+def _wal_parameters(memory: int, disk: int | None, own: Mapping[str, Parameter]) -> dict[str, Parameter]:
     memory_allows = _clamp(memory // 2, GB, 8 * GB)
-    most = _limit_to_disk_size("max_wal_size", memory_allows, disk)
+    max_wal_size = _limit_to_disk_size("max_wal_size", memory_allows, disk)
+    # pg_rewind reads back to the last common checkpoint. That is up to max_wal_size ago, which is a soft limit.
+    for_rewind = (parse_memory_setting(own.get("max_wal_size", ""), MB) or max_wal_size) * 5 // 4
+    # A replica that falls further behind is cloned again; without a limit its slot would fill the primary's disk.
+    for_slots = disk or memory_allows * 4
     return {
-        "max_wal_size": format_memory_setting(most),
-        "min_wal_size": format_memory_setting(most // 4),
-        "wal_keep_size": format_memory_setting(
-            _limit_to_disk_size("wal_keep_size", memory_allows // 4, disk)
-        ),
-        # A replica that falls further behind is cloned again; without a limit its slot would fill the primary's disk.
+        "max_wal_size": format_memory_setting(max_wal_size),
+        "min_wal_size": format_memory_setting(max_wal_size // 4),
+        "wal_keep_size": format_memory_setting(_limit_to_disk_size("wal_keep_size", for_rewind, disk)),
         "max_slot_wal_keep_size": format_memory_setting(
-            _limit_to_disk_size("max_slot_wal_keep_size", memory_allows * 4, disk)
+            _limit_to_disk_size("max_slot_wal_keep_size", for_slots, disk)
         ),
     }
 
@@ -390,7 +391,7 @@ def _limit_to_disk_size(name: str, wanted: int, disk: int | None) -> int:
         return wanted
     step = 1 << max(disk.bit_length() - 4, 0)
     limit = disk // step * step * WAL_DISK_PERCENT[name] // 100
-    return min(wanted, max(limit // (64 * MB) * (64 * MB), MIN_WAL_LIMIT))
+    return max(min(wanted, limit) // (64 * MB) * (64 * MB), MIN_WAL_LIMIT)
 
 
 def _worker_parameters(cores: int, inventory: Inventory) -> dict[str, Parameter]:

@@ -104,11 +104,11 @@ def megabytes(value: object) -> int:
 @pytest.mark.parametrize(
     ("disk", "sizes"),
     [
-        (None, ("8GB", "2GB", "2GB", "32GB")),
-        (1000 * GB, ("8GB", "2GB", "2GB", "32GB")),
-        (100 * GB, ("8GB", "2GB", "2GB", "24GB")),
-        (20 * GB, ("2GB", "512MB", "1GB", "5GB")),
-        (5 * GB, ("512MB", "128MB", "256MB", "1280MB")),
+        (None, ("8GB", "2GB", "10GB", "32GB")),
+        (1000 * GB, ("8GB", "2GB", "10GB", "240GB")),
+        (100 * GB, ("8GB", "2GB", "10GB", "24GB")),
+        (20 * GB, ("2GB", "512MB", "2560MB", "5GB")),
+        (5 * GB, ("512MB", "128MB", "640MB", "1280MB")),
         (1, ("256MB", "64MB", "256MB", "256MB")),
     ],
 )
@@ -121,9 +121,9 @@ def test_wal_sizes_scale_with_the_disk(disk: int | None, sizes: tuple[str, ...])
 @given(st.integers(6 * GB, 1 << 50), st.integers(1, 4096 * GB))
 def test_wal_never_takes_more_than_its_share(disk: int, memory: int) -> None:
     found = postgres.compute_parameters(memory, 4, DEFAULT, disk)
-    for name, share in (("max_wal_size", 10), ("wal_keep_size", 5), ("max_slot_wal_keep_size", 25)):
+    for name, share in (("max_wal_size", 10), ("wal_keep_size", 15), ("max_slot_wal_keep_size", 25)):
         assert megabytes(found[name]) * MB <= disk * share / 100
-        assert megabytes(found[name]) <= megabytes(postgres.compute_parameters(memory, 4, DEFAULT)[name])
+    assert megabytes(found["wal_keep_size"]) > megabytes(found["max_wal_size"]), "for pg_rewind"
     assert megabytes(found["min_wal_size"]) >= 32
 
 

@@ -57,7 +57,7 @@ bootstrap:
         tcp_keepalives_idle: 30
         tcp_keepalives_interval: 10
         wal_compression: pglz
-        wal_keep_size: 2GB
+        wal_keep_size: 10GB
         wal_level: replica
         wal_log_hints: 'on'
         wal_retrieve_retry_interval: 500ms
