@@ -4,8 +4,9 @@
     PYTHONPATH=. .venv/bin/python bench/size.py --gigabytes 10 grow backup switchover
     PYTHONPATH=. .venv/bin/python bench/size.py failover replica restore
 
-`install` destroys the lab's cluster. Every other part continues with the cluster as it is, and all of them together need
-six times the size in disk space. The exit code is 1 if a row was lost, or a planned operation caused a client error.
+`install` destroys the lab's cluster. Every other part continues with the cluster as it is, and all of them together
+need six times the size in disk space.
+The exit code is 1 if a row was lost, or a planned operation caused a client error.
 """
 
 from __future__ import annotations
