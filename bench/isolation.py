@@ -64,7 +64,7 @@ def ways(own: str) -> dict[str, str]:
 def beside(text: str, port: int) -> str:
     """Return a configuration for a PgBouncer that runs beside the proxy's own, and has no peers."""
     text = re.sub(r"^listen_port = .*$", f"listen_port = {port}", text, flags=re.MULTILINE)
-    return re.sub(r"^peer_id = .*\n", "", text.split("[peers]")[0], flags=re.MULTILINE)
+    return re.sub(r"^peer_id = .*\n|^\[peers\]\n[^[]*", "", text, flags=re.MULTILINE)
 
 
 def on_proxy(lab: Lab, script: str, given: str = "") -> str:

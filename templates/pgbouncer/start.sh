@@ -1,18 +1,19 @@
 #!/bin/bash
 # shellcheck shell=bash
-# Written by kbpg. Starts PgBouncer, and follows the local HAProxy's state: start.sh LISTEN_ADDRESS PORT
-# See docs/adr/0038-proxy-supervision.md.
+# Written by kbpg. Starts PgBouncer, and follows the local HAProxy's state: start.sh LISTEN_ADDRESS PORT [PROCESS]
+# PROCESS names one of several processes. See docs/adr/0038-proxy-supervision.md.
 set -u
-address=$1 port=$2
-configuration=/run/pgbouncer/pgbouncer.ini
+address=$1 port=$2 process=${3:-}
+directory=/run/pgbouncer${process:+/$process}
+configuration=$directory/pgbouncer.ini
 pgbouncer=$$
 interval=0.5
 failures_to_leave=6 successes_to_return=6
 read_lifetime=60 # server_lifetime in pgbouncer.ini
 
-# Later definitions of a database replace earlier ones.
+# The arguments are further files. Later definitions of a database replace earlier ones.
 write_configuration() {
-    printf '%%include /etc/pgbouncer/%s\n' "$@" > "$configuration.new"
+    printf '%%include /etc/pgbouncer/%s\n' pgbouncer.ini ${process:+"$process.ini"} "$@" > "$configuration.new"
     mv "$configuration.new" "$configuration"
 }
 
@@ -21,7 +22,7 @@ console() {
     local length
     printf -v length '\\x%02x' $((${#1} + 5))
     printf "\0\0\0\x2b\0\3\0\0user\0pgbouncer\0database\0pgbouncer\0\0Q\0\0\0%b%s\0X\0\0\0\4" "$length" "$1" |
-        timeout 5 socat -t 5 - "UNIX-CONNECT:/run/pgbouncer/.s.PGSQL.$port,shut-none" 2> /dev/null
+        timeout 5 socat -t 5 - "UNIX-CONNECT:$directory/.s.PGSQL.$port,shut-none" 2> /dev/null
 }
 
 # A reload that changes the host aborts the logins in progress, and PgBouncer then rejects clients for a moment.
@@ -57,12 +58,12 @@ choose_haproxy() {
     fi
     if [ "$route" = local ] && { [ "$state" = down ] || ((failures >= failures_to_leave)); }; then
         route=remote
-        write_configuration pgbouncer.ini fallback.ini
+        write_configuration fallback.ini
         kill -HUP "$pgbouncer"
         echo "kbpg: the local HAProxy is $state: using another proxy's, if there is one" >&2
     elif [ "$route" = remote ] && ((successes >= successes_to_return)) && ! is_logging_in; then
         route=local
-        write_configuration pgbouncer.ini
+        write_configuration
         kill -HUP "$pgbouncer"
         echo "kbpg: using the local HAProxy again" >&2
     fi
@@ -88,10 +89,10 @@ follow_haproxy() {
     local route=local state='' successes=0 failures=0 replicas='' previous_replicas='' replica_left=''
     trap '' PIPE
     # Until PgBouncer runs, SIGHUP would end it
-    until [ -S "/run/pgbouncer/.s.PGSQL.$port" ]; do sleep 0.1; done
-    mkfifo /run/pgbouncer/timer
+    until [ -S "$directory/.s.PGSQL.$port" ]; do sleep 0.1; done
+    mkfifo "$directory/timer"
     while :; do
-        read -r -t "$interval" <> /run/pgbouncer/timer # sleeps without starting a process
+        read -r -t "$interval" <> "$directory/timer" # sleeps without starting a process
         poll_haproxy
         choose_haproxy
         [ "$state" != ready ] || expire_read_connections
@@ -102,6 +103,6 @@ follow_haproxy() {
 until socat -u /dev/null "UDP4-SENDTO:127.0.0.1:9,bind=$address" 2> /dev/null; do sleep 0.5; done
 # Unlike HAProxy, it does not raise its own limit of open files
 ulimit -n "$(ulimit -Hn)"
-write_configuration pgbouncer.ini
+write_configuration
 follow_haproxy &
 exec pgbouncer "$configuration"

@@ -268,6 +268,10 @@ def pgbouncer_records(inventory: Inventory) -> list[HbaRecord]:
 
 def _own_client_addresses(inventory: Inventory, role: OwnRole) -> list[str]:
     """Return where kbpg logs in as this role: to rotate a password, and as the application for checks and psql."""
-    if role.name != inventory.cluster.app_user:
-        return [host.address for host in inventory.proxies]
-    return [*(host.address for host in inventory.hosts), *filter(None, [inventory.cluster.virtual_ip])]
+    if role.name == inventory.cluster.app_user:
+        found = [*(host.address for host in inventory.hosts), *filter(None, [inventory.cluster.virtual_ip])]
+    else:
+        found = [host.address for host in inventory.proxies]
+    if inventory.pgbouncer.processes > 1:  # a rotation logs in to each process at its own loopback address
+        found.append(LOOPBACK)
+    return found

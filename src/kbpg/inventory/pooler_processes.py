@@ -9,6 +9,8 @@ import math
 import re
 from dataclasses import dataclass
 
+MAX_PGBOUNCER_PROCESSES = 4
+"""With more, too little of the small fixed pools, such as the auth query's, would be left for each process."""
 PEER_ID_STEP = 1000
 """Between the peer IDs of a proxy's processes, so that an ID does not depend on their number."""
 

@@ -28,7 +28,11 @@ from kbpg.inventory.extensions import extension_catalog
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import PLACEHOLDER_NAME_PREFIX, Inventory, Setting
-from kbpg.inventory.pools import pooled_connections
+from kbpg.inventory.pooler_processes import (
+    clients_per_process,
+    pooler_processes,
+)
+from kbpg.inventory.pools import MIN_READ_POOL_SIZE, MIN_WRITE_POOL_SIZE, pooled_connections
 from kbpg.inventory.services import MANAGED_PARAMETERS, UNPATCHED_MIN_TTL
 from kbpg.inventory.types import (
     READ_SUFFIX,
@@ -791,6 +795,51 @@ def check_monitoring(inventory: Inventory) -> Iterator[Violation]:
         )
 
 
+# --- PgBouncer processes ---
+
+
+@rule("pgbouncer", "databases", "roles", "cluster.database")
+def check_pools_suffice_for_processes(inventory: Inventory) -> Iterator[Violation]:
+    """Each process needs its share of every pool, and together they must not exceed it."""
+    own = inventory.pgbouncer
+    if own.processes == 1:
+        return
+
+    def check(place: Loc, size: int | None, per_process: int) -> Iterator[Violation]:
+        least = per_process * own.processes
+        if size is not None and size < least:
+            yield (
+                place,
+                f"expected {least} or more, because pgbouncer.processes is {own.processes}, got {size}",
+            )
+
+    yield from check(("pgbouncer", "pool_size"), own.pool_size, MIN_WRITE_POOL_SIZE)
+    yield from check(("pgbouncer", "read_pool_size"), own.read_pool_size, MIN_READ_POOL_SIZE)
+    sharing = sum(database.pool_size is None for database in inventory.other_databases)
+    shared = sharing * (MIN_WRITE_POOL_SIZE + MIN_READ_POOL_SIZE)
+    yield from check(("pgbouncer", "shared_connections"), own.shared_connections, shared)
+    for index, database in enumerate(inventory.databases):
+        yield from check(("databases", index, "pool_size"), database.pool_size, MIN_WRITE_POOL_SIZE)
+    for index, role in enumerate(inventory.roles):
+        yield from check(("roles", index, "connection_limit"), role.connection_limit, len(inventory.proxies))
+
+
+@rule("pgbouncer.processes", "ports", "ssh.port")
+def check_process_metrics_ports(inventory: Inventory) -> Iterator[Violation]:
+    """The exporters of the further processes use the ports after `ports.pgbouncer_metrics`."""
+    if inventory.monitoring is None:
+        return
+    users = {port: f"ports.{key}" for key, port in inventory.ports}
+    users |= {inventory.ssh_settings_for(host).port or SSH_PORT: "SSH" for host in inventory.proxies}
+    for process in pooler_processes(inventory.pgbouncer.processes)[1:]:
+        port = process.metrics_port(inventory.ports.pgbouncer_metrics)
+        needs = f"PgBouncer process {process.number} needs port {port} for its metrics"
+        if port in users:
+            yield ("ports", "pgbouncer_metrics"), f"{needs}, which is already used by {users[port]}"
+        elif port > 65535:
+            yield ("ports", "pgbouncer_metrics"), f"{needs}, which is out of range"
+
+
 # --- Memory limits of HAProxy and PgBouncer ---
 # The kernel kills a process that reaches its limit, which drops all its connections, so the limit must cover as many
 # connections as the process accepts. Kernel socket buffers count towards the limit.
@@ -821,6 +870,7 @@ def check_haproxy_memory_limit(inventory: Inventory) -> Iterator[Violation]:
 
 @rule(
     "pgbouncer.memory_limit",
+    "pgbouncer.processes",
     "pgbouncer.max_client_connections",
     "pgbouncer.pool_size",
     "pgbouncer.reserve_pool_size",
@@ -857,9 +907,10 @@ def _haproxy_required_memory(inventory: Inventory) -> int:
 
 def _pgbouncer_required_memory(inventory: Inventory) -> int:
     """Return enough for the clients and pools; a reload does not start a second process."""
-    return _round_up_to_mb(
-        BASE_MEMORY + max_pgbouncer_connections(inventory) * PGBOUNCER_BYTES_PER_CONNECTION
-    )
+    own = inventory.pgbouncer
+    clients = own.processes * clients_per_process(own.max_client_connections, own.processes)
+    servers = max_pgbouncer_connections(inventory) - own.max_client_connections
+    return _round_up_to_mb(own.processes * BASE_MEMORY + (clients + servers) * PGBOUNCER_BYTES_PER_CONNECTION)
 
 
 def _round_up_to_mb(size: int) -> int:

@@ -17,6 +17,9 @@ from kbpg.inventory.document import (
     format_value,
     validate_printable,
 )
+from kbpg.inventory.pooler_processes import (
+    MAX_PGBOUNCER_PROCESSES,
+)
 from kbpg.inventory.types import (
     MAX_SESSION_TIMEOUT,
     Address,
@@ -333,7 +336,9 @@ class Ports(Section):
         9187, description="PostgreSQL metrics on the db hosts, if monitoring is enabled"
     )
     pgbouncer_metrics: Port = Field(
-        9127, description="PgBouncer metrics on the proxies, if monitoring is enabled"
+        9127,
+        description="PgBouncer metrics on the proxies, if monitoring is enabled; each further process uses the "
+        "next port",
     )
     prometheus: Port = Field(9090, description="Prometheus, on monitoring.server")
     alertmanager: Port = Field(9093, description="Alertmanager, on monitoring.server")
@@ -634,9 +639,6 @@ class Haproxy(Section):
         description="seconds for which existing connections may stay open after HAProxy is reloaded; HAProxy allows "
         "at most 24 days",
     )
-
-
-MAX_PGBOUNCER_PROCESSES = 8
 
 
 class Pgbouncer(Section):

@@ -26,6 +26,9 @@ from kbpg.hosts.host import Output
 from kbpg.inventory.access_rules import direct_networks
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.pooler_processes import (
+    pooler_processes,
+)
 from kbpg.local import load_host_script
 from kbpg.services.files import content_digest
 from kbpg.services.layout import Layout
@@ -157,10 +160,14 @@ def _exporter_port_rules(
         return ()
     ports = inventory.ports
     sources = merge_networks([*everywhere, *map(ip_network, inventory.monitoring.scrape_from)])
+    pgbouncer = [
+        PortRule(process.metrics_port(ports.pgbouncer_metrics), "metrics of PgBouncer", sources)
+        for process in pooler_processes(inventory.pgbouncer.processes)
+    ]
     return (
         PortRule(ports.host_metrics, "metrics of the host", sources),
         *[PortRule(ports.postgresql_metrics, "metrics of PostgreSQL", sources)] * inventory.is_db(host.name),
-        *[PortRule(ports.pgbouncer_metrics, "metrics of PgBouncer", sources)] * inventory.is_proxy(host.name),
+        *pgbouncer * inventory.is_proxy(host.name),
     )
 
 

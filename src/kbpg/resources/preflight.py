@@ -45,7 +45,7 @@ from kbpg.services.docker import (
     ContainersFact,
 )
 from kbpg.services.files import FileFact
-from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI, RAFT_VOTER, Layout
+from kbpg.services.layout import CONTAINER_DATA_PATH, HOST_METRICS, OWNER, PATRONI, RAFT_VOTER, Layout
 from kbpg.services.machine import (
     ARCHITECTURES,
     ClockFact,
@@ -247,6 +247,7 @@ class HostRequirements:
     def containers_facts(self) -> tuple[ContainersFact, ...]:
         """Return the facts for all of kbpg's containers that may be using the ports."""
         holders = {name for need in self.ports for name in (need.container, need.alias)}
+        holders.discard(HOST_METRICS)  # it comes with the exporters of either role
         others = (
             BACKUP_CONTAINER,
             BACKUP_SERVER_CONTAINER,
@@ -256,7 +257,7 @@ class HostRequirements:
             PROXY_EXPORTERS,
             PROMETHEUS_CONTAINERS,
         )
-        return (self.containers, *(fact for fact in others if holders.issuperset(fact.names)))
+        return (self.containers, *(fact for fact in others if holders.intersection(fact.names)))
 
 
 @dataclass(frozen=True)

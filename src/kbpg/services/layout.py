@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from kbpg.inventory.pooler_processes import (
+    MAX_PGBOUNCER_PROCESSES,
+)
+
 if TYPE_CHECKING:
     from kbpg.engine.context import Context
 
@@ -24,6 +28,11 @@ WAL_STREAM = "kbpg-wal-stream"
 HOST_METRICS = "kbpg-host-metrics"
 POSTGRESQL_METRICS = "kbpg-postgresql-metrics"
 PGBOUNCER_METRICS = "kbpg-pgbouncer-metrics"
+PGBOUNCER_EXPORTERS = (
+    PGBOUNCER_METRICS,
+    *(f"{PGBOUNCER_METRICS}-{number}" for number in range(2, MAX_PGBOUNCER_PROCESSES + 1)),
+)
+"""One for each process that PgBouncer may have."""
 
 CONTAINER_UID = 999
 """The uid and gid of the services in all containers: `postgres` in the official PostgreSQL image."""

@@ -38,3 +38,7 @@ PGBOUNCER_LAUNCHER = StartupScript(
     "pgbouncer/start.sh", "b523cbb3a7a9bd53799ef168546c179851d9e421d36231a47d1ee4968bfeddd9"
 )
 """Starts PgBouncer, and chooses the HAProxy that it connects to."""
+PGBOUNCER_PROCESSES = StartupScript(
+    "pgbouncer/processes.sh", "75f67de8614998535e03006dd46d41628b1fb6ec1fa73b843d71da9b2c326f6f"
+)
+"""Runs the two scripts above once for each process, if there are several."""

@@ -20,6 +20,11 @@ from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.inventory import access_rules
 from kbpg.inventory.document import version_tuple
 from kbpg.inventory.extensions import extension_packages
+from kbpg.inventory.pooler_processes import (
+    clients_per_process,
+    pooler_processes,
+    servers_per_process,
+)
 from kbpg.inventory.pools import pool_sizes
 from kbpg.inventory.types import (
     DRILL_DATABASE,
@@ -192,10 +197,12 @@ def _jinja_environment() -> Environment:
         version_tuple,
     )
     environment.filters.update({each.__name__: each for each in filters})
+    environment.filters["share"] = servers_per_process
     environment.globals.update(
         access_rules=access_rules,
         auth_connections=postgres.AUTH_CONNECTIONS,
         check_connections=proxy_limits.CHECK_CONNECTIONS,
+        clients_per_process=clients_per_process,
         database_connections=postgres.database_connections,
         drill_database=DRILL_DATABASE,
         extension_packages=extension_packages,
@@ -207,6 +214,7 @@ def _jinja_environment() -> Environment:
         old_suffix=OLD_SUFFIX,
         other_connections=postgres.OTHER_CONNECTIONS,
         pool_sizes=pool_sizes,
+        pooler_processes=pooler_processes,
         read_pool_name="kbpg-read",
         read_suffix=READ_SUFFIX,
         superuser_connections=postgres.SUPERUSER_CONNECTIONS,

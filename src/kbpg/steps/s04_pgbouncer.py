@@ -9,13 +9,16 @@ from functools import partial
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Facts
+from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import CLUSTER, CONTROLLER, Impact, Placed, Runtime, Stage, StartFailed, State, on_each
 from kbpg.errors import HostError
 from kbpg.hosts.trust import BUNDLE
 from kbpg.inventory import access_rules
 from kbpg.inventory.hosts import Host
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.pooler_processes import (
+    pooler_processes,
+)
 from kbpg.inventory.rules import max_pgbouncer_connections, pgbouncer_memory_limit
 from kbpg.resources.client_certificates import REVOKED_FILE, TRUSTED_FILE, ClientCertificateList
 from kbpg.resources.container import (
@@ -38,7 +41,7 @@ from kbpg.resources.userlist import AuthUserEntry, UserlistVerifiers, render_aut
 from kbpg.services import pgbouncer
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.layout import PGBOUNCER, POOLER_USER, host_paths
-from kbpg.services.scripts import PGBOUNCER_LAUNCHER, SUPERVISOR
+from kbpg.services.scripts import PGBOUNCER_LAUNCHER, PGBOUNCER_PROCESSES, SUPERVISOR, StartupScript
 from kbpg.services.sql_facts import RowsFact
 from kbpg.services.templates import render
 from kbpg.steps import keepalived
@@ -58,7 +61,6 @@ STOP_TIMEOUT = 30
 GSSENC_REQUEST = r"\0000\0000\0000\0010\0004\0322\0026\0060"
 """For `printf %b`: the length and 80877104 (protocol documentation, 55.7). PgBouncer answers N before authentication
 and logs nothing. An SSLRequest would log a failed TLS handshake at every check."""
-SCRIPTS = (SUPERVISOR, PGBOUNCER_LAUNCHER)
 
 
 # Titles of the stages that a rotation selects
@@ -106,8 +108,9 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
     files = [
         *directory.tls_files(),
         *_access_files(directory),
-        *(directory.file(script.name, script.content) for script in SCRIPTS),
+        *(directory.file(script.name, script.content) for script in _scripts(context.inventory)),
         directory.file("haproxy.port", f"{context.inventory.ports.replicas}\n".encode()),
+        *_process_files(directory),
         directory.file("fallback.ini", fallback.encode()),
         directory.file("pgbouncer.ini", ini.encode(), check=check),
         AuthUserEntry(context),
@@ -121,6 +124,24 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
     return [
         Placed(host.name, r) for r in (*files, container, limit, loaded, NoLeftoverPgBouncerPause(context))
     ]
+
+
+def _scripts(inventory: Inventory) -> list[StartupScript]:
+    if inventory.pgbouncer.processes == 1:
+        return [SUPERVISOR, PGBOUNCER_LAUNCHER]
+    return [SUPERVISOR, PGBOUNCER_LAUNCHER, PGBOUNCER_PROCESSES]
+
+
+def _process_files(directory: ConfigDirectory) -> list[File]:
+    """Return the settings in which several processes differ."""
+    inventory = directory.context.inventory
+    if inventory.pgbouncer.processes == 1:
+        return []
+    files = []
+    for process in pooler_processes(inventory.pgbouncer.processes):
+        text = render("pgbouncer/process.ini.j2", inventory=inventory, host=directory.host, process=process)
+        files.append(directory.file(f"{process.name}.ini", text.encode()))
+    return files
 
 
 def _access_files(directory: ConfigDirectory) -> list[File]:
@@ -171,7 +192,6 @@ def _tracks_search_path(context: Context) -> bool:
 def _container_spec(context: Context, host: Host) -> ContainerSpec:
     image = pgbouncer_image(context)
     ports = context.inventory.ports
-    at = context.inventory.listen_addresses(host)[0]
     # Only with this isolation does PgBouncer track an extra parameter per client
     tracks = " tracks" if context.inventory.pgbouncer.isolation == "idle" else ""
     tracks += " search_path" if tracks and _tracks_search_path(context) else ""
@@ -179,23 +199,25 @@ def _container_spec(context: Context, host: Host) -> ContainerSpec:
         name=PGBOUNCER,
         image=image.name,
         inputs=image.inputs,
-        command=(
-            *(
-                "bash",
-                f"/etc/pgbouncer/{SUPERVISOR.name}",
-                f"TCP4:127.0.0.1:{ports.pgbouncer}",
-                GSSENC_REQUEST,
-            ),
-            *("bash", f"/etc/pgbouncer/{PGBOUNCER_LAUNCHER.name}", at, str(ports.pgbouncer)),
-        ),
+        command=_container_command(context.inventory, host),
         mounts=(f"{host_paths(context).pgbouncer_dir}:/etc/pgbouncer:ro",),
         stop_timeout=STOP_TIMEOUT,
-        restart_for=" ".join(script.revision for script in SCRIPTS) + tracks,
+        restart_for=" ".join(script.revision for script in _scripts(context.inventory)) + tracks,
         tmpfs=(tmpfs_mount("/run/pgbouncer", 1),),  # its Unix socket
         health=DockerHealthCheck(_health_command(host.address, ports.pgbouncer)),
         memory=pgbouncer_memory_limit(context.inventory),
         open_files=required_open_files(context.inventory),
     )
+
+
+def _container_command(inventory: Inventory, host: Host) -> tuple[str, ...]:
+    address = inventory.listen_addresses(host)[0]
+    port = str(inventory.ports.pgbouncer)
+    if inventory.pgbouncer.processes == 1:
+        supervise = ("bash", f"/etc/pgbouncer/{SUPERVISOR.name}", f"TCP4:127.0.0.1:{port}", GSSENC_REQUEST)
+        return (*supervise, "bash", f"/etc/pgbouncer/{PGBOUNCER_LAUNCHER.name}", address, port)
+    processes = [f"{each.name}={each.address}" for each in pooler_processes(inventory.pgbouncer.processes)]
+    return ("bash", f"/etc/pgbouncer/{PGBOUNCER_PROCESSES.name}", GSSENC_REQUEST, address, port, *processes)
 
 
 def _health_command(address: str, port: int) -> str:
@@ -283,12 +305,17 @@ def pgbouncer_query_probe(context: Context, proxy: str) -> Probe:
         POOLER_USER, "pgbouncer_password", "postgres", context.inventory.ports.pgbouncer
     )
     fact = RowsFact(login, "answers", "select 1", pooled=True, live=True)
+    sources: list[tuple[str, Fact[object]]] = [(proxy, fact)]
+    if context.inventory.pgbouncer.processes > 1:  # the query reaches one process, the console all
+        sources.append((proxy, pgbouncer.PoolerFact(pgbouncer.console_login(context))))
 
     def read_state(facts: Facts) -> State:
+        for _, source in sources:
+            facts.get(source, proxy)  # raises `NotKnown` without a response
         return {"responding": facts.get(fact, proxy) == ((1,),)}
 
     name = f"port {login.port} answers"
     evidence = partial(read_log_tail, name=PGBOUNCER)
     return Probe(
-        name, {"responding": True}, read_state, [(proxy, fact)], deadline=QUERY_DEADLINE, evidence_of=evidence
+        name, {"responding": True}, read_state, sources, deadline=QUERY_DEADLINE, evidence_of=evidence
     )

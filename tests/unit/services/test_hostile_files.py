@@ -192,7 +192,7 @@ def ordinary_haproxy(tls: TlsState) -> list[str]:
 
 
 def read_pgbouncer(inventory: Inventory, found: dict[str, dict[str, str]], tls: TlsState) -> None:
-    assert list(found) == ["databases", "pgbouncer", "users", "peers"]
+    assert list(found) == ["databases", "users", "peers", "pgbouncer"]
     names = [*inventory.database_names, "postgres"]
     assert set(found["databases"]) == {*names, *(f"{name}_ro" for name in names), DRILL_DATABASE, "*"}
     for name, text in found["databases"].items():

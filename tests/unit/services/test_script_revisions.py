@@ -7,9 +7,11 @@ import pytest
 
 from kbpg import node
 from kbpg.services.files import combined_digest
-from kbpg.services.scripts import WAL_RECEIVER
+from kbpg.services.scripts import PGBOUNCER_LAUNCHER, PGBOUNCER_PROCESSES, WAL_RECEIVER
 
 REVIEWED = {
+    PGBOUNCER_LAUNCHER: "3c17156d14ab6da5b0883bf78e70ebf7d6dadb89507b9fd57f5dfb15f967b582",
+    PGBOUNCER_PROCESSES: "75f67de8614998535e03006dd46d41628b1fb6ec1fa73b843d71da9b2c326f6f",
     WAL_RECEIVER: "ca98223e7ace863dbb5e89a1a53a1864c21f60c06f71b29dce9a309c702a519e",
 }
 REVIEWED_NODE_PACKAGE = "8bc34b3b1ba3bf3e"

@@ -18,6 +18,10 @@ from kbpg.health.acceptance.subject import AcceptanceSubject
 from kbpg.hosts import sql
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.access_rules import pgbouncer_auth_type
+from kbpg.inventory.pooler_processes import (
+    clients_per_process,
+    servers_per_process,
+)
 from kbpg.services.consensus import consensus_store
 from kbpg.services.haproxy import Server
 from kbpg.services.layout import HAPROXY, PGBOUNCER
@@ -354,9 +358,9 @@ def check_pgbouncer_pool_sizes(subject: AcceptanceSubject) -> CheckVerdict:
     """Check that the pool sizes and limits match the inventory."""
     wanted = subject.context.inventory.pgbouncer
     sizes = {
-        "default_pool_size": wanted.pool_size,
-        "reserve_pool_size": wanted.reserve_pool_size,
-        "max_client_conn": wanted.max_client_connections,
+        "default_pool_size": servers_per_process(wanted.pool_size, wanted.processes),
+        "reserve_pool_size": servers_per_process(wanted.reserve_pool_size, wanted.processes),
+        "max_client_conn": clients_per_process(wanted.max_client_connections, wanted.processes),
         "max_prepared_statements": wanted.max_prepared_statements,
     }
 

@@ -16,6 +16,10 @@ from kbpg.engine.model import (
 )
 from kbpg.hosts.trust import CERTIFICATE, KEY, TLS_DIRECTORY
 from kbpg.inventory.hosts import Host
+from kbpg.inventory.pooler_processes import (
+    PoolerProcess,
+    pooler_processes,
+)
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.monitoring.steps import prometheus
 from kbpg.resources.container import (
@@ -29,7 +33,7 @@ from kbpg.resources.container import (
 from kbpg.resources.files import Directory
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import exporter_containers
-from kbpg.services.layout import HOST_METRICS, PGBOUNCER_METRICS, POSTGRESQL_METRICS, host_paths
+from kbpg.services.layout import HOST_METRICS, PGBOUNCER_EXPORTERS, POSTGRESQL_METRICS, host_paths
 from kbpg.steps.images import exporters_image
 from kbpg.steps.node import ConfigDirectory
 
@@ -109,28 +113,37 @@ def host_exporters(context: Context, host: Host) -> list[Exporter]:
         ("--collector.database_wraparound", "--collector.stat_statements"),
         files={"uri": uri.encode(), "password": password.encode()},
     )
+    processes = pooler_processes(context.inventory.pgbouncer.processes)
+    pgbouncer = [_pgbouncer_exporter(context, host, process) for process in processes]
+    return [
+        system,
+        *[postgresql] * (host.name in context.db_names),
+        *pgbouncer * (host.name in context.proxy_names),
+    ]
+
+
+def _pgbouncer_exporter(context: Context, host: Host, process: PoolerProcess) -> Exporter:
+    ports = context.inventory.ports
+    password = context.credentials.roles[METRICS_ROLE].reveal()
     escaped = password.replace("\\", "\\\\").replace(":", "\\:")
-    console = f"postgres://{METRICS_ROLE}@{host.address}:{ports.pgbouncer}/pgbouncer?{_connection_tls_options(context)}"
-    pgbouncer = Exporter(
-        PGBOUNCER_METRICS,
+    # The certificate does not name a process's loopback address
+    tls = _connection_tls_options(context, "verify-ca" if process.address else "verify-full")
+    console = f"postgres://{METRICS_ROLE}@{process.address or host.address}:{ports.pgbouncer}/pgbouncer?{tls}"
+    return Exporter(
+        PGBOUNCER_EXPORTERS[process.number - 1],
         "pgbouncer",
-        ports.pgbouncer_metrics,
+        process.metrics_port(ports.pgbouncer_metrics),
         "pgbouncer_up 1",
         (f"--pgBouncer.connectionString={console}", "--pgBouncer.pid-file="),
         files={"pgpass": f"*:*:*:{METRICS_ROLE}:{escaped}\n".encode()},
     )
-    return [
-        system,
-        *[postgresql] * (host.name in context.db_names),
-        *[pgbouncer] * (host.name in context.proxy_names),
-    ]
 
 
-def _connection_tls_options(context: Context) -> str:
+def _connection_tls_options(context: Context, sslmode: str = "verify-full") -> str:
     """Return an exporter's TLS options. It does not support `prefer`, but servers accept both during a TLS change."""
     if context.inventory.tls.mode == "off":
         return "sslmode=disable"
-    return f"sslmode=verify-full&sslrootcert={CONTAINER_CONFIG_DIR}/{TLS_DIRECTORY}/{CA_FILE}"
+    return f"sslmode={sslmode}&sslrootcert={CONTAINER_CONFIG_DIR}/{TLS_DIRECTORY}/{CA_FILE}"
 
 
 def exporter_directories(context: Context, host: Host) -> list[Placed]:
@@ -224,3 +237,11 @@ def exporter_removal(context: Context, host: Host) -> RemovedContainers:
     markers = {name: paths.loaded_config_marker(name) for name in names}
     directories = (paths.textfile_metrics_dir, *map(paths.monitoring_service_dir, names))
     return RemovedContainers("exporters", markers, directories, parent=paths.monitoring_dir)
+
+
+def unused_exporter_removal(context: Context) -> RemovedContainers:
+    """Return the resource that removes a proxy's exporters for PgBouncer processes that it no longer has."""
+    paths = host_paths(context)
+    names = PGBOUNCER_EXPORTERS[context.inventory.pgbouncer.processes :]
+    markers = {name: paths.loaded_config_marker(name) for name in names}
+    return RemovedContainers("unused exporters", markers, map(paths.monitoring_service_dir, names))

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from kbpg.engine.context import Context
 from kbpg.inventory.hosts import Host
+from kbpg.inventory.pooler_processes import (
+    pooler_processes,
+)
 from kbpg.inventory.types import LOOPBACK
 from kbpg.resources.preflight import RequiredPort
 from kbpg.services.layout import (
     ALERTMANAGER,
     HOST_METRICS,
-    PGBOUNCER_METRICS,
+    PGBOUNCER_EXPORTERS,
     POSTGRESQL_METRICS,
     PROMETHEUS,
 )
@@ -21,7 +24,15 @@ def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
         return ()
     ports, at = context.inventory.ports, (host.address,)
     postgresql = RequiredPort(ports.postgresql_metrics, "PostgreSQL metrics", POSTGRESQL_METRICS, at)
-    pgbouncer = RequiredPort(ports.pgbouncer_metrics, "PgBouncer metrics", PGBOUNCER_METRICS, at)
+    pgbouncer = [
+        RequiredPort(
+            process.metrics_port(ports.pgbouncer_metrics),
+            "PgBouncer metrics",
+            PGBOUNCER_EXPORTERS[process.number - 1],
+            at,
+        )
+        for process in pooler_processes(context.inventory.pgbouncer.processes)
+    ]
     server = (
         RequiredPort(ports.prometheus, "Prometheus", PROMETHEUS, (LOOPBACK,)),
         RequiredPort(ports.alertmanager, "Alertmanager", ALERTMANAGER, (LOOPBACK,)),
@@ -30,7 +41,7 @@ def _metrics_ports(context: Context, host: Host) -> tuple[RequiredPort, ...]:
     return (
         RequiredPort(ports.host_metrics, "host metrics", HOST_METRICS, at),
         *[postgresql] * context.inventory.is_db(host.name),
-        *[pgbouncer] * context.inventory.is_proxy(host.name),
+        *pgbouncer * context.inventory.is_proxy(host.name),
         *(server if here else ()),
     )
 

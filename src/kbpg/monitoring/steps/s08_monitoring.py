@@ -9,6 +9,7 @@ from kbpg.engine.model import (
     CONTROLLER,
     Placed,
     Stage,
+    on_each,
 )
 from kbpg.monitoring.steps import prometheus
 from kbpg.monitoring.steps.exporter_containers import (
@@ -17,6 +18,7 @@ from kbpg.monitoring.steps.exporter_containers import (
     exporter_resources,
     host_exporters,
     metrics_probe,
+    unused_exporter_removal,
 )
 from kbpg.resources.image import Images
 from kbpg.steps.images import exporters_image
@@ -39,4 +41,5 @@ def stages(context: Context) -> Sequence[Stage]:
         ),
         Stage("metrics", tuple(Placed(h.name, metrics_probe(h, e)) for h, e in each)),
         *prometheus.monitoring_server_stages(context),
+        Stage("remove unused exporters", on_each(context.proxy_names, unused_exporter_removal(context))),
     )
