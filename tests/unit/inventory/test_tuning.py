@@ -146,7 +146,7 @@ def promised(inventory: Inventory) -> list[dict[str, dict[str, str]]]:
     found = []
     for host in inventory.proxies:
         text = render("pgbouncer/pgbouncer.ini.j2", inventory=inventory, host=host, tls=TlsState("require"))
-        section = text.partition("[databases]\n")[2].partition("[pgbouncer]\n")[0]
+        section = text.partition("[databases]\n")[2].partition("[users]\n")[0]
         lines = [line.split(" = ") for line in section.splitlines() if " = " in line]
         found.append({name: dict(re.findall(r"(\w+)=('[^']*'|\S+)", values)) for name, values in lines})
     return found
