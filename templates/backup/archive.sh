@@ -4,8 +4,9 @@
 # It succeeds, and so lets PostgreSQL remove the file, only if every repository or this host's spool has it. The
 # exception is an almost full disk (backup.disk_reserve). Under .archive/SYSTEM_IDENTIFIER, next to PGDATA:
 #   spool/      files that the backup agent uploads if the archive lacks them
-#   stored/     NAME.N: the agent has seen this file in repository N
+#   stored/     NAME.N: this file is in repository N
 #   set-aside/  leftover segments that are not in the cluster's history
+#   fetched.N/  segments that restore.sh has downloaded ahead of replay
 #   discarded/  the names of segments that were dropped to keep the disk from filling
 set -u
 umask 077
@@ -21,6 +22,7 @@ identifier=${identifier##* }
 stanza=$2-$identifier
 root=${PGDATA%/*}/.archive/$identifier
 failed=${TMPDIR:-/tmp}/archive-failed
+queue=${TMPDIR:-/tmp}/archive-queue
 
 # After a crash of the postmaster this script must exit: PostgreSQL cannot restart while its old archiver lives.
 # Builtins only: every replica calls this twice a second.
@@ -35,7 +37,9 @@ running() {
 }
 
 older_than_a_minute() { [ -z "$(find "$1" -mmin -1 2> /dev/null)" ]; }
-stored() { [ -e "$root/stored/$name.$1" ]; }
+
+# In this order: push.sh moves its results from the first place to the second.
+stored() { [ -e "$queue.$1/archive/$stanza/out/$name.ok" ] || [ -e "$root/stored/$name.$1" ]; }
 
 stored_everywhere() {
     for repository in $REPOSITORIES; do stored "$repository" || return 1; done
@@ -74,26 +78,29 @@ spool() {
     exit 1
 }
 
-# A push is stopped after five minutes, or 5 s into a shutdown: a frozen repository must not hold up a switchover.
+no_time_for_another_failure() {
+    [ -e "$failed.$1" ] && ! older_than_a_minute "$failed.$1" && { ! running || must_discard; }
+}
+
+# Wait until the file is stored or the upload lock is ours: for five minutes, or for 5 s of a shutdown.
+await_upload() {
+    exec 9< "$config/repo$1.conf" # the agent's uploads take the same lock
+    ticks=3000
+    until stored "$1" || flock --timeout 0.1 9; do
+        running || [ "$ticks" -le 50 ] || ticks=50
+        ticks=$((ticks - 1))
+        [ "$ticks" -gt 0 ] || return 1
+    done
+}
+
+# push.sh outlives this script, so the next calls find their files uploaded or on the way.
 push() {
-    (
-        exec 9< "$config/repo$1.conf"
-        flock 9 # the agent's uploads take the same lock
-        exec pgbackrest --config="$config/repo$1.conf" --stanza="$stanza" --pg1-path="$PGDATA" --io-timeout=15 \
-            archive-push "$file"
-    ) &
-    upload=$!
-    (
-        ticks=600
-        while [ "$ticks" -gt 0 ] && sleep 0.5 && running; do ticks=$((ticks - 1)); done
-        [ -e "$failed.$1" ] || sleep 4
-        kill -KILL "$upload"
-    ) > /dev/null 2>&1 &
-    timer=$!
-    wait "$upload"
-    result=$?
-    kill "$timer" 2> /dev/null
-    return "$result"
+    ! no_time_for_another_failure "$1" || return
+    if await_upload "$1" && ! stored "$1" && ! no_time_for_another_failure "$1"; then
+        setsid sh "$config/push.sh" "$name" "$1" "$stanza" &
+        await_upload "$1" 2> /dev/null # the shell would report that push.sh has killed its process group
+    fi
+    stored "$1" || touch "$failed.$1"
 }
 
 # A restored copy archives nothing before its cutover: if that is rolled back, its timeline must leave no trace.
@@ -121,18 +128,13 @@ if [ "${file#/}" != "$file" ] || ! on_current_timeline; then spool; fi
 # The other site is about to become the source, and uploads the rest.
 [ ! -e /run/postgresql/demoting-site ] || spool
 
-status=0
 for repository in $REPOSITORIES; do
-    if stored "$repository"; then
-        rm -f "$failed.$repository"
-    elif ! older_than_a_minute "$failed.$repository" && { ! running || must_discard; }; then
-        status=1 # no time to wait for another failure
-    elif push "$repository"; then
-        rm -f "$failed.$repository"
-    else
-        touch "$failed.$repository"
-        status=1
-    fi
+    stored "$repository" || { push "$repository" & }
 done
-[ "$status" -eq 0 ] || ! must_discard || discard
-exit "$status"
+wait
+for repository in $REPOSITORIES; do
+    if [ -e "$failed.$repository" ] && stored "$repository" && running; then rm -f "$failed.$repository"; fi
+done
+! stored_everywhere || exit 0
+! must_discard || discard
+exit 1

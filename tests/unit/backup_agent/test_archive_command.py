@@ -7,7 +7,8 @@ import subprocess
 import pytest
 from tests.fakes.agent_host import STANZA, data, segment
 
-from kbpg.backup.agent import host
+from kbpg.backup.agent import host, parallelism
+from kbpg.backup.agent.repository import Repo
 from kbpg.backup.agent.spool import Spool
 from kbpg.services.templates import templates_directory
 
@@ -17,7 +18,16 @@ NAME = segment(5)
 PGBACKREST = """#!/bin/sh
 config=${1#--config=}
 . "$config"
-echo "$2 $5 $6" >> "$config.pushed"
+queue=${4#--pg1-path=}
+results=$queue/archive/${2#--stanza=}/out
+mkdir -p "$results"
+for status in "$queue"/pg_wal/archive_status/*.ready; do
+    name=$(basename "$status" .ready)
+    [ "$name" != "${HANGS_AT:-}" ] || exec tail -f /dev/null
+    if [ "$name" = "${REJECTS:-}" ]; then touch "$results/$name.error"; continue; fi
+    echo "$2 $name $(cat "$queue/pg_wal/$name")" >> "$config.pushed"
+    touch "$results/$name.ok"
+done
 """
 """Each repository's configuration file is shell code, which may exit or hang."""
 
@@ -39,14 +49,33 @@ def spool(disk, monkeypatch):
     """The spool of a running primary that has two repositories and one segment to archive."""
     data(host.DATA, **{"postmaster.pid": f"{os.getpid()}\nready\n", f"pg_wal/{NAME}": "wal"})
     make_ready(NAME)
-    shutil.copy(templates_directory() / "backup/archive.sh", host.CONFIG)
+    for script in ("archive.sh", "push.sh", "processes.sh"):
+        shutil.copy(templates_directory() / "backup" / script, host.CONFIG)
     (host.CONFIG / "repo2.conf").touch()
     executable("pgbackrest", PGBACKREST)
     set_disk(free=50)
     monkeypatch.setenv("PATH", str(host.CONFIG), prepend=":")
     monkeypatch.setenv("PGDATA", str(host.DATA))
     monkeypatch.setenv("TMPDIR", str(host.TEMPORARY))
-    return Spool(STANZA)
+    yield Spool(STANZA)
+    (host.DATA / "postmaster.pid").unlink(missing_ok=True)
+    await_uploads()
+
+
+def await_uploads():
+    with Repo(1, STANZA).upload_lock(), Repo(2, STANZA).upload_lock():
+        pass
+
+
+def add_waiting(*names):
+    for name in names:
+        (host.DATA / "pg_wal" / name).write_text("wal")
+        make_ready(name)
+
+
+def pushed():
+    await_uploads()
+    return [line.split()[1] for line in (host.CONFIG / "repo1.conf.pushed").read_text().splitlines()]
 
 
 def make_ready(name):
@@ -70,10 +99,54 @@ def contents(files):
 
 def test_the_primary_pushes_to_every_repository(spool):
     assert run() == (0, [1, 2])
-    assert (
-        host.CONFIG / "repo1.conf.pushed"
-    ).read_text() == f"--stanza={STANZA} archive-push pg_wal/{NAME}\n"
+    assert (host.CONFIG / "repo1.conf.pushed").read_text() == f"--stanza={STANZA} {NAME} wal\n"
     assert spool.files() == []
+
+
+@pytest.mark.parametrize("disk_is_full", [False, True])
+def test_waiting_segments_are_uploaded_ahead_and_only_once(spool, disk_is_full):
+    if disk_is_full:
+        spool.root.parent.touch()  # nothing can be created below a file
+    add_waiting(segment(6), segment(7))
+    assert run()[0] == 0
+    assert pushed() == [NAME, segment(6), segment(7)]
+    assert run(f"pg_wal/{segment(6)}")[0] == 0
+    assert len(pushed()) == 3
+
+
+def test_leftovers_of_an_older_timeline_are_not_uploaded_ahead():
+    add_waiting("00000002.history", segment(5, 2))
+    assert run("pg_wal/00000002.history")[0] == 0
+    assert pushed() == ["00000002.history", segment(5, 2)]
+
+
+def test_a_segment_that_was_rejected_among_others_is_kept():
+    add_waiting(segment(6), segment(7))
+    (host.CONFIG / "repo1.conf").write_text(f"REJECTS={segment(6)}")
+    assert run()[0] == 0
+    assert run(f"pg_wal/{segment(6)}")[0] == 1
+
+
+def test_a_shutdown_ends_the_upload_of_a_backlog_and_starts_no_other():
+    add_waiting(segment(6))
+    (host.CONFIG / "repo1.conf").write_text(f"HANGS_AT={segment(6)}")
+    assert run()[0] == 0
+    assert Repo(1, STANZA).is_uploading()
+    (host.CONFIG / "repo1.conf").write_text("")
+    (host.DATA / "postmaster.pid").write_text(f"{os.getpid()}\nstopping\n")
+    assert run(f"pg_wal/{segment(6)}")[0] == 1
+    assert pushed() == [NAME]
+
+
+@pytest.mark.parametrize(
+    ("cores", "kind", "expected"), [(2, "s3", 8), (12, "s3", 12), (96, "s3", 16), (96, "sftp", 4)]
+)
+def test_the_scripts_and_the_agent_use_the_same_number_of_processes(monkeypatch, cores, kind, expected):
+    executable("nproc", f"#!/bin/sh\necho {cores}\n")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: range(cores))
+    (host.CONFIG / "pgbackrest.conf").write_text(f"[global]\nrepo2-type={kind}\n")
+    assert int(subprocess.check_output(["sh", host.CONFIG / "processes.sh"])) == expected
+    assert parallelism.wal_processes() == expected
 
 
 def test_a_failing_repository_keeps_the_segment_and_does_not_block_the_other():

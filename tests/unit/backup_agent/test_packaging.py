@@ -31,7 +31,7 @@ def test_it_imports_nothing_else_of_kbpg():
             modules |= {each.name for each in node.names}
         elif isinstance(node, ast.ImportFrom):
             modules.add(node.module)
-    shipped = ("kbpg.agent", "kbpg.backup.agent", "kbpg.durable", "kbpg.wait", "kbpg.wal")
+    shipped = ("kbpg.agent", "kbpg.backup.agent", "kbpg.durable", "kbpg.meter", "kbpg.wait", "kbpg.wal")
     others = {name.partition(".")[0] for name in modules if not name.startswith(shipped)}
     assert others - sys.stdlib_module_names == {"psycopg", "yaml"}
 

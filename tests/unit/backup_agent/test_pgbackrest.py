@@ -1,7 +1,6 @@
 """Reading pgBackRest's output, and keeping repositories independent."""
 
 import json
-import subprocess
 
 import pytest
 from tests.fakes.agent_host import STANZA, configure
@@ -39,14 +38,14 @@ def test_a_hanging_or_empty_repository_hides_no_other(disk, monkeypatch):
         "--repo=4": [{"name": "[invalid]", "repo": [unreadable]}],
     }
 
-    def run(argv, timeout, **options):
+    def run(argv, timeout):
         if "--repo=2" in argv:
-            raise subprocess.TimeoutExpired(argv, timeout)
+            raise AgentError("no response within 30 s")
         (response,) = (responses[word] for word in argv if word in responses)
-        return subprocess.CompletedProcess(argv, 0, json.dumps(response).encode())
+        return json.dumps(response).encode()
 
     created, scheduler = [], BackupScheduler()
-    monkeypatch.setattr(subprocess, "run", run)
+    monkeypatch.setattr(repository, "run_pgbackrest", run)
     monkeypatch.setattr(Repo, "create_stanza", lambda repo: created.append(repo.number))
     monkeypatch.setattr(RepoSchedule, "expire_and_back_up_if_due", lambda *_: None)
     scheduler.tick(LocalStatus(True, 1, 0))

@@ -3,12 +3,14 @@
 import os
 from contextlib import nullcontext
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from tests.fakes.agent_host import STANZA, configure, data, records_in, segment, write_wal
 
-from kbpg.backup.agent import cluster, host, uploader
+from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent import batches, cluster, host, uploader
 from kbpg.backup.agent.repository import Repo
 from kbpg.backup.agent.sources import WalSources
 from kbpg.backup.agent.spool import Spool, ready_files
@@ -95,3 +97,35 @@ def test_a_conflict_is_a_gap_until_it_is_repaired(spool, archive, monkeypatch, o
     assert records_in(archive / NAME) == b"ours"
     assert [records_in(each) for each in spool.files("set-aside")] == [b"theirs"]
     assert archived() == {NAME}
+
+
+def test_the_agent_leaves_a_backlog_to_an_archive_command_that_is_uploading(spool):
+    make_ready()
+    with REPO.upload_lock():
+        sync(primary=True)
+    assert archived() == set()
+    sync(primary=True)
+    assert archived() == {NAME}
+
+
+def test_only_the_files_of_a_batch_that_were_accepted_leave_the_spool(spool, monkeypatch):
+    first, rejected, accepted = (segment(number, 2) for number in (5, 6, 7))
+    for name in (first, rejected, accepted):
+        os.utime(write_wal(spool.path("spool", name)), (0, 0))
+
+    def push(repo, path):
+        if path.name != first:
+            raise AgentError("the repository is full")
+
+    def push_in_parallel(argv):
+        results = Path(argv[-1]).parent / "archive" / STANZA / "out"
+        results.mkdir(parents=True)
+        (results / f"{rejected}.error").touch()
+        (results / f"{accepted}.ok").touch()
+
+    monkeypatch.setattr(Repo, "push", push)
+    monkeypatch.setattr(batches, "run_pgbackrest", push_in_parallel)
+    with pytest.raises(AgentError, match="is full"):
+        sync(primary=False)
+    uploader.clean_spool()
+    assert [each.name for each in spool.files()] == [rejected]

@@ -7,14 +7,18 @@ every promotion would wait for the repository, and a replica could follow an aba
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import takewhile
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host
-from kbpg.backup.agent.repository import repos
+from kbpg.backup.agent.parallelism import wal_processes
+from kbpg.backup.agent.repository import ArchivedFile, Repo, repos
 from kbpg.backup.agent.spool import contains_named_segment
 from kbpg.durable import fsync
-from kbpg.wal import History, history_name, parse_lsn, segment_number, timeline_of
+from kbpg.wal import DEFAULT_SEGMENT_SIZE, History, history_name, parse_lsn, segment_number, timeline_of
 
 PREFETCH_SEGMENTS = 64
 """Segments that are fetched ahead of replay."""
@@ -72,25 +76,41 @@ def _is_standby_running() -> bool:
 
 def _fetch_segments_into_pg_wal(names: list[str]) -> int:
     """Place consecutive segments in pg_wal, and return how many."""
-    wal, done = host.DATA / "pg_wal", 0
-    new = wal / "kbpg-fetching"
+    done = 0
     for repo in repos():
         with suppress(AgentError):
             archived = repo.find_archived_files(names[done:])
-            for name in names[done:]:
-                if (
-                    name not in archived
-                    or not _is_standby_running()
-                    or host.free_bytes_above_reserve(wal, 1, 64 << 20) < 0
-                ):
-                    break
-                repo.download(archived[name], new)
-                fsync(new)
-                new.replace(wal / name)
-                (wal / "archive_status" / f"{name}.done").touch()
+            available = takewhile(archived.__contains__, names[done:])
+            for _ in _place_in_order(repo, [archived[name] for name in available]):
                 done += 1
     if done > 1:
         host.log(
             f"fetched {names[0]} to {names[done - 1]} from the archive: the primary has removed this WAL"
         )
     return done
+
+
+def _place_in_order(repo: Repo, files: Sequence[ArchivedFile]) -> Iterator[ArchivedFile]:
+    """Download several segments at a time, and yield each once it is in pg_wal, which never gets a gap."""
+    wal = host.DATA / "pg_wal"
+    slots = [wal / f"kbpg-fetching.{number}" for number in range(wal_processes())]
+    try:
+        while files:
+            spare_segments = host.free_bytes_above_reserve(wal, 1, 64 << 20) // DEFAULT_SEGMENT_SIZE
+            if spare_segments < 0:
+                return
+            group = dict(zip(files[: spare_segments + 1], slots, strict=False))
+            with ThreadPoolExecutor(len(group)) as pool:
+                downloads = {file: pool.submit(repo.download, file, slot) for file, slot in group.items()}
+            for file, slot in group.items():
+                downloads[file].result()
+                fsync(slot)
+                if not _is_standby_running():
+                    return
+                slot.replace(wal / file.segment)
+                (wal / "archive_status" / f"{file.segment}.done").touch()
+                yield file
+            files = files[len(group) :]
+    finally:
+        for slot in slots:
+            slot.unlink(missing_ok=True)

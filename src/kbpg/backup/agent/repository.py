@@ -18,18 +18,25 @@ from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host, parallelism
 from kbpg.backup.agent.catalog import OTHER_KEY, SeenBackup
+from kbpg.meter import StallTimer
 from kbpg.wait import Poll
 from kbpg.wal import is_segment
 
-QUICK, TRANSFER = "--io-timeout=2", "--io-timeout=15"
-"""How long pgBackRest retries a connection, for queries and for WAL."""
+T = TypeVar("T")
+
+QUICK = "--io-timeout=2"
+PATIENT = "--io-timeout=15"
+"""How long pgBackRest waits for a response, but also how long it retries a connection that is refused."""
+SLOW_RESPONSE = re.compile(r"timeout(?! connecting)|no response within")
+"""Errors that a longer io-timeout may cure."""
 INFO_TIMEOUT, TRANSFER_TIMEOUT, LISTING_TIMEOUT = 30.0, 300.0, 3600.0
-"""Seconds until pgBackRest is killed: io-timeout does not end its wait for a frozen repository server."""
+"""pgBackRest is killed once it has received nothing for this many seconds: io-timeout does not end its wait for a
+frozen repository server."""
 LOCK_TIMEOUT = 15.0
 """Seconds to wait for one of pgBackRest's locks: enough for an upload or an annotation to finish."""
 BACKUP_LOCK_TIMEOUT = 86400.0
@@ -90,14 +97,34 @@ def run_pgbackrest(
 
 
 def _run_once(argv: Sequence[str], timeout: float, env: Mapping[str, str] | None) -> bytes:
-    try:
-        done = subprocess.run(argv, env=env, input=b"", capture_output=True, check=False, timeout=timeout)
-    except subprocess.TimeoutExpired:
-        raise AgentError(f"no response within {timeout:.0f} s") from None
-    if done.returncode:
+    with subprocess.Popen(
+        argv, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+    ) as process:
+        try:
+            output, errors = _communicate_until_stalled(process, timeout)
+        except BaseException:
+            _kill_with_workers(process.pid)
+            raise
+    if process.returncode:
         # With a wrong key, error messages quote binary data
-        raise _error_for(done.returncode, (done.stdout + done.stderr).decode(errors="replace"))
-    return done.stdout
+        raise _error_for(process.returncode, (output + errors).decode(errors="replace"))
+    return output
+
+
+def _communicate_until_stalled(process: subprocess.Popen[bytes], timeout: float) -> tuple[bytes, bytes]:
+    stall = StallTimer(timeout)
+    while not stall.expired():
+        with suppress(subprocess.TimeoutExpired):
+            return process.communicate(timeout=0.5)
+        stall.observe(_bytes_received(process.pid))
+    raise AgentError(f"no response within {timeout:.0f} s")
+
+
+def _bytes_received(pid: int) -> int | None:
+    """Return what a process has read from files, pipes and sockets: `rchar`, if the kernel counts it."""
+    with suppress(OSError):
+        return int(Path(f"/proc/{pid}/io").read_text(encoding="utf-8").split()[1])
+    return None
 
 
 def run_with_progress(
@@ -145,6 +172,17 @@ def _kill_with_workers(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
 
 
+def _decompress(content: bytes, target: Path) -> None:
+    """Corrupt content is left to the checksum. A full disk must not look like that."""
+    with target.open("wb") as file:
+        done = subprocess.run(
+            ["zstd", "-dc"], input=content, stdout=file, stderr=subprocess.PIPE, check=False
+        )
+    if b"write error" in done.stderr.lower():
+        reason = done.stderr.decode(errors="replace").strip()
+        raise OSError(f"could not write {target}: {reason}")
+
+
 def checksum_of(path: Path) -> str:
     """Return the checksum that pgBackRest puts in a segment's name."""
     with path.open("rb") as file:
@@ -181,7 +219,7 @@ class Repo:
         argv = ["pgbackrest", f"--config={self._config_path}", f"--log-level-console={level}"]
         if self.stanza:
             argv.append(f"--stanza={self.stanza}")
-        if action not in ("archive-push", "check", "stanza-create", "stop"):
+        if action not in ("archive-push", "archive-push:async", "check", "stanza-create", "stop"):
             argv.append(f"--repo={self.number}")
         if action in ("backup", "check", "stanza-create", "stanza-delete"):
             settings = host.settings()
@@ -196,10 +234,38 @@ class Repo:
             argv.append(f"--process-max={parallelism.restore_processes()}")
         return [*argv, action, *options]
 
+    def _query(self, run: Callable[[str], T]) -> T:
+        """Call `run` with an io-timeout that soon reports a repository that is down, yet waits for a slow one."""
+        if self.number == host.settings().streamed:
+            return run(QUICK)  # with a repository server, io-timeout applies only to connecting
+        known_as_slow = host.TEMPORARY / f"slow-repository.{self.number}"
+        if not known_as_slow.exists():
+            try:
+                return run(QUICK)
+            except AgentError as error:
+                if not SLOW_RESPONSE.search(str(error)):
+                    raise
+        try:
+            result = run(PATIENT)
+        except AgentError:
+            known_as_slow.unlink(missing_ok=True)
+            raise
+        known_as_slow.touch()
+        return result
+
+    def _run_short_command(self, action: str, *options: str) -> bytes:
+        return self._query(
+            lambda io_timeout: run_pgbackrest(self.argv(action, io_timeout, *options), INFO_TIMEOUT)
+        )
+
     def info(self, *options: str) -> list[dict[str, Any]]:
         """Return `pgbackrest info` for the clusters of this name. Other clusters may have other keys."""
+        return self._query(lambda io_timeout: self._read_info(io_timeout, options))
+
+    def _read_info(self, io_timeout: str, options: Sequence[str]) -> list[dict[str, Any]]:
         output = run_pgbackrest(
-            self.argv("info", QUICK, "--output=json", *options), TRANSFER_TIMEOUT if options else INFO_TIMEOUT
+            self.argv("info", io_timeout, "--output=json", *options),
+            TRANSFER_TIMEOUT if options else INFO_TIMEOUT,
         )
         own = re.compile(rf"{re.escape(host.settings().cluster)}-\d+|\[invalid]")
         stanzas = json.loads(output.decode(errors="replace") or "[]", strict=False)
@@ -231,7 +297,7 @@ class Repo:
         """Create the stanza unless it exists. A repository server rejects this while WAL is being pushed."""
         with self.upload_lock():
             run_pgbackrest(
-                self.argv("stanza-create", QUICK), 2 * INFO_TIMEOUT, env=cluster.libpq_environment()
+                self.argv("stanza-create", PATIENT), 2 * INFO_TIMEOUT, env=cluster.libpq_environment()
             )
 
     def delete_stanza(self) -> None:
@@ -245,16 +311,12 @@ class Repo:
 
     def list_files(self, directory: str, *, recurse: bool = False) -> dict[str, ArchivedFile]:
         """List a directory, by the names that the files had in pg_wal."""
-        options = (TRANSFER, "--recurse") if recurse else (QUICK,)
-        listed, found = (
-            json.loads(
-                run_pgbackrest(
-                    self.argv("repo-ls", *options, "--output=json", directory),
-                    LISTING_TIMEOUT if recurse else INFO_TIMEOUT,
-                )
-            ),
-            {},
-        )
+        if recurse:
+            argv = self.argv("repo-ls", PATIENT, "--recurse", "--output=json", directory)
+            listed = json.loads(run_pgbackrest(argv, LISTING_TIMEOUT))
+        else:
+            listed = json.loads(self._run_short_command("repo-ls", "--output=json", directory))
+        found = {}
         for path, file in sorted(listed.items(), key=lambda item: item[1].get("time", 0)):
             name = path.rpartition("/")[2]
             if file["type"] == "file" and not name.endswith(".tmp"):
@@ -277,7 +339,7 @@ class Repo:
 
     def read(self, file: ArchivedFile, *, raw: bool = False) -> bytes:
         """Return a file's content, decrypted unless `raw`."""
-        return run_pgbackrest(self.argv("repo-get", TRANSFER, *(["--raw"] if raw else []), file.path))
+        return run_pgbackrest(self.argv("repo-get", PATIENT, *(["--raw"] if raw else []), file.path))
 
     def download(self, file: ArchivedFile, target: Path) -> None:
         """Write a WAL segment to `target` and verify its checksum.
@@ -286,29 +348,30 @@ class Repo:
         """
         content = self.read(file, raw=not file.checksum)  # streamed WAL has no checksum and is not encrypted
         if file.path.endswith(".zst"):
-            content = subprocess.run(["zstd", "-dc"], input=content, capture_output=True, check=False).stdout
-        target.write_bytes(content)
+            _decompress(content, target)
+        else:
+            target.write_bytes(content)
         if file.checksum and checksum_of(target) != file.checksum:
             target.unlink()
             raise AgentError(f"{file.path} in repository {self.number} is corrupt")
 
     def remove(self, file: ArchivedFile) -> None:
         """Delete a file. pgBackRest 2.55 cannot do that through a repository server."""
-        run_pgbackrest(self.argv("repo-rm", TRANSFER, file.path))
+        run_pgbackrest(self.argv("repo-rm", PATIENT, file.path))
 
     def truncate(self, file: ArchivedFile) -> None:
         """Replace a file with an empty one, which needs no free space."""
-        run_pgbackrest(self.argv("repo-put", TRANSFER, "--raw", file.path))
+        run_pgbackrest(self.argv("repo-put", PATIENT, "--raw", file.path))
 
     def push(self, path: Path) -> None:
         """Archive a file. For WAL, hold `upload_lock`."""
-        run_pgbackrest(self.argv("archive-push", TRANSFER, str(path)))
+        run_pgbackrest(self.argv("archive-push", PATIENT, str(path)))
 
     def push_marker(self, name: str, content: bytes = b"") -> None:
         """Store a file of kbpg's own next to the timeline histories; pgBackRest ignores it there."""
         with tempfile.TemporaryDirectory() as directory:
             (path := Path(directory, name)).write_bytes(content)
-            run_pgbackrest(self.argv("archive-push", QUICK, str(path)), INFO_TIMEOUT)
+            self._run_short_command("archive-push", str(path))
 
     @contextmanager
     def upload_lock(self) -> Iterator[None]:
@@ -316,6 +379,13 @@ class Repo:
         with self._config_path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
+
+    def is_uploading(self) -> bool:
+        """Return whether another process on this host holds the `upload_lock`."""
+        with self._config_path.open("rb") as file, suppress(BlockingIOError):
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return False
+        return True
 
 
 def repos(stanza: str | None = None) -> list[Repo]:

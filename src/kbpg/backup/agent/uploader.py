@@ -7,12 +7,13 @@ a segment that another repository does not accept. One uploader per repository r
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import cluster, host
+from kbpg.backup.agent.batches import in_batches, push_batch
 from kbpg.backup.agent.messages import ArchiveRepair
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
 from kbpg.backup.agent.sources import conflict_marker
@@ -29,7 +30,10 @@ HEARTBEAT_INTERVAL = 20.0
 LOCK_KEY = int.from_bytes(b"kbpg")
 """With the repository's number: the advisory lock on the primary that lets one node upload at a time."""
 KEEP_SET_ASIDE = 30 * 86400
+KEEP_FETCHED = 600
+"""Seconds for replay to use what restore.sh has downloaded ahead. It may have returned to streaming."""
 DAY = 86400
+Archived = Mapping[str, ArchivedFile]
 _PRIMARY_QUEUE = """
 select pg_walfile_name(pg_current_wal_insert_lsn()),
        array(select left(name, -6) from pg_ls_archive_statusdir() where name like '%.ready')
@@ -97,23 +101,25 @@ class Uploader:
             # In this order: a file that leaves the primary's queue meanwhile is in the archive
             current, queue = connection.execute(_PRIMARY_QUEUE).fetchall()[0]
             queued, archived = set(queue), repo.find_archived_files(each.name for each in (*ready, *spooled))
-            for path in (each for each in spooled if each.name not in queued):
+            for batch in in_batches([each for each in spooled if each.name not in queued]):
                 connection.execute("select")  # raises if the lock went away with the primary
-                if timeline_of(path.name) > timeline_of(current) or (
-                    is_segment(path.name) and path.name >= current
-                ):
-                    spool.set_aside(path, "is not in the primary's history")
-                elif problem := upload_if_missing(repo, path, archived.get(path.name)):
-                    spool.set_aside(path, problem)
-            for path in (each for each in ready if each.name in queued):
-                problem = upload_if_missing(repo, path, archived.get(path.name))
-                # archive.sh moves segments of other timelines to the spool, so only this one's can block it
-                if problem and path.name in archived and timeline_of(path.name) == timeline_of(current):
-                    self._report_conflict(repo, path.name, archived[path.name])
-                elif not problem:
-                    self.conflicts -= {path.name}
-            if ready and all(spool.is_stored(ready[0].name, each.number) for each in repos()):
-                connection.execute("select pg_reload_conf()")  # ends the archiver's minute of backoff
+                _upload_spooled(repo, batch, archived, current)
+            for batch in in_batches([each for each in ready if each.name in queued]):
+                if repo.is_uploading():  # archive_command is at work, and has the higher CPU priority
+                    break
+                connection.execute("select")
+                self._upload_ready(repo, batch, archived, current)
+                if all(spool.is_stored(batch[0].name, each.number) for each in repos()):
+                    connection.execute("select pg_reload_conf()")  # ends the archiver's minute of backoff
+
+    def _upload_ready(self, repo: Repo, paths: Sequence[Path], archived: Archived, current: str) -> None:
+        rejected = upload_missing(repo, paths, archived)
+        for path in paths:
+            if path not in rejected:
+                self.conflicts -= {path.name}
+            # archive.sh moves segments of other timelines to the spool, so only this one's can block it
+            elif path.name in archived and timeline_of(path.name) == timeline_of(current):
+                self._report_conflict(repo, path.name, archived[path.name])
 
     def _report_conflict(self, repo: Repo, name: str, theirs: ArchivedFile) -> None:
         if name not in self.conflicts:
@@ -122,19 +128,48 @@ class Uploader:
             self.conflicts |= {name}
 
 
-def upload_if_missing(repo: Repo, path: Path, archived: ArchivedFile | None) -> str:
-    """Upload a file unless the repository has it. Return why it must not be uploaded, or ""."""
-    with suppress(FileNotFoundError):  # archived and removed meanwhile
-        checksum = checksum_of(path)
-        if is_segment(path.name.removesuffix(".partial")) and not contains_named_segment(path, repo.stanza):
-            return "does not hold the WAL it is named after" if path.exists() else ""
-        if archived and archived.checksum and archived.checksum != checksum:
-            return f"differs from the file in repository {repo.number}"
-        if not archived or not archived.checksum:
-            with repo.upload_lock():
-                repo.push(path)
-        Spool(repo.stanza).mark_stored(path.name, repo.number)
-    return ""
+def _upload_spooled(repo: Repo, paths: Sequence[Path], archived: Archived, current: str) -> None:
+    """`current` is the segment that the primary is writing."""
+    rejected = {path: "is not in the primary's history" for path in paths if _is_ahead(path.name, current)}
+    rejected |= upload_missing(repo, [path for path in paths if path not in rejected], archived)
+    for path, reason in rejected.items():
+        Spool(repo.stanza).set_aside(path, reason)
+
+
+def _is_ahead(name: str, current: str) -> bool:
+    return timeline_of(name) > timeline_of(current) or (is_segment(name) and name >= current)
+
+
+def upload_missing(repo: Repo, paths: Sequence[Path], archived: Archived) -> dict[Path, str]:
+    """Upload the files that the repository lacks. Return those that must not be uploaded, each with the reason."""
+    spool = Spool(repo.stanza)
+    rejected = {}
+    missing = []
+    for path in paths:
+        theirs = archived.get(path.name)
+        with suppress(FileNotFoundError):  # archived and removed meanwhile
+            if reason := _reason_to_reject(repo, path, theirs):
+                rejected[path] = reason
+            elif theirs and theirs.checksum:
+                spool.mark_stored(path.name, repo.number)
+            else:
+                missing.append(path)
+    if missing:
+        with repo.upload_lock():
+            for path in push_batch(repo, [each for each in missing if each.exists()]):
+                spool.mark_stored(path.name, repo.number)
+    return rejected
+
+
+def _reason_to_reject(repo: Repo, path: Path, theirs: ArchivedFile | None) -> str | None:
+    """Raises `FileNotFoundError`, also if PostgreSQL has recycled the file while it was being read."""
+    reason = None
+    if is_segment(path.name.removesuffix(".partial")) and not contains_named_segment(path, repo.stanza):
+        reason = "does not hold the WAL it is named after"
+    elif theirs and theirs.checksum and theirs.checksum != checksum_of(path):
+        reason = f"differs from the file in repository {repo.number}"
+    path.stat()
+    return reason
 
 
 def flush() -> None:
@@ -145,12 +180,12 @@ def flush() -> None:
     if cluster.primary():
         Poll(3 * SPOOL_GRACE, 0.5).until(lambda: not spool.files())  # the uploaders are at work
         return
-    files = [*spool.files(), *ready_files(host.DATA)]
+    # Apart, because both may have a file of the same name
+    batches = [*in_batches(spool.files()), *in_batches(ready_files(host.DATA))]
     for repo in repos():
         with suppress(AgentError):
-            archived = repo.find_archived_files(each.name for each in files)
-            for path in files:
-                upload_if_missing(repo, path, archived.get(path.name))
+            for batch in batches:
+                upload_missing(repo, batch, repo.find_archived_files(each.name for each in batch))
 
 
 def repair_conflicts() -> ArchiveRepair:
@@ -164,7 +199,7 @@ def repair_conflicts() -> ArchiveRepair:
             if (
                 not theirs
                 or not contains_named_segment(path, repo.stanza)
-                or not upload_if_missing(repo, path, theirs)
+                or not upload_missing(repo, [path], archived)
             ):
                 continue
             kept = spool.path("set-aside", f"{Path(theirs.path).name}.repository-{repo.number}")
@@ -188,6 +223,7 @@ def clean_spool() -> None:
     for path in (
         *(each for each in markers if each.stem not in waiting),
         *(each for each in spool.files("set-aside") if file_age(each) > KEEP_SET_ASIDE),
+        *(each for each in spool.files("fetched.*/archive/*/in") if file_age(each) > KEEP_FETCHED),
         *(
             each
             for each in (*spool.files("discarded"), *spool.root.glob("spool/new-*"))

@@ -12,10 +12,10 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from kbpg.agent.protocol import AgentError
+from kbpg.backup.agent.parallelism import wal_processes
 from kbpg.backup.agent.sources import WalSources
 from kbpg.wal import History, is_segment, segment_number
 
-PREFETCH = 3
 OUTAGE_TIMEOUT = 600.0
 """Seconds that replay waits for a repository that has become unreachable."""
 
@@ -33,6 +33,7 @@ class WalFeeder:
             start_lsn // self._size, sources.catalog.first_missing_segment(history, start_lsn)
         )
         self._downloads: dict[int, Future[Path]] = {}
+        self._prefetch = wal_processes()
         self._finished = threading.Event()
         self.percent, self.error = 0.0, ""
 
@@ -46,7 +47,7 @@ class WalFeeder:
         with (
             (directory / "request").open("r+b", buffering=0) as requests,
             (directory / "reply").open("r+b", buffering=0) as replies,
-            ThreadPoolExecutor(PREFETCH + 1) as pool,
+            ThreadPoolExecutor(self._prefetch + 1) as pool,
         ):
 
             def serve() -> None:
@@ -69,7 +70,7 @@ class WalFeeder:
         number = segment_number(name, self._size) if is_segment(name) else -1
         if number not in self._numbers or name != self._history.segment(number, self._size):
             return False
-        for each in range(number, min(number + PREFETCH, self._numbers.stop)):
+        for each in range(number, min(number + self._prefetch, self._numbers.stop)):
             if each not in self._downloads:
                 path = directory / self._history.segment(each, self._size)
                 self._downloads[each] = pool.submit(self._download, path)

@@ -40,7 +40,9 @@ CONFIG_FILE = "pgbackrest.conf"
 AGENT_LAUNCHER, AGENT_ZIP = "backup.py", "agent.zip"
 """The backup agent's launcher and its code."""
 AGENT_SETTINGS_FILE = "backup.json"
-PUBLIC_FILES = frozenset({"archive.sh", "restore.sh", "archive.env", AGENT_LAUNCHER, AGENT_SETTINGS_FILE})
+ARCHIVE_SCRIPTS = ("processes.sh", "push.sh", "archive.sh")
+"""Each is installed before the script that calls it."""
+PUBLIC_FILES = frozenset({*ARCHIVE_SCRIPTS, "restore.sh", "archive.env", AGENT_LAUNCHER, AGENT_SETTINGS_FILE})
 """Text files without secrets, whose diff may be shown."""
 CONTAINER_REPOSITORY_DIR = "/repository"
 """Where a proxy's repository is mounted in its container."""
@@ -108,7 +110,7 @@ def render_backup_files(
     found[AGENT_ZIP] = _agent_zip()
     found |= {
         name: (templates_directory() / "backup" / name).read_bytes()
-        for name in (AGENT_LAUNCHER, "archive.sh", *["restore.sh"] * bool(inventory.site))
+        for name in (AGENT_LAUNCHER, *ARCHIVE_SCRIPTS, *["restore.sh"] * bool(inventory.site))
     }
     found["archive.env"] = (
         f"REPOSITORIES='{' '.join(map(str, numbers))}'\n"

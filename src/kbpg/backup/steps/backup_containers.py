@@ -57,9 +57,9 @@ STOP_TIMEOUT = 10
 """Seconds for a running backup to stop. The next host that is due takes it again."""
 CPU_SHARES = 64
 """PostgreSQL's container has 1024 CPU shares, so backups and restore tests get only what it leaves."""
-REPOSITORY_DEADLINE = 60.0
+REPOSITORY_DEADLINE = 150.0
 """Seconds for the primary's agent to read the repositories. It does so at startup, after a configuration change, and
-once a minute."""
+once a minute. A new repository takes some twenty requests, and a slow one needs seconds for each."""
 
 
 def existing_backup_checks(context: Context, keeper: Host | None) -> list[Stage]:
