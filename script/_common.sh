@@ -193,3 +193,12 @@ need_postgresql() {
             "postgresql=$major" || die "could not install PostgreSQL $major" "install postgresql-$major, or micromamba"
     done
 }
+
+# Install MinIO, the S3 server that tests/lab/s3.py runs on a lab host.
+need_minio() {
+    prefix=/var/tmp/kbpg-minio-$(id -u)
+    [ ! -x "$prefix/bin/minio" ] || return 0
+    say "installing MinIO"
+    micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" minio-server ||
+        die "could not install MinIO" "install micromamba, or copy a static build of minio to $prefix/bin"
+}
