@@ -34,6 +34,8 @@ new=$(docker image inspect --format '{{.Id}}' "$2") || exit
 docker tag "$1" "$2" 2>/dev/null
 docker tag "$new" "$1"
 """
+_UNPACK_ERROR = "Error unpacking image"
+"""With the containerd image store, `docker load` prints this, but tags the image and exits with 0."""
 _EXPORT_FIRST_LINE_SCRIPT = 'IFS= read -r line && eval "$line" && exec "$@"'
 _NEEDS_INTERNET_HINT = (
     "a build needs a container registry, and Debian and Python packages; without internet access, use "
@@ -191,13 +193,14 @@ def reuse_existing_images(host: Writer, specs: Sequence[ImageSpec], architecture
     return True
 
 
-def _tag_as_previous(host: Writer, specs: Sequence[ImageSpec]) -> None:
-    """Tag the images that are about to be replaced, and remove their predecessors."""
+def _tag_as_previous(host: Writer, specs: Sequence[ImageSpec]) -> list[ImageSpec]:
+    """Tag the images that are about to be replaced, and remove their predecessors. Return those that were tagged."""
     found = inspect_images(host, (spec.name for spec in specs))
-    for spec in specs:
-        if spec.name in found and found[spec.name].inputs != spec.inputs:
-            host.run(["docker", "rmi", spec.previous_tag], check=False)  # fails while a container uses it
-            host.run(["docker", "tag", spec.name, spec.previous_tag])
+    replaced = [spec for spec in specs if spec.name in found and found[spec.name].inputs != spec.inputs]
+    for spec in replaced:
+        host.run(["docker", "rmi", spec.previous_tag], check=False)  # fails while a container uses it
+        host.run(["docker", "tag", spec.name, spec.previous_tag])
+    return replaced
 
 
 def build_images(host: Writer, specs: Sequence[ImageSpec], say: Callable[[str], None]) -> None:
@@ -216,8 +219,20 @@ def load_images(
     host: Writer, specs: Sequence[ImageSpec], argv: Sequence[str], chunks: Iterator[bytes]
 ) -> None:
     """Stream an archive of images into `argv`, a `docker load`. Raises `HostError`."""
-    _tag_as_previous(host, specs)
-    host.run(argv, stdin=chunks, timeout=SEND_TIMEOUT)
+    replaced = _tag_as_previous(host, specs)
+    printed = host.run(argv, stdin=chunks, timeout=SEND_TIMEOUT).stdout
+    unusable = [spec for spec in specs if f"{_UNPACK_ERROR} {spec.name}:" in printed]
+    for spec in unusable:  # its label would let a rollout replace a working container
+        host.run(["docker", "rmi", spec.name])
+        if spec in replaced:
+            host.run(["docker", "tag", spec.previous_tag, spec.name])
+    if unusable:
+        raise HostError(
+            host.name,
+            f"Docker could not unpack {', '.join(spec.name for spec in unusable)}",
+            detail=[line for line in printed.splitlines() if _UNPACK_ERROR in line],
+            hint="if the disk with /var/lib/containerd is full, free some space and run the same command again",
+        )
 
 
 def docker_architecture(host: Writer) -> str:

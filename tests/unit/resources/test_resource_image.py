@@ -37,6 +37,7 @@ class Builder(FakeHost):
     zstd = True
     usable = True
     full = False
+    load_output = "Loaded image"
     architecture = "amd64"
 
 
@@ -69,7 +70,7 @@ def load(host: Builder, form: str, stdin: bytes) -> Output:
     if host.full or found != form:
         return Output(1, "", "no space left on device")
     host.images |= json.loads(images)
-    return Output(0, "Loaded image")
+    return Output(0, host.load_output)
 
 
 def env(host: FakeHost, argv: Sequence[str], stdin: bytes) -> Output:
@@ -141,6 +142,24 @@ def test_nothing_is_done_if_all_hosts_have_all_images() -> None:
     scenario.has(*DATABASES)
     assert scenario.apply() is Status.OK
     assert all(host.journal == [] for host in (scenario.controller, *scenario.hosts.values()))
+
+
+def test_an_image_that_the_containerd_store_could_not_unpack_is_not_kept() -> None:
+    scenario = Scenario()
+    old = dataclasses.replace(ONE, inputs="0" * 64)
+    scenario.has(*DATABASES, specs=[old])
+    host = scenario.hosts[DATABASES[0]]
+    host.load_output = "".join(
+        f"Loaded image: {name}\nError unpacking image {name}: no space left on device\n" for name in NAMES
+    )
+    assert scenario.apply() is Status.FAILED
+    assert "could not unpack one:latest, two:latest" in str(scenario.error)
+    assert host.images[ONE.name] == image(old.inputs, ONE.name)
+    assert TWO.name not in host.images
+
+    host.load_output = "Loaded image"
+    assert scenario.apply() is Status.CHANGED
+    assert scenario.whole()
 
 
 def test_missing_images_are_built_once_on_the_controller_and_sent_to_all() -> None:

@@ -1,0 +1,93 @@
+"""Docker's containerd image store, the default of new Docker 29 installations, mixed with the classic one."""
+
+import json
+import shlex
+
+import pytest
+from tests.lab import snapshots
+from tests.lab.harness import DB
+
+from kbpg.capabilities import CAPABILITIES
+from kbpg.engine.options import Options
+from kbpg.session import read_context
+from kbpg.steps.images import HAPROXY_IMAGE, patroni_image
+
+BUILDER, _, CLASSIC = DB
+DATA_ROOT = "/var/lib/docker/image-store-test"
+RESTART_DOCKER = f"""
+kill "$(cat /run/docker.pid)"
+until docker info 2>&1 | grep -q {DATA_ROOT}; do sleep 0.2; done
+docker info
+"""
+
+
+@pytest.fixture
+def hosts(bare):
+    """Three combined hosts. Their Docker has an empty data directory, so that the lab's images stay untouched."""
+    snapshots.with_both_roles(bare, DB)
+    bare.edit(failover="fast")
+    try:
+        for host in DB:
+            settings = {"data-root": DATA_ROOT, "features": {"containerd-snapshotter": host != CLASSIC}}
+            bare.sh(host, f"rm -rf {DATA_ROOT}; mkdir -p /etc/docker")
+            bare.sh(host, f"echo {shlex.quote(json.dumps(settings))} > /etc/docker/daemon.json")
+            assert ("io.containerd.snapshotter" in bare.sh(host, RESTART_DOCKER)) == (host != CLASSIC)
+        yield bare
+    finally:
+        for host in DB:
+            snapshots.reboot(bare, host)  # removes daemon.json
+            bare.sh(host, f"rm -rf {DATA_ROOT}")
+
+
+def base_image_script(name, installed, skipped_programs):
+    """Lab hosts cannot download packages, so this base image has them already, and its installers do nothing."""
+    stubs = f"mkdir /stubs; for each in {skipped_programs}; do ln -s /bin/true /stubs/$each; done"
+    return f"""set -e
+        docker run --name base --network none --user 0 --entrypoint sh {installed} -c {shlex.quote(stubs)}
+        docker commit -c 'ENTRYPOINT []' -c 'ENV PATH=/stubs:$PATH' base {name}
+        docker rm base"""
+
+
+def create_base_images(hosts):
+    context, _ = read_context(Options(chosen=hosts.inventory, capabilities=CAPABILITIES))
+    bases = context.inventory.images
+    for_patroni = "apt-get apt-cache dpkg-query update-ca-certificates pip patch cp"
+    for_proxies = "apt-get dpkg-deb tar mkdir groupadd useradd"
+    hosts.sh(BUILDER, base_image_script(bases.python, patroni_image(context).name, for_patroni))
+    hosts.sh(BUILDER, f"docker tag {bases.python} {bases.pgvector}")
+    hosts.sh(BUILDER, base_image_script(bases.debian, HAPROXY_IMAGE, for_proxies))
+
+
+def running_revision(hosts):
+    labels = hosts.everywhere(
+        """docker inspect -f '{{index .Config.Labels "kbpg.revision"}}' patroni haproxy""", DB
+    )
+    (revision,) = {line for text in labels.values() for line in text.splitlines()}
+    return revision
+
+
+def assert_nothing_to_apply(hosts):
+    started = hosts.started()
+    planned = hosts.kbpg("plan")
+    assert planned.code == 0, planned.output
+    assert "sending" not in hosts.apply().output
+    assert hosts.started() == started
+
+
+def test_install_update_and_roll_back_with_both_image_stores(hosts):
+    assert "sending" in hosts.apply(timeout=900).output
+    assert_nothing_to_apply(hosts)
+    table = hosts.create_table(1)
+    first_revision = running_revision(hosts)
+
+    create_base_images(hosts)
+    hosts.set("build", on="first_db")
+    updated = hosts.kbpg("--yes", "images", "update", "--no-pull", timeout=900)
+    assert updated.code == 0, updated.output
+    assert f"from {BUILDER} to " in updated.output
+    assert running_revision(hosts) != first_revision
+    assert_nothing_to_apply(hosts)
+
+    hosts.json("images", "rollback")
+    assert running_revision(hosts) == first_revision
+    assert hosts.rows(table) == [1]
