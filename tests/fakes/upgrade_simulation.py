@@ -170,6 +170,8 @@ class UpgradeSimulation(Simulation):
         results = {
             "publish": ["app"],
             "analyze": None,
+            "await_comparison": None,
+            "forget_comparison": None,
             "system_identifier": "7",
             "is_open": major not in self.fenced,
             "verify_upgrade": Verified("e", tables=1, warnings=[]),

@@ -6,7 +6,7 @@ import itertools
 import subprocess
 import threading
 import time
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 
 import psycopg
@@ -114,6 +114,35 @@ class Writers:
             "k.client)"
         )
         assert connection.execute(query).fetchone() == (0,)
+
+
+@contextmanager
+def overlapping_transactions(connect):
+    """Keep write transactions of 3 s open on a new table `busy`. Yield the list of its acknowledged rows."""
+    acknowledged = []
+    stop = threading.Event()
+
+    def write():
+        while not stop.wait(0.1):
+            with suppress(psycopg.Error), connect() as connection:
+                with connection.transaction():
+                    (row,) = connection.execute("insert into busy default values returning id")
+                    stop.wait(3)
+                acknowledged.append(row)
+
+    with connect() as connection:
+        connection.execute("create table busy (id serial primary key, padding char(1000) default '')")
+        # Too large to be compared without matching snapshots
+        connection.execute("insert into busy select from generate_series(1, 6000)")
+    threads = [threading.Timer(delay, write) for delay in range(3)]
+    for thread in threads:
+        thread.start()
+    try:
+        yield acknowledged
+    finally:
+        stop.set()
+        for thread in threads:
+            thread.join(90)
 
 
 @contextmanager

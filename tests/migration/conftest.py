@@ -9,12 +9,19 @@ from pathlib import Path
 import pytest
 from tests.migration.servers import LiveImport, LiveUpgrade, Node, give_to_server, programs
 
+from kbpg.migration.agent import comparison_progress
+
 
 @pytest.fixture(scope="session")
 def base():
     with tempfile.TemporaryDirectory(prefix="kbpg-") as name:
         give_to_server(name)
         yield Path(name)
+
+
+@pytest.fixture(autouse=True)
+def private_comparison_progress(tmp_path, monkeypatch):
+    monkeypatch.setattr(comparison_progress, "DIRECTORY", tmp_path / "comparison")
 
 
 @functools.cache

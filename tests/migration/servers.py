@@ -63,6 +63,13 @@ def call(request):
     return request.parse_reply(json.loads(json.dumps(to_json(reply))))
 
 
+def verify(request):
+    call(messages.AwaitComparison())
+    verified = call(request)
+    call(messages.ForgetComparison())
+    return verified
+
+
 class Node:
     def __init__(self, directory, major):
         self.directory, self.major, self.data = directory, major, directory / "pgdata"
@@ -207,7 +214,7 @@ class LiveUpgrade:
         return messages.UpgradeLink(self.source.parameters, self.target.parameters, list(self.slots))
 
     def verify(self, **options):
-        return call(messages.VerifyUpgrade(self._link, **options))
+        return verify(messages.VerifyUpgrade(self._link, **options))
 
     def cut_over(self, meanwhile=lambda: None, **options):
         """`meanwhile` runs after all preparations, just before the source is closed."""
@@ -260,7 +267,7 @@ class LiveImport:
         self._call(messages.CopyDatabase(self._link, jobs=2))
 
     def verify(self, **options):
-        return self._call(messages.VerifyImport(self._link, **options))
+        return verify(messages.VerifyImport(self._link, **options))
 
     def close_source(self, verified):
         self._call(messages.CloseSource(self._link, seal=verified.seal, read_only=None))
@@ -279,6 +286,11 @@ class LiveImport:
         if abort:
             self._call(messages.ReopenSource(self._link, read_only=None))
         self._call(messages.CleanSource(self._link))
+
+
+def on_target(migration, statement):
+    database = "app" if isinstance(migration, LiveUpgrade) else "kbpg_import"
+    return migration.target.sql(statement, "admin", database)
 
 
 def refusal(action, *arguments, **options):

@@ -4,8 +4,9 @@ import datetime
 
 import psycopg
 import pytest
-from tests.migration.servers import LiveUpgrade, refusal
+from tests.migration.servers import on_target, refusal
 
+from kbpg import meter
 from kbpg.migration.agent import checksums
 
 SCHEMA = """
@@ -48,12 +49,6 @@ def bypass_ddl_block(migration, statement):
     migration.old.admin(f"set kbpg.allow_ddl = on; {statement}")
 
 
-def on_target(migration, statement):
-    return migration.new.sql(
-        statement, "admin", "app" if isinstance(migration, LiveUpgrade) else "kbpg_import"
-    )
-
-
 def test_any_ddl_stops_the_cutover_until_it_is_reverted(migration):
     migration.keep_roles = True
     migration.old.sql(SCHEMA)
@@ -82,14 +77,14 @@ def test_a_row_changed_on_the_target_stops_the_cutover_and_does_not_reach_the_so
     migration, monkeypatch, capsys
 ):
     monkeypatch.setattr(checksums, "BLOCKS_PER_QUERY", 2)
-    monkeypatch.setattr(checksums, "REPORT_INTERVAL", 0)
+    monkeypatch.setattr(meter, "REPORT_INTERVAL", 0)
     migration.old.sql(SCHEMA)
     migration.prepare()
     migration.verify()
     on_target(migration, "update t set kind = 'b' where id = 7")
     capsys.readouterr()
     assert "table public.t in database app: 2000 rows on the source, 2000 on" in refusal(migration.cut_over)
-    assert capsys.readouterr().out.count("compared") > 4
+    assert capsys.readouterr().out.count("comparing rows") > 4
     assert migration.old.sql("select kind from t where id = 7") == [("a",)]
     assert migration.cut_over(skip_checksums=True).tables is None
 

@@ -4,7 +4,7 @@ import psycopg
 import pytest
 from tests.lab.backups import PROXY, until
 from tests.lab.harness import DB, ENVIRONMENT
-from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, PlainServer, Writers
+from tests.lab.migration import SCHEMA, SOURCE_PASSWORD, PlainServer, Writers, overlapping_transactions
 
 pytestmark = pytest.mark.layout("backup")
 
@@ -29,6 +29,12 @@ def writers(source):
     writers = Writers(lambda client: source.connect(), range(2))
     yield writers
     writers.stop()
+
+
+@pytest.fixture
+def busy_rows(source):
+    with overlapping_transactions(source.connect) as acknowledged:
+        yield acknowledged
 
 
 def assert_ddl_stops_the_cutover(cluster, source):
@@ -73,7 +79,7 @@ def assert_the_password_is_in_no_log_or_journal(cluster):
     assert not [each for each in (*logs.values(), *journals) if SOURCE_PASSWORD[:12] in each]
 
 
-def test_an_import_under_load_survives_a_switchover_and_a_killed_cutover(cluster, source, writers):
+def test_an_import_under_load_survives_a_switchover_and_a_killed_cutover(cluster, source, writers, busy_rows):
     assert cluster.json("import", source.uri)["following"]
     assert cluster.findings()["import-in-progress"]["severity"] == "notice"
     assert_ddl_stops_the_cutover(cluster, source)
@@ -88,5 +94,8 @@ def test_an_import_under_load_survives_a_switchover_and_a_killed_cutover(cluster
     until(lambda: "read-only transaction" in str(writers.errors), 30, "the source to reject writes")
     writers.stop()
     assert_imported(cluster, source, writers)
+    assert busy_rows
+    with cluster.connect(PROXY, 6432) as ours:
+        assert set(ours.execute("select id from busy")) >= set(busy_rows)
     import_offline_what_cannot_be_replicated(cluster, source)
     assert_the_password_is_in_no_log_or_journal(cluster)

@@ -11,6 +11,7 @@ import psycopg
 from kbpg.agent.protocol import AgentError, await_signal, by_command, dispatch
 from kbpg.migration.agent import (
     UPGRADE,
+    comparison_progress,
     cutover,
     ddl_block,
     fence,
@@ -241,6 +242,8 @@ def clean_source(request: messages.CleanSource) -> None:
 
 
 HANDLERS = by_command(
+    messages.AwaitComparison.handled_by(lambda _: comparison_progress.await_earlier_agent()),
+    messages.ForgetComparison.handled_by(lambda _: comparison_progress.forget()),
     messages.CheckUpgrade.handled_by(check_upgrade),
     messages.ReadSystemIdentifier.handled_by(system_identifier),
     messages.Publish.handled_by(publish),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kbpg.migration.agent import UPGRADE, table_triggers
+from kbpg.migration.agent import UPGRADE, apply_pause, table_triggers
 from kbpg.migration.agent.server import ALLOW_DDL, SqlConnection
 
 _BLOCK_DDL = f"""
@@ -49,4 +49,5 @@ def block_ddl(session: SqlConnection) -> None:
 
 def allow_ddl(session: SqlConnection) -> None:
     table_triggers.remove(session, table_triggers.TRUNCATE_BLOCK)
+    table_triggers.remove(session, apply_pause.TRIGGER)
     session.run(f"drop schema if exists {UPGRADE} cascade")

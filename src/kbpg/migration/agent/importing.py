@@ -33,6 +33,7 @@ from kbpg.migration.agent.rules import OWN_SUBSCRIPTIONS
 from kbpg.migration.agent.sequences import SequenceCopy
 from kbpg.migration.agent.server import Server
 from kbpg.migration.agent.verify import Seal
+from kbpg.wait import Poll
 
 STAGING, REPLACED = IMPORT, f"{IMPORT}_replaced"
 """The database that receives the copy, and the empty target database after the cutover."""
@@ -223,7 +224,7 @@ class Import:
         self._require_empty_target()
         self._require_everything_replicated()
         self._record_final_statements()
-        table_triggers.prepare_write_block(self.source.main)
+        has_write_block = table_triggers.add_write_block(self.source.main)
         seal = Seal(self.link)
         seal.require_intact(verified)
         sequences = [SequenceCopy(*self.link.pairs[0], extensions=False)]
@@ -233,6 +234,9 @@ class Import:
         try:
             with deadline(DRAIN_TIMEOUT):
                 self.source.main.run(fence.set_read_only(self.database, table_triggers.IMPORTED))
+                while not has_write_block:  # a busy table can be locked once its writers are gone
+                    fence.disconnect_clients(self.source, [self.database])
+                    has_write_block = table_triggers.add_write_block(self.source.main)
                 drain(self.link, sequences)
                 seal.require_intact(verified, source_only=True)
                 self._require_everything_replicated()
@@ -296,7 +300,7 @@ class Import:
         if not self.slot:
             return
         found = "from pg_replication_slots where slot_name = {}"
-        for _ in replication.lock_attempts():
+        for _ in Poll(replication.WORKER_TIMEOUT, replication.RETRY_INTERVAL):
             with suppress(psycopg.errors.ObjectInUse):
                 self.source.main.run(f"select pg_terminate_backend(active_pid) {found}", self.slot)
                 self.source.main.run(f"select pg_drop_replication_slot(slot_name) {found}", self.slot)

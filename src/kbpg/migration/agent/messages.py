@@ -38,6 +38,18 @@ class Verified:
     warnings: list[str]
 
 
+class AwaitComparison(MigrationRequest[None]):
+    """Wait for the row comparison that an interrupted command left running. Most other requests would stop it."""
+
+    command = "await_comparison"
+
+
+class ForgetComparison(MigrationRequest[None]):
+    """Confirm that kbpg has the result of a verification, so that the next one does not resume it."""
+
+    command = "forget_comparison"
+
+
 # --- Upgrade: one cluster, whose primary is `server` ---
 
 

@@ -190,7 +190,8 @@ def _replication_obstacles(source: Server, database: str) -> Iterator[Obstacle]:
     slots, senders = source.main.rows(
         "select (select count(*) from pg_replication_slots), (select count(*) from pg_stat_replication)"
     )[0]
-    if changes := _too_low(source.main, {"max_replication_slots": slots + 1, "max_wal_senders": senders + 2}):
+    # One of each for the subscription, and one for the snapshots of the verification
+    if changes := _too_low(source.main, {"max_replication_slots": slots + 2, "max_wal_senders": senders + 2}):
         fix = "change them on the source and restart it, or use --offline"
         yield Obstacle("wal-level", "logical replication needs other settings", fix, changes)
     if source.main.value("select pg_is_in_recovery()"):

@@ -5,24 +5,25 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from datetime import datetime
+from itertools import chain
 from typing import Any
 
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kbpg.agent.protocol import AgentError
+from kbpg.agent.protocol import AgentError, report_progress
+from kbpg.meter import Meter, StallTimer, format_estimate
 from kbpg.migration.agent import IMPORT, UPGRADE
 from kbpg.migration.agent.catalog import Table
 from kbpg.migration.agent.server import POLL_INTERVAL, Server, SqlConnection
+from kbpg.migration.agent.table_locks import run_with_lock
 from kbpg.wait import Poll
 
-LOCK_TIMEOUT_MS = 200
-"""How long a lock request may wait. Clients that need the same table wait behind it."""
-LOCK_ATTEMPTS = 60
+STALL_TIMEOUT = 3600.0
+"""Seconds for which the target may receive nothing, or one transaction may delay a snapshot."""
 RETRY_INTERVAL = 0.5
 WORKER_TIMEOUT = 30.0
 """Seconds for an apply worker to start, also after a failover."""
@@ -37,31 +38,13 @@ REMEDY = {
 }
 
 
-def lock_attempts() -> Iterator[None]:
-    return islice(Poll(math.inf, RETRY_INTERVAL), LOCK_ATTEMPTS)
-
-
-def run_with_short_lock(session: SqlConnection, table: str, statement: str) -> None:
-    """Run a statement that needs a strong lock on a table, without making clients wait for a long transaction."""
-    for _ in lock_attempts():
-        with suppress(psycopg.errors.LockNotAvailable):
-            with session.connection.transaction():
-                # This cancels autovacuum and blocks no query
-                session.run(f"lock table only {table} in share update exclusive mode")
-                session.run(f"set local lock_timeout = {LOCK_TIMEOUT_MS}; {statement}")
-            return
-    raise AgentError(
-        f"could not lock table {table}", hint="end the long transactions that use it, and try again"
-    )
-
-
 def publish(session: SqlConnection, name: str, tables: Sequence[Table]) -> None:
     """Create the publication. Tables without a key get REPLICA IDENTITY FULL, and its comment lists them."""
     keyless = {each.name: each.identity for each in tables if not each.keyed and each.identity != "f"}
     publication = Identifier(name)
     session.run("create publication {0}; comment on publication {0} is {1}", publication, json.dumps(keyless))
     for table in keyless:
-        run_with_short_lock(session, table, f"alter table only {table} replica identity full")
+        run_with_lock(session, table, f"alter table only {table} replica identity full")
     for start in range(0, len(tables), TABLES_PER_STATEMENT):
         batch = (SQL("only ") + each.sql for each in tables[start : start + TABLES_PER_STATEMENT])
         session.run("alter publication {} add table {}", publication, SQL(", ").join(batch))
@@ -97,12 +80,18 @@ def former_identities(session: SqlConnection, name: str) -> dict[str, str]:
     }
 
 
-def create_slot(connection: psycopg.Connection[Any], name: str, kind: str = "") -> tuple[str, str]:
-    """Return a new slot's LSN, and a snapshot at that LSN that lasts as long as this replication connection."""
+def create_slot(
+    connection: psycopg.Connection[Any], name: str, kind: str = "", *, lock_timeout: float = 0
+) -> tuple[str, str]:
+    """Return a new slot's LSN, and a snapshot at that LSN that lasts as long as this replication connection.
+
+    This waits for the server's open write transactions, for `lock_timeout` seconds each; 0 is without a limit.
+    """
     connection.execute(
         "select pg_catalog.set_config(name, '0', false) from pg_catalog.pg_settings"
-        " where name ~ '^(idle_in_transaction_session|transaction|lock)_timeout$'"
+        " where name ~ '^(idle_in_transaction_session|transaction|statement)_timeout$'"
     )
+    connection.execute(f"set lock_timeout = {lock_timeout * 1000:.0f}")
     create = SQL(f"CREATE_REPLICATION_SLOT {{}} {kind} LOGICAL pgoutput EXPORT_SNAPSHOT").format(
         Identifier(name)
     )
@@ -115,7 +104,7 @@ def unpublish(session: SqlConnection, name: str) -> None:
     if session.rows("select from pg_publication where pubname = {}", name):
         set_publishing(session, name, False)
         for table, statement in former_identities(session, name).items():
-            run_with_short_lock(session, table, statement)
+            run_with_lock(session, table, statement)
         _remove_tables(session, name)
         session.run("drop publication {}", Identifier(name))
 
@@ -200,6 +189,24 @@ def unsubscribe(session: SqlConnection, name: str) -> None:
             session.run(statement, Identifier(name))
 
 
+_WORKERS = """
+select count(*) filter (where received_lsn >= {0}), count(pid), sum(apply_error_count),
+       max({0}::pg_lsn - received_lsn)::bigint, min(last_msg_receipt_time)
+  from pg_stat_subscription s join pg_stat_subscription_stats using (subid)
+ where s.subname = {1} and relid is null"""
+
+
+@dataclass(frozen=True)
+class _Workers:
+    """The apply workers of all databases. Within a large transaction, only `last_message_at` advances."""
+
+    caught_up: int
+    running: int
+    errors: int
+    lag: int | None
+    last_message_at: datetime | None
+
+
 @dataclass(frozen=True)
 class Link:
     """`target` follows `source`. `databases` maps the source's databases to the target's."""
@@ -216,8 +223,8 @@ class Link:
             (self.source.database(one), self.target.database(other)) for one, other in self.databases.items()
         ]
 
-    def catch_up(self, seconds: float = float("inf")) -> bool:
-        """Wait until the target has applied all that the source has committed; return false after `seconds`.
+    def catch_up(self, *, unless: Callable[[], bool] = lambda: False) -> None:
+        """Wait until the target has applied all that the source has committed, or until `unless` is true.
 
         A worker applies transactions in commit order, and keepalives tell it how far the source has decoded. So
         once it has received the position of a new WAL message, it has applied every earlier commit.
@@ -225,25 +232,26 @@ class Link:
         with self.source.main.connection.transaction():
             self.source.main.run("set local synchronous_commit = local")
             position = self.source.main.value("select pg_logical_emit_message(true, 'kbpg', 'barrier')::text")
-        query = (
-            "select count(*) filter (where received_lsn >= {}), count(pid), sum(apply_error_count)"
-            " from pg_stat_subscription s join pg_stat_subscription_stats using (subid)"
-            " where s.subname = {} and relid is null"
-        )
-        started = running = time.monotonic()
+        meter = Meter("waiting for the target to catch up", report_progress)
+        stall = StallTimer(STALL_TIMEOUT)
+        running_at = time.monotonic()
         failures = set[int]()
-        for _ in chain(Poll(1, POLL_INTERVAL), Poll(math.inf, 0.1)):
-            done, workers, errors = self.target.main.rows(query, position, self.name)[0]
-            if done == len(self.databases):
-                return True
-            now = time.monotonic()
-            running = now if workers == len(self.databases) else running
-            failures.add(errors)
-            if now - running > WORKER_TIMEOUT or len(failures) > MAX_WORKER_FAILURES:
+        for _ in chain(Poll(1, POLL_INTERVAL), Poll(math.inf, 0.1, over=stall.expired)):
+            workers = _Workers(*self.target.main.rows(_WORKERS, position, self.name)[0])
+            if workers.caught_up == len(self.databases) or unless():
+                return
+            if workers.running == len(self.databases):
+                running_at = time.monotonic()
+            failures.add(workers.errors)
+            if time.monotonic() - running_at > WORKER_TIMEOUT or len(failures) > MAX_WORKER_FAILURES:
                 raise AgentError(
                     "logical replication has stopped",
                     hint=f"the target's PostgreSQL log has the reason; {REMEDY[self.name]}",
                 )
-            if now - started > seconds:
-                break
-        return False
+            stall.observe(workers.last_message_at)
+            if workers.lag is not None:
+                meter.update(workers.lag)
+        raise AgentError(
+            f"the target has applied nothing for {format_estimate(STALL_TIMEOUT)}",
+            hint="pg_stat_activity on the target shows what its logical replication worker is waiting for",
+        )

@@ -9,7 +9,8 @@ import psycopg
 from kbpg.agent.protocol import AgentError, report_progress
 from kbpg.migration.agent import replication
 from kbpg.migration.agent.catalog import QUOTED_COLUMN, Table, list_relations
-from kbpg.migration.agent.checksums import Meter, row_hash
+from kbpg.migration.agent.checksums import row_hash
+from kbpg.migration.agent.comparison_progress import RemainingBytes
 from kbpg.migration.agent.replication import Link
 from kbpg.migration.agent.server import SqlConnection, on_each
 
@@ -64,7 +65,8 @@ def resync(link: Link) -> int:
     A database is changed in one transaction, and its subscription stays disabled if that fails.
     """
     tables = {source: list_relations(source) for source, _ in link.pairs}
-    meter, count = Meter([table for each in tables.values() for table in each]), 0
+    remaining = RemainingBytes(table for each in tables.values() for table in each)
+    count = 0
     for source, target in link.pairs:
         replication.disable(target, link.name)
         with link.source.connect(source.database, replication="database") as holder:
@@ -79,7 +81,7 @@ def resync(link: Link) -> int:
                         f"copied the differing rows of {table.name} in database {source.database}"
                     )
                     count += 1
-                meter.add(table.size)
+                remaining.subtract(table.size)
         source.run("commit")
         replication.enable(target, link.name, position)
     return count

@@ -5,8 +5,8 @@ from __future__ import annotations
 from kbpg.migration.agent import IMPORT
 from kbpg.migration.agent.catalog import IN_EXTENSION, USER_RELATIONS
 from kbpg.migration.agent.fence import READ_ONLY
-from kbpg.migration.agent.replication import run_with_short_lock
 from kbpg.migration.agent.server import SqlConnection
+from kbpg.migration.agent.table_locks import run_with_lock, try_with_lock
 
 TRUNCATE_BLOCK, WRITE_BLOCK = "kbpg_block_truncate", "kbpg_block_writes"
 IMPORTED = "yes"
@@ -38,39 +38,48 @@ begin
 end"""
 
 
-def _tables_with(session: SqlConnection, trigger: str) -> list[str]:
+def tables_with(session: SqlConnection, trigger: str) -> list[str]:
     return session.column("select tgrelid::regclass::text from pg_trigger where tgname = {}", trigger)
 
 
-def _install(session: SqlConnection, schema: str, trigger: str, events: str, body: str, tables: str) -> None:
-    missing = sorted({*session.column(tables)} - {*_tables_with(session, trigger)})
+def _prepare(
+    session: SqlConnection, schema: str, trigger: str, events: str, body: str, tables: str
+) -> dict[str, str]:
+    """Create the trigger's function. Return the statement that adds the trigger, for each table that lacks it."""
+    missing = sorted({*session.column(tables)} - {*tables_with(session, trigger)})
     if not missing:
-        return
+        return {}
     session.run(
         f"create schema if not exists {schema}; create or replace function {schema}.{trigger}() returns trigger"
         " language plpgsql security definer set search_path = pg_catalog, pg_temp as {}",
         body,
     )
     call = f"{schema}.{trigger}({session.value('select quote_literal(current_database())')})"
-    for table in missing:
-        run_with_short_lock(
-            session,
-            table,
-            f"create trigger {trigger} before {events} on {table} execute function {call};"
-            f" alter table only {table} enable always trigger {trigger}",
-        )
+    return {
+        table: f"create trigger {trigger} before {events} on {table} execute function {call};"
+        f" alter table only {table} enable always trigger {trigger}"
+        for table in missing
+    }
 
 
 def block_truncate(session: SqlConnection, schema: str) -> None:
-    _install(session, schema, TRUNCATE_BLOCK, "truncate", _REJECT_TRUNCATE, CANNOT_BE_TRUNCATED)
+    statements = _prepare(session, schema, TRUNCATE_BLOCK, "truncate", _REJECT_TRUNCATE, CANNOT_BE_TRUNCATED)
+    for table, statement in statements.items():
+        run_with_lock(session, table, statement)
 
 
-def prepare_write_block(session: SqlConnection) -> None:
-    """Add the triggers that make `IMPORTED` binding: BEGIN READ WRITE overrides the setting itself."""
+def add_write_block(session: SqlConnection) -> bool:
+    """Add the triggers that make `IMPORTED` binding: BEGIN READ WRITE overrides the setting itself.
+
+    Tables with an open write transaction are skipped. Return whether all tables have the trigger.
+    """
     tables = f"select oid::regclass::text from {USER_RELATIONS} c where relkind in ('r', 'p') and not {IN_EXTENSION}"
-    _install(session, IMPORT, WRITE_BLOCK, "insert or update or delete or truncate", _REJECT_WRITES, tables)
+    events = "insert or update or delete or truncate"
+    statements = _prepare(session, IMPORT, WRITE_BLOCK, events, _REJECT_WRITES, tables)
+    added = [try_with_lock(session, table, statement) for table, statement in statements.items()]
+    return all(added)
 
 
 def remove(session: SqlConnection, trigger: str) -> None:
-    for table in _tables_with(session, trigger):
-        run_with_short_lock(session, table, f"drop trigger {trigger} on {table}")
+    for table in tables_with(session, trigger):
+        run_with_lock(session, table, f"drop trigger {trigger} on {table}")

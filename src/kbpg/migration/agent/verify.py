@@ -7,11 +7,14 @@ checks that there was no DDL and no failover since the verification began.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from kbpg.agent.protocol import AgentError
 from kbpg.migration.agent import IMPORT, UPGRADE, checksums, matviews, privileges, schema
-from kbpg.migration.agent.catalog import canonical, list_relations
+from kbpg.migration.agent.apply_pause import ApplyPause
+from kbpg.migration.agent.catalog import Table, canonical, list_relations
+from kbpg.migration.agent.comparison import live_differences
+from kbpg.migration.agent.comparison_progress import RemainingBytes
 from kbpg.migration.agent.messages import Verified
 from kbpg.migration.agent.replication import REMEDY, Link, published_tables, subscribed_tables
 from kbpg.migration.agent.server import SqlConnection, on_each
@@ -97,7 +100,10 @@ def _require_no_differences(differences: list[str], hint: str) -> None:
 
 def verify(link: Link, *, skip_checksums: bool = False) -> Verified:
     """Verify a target that follows the source. Raises `AgentError`."""
-    seal, count = Seal(link).read(), None
+    for _, target in link.pairs:
+        ApplyPause(target, link.name).remove()
+    seal = Seal(link).read()
+    count = None
     warnings = require_same_schema(link)
     link.catch_up()
     if not skip_checksums:
@@ -105,13 +111,20 @@ def verify(link: Link, *, skip_checksums: bool = False) -> Verified:
             name: list_relations(link.source.database(name), extensions=link.name == UPGRADE)
             for name in link.databases
         }
-        every = [table for each in tables.values() for table in each]
-        meter, count = checksums.Meter(every), len(every)
-        found = [
-            line for name in tables for line in checksums.live_differences(link, name, tables[name], meter)
-        ]
-        _require_no_differences(found, REMEDY[link.name])
+        _require_no_differences(live_differences(link, tables, seal), REMEDY[link.name])
+        count = sum(map(len, tables.values()))
     return Verified(seal, count, warnings + _refresh_views(link))
+
+
+def _offline_differences(
+    snapshot: SqlConnection, target: SqlConnection, tables: Sequence[Table]
+) -> Iterator[str]:
+    remaining = RemainingBytes(tables)
+    equal = set(checksums.equal_small_tables((snapshot, target), tables, remaining))
+    for table in (each for each in tables if each not in equal):
+        with target.connection.transaction():
+            if difference := checksums.difference((snapshot, target), table, remaining):
+                yield difference
 
 
 def verify_snapshot(link: Link, snapshot: SqlConnection, *, skip_checksums: bool = False) -> Verified:
@@ -120,12 +133,7 @@ def verify_snapshot(link: Link, snapshot: SqlConnection, *, skip_checksums: bool
     if not skip_checksums:
         ((_, target),) = link.pairs
         tables = list_relations(snapshot, extensions=False)
-        found = checksums.differences(
-            (snapshot, target),
-            [*tables, checksums.LARGE_OBJECTS],
-            checksums.Meter(tables),
-            lambda _: target.connection.transaction(),
-        )
+        found = _offline_differences(snapshot, target, [*tables, checksums.LARGE_OBJECTS])
         _require_no_differences(list(found), "")
         count = len(tables)
     return Verified("", count, warnings + _refresh_views(link))

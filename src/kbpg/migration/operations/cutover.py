@@ -47,7 +47,6 @@ from kbpg.workflow import OpeningSession, UnfinishedWork
 
 AGENT_TIMEOUT = 10.0
 """Seconds for the agent to end a cutover, which it gives up after `DRAIN_TIMEOUT`."""
-PREPARATION_TIMEOUT = 3600.0
 Waits = dict[str, float]
 """How many seconds the clients of each proxy were paused."""
 
@@ -58,8 +57,10 @@ Waits = dict[str, float]
 def verify(sides: Sides) -> None:
     """Compare both clusters. Raises `KbpgError` if they differ."""
     sides.begin(UpgradePhase.VERIFY)
-    sides.update_subscriptions()
-    found = sides.call_for_both(VerifyUpgrade(sides.link, skip_checksums=sides.skip_checksums))
+    primary = sides.hosts[await_primary(sides.serving)]
+    with agent.resumed_comparison(primary, sides.say, skip_checksums=sides.skip_checksums):
+        sides.update_subscriptions()
+        found = sides.call_for_both(VerifyUpgrade(sides.link, skip_checksums=sides.skip_checksums))
     agent.report_verification(found, sides.say)
     sides.record(verified=found.seal, rows_compared=found.tables is not None)
 
@@ -72,7 +73,7 @@ def cut_over(sides: Sides) -> Waits:
     request = CutOver(sides.link, sides.state.verified)
     agent_client = agent.install_agent(host)
     with _settled_afterwards(sides), armed_routes(sides, major, arriving) as routes, ExitStack() as stack:
-        worker = agent_client.prepare(request, shown="prepare the cutover", timeout=PREPARATION_TIMEOUT)
+        worker = agent_client.prepare(request, shown="prepare the cutover", timeout=request.timeout)
         stack.callback(worker.release)
         with pause_clients(source, leaving, f"cutover to PostgreSQL {major}", PauseOptions()) as clients:
             try:

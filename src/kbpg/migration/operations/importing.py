@@ -12,6 +12,7 @@ from kbpg.agent.protocol import Reply
 from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, Refused
+from kbpg.meter import Meter, format_estimate
 from kbpg.migration.agent import IMPORT, messages
 from kbpg.migration.agent.messages import Obstacle
 from kbpg.migration.agent.rules import IMPORT as FOLLOWING_MODE
@@ -124,8 +125,14 @@ class Importer(MigrationProgress[Import]):
         pool = ThreadPoolExecutor(1)
         job = pool.submit(self._call, messages.CopyDatabase(self._link, jobs, self._skip_checksums))
         pool.shutdown(wait=False)
+        meter = Meter("copying", lambda _: None)  # its estimate is added to the line of kbpg status
         while wait([job], PROGRESS_INTERVAL).not_done:
-            progress(describe_import(self.state, runtime.read(fact, primary)))
+            found = runtime.read(fact, primary)
+            if found:
+                meter.update(self.state.size - found.copied)
+            seconds = meter.seconds_remaining()
+            estimate = f"; about {format_estimate(seconds)} remaining" if seconds else ""
+            progress(describe_import(self.state, found) + estimate)
         try:
             job.result()
         except AgentFailed as error:
@@ -148,7 +155,8 @@ class Importer(MigrationProgress[Import]):
         self.begin(ImportPhase.VERIFY)
         primary = self._runtime.hosts[await_primary(self._runtime)]
         request = messages.VerifyImport(self._link, self._skip_checksums)
-        found = agent.call_with_progress(primary, request, self.say)
+        with agent.resumed_comparison(primary, self.say, skip_checksums=self._skip_checksums):
+            found = agent.call_with_progress(primary, request, self.say)
         agent.report_verification(found, self.say)
         self.tables = found.tables
         self.record(verified=found.seal, rows_compared=self.tables is not None)
@@ -164,6 +172,7 @@ class Importer(MigrationProgress[Import]):
             # An interrupted cutover may have closed the source, and the verification can take hours
             if self.state.reopen:
                 self._call(messages.ReopenSource(self._link, self.state.read_only))
+                self.record(reopen=False)
             self.verify()
         started = time.monotonic()
         if not self.has_reached(ImportPhase.REPLACE_TARGET):

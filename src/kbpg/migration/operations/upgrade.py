@@ -19,6 +19,7 @@ from kbpg.cluster.replicas import find_primary, list_switchover_candidates
 from kbpg.cluster.switchover import is_standby_leader
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused, UsageError
+from kbpg.meter import Meter, StallTimer
 from kbpg.migration.agent import UPGRADE
 from kbpg.migration.agent.messages import (
     Analyze,
@@ -53,7 +54,7 @@ from kbpg.operations.consensus import store_operations
 from kbpg.services.patroni import ConfigFact
 from kbpg.services.sql_facts import RowsFact
 
-REPLAY_TIMEOUT = 600.0
+REPLAY_STALL_TIMEOUT = 600.0
 
 
 def plan_upgrade(runtime: Runtime, standby: Standby | None, major: int, *, in_place: bool) -> Upgrade:
@@ -121,11 +122,20 @@ def _await_replay(runtime: Runtime, replica: str) -> None:
     primary, login = find_primary(runtime), runtime.context.superuser_login()
     written = RowsFact(login, "flushed", "select (pg_current_wal_flush_lsn() - '0/0')::bigint", live=True)
     replayed = RowsFact(login, "replayed", "select (pg_last_wal_replay_lsn() - '0/0')::bigint", live=True)
-    position = runtime.read(written, primary)
-    if not position or not runtime.wait_for(
-        replayed, replica, REPLAY_TIMEOUT, lambda rows: (rows[0][0] or 0) >= position[0][0]
-    ):
-        raise NotConverged(f"timed out waiting for {replica} to catch up", hint="kbpg status")
+    rows = runtime.read(written, primary)
+    if not rows:
+        raise NotConverged(f"could not read the WAL position of {primary}", hint="kbpg diagnose")
+    target_lsn = rows[0][0]
+    stall = StallTimer(REPLAY_STALL_TIMEOUT)
+    meter = Meter(f"{replica} is catching up", runtime.say)
+    for _ in runtime.poll(each=[replica], over=stall.expired):
+        if rows := runtime.read(replayed, replica):
+            replayed_lsn = rows[0][0] or 0
+            if replayed_lsn >= target_lsn:
+                return
+            stall.observe(replayed_lsn)
+            meter.update(target_lsn - replayed_lsn)
+    raise NotConverged(f"{replica} has replayed no WAL for {stall.seconds:.0f} s", hint="kbpg status")
 
 
 def _update_monitoring(sides: Sides) -> None:

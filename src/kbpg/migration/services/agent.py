@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import functools
 import zipfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from kbpg.agent.protocol import Reply
 from kbpg.migration import agent
-from kbpg.migration.agent.messages import MigrationRequest, Verified
+from kbpg.migration.agent.messages import AwaitComparison, ForgetComparison, MigrationRequest, Verified
 from kbpg.services.agent_client import AgentClient
 from kbpg.services.agent_zip import build_agent_zip
 from kbpg.services.layout import OWNER, PATRONI, host_paths
@@ -46,6 +47,17 @@ def call_with_progress(
     host: Writer, request: MigrationRequest[Reply], report: Callable[[str], None]
 ) -> Reply:
     return install_agent(host).call_with_progress(request, report)
+
+
+@contextmanager
+def resumed_comparison(
+    host: Writer, report: Callable[[str], None], *, skip_checksums: bool
+) -> Iterator[None]:
+    """Let the verification in this block continue an interrupted one."""
+    if not skip_checksums:
+        call_with_progress(host, AwaitComparison(), report)
+    yield
+    call_agent(host, ForgetComparison())
 
 
 def report_verification(found: Verified, say: Callable[[str], None]) -> None:
