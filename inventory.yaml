@@ -186,10 +186,10 @@ pgbouncer:
   # Processes on each proxy. Raise it if PgBouncer saturates a core. The pools are divided among the processes, and a
   # change restarts PgBouncer.
   #processes: 1
-  # Client connections each PgBouncer accepts.
-  #max_client_connections: 2000
+  # Client connections each PgBouncer accepts. null: what the proxy's memory allows, at least 2000.
+  #max_client_connections: null
   # Memory limit of PgBouncer's container: at least 64MB plus 64 kB per client or server connection. Changed without
-  # a restart. null: 1GB, or more if the connections require it; 0: no limit.
+  # a restart. null: 1GB per process, or more if the connections require it; 0: no limit.
   #memory_limit: null
   # Server connections per user to the application database, and how many more are opened when clients wait too long.
   #pool_size: 50

@@ -24,7 +24,7 @@ from kbpg.resources.files import DirectoryFact
 from kbpg.resources.userlist import Userlist, UserlistFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import SECRET_DIGEST_KEY, FileFact
-from kbpg.services.machine import SystemFact
+from kbpg.services.machine import HardwareFact, SystemFact
 
 REPEATED = ("label", "security-opt", "log-opt", "tmpfs", "volume", "ulimit", "cap-drop", "cap-add")
 STARTED = itertools.count()
@@ -240,6 +240,7 @@ ANSWERS: dict[type, Answer] = {
     SecretsFact: _backup_secrets,
     BackupStateFact: lambda host, question: Output(44, ""),
     MemoryCgroupFact: lambda host, question: Output(0, "yes\n"),
+    HardwareFact: lambda host, question: Output(0, f"{8 * 1024**3}\n4\n"),
     SystemFact: lambda host, question: Output(0, SYSTEM),
 }
 """Responses to kbpg's queries about files, directories, containers and images, from a fake host's state."""

@@ -880,7 +880,7 @@ def check_haproxy_memory_limit(inventory: Inventory) -> Iterator[Violation]:
 )
 def check_pgbouncer_memory_limit(inventory: Inventory) -> Iterator[Violation]:
     own = inventory.pgbouncer
-    of = f"max_client_connections ({own.max_client_connections}) and pools"
+    of = f"max_client_connections ({own.required_clients}) and pools"
     yield from _check_memory_limit("pgbouncer", own.memory_limit, _pgbouncer_required_memory(inventory), of)
 
 
@@ -891,7 +891,9 @@ def haproxy_memory_limit(inventory: Inventory) -> int:
 
 def pgbouncer_memory_limit(inventory: Inventory) -> int:
     """Return each PgBouncer's memory limit in bytes; 0 means no limit."""
-    return _effective_memory_limit(inventory.pgbouncer.memory_limit, _pgbouncer_required_memory(inventory))
+    own = inventory.pgbouncer
+    computed = max(own.processes * DEFAULT_MEMORY_LIMIT, _pgbouncer_required_memory(inventory))
+    return _effective_memory_limit(own.memory_limit, computed)
 
 
 def _effective_memory_limit(given: int | None, needed: int) -> int:
@@ -908,8 +910,8 @@ def _haproxy_required_memory(inventory: Inventory) -> int:
 def _pgbouncer_required_memory(inventory: Inventory) -> int:
     """Return enough for the clients and pools; a reload does not start a second process."""
     own = inventory.pgbouncer
-    clients = own.processes * clients_per_process(own.max_client_connections, own.processes)
-    servers = max_pgbouncer_connections(inventory) - own.max_client_connections
+    clients = own.processes * clients_per_process(own.required_clients, own.processes)
+    servers = pgbouncer_server_connections(inventory)
     return _round_up_to_mb(own.processes * BASE_MEMORY + (clients + servers) * PGBOUNCER_BYTES_PER_CONNECTION)
 
 
@@ -928,13 +930,18 @@ def _check_memory_limit(section: str, limit: int | None, needed: int, of: str) -
 
 
 def max_pgbouncer_connections(inventory: Inventory) -> int:
-    """Return the maximum number of client and server connections of one PgBouncer.
+    """Return the client and server connections that one PgBouncer must be able to hold."""
+    return inventory.pgbouncer.required_clients + pgbouncer_server_connections(inventory)
+
+
+def pgbouncer_server_connections(inventory: Inventory) -> int:
+    """Return the maximum number of server connections of one PgBouncer.
 
     Includes an allowance for the pools of a few databases that are not in the inventory.
     """
     own = inventory.pgbouncer
     listed = own.read_pool_size + pooled_connections(inventory)
-    return own.max_client_connections + 10 * (own.pool_size + own.reserve_pool_size) + listed
+    return 10 * (own.pool_size + own.reserve_pool_size) + listed
 
 
 # --- Names, versions, timers, PostgreSQL parameters and mounts ---

@@ -641,6 +641,9 @@ class Haproxy(Section):
     )
 
 
+MIN_COMPUTED_CLIENTS = 2000
+
+
 class Pgbouncer(Section):
     """PgBouncer's pools (transaction mode)."""
 
@@ -651,13 +654,15 @@ class Pgbouncer(Section):
         description="processes on each proxy, each of which can use one core; the pools are divided among them, and "
         "a change restarts PgBouncer",
     )
-    max_client_connections: int = Field(
-        2000, ge=1, le=1_000_000, description="client connections each PgBouncer accepts"
+    max_client_connections: Annotated[int, Field(ge=1, le=1_000_000)] | None = Field(
+        None,
+        description="client connections each PgBouncer accepts (null: what the proxy's memory, `memory_limit` and "
+        "open file limit allow, at least 2000)",
     )
     memory_limit: Size | None = Field(
         None,
-        description="bytes of memory each PgBouncer may use (null: 1GB, or more if its clients and pools require it; "
-        "0: no limit)",
+        description="bytes of memory each PgBouncer may use (null: 1GB per process, or more if its clients and "
+        "pools require it; 0: no limit)",
     )
     pool_size: int = Field(
         50, ge=1, le=10_000, description="server connections per user to the application database"
@@ -704,6 +709,11 @@ class Pgbouncer(Section):
         description="startup parameters that are accepted but ignored, whether sent directly or in "
         "`options=-c NAME=VALUE`; any other parameter that transaction pooling cannot preserve is rejected",
     )
+
+    @property
+    def required_clients(self) -> int:
+        """The clients that a proxy of any size must have the memory and open files for."""
+        return self.max_client_connections or MIN_COMPUTED_CLIENTS
 
 
 # --- TLS ---

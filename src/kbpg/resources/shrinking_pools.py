@@ -72,10 +72,10 @@ class ShrunkPools(Resource):
         runtime.host.run(signal_container_command(PGBOUNCER, "HUP"))
 
     def _is_needed(self, facts: Facts) -> bool:
-        present = configured_max_connections(self._context, facts)
-        if present is None or postgres.max_connections(self._context.inventory, present) >= present:
+        if not is_container_running(facts.get(PROXY_CONTAINERS), PGBOUNCER):
             return False
-        return is_container_running(facts.get(PROXY_CONTAINERS), PGBOUNCER)
+        present = configured_max_connections(self._context, facts)
+        return present is not None and postgres.max_connections(self._context.inventory, present) < present
 
     def _edited_files(self, facts: Facts) -> dict[str, str]:
         """Return, by path, the new text of each file that has a limit to lower."""

@@ -31,7 +31,7 @@ from kbpg.resources.container import (
     tmpfs_mount,
 )
 from kbpg.resources.databases import Role
-from kbpg.resources.files import File
+from kbpg.resources.files import ContentValidator, File
 from kbpg.resources.image import Images
 from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.resources.probe import Probe
@@ -39,6 +39,7 @@ from kbpg.resources.roles import AuthQuery
 from kbpg.resources.rolling import OneProxyAtATime
 from kbpg.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
 from kbpg.services import pgbouncer
+from kbpg.services.client_limit import SPARE_FILES, client_limit, client_limit_facts
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.layout import PGBOUNCER, POOLER_USER, host_paths
 from kbpg.services.scripts import PGBOUNCER_LAUNCHER, PGBOUNCER_PROCESSES, SUPERVISOR, StartupScript
@@ -96,13 +97,6 @@ def userlist_stage(context: Context) -> Stage:
 
 def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[Placed]:
     directory = ConfigDirectory(context, host, PGBOUNCER, host_paths(context).pgbouncer_dir, Impact.RELOAD)
-    ini = render(
-        "pgbouncer/pgbouncer.ini.j2",
-        inventory=context.inventory,
-        host=host,
-        tls=context.tls,
-        tracks_search_path=_tracks_search_path(context),
-    )
     fallback = render("pgbouncer/fallback.ini.j2", inventory=context.inventory, host=host)
     check = None if adopting else _validate_config  # it needs kbpg's own container
     files = [
@@ -112,11 +106,13 @@ def _pgbouncer_resources(context: Context, host: Host, adopting: bool) -> list[P
         directory.file("haproxy.port", f"{context.inventory.ports.replicas}\n".encode()),
         *_process_files(directory),
         directory.file("fallback.ini", fallback.encode()),
-        directory.file("pgbouncer.ini", ini.encode(), check=check),
+        _ini_file(directory, check),
         AuthUserEntry(context),
     ]
+    # The digest cannot depend on the host's size. A new client limit is loaded because its file removes the marker.
+    ini = _render_ini(context, host, context.inventory.pgbouncer.required_clients)
     # The verifiers of other roles are tracked separately: see `userlist_stage`
-    config = directory.configuration(ini.encode(), fallback.encode(), render_auth_user_line(context))
+    config = directory.configuration(ini, fallback.encode(), render_auth_user_line(context))
     spec = _container_spec(context, host)
     container = Container(spec, PROXY_CONTAINERS, config)
     limit = MemoryLimit(spec, PROXY_CONTAINERS)
@@ -142,6 +138,32 @@ def _process_files(directory: ConfigDirectory) -> list[File]:
         text = render("pgbouncer/process.ini.j2", inventory=inventory, host=directory.host, process=process)
         files.append(directory.file(f"{process.name}.ini", text.encode()))
     return files
+
+
+def _ini_file(directory: ConfigDirectory, check: ContentValidator | None) -> File:
+    context = directory.context
+    host = directory.host
+    return File(
+        f"{directory.path}/pgbouncer.ini",
+        lambda facts: _render_ini(context, host, client_limit(context.inventory, host.name, facts)),
+        owner=directory.owner,
+        mode=directory.mode,
+        check=check,
+        marker=directory.marker,
+        impact=directory.impact,
+        sources=[(host.name, fact) for fact in client_limit_facts(context.inventory)],
+    )
+
+
+def _render_ini(context: Context, host: Host, clients: int) -> bytes:
+    return render(
+        "pgbouncer/pgbouncer.ini.j2",
+        inventory=context.inventory,
+        host=host,
+        tls=context.tls,
+        tracks_search_path=_tracks_search_path(context),
+        clients=clients,
+    ).encode()
 
 
 def _access_files(directory: ConfigDirectory) -> list[File]:
@@ -227,7 +249,7 @@ def _health_command(address: str, port: int) -> str:
 
 def required_open_files(inventory: Inventory) -> int:
     """Return how many open files PgBouncer needs: one per connection, plus a margin."""
-    return max_pgbouncer_connections(inventory) + 200
+    return max_pgbouncer_connections(inventory) + SPARE_FILES
 
 
 def _reload_pgbouncer(context: Context, runtime: Runtime) -> None:

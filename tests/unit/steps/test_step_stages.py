@@ -15,6 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.fakes.certificates import placeholders
 from tests.fakes.fake_host import FakeHost
+from tests.fakes.health_scenario import DEBIAN
 from tests.fakes.steps import ALL_STEPS
 
 from kbpg.backup.services import pgbackrest
@@ -128,6 +129,8 @@ def on_all_hosts(cluster: Context) -> Facts:
         for host, fact in item.resource.required_facts(item.place, cluster):
             if isinstance(fact, HardwareFact):
                 knowledge.put(host, {fact.key: Hardware(8 * GB, 4)})
+            if isinstance(fact, SystemFact):
+                knowledge.put(host, {fact.key: DEBIAN})
             if isinstance(fact, SysctlFact):
                 knowledge.put(host, {fact.key: dict.fromkeys(fact.names, 1)})
     return Facts(knowledge, CLUSTER)

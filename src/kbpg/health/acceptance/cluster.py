@@ -360,15 +360,25 @@ def check_pgbouncer_pool_sizes(subject: AcceptanceSubject) -> CheckVerdict:
     sizes = {
         "default_pool_size": servers_per_process(wanted.pool_size, wanted.processes),
         "reserve_pool_size": servers_per_process(wanted.reserve_pool_size, wanted.processes),
-        "max_client_conn": clients_per_process(wanted.max_client_connections, wanted.processes),
+        "max_client_conn": clients_per_process(wanted.required_clients, wanted.processes),
         "max_prepared_statements": wanted.max_prepared_statements,
     }
 
+    def is_correct(key: str, value: str | None) -> bool:
+        if key == "max_client_conn" and wanted.max_client_connections is None:  # it depends on the host
+            return int(value or 0) >= sizes[key]
+        return value == str(sizes[key])
+
     def check_config(name: str, config: Any) -> tuple[list[str], str]:
-        wrong = [f"{k} is {config.get(k)}, expected {v}" for k, v in sizes.items() if config.get(k) != str(v)]
+        wrong = [
+            f"{k} is {config.get(k)}, expected {v}"
+            for k, v in sizes.items()
+            if not is_correct(k, config.get(k))
+        ]
         return wrong, ", ".join(f"{key} = {config.get(key)}" for key in sizes)
 
-    summary = f"{wanted.pool_size} server connections per pool, up to {wanted.max_client_connections} clients"
+    bound = "up to" if wanted.max_client_connections else "at least"
+    summary = f"{wanted.pool_size} server connections per pool, {bound} {wanted.required_clients} clients"
     return _check_pgbouncer_config(subject, summary, check_config)
 
 
