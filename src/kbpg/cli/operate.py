@@ -49,6 +49,7 @@ from kbpg.operations.failover import (
     read_failover_state,
     why_not_fail_over,
 )
+from kbpg.operations.hooks import OperationHooks
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
 from kbpg.resources.wal_position import most_advanced_host
@@ -475,13 +476,27 @@ def restart(
     )
 
 
+def _reinitialize_from_backup(runtime: Runtime, host: str) -> str:
+    for hooks in runtime.context.capabilities.hooks(OperationHooks):
+        if hooks.reinitialize_from_backup:
+            return hooks.reinitialize_from_backup(runtime, host)
+    raise Refused("this cluster has no backups")
+
+
 @app.command("reinit")
 @declares(REINIT_NEEDS)
 def reinit(
     ctx: typer.Context,
     hosts: Annotated[list[str], typer.Option("--host", metavar="HOST", help="The replica.")],
+    from_backup: Annotated[
+        bool,
+        typer.Option(
+            "--from-backup",
+            help="Restore the files that differ from the newest backup. Clone the primary only if that fails.",
+        ),
+    ] = False,
 ) -> None:
-    """Reinitialize a replica from a new base backup of the primary.
+    """Reinitialize a replica from the primary, or from a backup.
 
     Refused for the primary, without a healthy primary of the same cluster, or without enough disk space.
     """
@@ -499,9 +514,8 @@ def reinit(
                 f"cannot reinitialize {host}: it is the primary",
                 hint="run kbpg switchover first, then kbpg reinit",
             )
-        require_confirmation(
-            options, console, f"replace the data on {host} with a new copy from the primary?"
-        )
+        source = "a backup" if from_backup else "the primary"
+        require_confirmation(options, console, f"replace the data on {host} with a new copy from {source}?")
         console.show_spinner(f"reinit {host}")
-        said = reinitialize(runtime, host)
+        said = _reinitialize_from_backup(runtime, host) if from_backup else reinitialize(runtime, host)
         console.report({"host": host, "done": said}, [Line(said, Style.GOOD)])

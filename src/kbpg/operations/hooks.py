@@ -41,3 +41,5 @@ class OperationHooks(Hooks):
     """The queries for its secrets on a db host, which return them by their names in the credentials file."""
     kept_by_destroy: Callable[[Context], Iterable[str]] = lambda context: ()
     site_identity: Callable[[Runtime], SiteIdentity | None] = lambda runtime: None
+    reinitialize_from_backup: Callable[[Runtime, str], str] | None = None
+    """Replaces the data of this replica, and returns a summary."""

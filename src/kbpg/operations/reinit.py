@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from kbpg.cluster.clone_size import require_disk_space
+from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change
 from kbpg.cluster.replicas import (
-    MIN_CLONE_RATE,
     ReplicaInspector,
     ReplicaState,
     why_not_replace_data,
@@ -27,11 +27,12 @@ from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
-from kbpg.services.patroni import NodeFact, following_replicas
+from kbpg.services.node_work import Activity, NodeWorkFact
+from kbpg.services.patroni import CLONING_STATE, NodeFact, following_replicas
 from kbpg.services.raft import require_no_unfinished_rebuild
 
 CLONE_BASE_TIMEOUT = 180.0
-"""Seconds for Patroni to start, clone and catch up, in addition to the time that depends on the data size."""
+"""Seconds without progress while Patroni starts, clones and catches up."""
 IDLE_TIMEOUT = 5.0
 """Seconds for Patroni to finish another task, before it is stopped instead."""
 
@@ -44,33 +45,52 @@ def reinitialize(runtime: Runtime, host: str) -> str:
     """
     watch = ReplicaInspector(runtime.context, host)
     seen = require_data_replaceable(runtime, watch, host)
-    if runtime.facts.get_or_none(watch.node, host) is None:
+    node = runtime.facts.get_or_none(watch.node, host)
+    if node is None:
         return reinitialize_keeping_old_data(runtime, host)
+    if node.state == CLONING_STATE and _is_copying(runtime, host):
+        runtime.say(f"{host}: waiting for the copy that is already running")
+        with suppress(NotConverged):
+            await_streaming(runtime, host)
+            return f"{host} was reinitialized and is streaming"
     size = require_disk_space(runtime, seen, keep=False, then="kbpg diagnose repair")
     runtime.say(f"{host}: Patroni is cloning {seen.single_primary}, {size >> 20} MB")
     # Patroni finds tablespaces through the data directory, which an interrupted clone does not leave
     hidden_tablespaces = not seen.identifier and read_tablespace_locations(runtime, seen.single_primary)
-    if not hidden_tablespaces and _request_reinitialization(runtime, watch, host):
+    if not hidden_tablespaces and request_reinitialization(runtime, watch, host):
         node = runtime.facts.get_or_none(watch.node, host)
         # Patroni responds before it starts, so the old data may still be streaming
-        await_streaming(runtime, host, clone=size, former=node.started if node else "")
+        await_streaming(runtime, host, former=node.started if node else "")
     else:
         require_safe_to_stop_patroni(runtime, watch, watch.read_state(runtime))
         with patroni_stopped(runtime, host):
             seen, kept = _make_room_for_clone(runtime, watch, host, keep=False)
         if kept:
             runtime.say(f"{host}: tablespace files of other data are kept in {', '.join(kept)}")
-        await_streaming(runtime, host, clone=size)
+        await_streaming(runtime, host)
     return f"{host} was reinitialized from {seen.single_primary} and is streaming"
 
 
-def _request_reinitialization(runtime: Runtime, watch: ReplicaInspector, host: str) -> bool:
+def _is_copying(runtime: Runtime, host: str) -> bool:
+    """Return whether a clone or a restore keeps running. One that fails again and again has long pauses."""
+    for _ in runtime.poll(IDLE_TIMEOUT, each=[host]):
+        work = runtime.read(NodeWorkFact(), host)
+        if not work or not any(
+            each.activity in (Activity.CLONE, Activity.RESTORE) for each in work.processes
+        ):
+            return False
+    return True
+
+
+def request_reinitialization(
+    runtime: Runtime, watch: ReplicaInspector, host: str, seconds: float = IDLE_TIMEOUT
+) -> bool:
     """Return False if Patroni stays busy with another task, such as crash recovery.
 
     The request is never forced. Cancelling a task races with the HA loop (`AsyncExecutor.cancel`): two clones can
     then run at once, and the slower one deletes the data of the running replica.
     """
-    for _ in runtime.poll(IDLE_TIMEOUT, each=[host]):
+    for _ in runtime.poll(seconds, each=[host]):
         require_data_replaceable(runtime, watch, host)  # again, as close to the request as possible
         try:
             request_patroni_change(
@@ -114,12 +134,12 @@ def reinitialize_keeping_old_data(runtime: Runtime, host: str) -> str:
     """
     watch = ReplicaInspector(runtime.context, host)
     seen = require_data_replaceable(runtime, watch, host)
-    size = require_disk_space(runtime, seen, keep=True, then="kbpg diagnose repair")
+    require_disk_space(runtime, seen, keep=True, then="kbpg diagnose repair")
     require_safe_to_stop_patroni(runtime, watch, seen)
     with patroni_stopped(runtime, host):
         seen, kept = _make_room_for_clone(runtime, watch, host, keep=True)
     runtime.say(f"{host}: the old data is kept in {', '.join(kept)}")
-    await_streaming(runtime, host, clone=size)
+    await_streaming(runtime, host)
     gone = describe_manual_command(runtime, host, shlex.join(["rm", "-rf", *kept]))
     return (
         f"{host} was reinitialized from {seen.single_primary}; "
@@ -216,11 +236,10 @@ def await_streaming(
     runtime: Runtime,
     host: str,
     *,
-    clone: int = 0,
     seconds: float = CLONE_BASE_TIMEOUT,
     former: str | None = None,
 ) -> None:
-    """Wait up to `seconds`, plus the time to copy `clone` bytes, until `host` streams from the primary.
+    """Wait until `host` streams from the primary, or has made no progress for `seconds`.
 
     `former` is the start time of the postmaster whose data is being replaced ("" if unknown); a different postmaster
     must then be running. Patroni stops PostgreSQL, clones, and then starts it (`_do_reinitialize`, patroni/ha.py).
@@ -230,7 +249,7 @@ def await_streaming(
     context = runtime.context
     node = NodeFact(context.inventory.ports.patroni)
     found, leads = None, ""
-    for _ in runtime.poll(seconds + clone / MIN_CLONE_RATE, each=[host]):
+    for _ in poll_while_advancing(runtime, [host], seconds):
         facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node,)))
         found = facts.get_or_none(node, host)
         anew = former is None or (found is not None and found.started not in ("", former))

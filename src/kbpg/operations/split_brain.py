@@ -104,7 +104,7 @@ def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:
         raise
     patroni_pause.resume(runtime)
     for name in (each for each in runtime.context.db_names if each in runtime.hosts and each != plan.primary):
-        await_streaming(runtime, name, clone=plan.size)
+        await_streaming(runtime, name)
     return kept
 
 

@@ -14,6 +14,8 @@ from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context, looking
 from tests.fakes.steps import ALL_STEPS
 
+from kbpg.backup.agent.messages import ReplicaRestore
+from kbpg.backup.operations import reinit as from_backup
 from kbpg.cluster.patroni_change import PatroniRefused
 from kbpg.cluster.replicas import ReplicaInspector
 from kbpg.engine.facts import NotKnown
@@ -33,7 +35,8 @@ from kbpg.services.data_directory import DataState
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import FileState
 from kbpg.services.layout import host_paths
-from kbpg.services.patroni import NodeStatus, StreamingReplica
+from kbpg.services.node_work import Activity, NodeWork, NodeWorkFact, Process
+from kbpg.services.patroni import CLONING_STATE, NodeStatus, StreamingReplica
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.state_file import RAFT_REBUILD_STATE
 
@@ -326,13 +329,10 @@ def test_other_containers_start_during_an_unfinished_raft_rebuild(cluster: Clust
     assert cluster.did() == ["docker start"]
 
 
-def test_replica_that_does_not_start_streaming_is_reported_with_its_log(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(reinit, "MIN_CLONE_RATE", 1 << 60)
+def test_replica_that_does_not_start_streaming_is_reported_with_its_log(cluster: Cluster) -> None:
     cluster.recovers = False
     with pytest.raises(NotConverged, match="db-2 is not streaming yet") as failed:
-        reinit.await_streaming(cluster.runtime(), "db-2", clone=GB, seconds=0)
+        reinit.await_streaming(cluster.runtime(), "db-2", seconds=0)
     assert any("FATAL" in line for line in failed.value.detail)
 
 
@@ -347,3 +347,53 @@ def test_a_replica_is_restarted_alone(cluster: Cluster) -> None:
     cluster.hosts["db-2"].journal.append(["docker", "start", "patroni"])  # it streams before and after
     restart_patroni(cluster.runtime(), "db-2")
     assert cluster.did() == ["docker start", "docker restart"]
+
+
+@pytest.mark.parametrize(("is_copying", "requests"), [(True, 0), (False, 1)])
+def test_a_running_clone_is_not_started_again(cluster, asked, monkeypatch, clock, is_copying, requests):
+    usual = cluster.seen
+    node = ReplicaInspector(CONTEXT, "db-2").node.key
+
+    def cloning(name):
+        clock.now += 1
+        facts = usual(name)
+        if name == "db-2":
+            facts[node] = replace(facts[node], state=CLONING_STATE)
+        return facts | {NodeWorkFact().key: NodeWork((Process(Activity.CLONE, 7, 1),) * is_copying)}
+
+    monkeypatch.setattr(cluster, "seen", cloning)
+    monkeypatch.setattr(reinit, "await_streaming", lambda *arguments, **options: None)
+    reinitialize(cluster.runtime(), "db-2")
+    assert len(asked) == requests
+
+
+@pytest.mark.parametrize(
+    ("statuses", "stalls", "requests", "source"),
+    [
+        pytest.param(["requested", "running", "done"], False, 1, "backup F", id="restored"),
+        pytest.param(["running", "done"], False, 0, "backup F", id="already running"),
+        pytest.param(["requested", "failed"], False, 1, "db-1", id="Patroni clones"),
+        pytest.param(["requested", "done"], True, 2, "db-1", id="replay stalls"),
+    ],
+)
+def test_reinit_from_a_backup(cluster, asked, monkeypatch, statuses, stalls, requests, source):
+    def await_streaming(*arguments, **options):
+        if stalls:
+            raise NotConverged("db-2 is not streaming yet")
+
+    replies = (ReplicaRestore(status, backup="F") for status in statuses)
+    monkeypatch.setattr(from_backup, "require_backups", lambda runtime: None)
+    monkeypatch.setattr(from_backup, "call_agent", lambda *arguments: next(replies))
+    monkeypatch.setattr(from_backup, "await_streaming", await_streaming)
+    monkeypatch.setattr(reinit, "await_streaming", lambda *arguments, **options: None)
+    summary = from_backup.reinitialize_from_backup(cluster.runtime(), "db-2")
+    assert summary == f"db-2 was reinitialized from {source} and is streaming"
+    assert len(asked) == requests
+
+
+def test_a_backup_replaces_no_data_without_a_primary(cluster, monkeypatch):
+    cluster.leader = None
+    monkeypatch.setattr(from_backup, "require_backups", lambda runtime: None)
+    with pytest.raises(Refused, match="no healthy primary"):
+        from_backup.reinitialize_from_backup(cluster.runtime(), "db-2")
+    assert cluster.did() == []

@@ -10,8 +10,9 @@ from contextlib import contextmanager, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 
 from kbpg.agent.protocol import AgentError
-from kbpg.backup.agent import cluster, host
-from kbpg.backup.agent.catalog import SeenBackup
+from kbpg.backup.agent import cluster, host, replica_backup
+from kbpg.backup.agent.backup_watch import WAIT_OPTION, BackupWatch
+from kbpg.backup.agent.catalog import SOURCE_REPLICA, SeenBackup
 from kbpg.backup.agent.repository import Repo, run_pgbackrest, run_with_progress
 from kbpg.backup.agent.schedule import full_backups_to_keep
 from kbpg.backup.agent.spool import local_history, ready_files
@@ -20,6 +21,8 @@ BALLAST, BALLAST_SIZE = "reserved-space", 2 << 20
 """A file that is emptied to expire a full repository: pgBackRest rewrites its index before it frees anything."""
 PREDECESSOR = "upgraded-from-"
 """Followed by a system identifier, the name of a file in the archive that `kbpg upgrade finish` writes."""
+Progress = Callable[[str, float], None]
+"""Receives the phase and its percentage."""
 _RELATION_FILE = re.compile(r"(?:global|base/(\d+)|pg_tblspc/(\d+)/[^/]+/(\d+))/(\d+)(?:_\w+)?(?:\.\d+)?$")
 
 
@@ -38,15 +41,51 @@ def _ensure_stanza(repo: Repo) -> None:
             repo.create_stanza()
 
 
-def take_backup(repo: Repo, kind: str, report: Callable[[float], None] = lambda percent: None) -> SeenBackup:
+def take_backup(repo: Repo, kind: str, progress: Progress = lambda phase, percent: None) -> SeenBackup:
     """Take a `full` or `incr` backup, apply the retention policy, and return the backup."""
     _ensure_stanza(repo)
     with _hold_backup_lock():
-        argv = repo.argv("backup", f"--type={kind}", "--no-expire-auto", level="detail")
-        run_with_progress(argv, report, cluster.libpq_environment())
+        if not _back_up_from_replica(repo, kind, progress):
+            _run_backup(repo, kind, progress)
         backup = repo.backups()[-1]
     expire(repo)
     return backup
+
+
+def _back_up_from_replica(repo: Repo, kind: str, progress: Progress) -> bool:
+    """Return whether it succeeded. If not, the next backup resumes from the files that this one has stored."""
+    servers = host.settings().replica_backups
+    replica = replica_backup.choose_replica(repo, servers) if servers else None
+    if servers is None or replica is None:
+        return False
+    options = [*replica_backup.backup_options(replica, servers), f"--annotation={SOURCE_REPLICA}={replica}"]
+    try:
+        _run_backup(repo, kind, progress, replica, options)
+    except AgentError as error:
+        host.log(f"the backup from {replica} failed: {error}")
+        _require_primary()
+        return False
+    return True
+
+
+def _run_backup(
+    repo: Repo, kind: str, progress: Progress, replica: str | None = None, options: Sequence[str] = ()
+) -> None:
+    watch = BackupWatch(repo, replica)
+
+    def report(percent: float) -> None:
+        watch.check()
+        progress(watch.phase, percent)
+
+    argv = repo.argv("backup", f"--type={kind}", "--no-expire-auto", WAIT_OPTION, *options, level="detail")
+    run_with_progress(argv, report, cluster.libpq_environment(), watch.read_line)
+
+
+def _require_primary() -> cluster.LocalStatus:
+    status = cluster.local_status()
+    if status is None or not status.primary:
+        raise AgentError("this node is no longer the primary")
+    return status
 
 
 def check_archiving(repo: Repo) -> None:
@@ -57,9 +96,7 @@ def check_archiving(repo: Repo) -> None:
 
 def expire(repo: Repo, keep_full: int = 0) -> list[str]:
     """Apply the retention policy, or keep only the newest `keep_full` full backups. Return the expired labels."""
-    status = cluster.local_status()
-    if status is None or not status.primary:
-        raise AgentError("this node is no longer the primary")
+    status = _require_primary()
     with _hold_backup_lock():
         before, oldest = repo.backups(), datetime.now(UTC) - timedelta(seconds=host.settings().keep)
         count = full_backups_to_keep(before, local_history(status.timeline), oldest, keep_full)
@@ -108,7 +145,8 @@ def _expire_predecessors(repo: Repo, major: int, until: datetime) -> list[str]:
 def corrupt_relations(repo: Repo, backup: SeenBackup) -> list[str]:
     """Return the relations in which a backup found invalid page checksums."""
     files: Sequence[str] = (repo.backup_details(backup.label).get("error-list") or ()) if backup.error else ()
-    return [_relation_name(file) for file in files[:20]]
+    place = f" on {backup.replica}" if backup.replica else ""
+    return [_relation_name(file) + place for file in files[:20]]
 
 
 def _relation_name(file: str) -> str:

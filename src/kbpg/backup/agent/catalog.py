@@ -23,6 +23,8 @@ from kbpg.wal import (
 
 TEST_PASSED, TEST_FAILED = "proven", "proof-failed"
 """pgBackRest annotations that hold the result of a backup's restore test."""
+SOURCE_REPLICA = "replica"
+"""The annotation that names the replica from which a backup was read."""
 OTHER_KEY = "are encrypted with another key than BACKUP_KEY"
 DISK_FULL = "No space left on device"
 EPOCH = datetime.fromtimestamp(0, UTC)
@@ -39,7 +41,7 @@ class SeenBackup:
     """One backup. `size` is the data's and `stored` what it adds to the repository, in bytes.
 
     `error`: it contains pages with invalid checksums. `proven` is when it last passed a restore test, which took
-    `proof_seconds`; `damaged` is why it failed one.
+    `proof_seconds`; `damaged` is why it failed one. `replica` is None if it was read from the primary.
     """
 
     label: str
@@ -57,6 +59,7 @@ class SeenBackup:
     damaged: str = ""
     start_lsn: int = 0
     start_segment: str = ""
+    replica: str | None = None
 
     @classmethod
     def parse(cls, info: Mapping[str, Any]) -> SeenBackup:
@@ -81,6 +84,7 @@ class SeenBackup:
             damaged="" if DISK_FULL in failure else failure,
             start_lsn=parse_lsn(info["lsn"].get("start") or info["lsn"]["stop"]),
             start_segment=str(info["archive"].get("start") or ""),
+            replica=annotations.get(SOURCE_REPLICA),
         )
 
     @property

@@ -5,7 +5,17 @@ from __future__ import annotations
 import os
 
 from kbpg.agent.protocol import AgentError, by_command, dispatch
-from kbpg.backup.agent import backups, cluster, datadirs, host, messages, promotion, restoring, uploader
+from kbpg.backup.agent import (
+    backups,
+    cluster,
+    datadirs,
+    host,
+    messages,
+    promotion,
+    replica_restore,
+    restoring,
+    uploader,
+)
 from kbpg.backup.agent.archive_end import compare_with_archive
 from kbpg.backup.agent.jobs import Job
 from kbpg.backup.agent.repository import Repo, for_each_repo
@@ -24,7 +34,7 @@ def _take_backup(request: messages.TakeBackup) -> messages.BackupTaken:
     corrupt = set[str]()
 
     def back_up(repo: Repo) -> None:
-        backup = backups.take_backup(repo, request.type, lambda percent: job.report("copying files", percent))
+        backup = backups.take_backup(repo, request.type, job.report)
         taken.append(repo.backup_details(backup.label))
         corrupt.update(backups.corrupt_relations(repo, backup))
 
@@ -109,6 +119,10 @@ HANDLERS = by_command(
     messages.StartCopy.handled_by(lambda _: restoring.start_restored_instance()),
     messages.RemoveCopy.handled_by(lambda request: restoring.remove_copy(request.name, force=request.force)),
     messages.PrepareBootstrap.handled_by(restoring.prepare_bootstrap),
+    # A replica from a backup
+    messages.RequestReplicaRestore.handled_by(lambda _: replica_restore.request()),
+    messages.RestoreReplica.handled_by(lambda _: replica_restore.restore()),
+    messages.WaitForReplicaRestore.handled_by(lambda _: replica_restore.wait()),
     # Cutover
     messages.PrepareCutover.handled_by(
         lambda request: restoring.prepare_cutover(request.name, request.roles)

@@ -13,6 +13,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from kbpg.agent.codec import from_json
 from kbpg.agent.protocol import AgentError
 from kbpg.durable import fsync
 
@@ -29,6 +30,20 @@ ARCHIVE_HOLD_FILE = "archive.hold"
 """While a data directory has this file it archives nothing: a cutover to it may still be rolled back."""
 MAX_REPOSITORIES = 4
 SMALLEST_RESERVE = 256 << 20
+
+
+@dataclass(frozen=True)
+class ReplicaBackups:
+    """`backup.from_replica`. Every db host listens on `port`, for `clients`: the names in their certificates.
+
+    `addresses` are those of the nodes that may be read, and `repositories` the numbers of those that allow it.
+    """
+
+    port: int
+    own_address: str
+    clients: list[str]
+    addresses: dict[str, str]
+    repositories: list[int]
 
 
 @dataclass(frozen=True)
@@ -52,11 +67,14 @@ class AgentSettings:
     keep: int
     disk_reserve: int
     mounts: tuple[str, ...]
+    replica_backups: ReplicaBackups | None = None
 
 
 def settings() -> AgentSettings:
     """Read the settings; kbpg changes them while the agent runs."""
     found = json.loads((CONFIG / "backup.json").read_text(encoding="utf-8"))
+    servers = found.get("replica_backups")
+    found["replica_backups"] = from_json(ReplicaBackups, servers) if servers else None
     return AgentSettings(**{each.name: found[each.name] for each in fields(AgentSettings)})
 
 

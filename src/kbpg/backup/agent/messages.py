@@ -15,6 +15,7 @@ from kbpg.backup.agent.planner import RecoveryPlan, Target
 
 LONG_TIMEOUT = 7 * 86400.0
 """Seconds for a command whose duration depends on the size of the data."""
+REQUESTED = "requested"
 RUNNING = "running"
 DONE = "done"
 FAILED = "failed"
@@ -381,6 +382,38 @@ class PrepareBootstrap(BackupRequest[None]):
     clone: bool
 
 
+# --- A replica from a backup. These run in Patroni's container ---
+
+
+@dataclass(frozen=True)
+class ReplicaRestore:
+    """`remaining` is the bytes of `backup` that have yet to be compared or restored."""
+
+    status: str
+    pid: int | None = None
+    backup: str | None = None
+    remaining: int | None = None
+    error: str | None = None
+
+    @property
+    def has_ended(self) -> bool:
+        return self.status in (DONE, FAILED)
+
+
+class RequestReplicaRestore(BackupRequest[ReplicaRestore]):
+    command = "request-replica-restore"
+
+
+class RestoreReplica(BackupRequest[None]):
+    """Patroni runs this."""
+
+    command = "restore-replica"
+
+
+class WaitForReplicaRestore(BackupRequest[ReplicaRestore]):
+    command = "wait-replica-restore"
+
+
 # --- Cutover. `name` is that of a copy, and `stamp` the time at which the restore began ---
 
 
@@ -420,6 +453,7 @@ class RevertSwap(BackupRequest[None]):
 class ReinstateOldData(BackupRequest[None]):
     command = "bring-back"
     arguments = ("stamp",)
+    timeout = LONG_TIMEOUT
 
     stamp: str
 

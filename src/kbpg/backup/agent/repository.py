@@ -128,14 +128,22 @@ def _bytes_received(pid: int) -> int | None:
 
 
 def run_with_progress(
-    argv: Sequence[str], report: Callable[[float], None], env: Mapping[str, str] | None = None
+    argv: Sequence[str],
+    report: Callable[[float], None],
+    env: Mapping[str, str] | None = None,
+    on_line: Callable[[str], None] = lambda line: None,
 ) -> None:
     """Run a backup or restore and `report` its percentage ten times a second. If that raises, it is stopped."""
-    Poll(LOCK_TIMEOUT, LOCK_INTERVAL).retry(lambda: _run_once_with_progress(argv, report, env), LockBusy)
+    Poll(LOCK_TIMEOUT, LOCK_INTERVAL).retry(
+        lambda: _run_once_with_progress(argv, report, env, on_line), LockBusy
+    )
 
 
 def _run_once_with_progress(
-    argv: Sequence[str], report: Callable[[float], None], env: Mapping[str, str] | None
+    argv: Sequence[str],
+    report: Callable[[float], None],
+    env: Mapping[str, str] | None,
+    on_line: Callable[[str], None],
 ) -> None:
     last, percent = collections.deque[str](maxlen=50), 0.0
 
@@ -143,6 +151,7 @@ def _run_once_with_progress(
         nonlocal percent
         for line in lines:
             last.append(line)
+            on_line(line)
             if found := PROGRESS.search(line):
                 percent = float(found[1])
 

@@ -13,6 +13,7 @@ from kbpg.agent.protocol import AgentError, describe_error
 from kbpg.backup.agent import cluster, datadirs, host, promotion
 from kbpg.backup.agent.catchup import fetch_removed_wal
 from kbpg.backup.agent.cluster import LocalStatus
+from kbpg.backup.agent.replica_backup import FileServer
 from kbpg.backup.agent.scheduler import BackupScheduler, request_poll, schedule_restore_test
 from kbpg.backup.agent.spool import Spool, file_age
 from kbpg.backup.agent.uploader import Uploader, clean_spool
@@ -36,7 +37,7 @@ class Service:
     def run(self, part: str) -> None:
         """Run `all` tasks, only the `backups`, or the `rest`; `tablespaces` explains why they may be split."""
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-        tasks: list[Task] = [BackupScheduler().tick] if part != "rest" else []
+        tasks: list[Task] = [BackupScheduler().tick, FileServer().tick] if part != "rest" else []
         if part != "backups":
             tasks += [each.tick for each in self._uploaders]
             tasks += [

@@ -14,12 +14,14 @@ from kbpg.backup.health.status import format_time_ago
 from kbpg.backup.operations import backups
 from kbpg.backup.operations.backups import RepositoryContents
 from kbpg.backup.services.agent import OnProgress
+from kbpg.backup.services.job_progress import JobProgress
 from kbpg.cli.console import Console, Line, Style, require_confirmation
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.cli.output import format_count, format_table
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.credentials.model import NODE_SECRETS
+from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
 from kbpg.errors import Exit
 from kbpg.meter import format_bytes
@@ -127,39 +129,27 @@ def take_backup(options: Options, *, full: bool) -> int:
         began = time.monotonic()
         with open_session_with_spinner(options, console, "backup", BACKUP_NEEDS) as session:
             runtime = runtime_for_session(session, console)
-            made, corrupt = backups.back_up(runtime, progress_callback(console, "backup"), full=full)
+            made, corrupt = backups.back_up(runtime, progress_callback(console, runtime, "backup"), full=full)
         seconds = time.monotonic() - began
         if options.json:
             console.print_json({**backup_to_json(made), "seconds": round(seconds, 1), "corrupt": corrupt})
         else:
             sizes = f"{format_bytes(made.size)} of data, {format_bytes(made.stored)} stored"
             text = f"{made.label}: {sizes}, {seconds:.0f} s"
+            if made.replica:
+                text += f", read from {made.replica}"
             console.print_result([Line(text, Style.WARNING if corrupt else Style.GOOD)])
         if corrupt:
             lines = [Line(f"invalid page checksums in {name}", Style.BAD) for name in corrupt]
-            hint = "the primary's data is corrupt, and so is this backup; kbpg diagnose explains the repair"
+            source = made.replica or "the primary"
+            hint = f"{source}'s data is corrupt, and so is this backup; kbpg diagnose explains the repair"
             console.log([*lines, Line(hint, Style.HINT)])
     return int(Exit.FAILED if corrupt else Exit.OK)
 
 
-def progress_callback(console: Console, doing: str) -> OnProgress:
+def progress_callback(console: Console, runtime: Runtime, doing: str) -> OnProgress:
     """Return a callback that shows a job's progress and remaining time."""
-    first: dict[str, tuple[float, float]] = {}
-
-    def show_progress(phase: str, percent: float) -> None:
-        since, start = first.setdefault(phase, (time.monotonic(), percent))
-        text = f"{doing}: {phase}, {percent:.0f} %"
-        if percent > start:
-            text += (
-                f", {_format_duration((time.monotonic() - since) * (100 - percent) / (percent - start))} left"
-            )
-        console.show_spinner(text)
-
-    return show_progress
-
-
-def _format_duration(seconds: float) -> str:
-    return f"{seconds / 60:.0f} min" if seconds >= 90 else f"{seconds:.0f} s"
+    return JobProgress(runtime.say, lambda text: console.show_spinner(f"{doing}: {text}")).update
 
 
 def show_backup_list(options: Options) -> int:
@@ -183,6 +173,7 @@ def backup_to_json(each: SeenBackup) -> dict[str, Any]:
         "bytes": each.size,
         "stored": each.stored,
         "timeline": each.timeline,
+        "replica": each.replica,
         "usable": each.usable,
         "proven": each.proven.isoformat() if each.proven else None,
         "proof_seconds": each.proof_seconds or None,

@@ -314,7 +314,7 @@ def _restore_to_target(
 
     with _mention_kept_copy_on_error(console, ConnectionLost):
         copy = restore_copy.restore_or_reuse_copy(
-            runtime, request, confirm_placement, progress_callback(console, "restore")
+            runtime, request, confirm_placement, progress_callback(console, runtime, "restore")
         )
     console.stop_spinner()
     ready = f"a copy as of {copy.target} is ready on {copy.change.to}"

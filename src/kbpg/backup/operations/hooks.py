@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kbpg.backup.operations.reinit import reinitialize_from_backup
 from kbpg.backup.services.pgbackrest import SecretsFact
 from kbpg.engine.context import Context
 from kbpg.operations.hooks import Component, OperationHooks
@@ -33,5 +34,8 @@ def _kept_by_destroy(context: Context) -> Iterator[str]:
 
 
 HOOKS = OperationHooks(
-    _components, lambda inventory: [SecretsFact(inventory.cluster.base_dir)], _kept_by_destroy
+    _components,
+    lambda inventory: [SecretsFact(inventory.cluster.base_dir)],
+    _kept_by_destroy,
+    reinitialize_from_backup=reinitialize_from_backup,
 )

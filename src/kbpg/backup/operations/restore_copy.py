@@ -14,6 +14,7 @@ from typing import Any
 
 from kbpg.backup.agent.messages import (
     DONE,
+    LONG_TIMEOUT,
     RUNNING,
     ExistingCopy,
     FindCopy,
@@ -58,18 +59,20 @@ from kbpg.cluster.replicas import disk_space_for_clone, find_primary
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged, Refused
+from kbpg.meter import Meter, StallTimer
 from kbpg.operations.reinit import start_container
 from kbpg.services.agent_client import AgentFailed
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PGBACKREST
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
-from kbpg.wal import parse_lsn, timeline_of
+from kbpg.wal import is_segment, parse_lsn, segment_number, timeline_of
 
 ELECTION_TIMEOUT = 60.0
 """Seconds for another node to be promoted after the primary's host was lost."""
 COPY_START_TIMEOUT = 600
 DELAYED_WAL_TIMEOUT = 30.0
+WAL_STALL_TIMEOUT = 120.0
 
 
 @dataclass(frozen=True)
@@ -235,12 +238,14 @@ def _plan_and_reserve_host(
 def _await_wal_for_delayed_replica(runtime: Runtime, replica: str, primary: str, now: LatestCommit) -> bool:
     """Return whether it has received the commit `now`. If not, give that commit time to reach the archive."""
     node = NodeFact(runtime.context.inventory.ports.patroni)
-    for _ in runtime.poll(DELAYED_WAL_TIMEOUT, each=[replica]):
+    stall = StallTimer(DELAYED_WAL_TIMEOUT)
+    for _ in runtime.poll(each=[replica], over=stall.expired):
         status = runtime.read(node, replica)
         if not (status and status.receiving):
             break
         if status.received_lsn >= now.switched:
             return True
+        stall.observe(status.received_lsn)
     with suppress(NotConverged):  # the target may not need that WAL
         await_archived(runtime, primary, now.segment, DELAYED_WAL_TIMEOUT)
     return False
@@ -296,24 +301,37 @@ def commit_and_switch_wal(runtime: Runtime, primary: str) -> LatestCommit:
     )
 
 
-def _await_wal_received(runtime: Runtime, replica: str, lsn: int, seconds: float = 120.0) -> None:
+def _await_wal_received(runtime: Runtime, replica: str, lsn: int) -> None:
     query = "select coalesce(pg_last_wal_receive_lsn(), '0/0')::text"
-    attempts = runtime.poll(seconds, each=[replica])
-    if not attempts.until(lambda: parse_lsn(_fetch_first_row(runtime, replica, query)[0]) >= lsn):
-        raise NotConverged(
-            f"timed out after {seconds:.0f} s waiting for {replica} to catch up", hint="kbpg status"
-        )
+    stall = StallTimer(WAL_STALL_TIMEOUT)
+    meter = Meter(f"{replica} is receiving WAL", runtime.say)
+    for _ in runtime.poll(each=[replica], over=stall.expired):
+        received = parse_lsn(_fetch_first_row(runtime, replica, query)[0])
+        if received >= lsn:
+            return
+        stall.observe(received)
+        meter.update(lsn - received)
+    raise NotConverged(
+        f"{replica} is not catching up: it has received no WAL for {stall.seconds:.0f} s", hint="kbpg status"
+    )
 
 
-def await_archived(runtime: Runtime, primary: str, segment: str, seconds: float = 120.0) -> None:
-    """Wait until the primary has archived a segment. Raises `NotConverged`."""
-    query = "select last_archived_wal from pg_stat_archiver"
-    attempts = runtime.poll(seconds, each=[primary])
-    if not attempts.until(lambda: (_fetch_first_row(runtime, primary, query)[0] or "")[:24] >= segment):
-        raise NotConverged(
-            f"timed out after {seconds:.0f} s waiting for {primary} to archive its WAL",
-            hint="kbpg backup check",
-        )
+def await_archived(runtime: Runtime, primary: str, segment: str, seconds: float = WAL_STALL_TIMEOUT) -> None:
+    """Wait until the primary has archived a segment. Raises `NotConverged` after `seconds` without progress."""
+    query = (
+        "select left(last_archived_wal, 24), bytes_per_wal_segment from pg_stat_archiver, pg_control_init()"
+    )
+    stall = StallTimer(seconds)
+    meter = Meter(f"{primary} is archiving WAL", runtime.say)
+    for _ in runtime.poll(each=[primary], over=stall.expired):
+        archived, size = _fetch_first_row(runtime, primary, query)
+        stall.observe(archived)
+        if archived is None or not is_segment(archived):
+            continue
+        if archived >= segment:
+            return
+        meter.update((segment_number(segment, size) - segment_number(archived, size)) * size)
+    raise NotConverged(f"{primary} has archived no WAL for {seconds:.0f} s", hint="kbpg backup check")
 
 
 def query_copy(runtime: Runtime, copy: RestoredCopy, statement: str, database: str) -> str:
@@ -322,7 +340,10 @@ def query_copy(runtime: Runtime, copy: RestoredCopy, statement: str, database: s
     agent.call_agent(host, StartCopy())
     psql = ["psql", "-X", "-v", "ON_ERROR_STOP=1", "-h", "/run/postgresql", "-U", superuser, "-d", database]
     output = host.run(
-        ["docker", "exec", "-i", PGBACKREST, *psql], stdin=statement.encode(), timeout=3600, check=False
+        ["docker", "exec", "-i", PGBACKREST, *psql],
+        stdin=statement.encode(),
+        timeout=LONG_TIMEOUT,
+        check=False,
     )
     if not output.ok:
         raise HostError(host.name, f"the query failed on the copy: {output.stderr.strip()}")

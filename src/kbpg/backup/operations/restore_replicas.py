@@ -7,11 +7,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from kbpg.backup.operations.restore_placement import hosts_with_placeholder
-from kbpg.cluster.clone_size import read_data_size
 from kbpg.cluster.replicas import find_primary
 from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, NotConverged, Refused
-from kbpg.operations.reinit import CLONE_BASE_TIMEOUT, await_streaming, reinitialize
+from kbpg.operations.reinit import await_streaming, reinitialize
 from kbpg.operations.restart import restart_nodes
 from kbpg.resources.patroni import PrimarySettings, compare_standby_limits
 from kbpg.services.layout import PATRONI
@@ -24,18 +23,27 @@ REWIND_TIMEOUT = 60.0
 def await_replicas(runtime: Runtime) -> None:
     """Wait until every replica without a placeholder or a delay is streaming. Raises `KbpgError`."""
     leading = find_primary(runtime)
-    size, idle = read_data_size(runtime, leading), hosts_with_placeholder(runtime)
+    idle = hosts_with_placeholder(runtime)
     since = time.monotonic()
     for name in (
         name for name in runtime.context.topology.current if name != leading and name in runtime.hosts
     ):
         if name in idle:
             continue
-        if _replica_needs_new_clone(runtime, name, since):
+        if _replica_needs_new_clone(runtime, name, since) or not _await_long_rewind(runtime, name):
             runtime.say(f"{name}: could not be rewound, and needs a new clone")
             reinitialize(runtime, name)
-        else:
-            await_streaming(runtime, name, clone=size, seconds=CLONE_BASE_TIMEOUT)
+
+
+def _await_long_rewind(runtime: Runtime, name: str) -> bool:
+    """Wait for as long as the replica advances. Return False if it then cannot start. Raises `NotConverged`."""
+    try:
+        await_streaming(runtime, name)
+    except NotConverged:
+        if _keeps_failing_to_start(runtime, name):
+            return False
+        raise
+    return True
 
 
 def clone_delayed_replicas(runtime: Runtime) -> None:

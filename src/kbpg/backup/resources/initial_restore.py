@@ -22,6 +22,7 @@ from kbpg.backup.agent.messages import (
 )
 from kbpg.backup.agent.planner import Target
 from kbpg.backup.services import agent
+from kbpg.backup.services.job_progress import JobProgress
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import ABSENT, Change, Requirement, Runtime, Want
@@ -123,14 +124,7 @@ class RestoredData(ClusterRecord):
         reuse = self._can_resume_job(agent.call_agent(runtime.host, FindCopy()), request)
         runtime.say("continuing the earlier restore" if reuse else f"restoring backup {request.plan.backup}")
         self._write_record(runtime, "", restores=identifier)
-        reported = set[tuple[str, float]]()
-
-        def report_progress(phase: str, percent: float) -> None:
-            if (phase, percent // 10) not in reported:
-                reported.add((phase, percent // 10))
-                runtime.say(f"{phase}: {percent:.0f} %")
-
-        recovered = agent.run_job(runtime.host, request, report_progress, attach=reuse)
+        recovered = agent.run_job(runtime.host, request, JobProgress(runtime.say).update, attach=reuse)
         for line in agent.describe_recovery(recovered):
             runtime.say(line)
         if not clone:

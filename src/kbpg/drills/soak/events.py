@@ -66,6 +66,9 @@ def _switchover(soak: Soak, random: Random) -> str:
 def _reinit_replica(soak: Soak, random: Random) -> str:
     primary = soak.ground.current_primary()
     replica = random.choice([name for name in soak.ground.context.db_names if name != primary])
+    if soak.ground.context.inventory.backup and random.random() < 0.5:
+        soak.kbpg("reinit", "--host", replica, "--from-backup")
+        return f"{replica}, with --from-backup"
     soak.kbpg("reinit", "--host", replica)
     return replica
 

@@ -85,7 +85,7 @@ def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
     leader, _ = own.await_leader("stream", lambda report: report.streaming, TIMEOUT + size / MIN_CLONE_RATE)
     own.record(cloning=None)
     for name in (each for each in runtime.context.db_names if each != leader):
-        await_streaming(runtime, name, clone=size)
+        await_streaming(runtime, name)
     return leader
 
 

@@ -55,6 +55,12 @@ postgresql:
   bin_dir: "/usr/lib/postgresql/16/bin"
   pgpass: /run/postgresql/pgpass
   use_unix_socket: true
+  # The first method fails at once, unless `kbpg reinit --from-backup` has left a request.
+  create_replica_methods: [backup_if_requested, basebackup]
+  backup_if_requested:
+    command: sh -c '[ -e /tmp/replica-restore.json ] && exec python3 /etc/pgbackrest/backup.py restore-replica'
+    keep_data: true
+    no_params: true
   # A new replica does not wait for a spread checkpoint.
   basebackup:
     - checkpoint: fast
