@@ -16,11 +16,11 @@ from patroni.ha import Ha, _MemberStatus
 from patroni.postgresql import Postgresql
 from patroni.postgresql.config import ConfigHandler
 from patroni.postgresql.connection import get_connection_cursor
-from patroni.postgresql.rewind import Rewind
 
 from kbpg.node import rest, strict
 from kbpg.node.adapter.node import Document, Node
 from kbpg.node.adapter.patching import HookSet
+from kbpg.node.adapter.rewind import space_shortage
 from kbpg.node.adapter.rivals import find_rivals
 from kbpg.node.adapter.settings import Settings
 from kbpg.node.extension import Extension
@@ -110,27 +110,6 @@ def enforce_primary_role(
     return process.extension.promote(lambda: original(message, promote_message))
 
 
-@HOOKS.replaces(Rewind, Rewind.pg_rewind)
-def pg_rewind(_: Rewind, original: Callable[[Document], bool], conn_kwargs: Document) -> bool:
-    succeeded = original(conn_kwargs)
-    if succeeded:
-        _write_wal_record(conn_kwargs)
-    return succeeded
-
-
-def _write_wal_record(source: Document) -> None:
-    """Make the source of a rewind commit an empty transaction.
-
-    The rewound node is consistent at the source's insert position. On an idle source, that may lie beyond the last
-    record that is flushed, or beyond the header of a page that has no record yet.
-    """
-    try:
-        with get_connection_cursor(**source) as cursor:
-            cursor.execute("select pg_catalog.pg_current_xact_id() where not pg_catalog.pg_is_in_recovery()")
-    except Exception as error:  # noqa: BLE001 (the rewind has succeeded, and any later write will do)
-        logger.warning("could not write a WAL record on the source of the rewind: %s", error)
-
-
 # --- A second site ---
 
 
@@ -158,8 +137,10 @@ def get_remote_member(
 
 
 @HOOKS.replaces(Ha, Ha._handle_rewind_or_reinitialize)
-def handle_rewind(_: Ha, original: Callable[[], str | None]) -> str | None:
-    return original() if process.extension.site.may_rewind else None
+def handle_rewind(ha: Ha, original: Callable[[], str | None]) -> str | None:
+    if not process.extension.site.may_rewind:
+        return None
+    return space_shortage.enforce(ha) or original()
 
 
 @HOOKS.replaces(Ha, Ha.bootstrap)

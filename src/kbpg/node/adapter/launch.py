@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from patroni.__main__ import main
 
-from kbpg.node.adapter import hooks, leases, raft
+from kbpg.node.adapter import hooks, leases, raft, rewind
 from kbpg.node.clock import SteadyTime
 
-ALL_HOOKS = (*hooks.HOOKS, *raft.HOOKS, *leases.HOOKS)
+ALL_HOOKS = (*hooks.HOOKS, *raft.HOOKS, *leases.HOOKS, *rewind.HOOKS)
 TIMED_MODULES = (
     "patroni.__main__",
     "patroni.api",
@@ -41,6 +41,7 @@ def run(command: list[str], *, replica_only: bool) -> None:
     _use_steady_clock()
     raft.install()
     leases.HOOKS.install()
+    rewind.HOOKS.install()
     hooks.install(replica_only=replica_only)
     sys.argv = command
     main()

@@ -52,7 +52,7 @@ postgresql:
   # A new replica does not wait for a spread checkpoint.
   basebackup:
     - checkpoint: fast
-  # Patroni never deletes data. `kbpg diagnose` reports a replica that cannot be rewound.
+  # Patroni never deletes intact data. `kbpg diagnose` reports a replica that cannot be rewound.
   remove_data_directory_on_rewind_failure: false
   remove_data_directory_on_diverged_timelines: false
   parameters:
