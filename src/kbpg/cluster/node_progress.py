@@ -32,6 +32,7 @@ DESCRIPTIONS = {
     Activity.CHECKPOINT: "writing a checkpoint",
 }
 CATCHING_UP = "catching up"
+REPLAYING = "replaying its remaining WAL"
 _CHECKPOINT_WAITERS = (
     "select pid from pg_stat_activity where wait_event in ('CheckpointStart', 'CheckpointDone')"
 )
@@ -68,6 +69,7 @@ class _Node:
         self._report = report
         self._meters: dict[str, Meter] = {}
         self._lowest_lag: int | None = None
+        self._replayed = 0
 
     def advance(self, description: str, remaining: int | None) -> None:
         self.steps += 1
@@ -77,6 +79,13 @@ class _Node:
             self._report(title)
         if remaining is not None:
             self._meters[title].update(remaining)
+
+    def observe_final_replay(self, status: NodeStatus) -> None:
+        """Without a primary, no WAL is added. After a restart, a node does not know how much it has."""
+        if self._replayed and status.current_lsn > self._replayed:
+            backlog = status.received_lsn - status.current_lsn
+            self.advance(REPLAYING, backlog if backlog > 0 else None)
+        self._replayed = max(self._replayed, status.current_lsn)
 
     def observe_lag(self, lag: int) -> None:
         """Replay alone is no progress: on a busy cluster it never ends."""
@@ -143,7 +152,11 @@ class NodeProgress:
                 node.advance(DESCRIPTIONS[activity], self._bytes_remaining(processes[0], work))
 
     def _observe_replay(self, node: _Node, status: NodeStatus) -> None:
-        if status.current_lsn and not status.progress.apply_delay:
+        if not status.current_lsn or status.progress.apply_delay:
+            return
+        if self._primary is None and not status.receiving:
+            node.observe_final_replay(status)
+        else:
             node.observe_lag(max(self._primary_lsn, status.received_lsn) - status.current_lsn)
 
     def _is_checkpoint_awaited(self, host: str) -> bool:

@@ -9,6 +9,7 @@ from concurrent import futures
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
+from kbpg.cluster.candidate_preparation import prepare_candidates
 from kbpg.cluster.hooks import SwitchoverHooks
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change, require_quorum, wake_patroni
 from kbpg.cluster.pooler_pause import (
@@ -269,6 +270,8 @@ def switchover(
         raise
     if is_standby_leader(runtime, leaving):
         return _switch_standby_leader(runtime, leaving, candidate.name)
+    prepare_candidates(runtime, leaving, to)
+    candidate = choose_switchover_candidate(runtime, leaving, to)  # minutes may have passed
     await_replicas_eligible(runtime, leaving)
     named = candidate.name if to or not can_leave_choice_to_patroni(runtime, leaving) else ""
     for hooks in runtime.context.capabilities.hooks(SwitchoverHooks):

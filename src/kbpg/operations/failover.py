@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.consensus_members import read_consensus
+from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import response_message, send_patroni_request
 from kbpg.cluster.replicas import recovery_state_fact
 from kbpg.engine.facts import Facts, NotKnown
@@ -184,7 +185,7 @@ def data_loss_error(seen: FailoverState) -> Refused:
 
 
 PROMOTION_TIMEOUT = 120.0
-"""Seconds for the candidate to be promoted and accept writes; it replays its WAL first."""
+"""Seconds without progress until a promotion has failed. The candidate replays its WAL first."""
 RESPONSE_TIMEOUT = 60.0
 """Seconds for Patroni's response to `/failover`; it waits several HA cycles for the outcome."""
 REJECTION_STATUSES = (400, 401, 403, 412)
@@ -259,7 +260,7 @@ def _request_failover(runtime: Runtime, host: str, member: str) -> None:
 def await_promotion(runtime: Runtime, host: str) -> int:
     context = runtime.context
     node, self_ = NodeFact(context.inventory.ports.patroni), recovery_state_fact(context)
-    for _ in runtime.poll(PROMOTION_TIMEOUT, each=[host]):
+    for _ in poll_while_advancing(runtime, [host], PROMOTION_TIMEOUT):
         facts = runtime.refresh_facts(dict.fromkeys(context.db_names, (node, self_)))
         leaders = [n for n in context.db_names if (found := facts.get_or_none(node, n)) and found.is_primary]
         rows, mine = facts.get_or_none(self_, host), facts.get_or_none(node, host)
@@ -270,7 +271,7 @@ def await_promotion(runtime: Runtime, host: str) -> int:
                 f"{' and '.join(leaders)} became the primary instead of {host}", hint="kbpg status"
             )
     raise NotConverged(
-        f"timed out after {PROMOTION_TIMEOUT:g} s waiting for {host} to become the primary",
+        f"timed out after {PROMOTION_TIMEOUT:g} s without progress, waiting for {host} to become the primary",
         detail=read_log_tail(runtime, PATRONI, host),
         hint="kbpg diagnose",
     )

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from kbpg.cluster.node_progress import NodeProgress
 from kbpg.cluster.switchover import write_directly
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged, Refused
@@ -129,7 +130,7 @@ def await_successor(runtime: Runtime, plan: FencePlan) -> str:
         best = most_advanced_host(positions) or plan.replicas[0]
         fail_over(runtime, read_failover_state(runtime, best), accept_loss=bool(plan.loss))
     problem = "no replica was promoted"
-    for _ in runtime.poll(seconds):
+    for _ in runtime.poll(over=NodeProgress(runtime, plan.replicas, seconds).has_stalled):
         for name in (name for name, node in _read_nodes(runtime)[0].items() if node.is_primary):
             try:
                 write_directly(runtime.context, runtime.hosts[name])
@@ -138,5 +139,5 @@ def await_successor(runtime: Runtime, plan: FencePlan) -> str:
             else:
                 return name
     raise NotConverged(
-        f"timed out {seconds:g} s after fencing {plan.primary}: {problem}", hint="kbpg diagnose"
+        f"no progress for {seconds:g} s after fencing {plan.primary}: {problem}", hint="kbpg diagnose"
     )

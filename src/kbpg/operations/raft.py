@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 import yaml
 
 from kbpg.cluster.consensus_members import read_consensus
+from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.replicas import ReplicaInspector, why_not_stop_patroni
 from kbpg.engine.context import Context
@@ -270,7 +271,7 @@ def _check_system_identifiers(seen: BeforeRebuild) -> str | None:
 
 
 PROMOTION_TIMEOUT = 120.0
-"""Seconds for the first node to become the primary; PostgreSQL replays its WAL first. Measured: 8 s."""
+"""Seconds without progress until the first node has failed to become the primary. It replays its WAL first."""
 AUTO_JOIN_SECONDS = 5.0
 """Seconds for a partner to join by itself before it is added explicitly."""
 ELECTION_TIMEOUT = 6.0
@@ -603,10 +604,10 @@ class Rebuild:
     def _await_condition(
         self, name: str, what: str, seconds: float, needed: Sequence[str], check: Callable[[], bool]
     ) -> None:
-        if self.runtime.poll(seconds, each=needed).until(check):
+        if poll_while_advancing(self.runtime, needed, seconds).until(check):
             return
         raise NotConverged(
-            f"timed out after {seconds:g} s waiting for {name} to {what}",
+            f"timed out after {seconds:g} s without progress, waiting for {name} to {what}",
             detail=read_log_tail(self.runtime, PATRONI, name),
             hint="run the same command again to resume",
         )

@@ -41,6 +41,7 @@ class SwitchoverSimulation(Simulation):
         self.simulate(
             switchover,
             "require_quorum",
+            "prepare_candidates",
             "await_replicas_eligible",
             "checkpoint",
             "wake_patroni_while_paused",

@@ -65,6 +65,7 @@ class Scenario:
         replaced: dict[str, object] = {
             "choose_switchover_candidate": lambda *_: Candidate("db-2", "streaming", "quorum", 0),
             "can_leave_choice_to_patroni": lambda *_: self.fit,
+            "prepare_candidates": lambda *_: None,
             "await_replicas_eligible": lambda *_: self.asked.append("fitness"),
             "checkpoint": lambda *_: self.asked.append("checkpoint"),
             "await_rewinds": lambda *_: self.asked.append("rewinds"),

@@ -94,7 +94,8 @@ def test_promotion_timeout_includes_the_log(monkeypatch: pytest.MonkeyPatch) -> 
     with served(scenario) as hosts:
         hosts["db-2"].programs["docker"] = lambda host, argv, stdin: failover_log()
         with pytest.raises(
-            NotConverged, match=r"timed out after 0\.3 s waiting for db-2 to become the primary"
+            NotConverged,
+            match=r"timed out after 0\.3 s without progress, waiting for db-2 to become the primary",
         ) as caught:
             failover.fail_over(runtime(hosts), SEEN, accept_loss=False)
     assert "  FATAL: no WAL" in caught.value.detail

@@ -22,6 +22,7 @@ def sites(tmp_path, monkeypatch):
         "combine_sites",
         "_require_ready",
         "checkpoint",
+        "warm_caches",
         "mark_slots_lost",
         "pause_clients",
         "pause_time_limit",

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from kbpg.cluster.node_progress import NodeProgress
 from kbpg.cluster.patroni_change import patch_dynamic_config
 from kbpg.cluster.switchover import write_directly
 from kbpg.engine.model import Runtime
@@ -52,9 +53,13 @@ class SiteCluster:
         return self.read()[1]
 
     def await_leader(
-        self, what: str, condition: Callable[[SiteReport], object], seconds: float = TIMEOUT
+        self,
+        what: str,
+        condition: Callable[[SiteReport], object],
+        seconds: float = TIMEOUT,
+        over: Callable[[], bool] | None = None,
     ) -> tuple[str, SiteReport]:
-        for _ in self.runtime.poll(seconds, some=self.runtime.context.db_names):
+        for _ in self.runtime.poll(seconds, some=self.runtime.context.db_names, over=over):
             for host, report in self.reports().items():
                 if report.leader and condition(report):
                     return host, report
@@ -64,9 +69,12 @@ class SiteCluster:
         )
 
     def await_writable(self) -> str:
-        """Return the primary, once it has committed a write."""
-        host, _ = self.await_leader("accept writes", lambda report: report.writable and not report.standby)
+        """Return the primary, once it has committed a write. It may take any time to replay its WAL first."""
         runtime = self.runtime
+        progress = NodeProgress(runtime, runtime.context.topology.promotable, TIMEOUT)
+        host, _ = self.await_leader(
+            "accept writes", lambda report: report.writable and not report.standby, over=progress.has_stalled
+        )
         runtime.poll(TIMEOUT, each=[host]).retry(
             lambda: write_directly(runtime.context, runtime.hosts[host]), HostError
         )

@@ -9,7 +9,9 @@ from datetime import UTC, datetime
 from kbpg.backup.agent.messages import CompareWithArchive
 from kbpg.backup.services.agent import call_agent
 from kbpg.errors import HostError, Refused
+from kbpg.meter import Meter
 from kbpg.services.layout import PATRONI
+from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.sites.operations.cluster import SiteCluster
 from kbpg.wal import format_lsn
@@ -71,10 +73,12 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
     if has_archive:
         own.runtime.say("reading the remaining WAL from the archive")
     last, changed = Replayed(), time.monotonic()
+    meter = Meter(f"{leader} is replaying its remaining WAL", own.runtime.say)
     for _ in own.runtime.poll(REPLAY_TIMEOUT, each=[leader]):
         found = read_replayed(own, leader)
         if found.lsn and found.lsn != last.lsn:
             last, changed = found, time.monotonic()
+            _report_backlog(own, leader, meter)
         elif time.monotonic() - changed > QUIET_SECONDS:
             if has_archive and last.lsn:
                 last = _compare_with_archive(own, leader, last)
@@ -84,6 +88,13 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
     if not last.lsn:
         raise Refused(f"could not read the replay position of {leader}", hint=own.command("diagnose"))
     return last
+
+
+def _report_backlog(own: SiteCluster, leader: str, meter: Meter) -> None:
+    """WAL that is still in the archive is not counted."""
+    status = own.runtime.read(NodeFact(own.runtime.context.inventory.ports.patroni), leader)
+    if status and status.received_lsn > status.current_lsn:
+        meter.update(status.received_lsn - status.current_lsn)
 
 
 def _compare_with_archive(own: SiteCluster, leader: str, replayed: Replayed) -> Replayed:

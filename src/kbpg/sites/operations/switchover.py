@@ -10,6 +10,7 @@ from kbpg.cdc.cluster.site_change import mark_slots_lost
 from kbpg.cluster.assessment.problem import Blocks
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.cluster.assessment.verdict import assess
+from kbpg.cluster.cache_warming import warm_caches
 from kbpg.cluster.combined_sites import combine_sites
 from kbpg.cluster.patroni_change import request_patroni_change, require_quorum
 from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
@@ -80,6 +81,8 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
 def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, done: SiteSwitchover) -> None:
     both = combine_sites(old.runtime, new.runtime)
     primary = _require_ready(old, new, both)
+    standby_leader, _ = new.read()
+    warm_caches(old.runtime, primary, [new.runtime.hosts[standby_leader]])
     epoch = next_epoch(old.read_state(), new.read_state())
     progress = Progress(both.say)
     progress.begin(SiteSwitchoverPhase.ANNOUNCE, old=old.name, new=new.name)
