@@ -28,7 +28,9 @@ def prepare_candidates(runtime: Runtime, primary: str, to: str) -> None:
 
 def _possible_winners(runtime: Runtime, primary: str) -> list[str]:
     return [
-        each.name for each in list_switchover_candidates(runtime, primary) if each.passing or not each.why_not
+        each.name
+        for each in list_switchover_candidates(runtime, primary)
+        if each.state == "streaming" and (each.passing or not each.why_not)
     ]
 
 
