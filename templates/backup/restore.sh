@@ -1,5 +1,5 @@
 #!/bin/sh
-# Written by kbpg. restore_command of a standby site that cannot stream: restore.sh NAME PATH CLUSTER
+# Written by kbpg. restore_command of pg_rewind, and of a standby site that cannot stream: restore.sh NAME PATH CLUSTER
 # A repository that fails is skipped for a minute, so that it delays neither streaming nor a promotion for long.
 # kbpg site promote compares the result with the end of the archive.
 set -u

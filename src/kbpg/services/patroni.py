@@ -99,8 +99,6 @@ LEADER_ROLES = frozenset({"primary", "master", "standby_leader", "leader"})
 """The primary's role: `/patroni` reports master (3.3) or primary (4.x), `/cluster` reports leader in both."""
 CLONING_STATE = "creating replica"
 """The state of a node that is being cloned (`create_replica`, patroni/postgresql/bootstrap.py)."""
-RESTORING_STATES = frozenset({"running custom bootstrap script", "starting after custom bootstrap"})
-"""The states of a node that is being bootstrapped from a backup, and then replays its WAL."""
 
 UNCONFIRMED_PAUSE_KEY = "kbpg_unconfirmed_pause"
 """The dynamic configuration key that holds the time (UTC) of a `kbpg pause` that is in progress or has failed.

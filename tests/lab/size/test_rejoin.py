@@ -1,5 +1,7 @@
 """A former primary rejoins by itself, although pg_rewind lacks WAL, disk space or its source."""
 
+from contextlib import contextmanager
+
 import pytest
 from tests.lab import stalls
 from tests.lab.faults import (
@@ -14,9 +16,6 @@ from tests.lab.faults import (
     write_row,
 )
 
-ISOLATE = cut(
-    *(f"{way} -p tcp -m multiport --ports 5432,7000,8008" for way in ("INPUT ! -i lo", "OUTPUT ! -o lo"))
-)
 SUSPEND_REWIND = """
 docker exec patroni sh -c 'until grep -qs "kB (" /run/postgresql/pg_rewind.log; do sleep 0.01; done'
 pkill -STOP -x pg_rewind
@@ -46,8 +45,20 @@ def await_new_primary(cluster, replicas):
     return next(host for host in replicas if role(cluster, host) == "primary")
 
 
+def blocked(cluster, host, ports):
+    script = cut(
+        *(f"{way} -p tcp -m multiport --ports {ports}" for way in ("INPUT ! -i lo", "OUTPUT ! -o lo"))
+    )
+    return undone(cluster, host, script, script.replace("iptables -I", "iptables -D"))
+
+
+@contextmanager
 def isolated(cluster, host):
-    return undone(cluster, host, ISOLATE, ISOLATE.replace("iptables -I", "iptables -D"))
+    """A checkpoint that no replica receives recycles WAL, whether or not the demotion writes another."""
+    with blocked(cluster, host, "5432"):
+        psql(cluster, host, "checkpoint")
+        with blocked(cluster, host, "7000,8008"):
+            yield
 
 
 def assert_rewound(cluster, host):
@@ -63,7 +74,6 @@ def test_it_rewinds_without_backups_long_after_the_last_checkpoint(cluster):
     psql(cluster, former, "checkpoint")
     write_segments(cluster, former, 24)
     with isolated(cluster, former):
-        psql(cluster, former, "checkpoint")  # like that of the demotion, it recycles WAL
         await_new_primary(cluster, replicas)
     assert_rewound(cluster, former)
 
@@ -78,7 +88,6 @@ def test_it_rewinds_with_wal_from_the_archive(cluster):
     waiting = "select count(*) from pg_ls_archive_statusdir() where name like '%.ready'"
     cluster.until(lambda: psql(cluster, former, waiting) == "0", 90, "all WAL is archived")
     with isolated(cluster, former):
-        psql(cluster, former, "checkpoint")
         assert needed not in cluster.sh(former, f"ls {PGDATA}/pg_wal")
         await_new_primary(cluster, replicas)
     assert_rewound(cluster, former)
