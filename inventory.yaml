@@ -112,6 +112,8 @@ ports:
   #pgbouncer: 6432
   # pgBackRest's server, on the proxy that holds the repository.
   #backup: 8432
+  # pgBackRest's server on the db hosts, with backup.from_replica.
+  #backup_replica: 8433
   # With monitoring: host, PostgreSQL and PgBouncer metrics; Prometheus and Alertmanager on monitoring.server.
   #host_metrics: 9100
   #postgresql_metrics: 9187
@@ -273,6 +275,8 @@ backup:
   # Whether to stream WAL to the proxy with the repository of type host, which limits the data loss to 5 s.
   # That WAL is stored there unencrypted until it is archived (docs/backup.md).
   #stream_wal: false
+  # Whether backups read the data from a replica. Those to a repository of type host always read from the primary.
+  #from_replica: false
   # Whether to encrypt the repositories with BACKUP_KEY from the credentials file. Keep a copy of that key.
   #encrypt: true
 

@@ -145,6 +145,11 @@ class Repository(Section):
         description="s3, azure: PEM file with the CA that signed the server's certificate (null: the public CAs)",
     )
 
+    @property
+    def allows_replica_backups(self) -> bool:
+        """pgBackRest cannot use one of its servers for the repository and another for PostgreSQL."""
+        return self.type != "host"
+
 
 KEY_ALIASES = {"prove_every": "restore_test_every"}
 """Former names of keys under `backup:`, which remain valid."""
@@ -199,6 +204,11 @@ class Backup(Section):
         False,
         description="whether to stream WAL to the proxy with the repository of type host, so that at most 5 s of "
         "commits are lost if all db hosts are lost; that WAL is stored there unencrypted until it is archived",
+    )
+    from_replica: bool = Field(
+        False,
+        description="whether backups read the data from a replica, or from the primary only if no replica is "
+        "current; backups to a repository of type host always read from the primary",
     )
     encrypt: bool = Field(
         True,

@@ -557,6 +557,10 @@ class Inventory(Section):
         return next((host for host in self.proxies if host.name == name), None)
 
     @property
+    def backs_up_from_replica(self) -> bool:
+        return self.backup is not None and self.backup.from_replica
+
+    @property
     def repository_host(self) -> Host | None:
         """The proxy that holds the repository of type host, if any."""
         for repository in self.backup.repositories if self.backup else ():

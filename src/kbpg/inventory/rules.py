@@ -243,6 +243,7 @@ def _port_keys_by_host_group(inventory: Inventory) -> tuple[tuple[tuple[Host, ..
         (inventory.db if inventory.consensus == "etcd" else (), ETCD_PORTS),
         (inventory.proxies, PROXY_PORTS),
         ((repository_host,) if repository_host else (), ("backup",)),
+        (inventory.db if inventory.backs_up_from_replica else (), ("backup_replica",)),
         (inventory.hosts if monitored else (), ("host_metrics",)),
         (inventory.db if monitored else (), ("postgresql_metrics",)),
         (inventory.proxies if monitored else (), ("pgbouncer_metrics",)),
@@ -271,6 +272,14 @@ def check_backup_port_conflict(inventory: Inventory) -> Iterator[Violation]:
         yield ("ports", "backup"), f"{port} is already used by ports.{same[0]} on a proxy"
 
 
+@rule("ports", "backup")
+def check_backup_replica_port_conflict(inventory: Inventory) -> Iterator[Violation]:
+    port = inventory.ports.backup_replica
+    same = [key for key, other in inventory.ports if other == port and key != "backup_replica"]
+    if inventory.backs_up_from_replica and same:
+        yield ("ports", "backup_replica"), f"{port} is already used by ports.{same[0]}"
+
+
 @rule("ports", "monitoring.server")
 def check_metrics_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
     """With monitoring, each of its ports must differ from all other ports on the same hosts."""
@@ -297,6 +306,7 @@ def check_etcd_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
     if inventory.consensus != "etcd":
         return
     ports = dict(inventory.ports)
+    del ports["backup_replica"]  # it has a rule of its own, and is usually unused
     combined = any(inventory.is_proxy(host.name) for host in inventory.db)
     others = [*ports] if combined else [*DB_PORTS, *DB_METRICS, *ETCD_PORTS]
     for key in ETCD_PORTS:
@@ -1225,6 +1235,13 @@ def check_repositories(inventory: Inventory) -> Iterator[Violation]:
             yield (*place, index, key), text
     if inventory.backup.stream_wal and "host" not in seen:
         yield ("backup", "stream_wal"), "requires a repository of type host, whose proxy receives the WAL"
+    if inventory.backup.from_replica and not any(
+        each.allows_replica_backups for each in inventory.backup.repositories
+    ):
+        yield (
+            ("backup", "from_replica"),
+            "requires a repository of another type than host, such as s3 or sftp",
+        )
 
 
 def _repository_key_errors(repository: Repository) -> Iterator[tuple[str, str]]:

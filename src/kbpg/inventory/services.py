@@ -331,6 +331,9 @@ class Ports(Section):
     stats: Port = Field(8404, description="HAProxy's statistics and metrics, on the proxies")
     pgbouncer: Port = Field(6432, description="PgBouncer on the proxies")
     backup: Port = Field(8432, description="pgBackRest's server, on the proxy that holds the repository")
+    backup_replica: Port = Field(
+        8433, description="pgBackRest's server on the db hosts, with backup.from_replica"
+    )
     host_metrics: Port = Field(9100, description="host metrics on every host, if monitoring is enabled")
     postgresql_metrics: Port = Field(
         9187, description="PostgreSQL metrics on the db hosts, if monitoring is enabled"

@@ -122,7 +122,9 @@ def _db_port_rules(inventory: Inventory, everywhere: Sequence[Network]) -> tuple
     ports = inventory.ports
     consensus = {ports.raft: "Raft", **inventory.consensus_ports}  # a migration uses both stores
     direct = [ip_network(each) for each in direct_networks(inventory)]
+    backups = PortRule(ports.backup_replica, "backups from a replica", _networks(inventory.db))
     return (
+        *([backups] if inventory.backs_up_from_replica else []),
         *(PortRule(port, what, _networks(inventory.db)) for port, what in consensus.items()),
         # Scrapers read only public data; changes need more than network access (patroni.yml.j2, allowlist)
         PortRule(

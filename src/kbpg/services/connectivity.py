@@ -31,6 +31,7 @@ def required_ports(inventory: Inventory, source: Host, target: Host) -> tuple[in
             else []
         ),
         *([ports.primary, ports.replicas, ports.pgbouncer] if from_proxy and to_proxy else []),
+        *([ports.backup_replica] if from_db and to_db and inventory.backs_up_from_replica else []),
         *([ports.backup] if from_db and inventory.is_repository_host(target.name) else []),
     )
 

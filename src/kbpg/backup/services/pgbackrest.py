@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.backup import agent
 from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.host import SMALLEST_RESERVE, AgentSettings
+from kbpg.backup.agent.host import SMALLEST_RESERVE, AgentSettings, ReplicaBackups
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
@@ -105,7 +105,7 @@ def render_backup_files(
     # archive-push writes to every repository that it knows, so each also has a file of its own
     found |= {f"repo{number}.conf": render_config(number) for number in numbers}
     found[AGENT_SETTINGS_FILE] = _agent_settings_json(
-        context, combined_digest(found.values()), tablespace_mounts(restoring_into or context)
+        context, host, combined_digest(found.values()), tablespace_mounts(restoring_into or context)
     )
     found[AGENT_ZIP] = _agent_zip()
     found |= {
@@ -133,7 +133,7 @@ def repository_config_digest(context: Context, host: Host) -> str:
 _KEY_FILES = {"sftp": "sftp.key", "gcs": "gcs.json"}
 
 
-def _agent_settings_json(context: Context, version: str, mounts: Iterable[str]) -> bytes:
+def _agent_settings_json(context: Context, host: Host, version: str, mounts: Iterable[str]) -> bytes:
     inventory = context.inventory
     backup = inventory.backup
     assert backup is not None  # noqa: S101 (see `render_backup_files`)
@@ -152,8 +152,23 @@ def _agent_settings_json(context: Context, version: str, mounts: Iterable[str]) 
         keep=backup.keep,
         disk_reserve=backup.disk_reserve,
         mounts=tuple(mounts),
+        replica_backups=_replica_backups(context, host),
     )
     return (json.dumps(asdict(settings), indent=1) + "\n").encode()
+
+
+def _replica_backups(context: Context, host: Host) -> ReplicaBackups | None:
+    inventory = context.inventory
+    if not (inventory.backup and inventory.backup.from_replica):
+        return None
+    repositories = enumerate(inventory.backup.repositories, 1)
+    return ReplicaBackups(
+        port=inventory.ports.backup_replica,
+        own_address=host.address,
+        clients=_db_host_common_names(context),
+        addresses={name: inventory.host(name).address for name in inventory.topology.current},
+        repositories=[number for number, each in repositories if each.allows_replica_backups],
+    )
 
 
 def _db_host_common_names(context: Context) -> list[str]:

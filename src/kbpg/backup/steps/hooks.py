@@ -11,7 +11,7 @@ from kbpg.engine.context import Context
 from kbpg.engine.model import Placed, Stage
 from kbpg.inventory.hosts import Host
 from kbpg.resources.preflight import RequiredPort
-from kbpg.services.layout import PGBACKREST, PGBACKREST_SERVER
+from kbpg.services.layout import PGBACKREST, PGBACKREST_BACKUP, PGBACKREST_SERVER
 from kbpg.steps.hooks import InstallHooks
 
 NO_INTERRUPTED_RESTORE = "no interrupted restore"
@@ -22,6 +22,9 @@ def _server_ports(context: Context, host: Host) -> Iterator[RequiredPort]:
         port = context.inventory.ports.backup
         # The server changes its name when its host becomes a db host too, or stops being one
         yield RequiredPort(port, "pgBackRest's server", PGBACKREST, (host.address,), PGBACKREST_SERVER)
+    if context.inventory.backs_up_from_replica and context.inventory.is_db(host.name):
+        port = context.inventory.ports.backup_replica
+        yield RequiredPort(port, "backups from a replica", PGBACKREST, (host.address,), PGBACKREST_BACKUP)
 
 
 def _no_interrupted_restore(context: Context) -> Iterator[Stage]:

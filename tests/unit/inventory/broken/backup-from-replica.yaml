@@ -1,0 +1,13 @@
+cluster: {name: keybuzz}
+backup:
+  repositories:
+    - {type: host}
+  from_replica: true
+ports: {backup_replica: 8008}
+db:
+  - {name: db-master-01, address: 10.0.0.120}
+  - {name: db-slave-01, address: 10.0.0.121}
+  - {name: db-slave-02, address: 10.0.0.122}
+proxies:
+  - {name: haproxy-01, address: 10.0.0.11}
+  - {name: haproxy-02, address: 10.0.0.12}
