@@ -110,7 +110,7 @@ def render_backup_files(
     found[AGENT_ZIP] = _agent_zip()
     found |= {
         name: (templates_directory() / "backup" / name).read_bytes()
-        for name in (AGENT_LAUNCHER, *ARCHIVE_SCRIPTS, *["restore.sh"] * bool(inventory.site))
+        for name in (AGENT_LAUNCHER, *ARCHIVE_SCRIPTS, "restore.sh")
     }
     found["archive.env"] = (
         f"REPOSITORIES='{' '.join(map(str, numbers))}'\n"
