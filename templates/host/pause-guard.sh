@@ -3,6 +3,7 @@
 # dd reads one byte at a time; head and read may consume more than requested. During a switchover the guard waits
 # until HAProxy routes to the new primary: clients resumed earlier would reach the old one while it shuts down. A
 # stopped container counts as resumed. `LeftoverPause` searches the state file for "the guard " and "the guard let ".
+# Each "+" adds PAUSE_EXTENSION (cluster/pooler_pause.py) to the time limit.
 trap '' HUP PIPE
 umask 077
 note=$1 bound=$2 silence=$3 pooler=$4 proxy=$5 leaving=$6 persistence=$8 patience=$9
@@ -31,13 +32,14 @@ let_go() {
 }
 : >"$note" && tell "$7: pausing the clients of $pooler" || exit 1
 echo kbpg-guard:armed
-under_way='' asked_to='' why="kbpg was killed or lost its connection"
+under_way='' extended='' asked_to='' why="kbpg was killed or lost its connection"
 while :; do
   in_time || { why="the pause reached its limit of $bound s"; break; }
   word=$(timeout "$silence" dd bs=1 count=1 2>/dev/null)
   case $word in
     .) ;;
     h) under_way=yes; tell "the switchover was requested" ;;
+    +) extended=yes bound=$((bound + 10)); tell "the pause was extended to $bound s for a checkpoint" ;;
     r) asked_to=yes why="RESUME failed on the PgBouncer console"; break ;;
     d) rm -f "$note"; exit 0 ;;
     *) break ;;
@@ -45,6 +47,9 @@ while :; do
 done
 if [ -n "$under_way" ] && [ -n "$leaving" ] && [ -z "$asked_to" ]; then
   while in_time && ! leads; do sleep 0.2; done
+elif [ -n "$extended" ] && [ -z "$asked_to" ]; then
+  # HAProxy does not show whether a restart in place is over, or is still in its checkpoint
+  while in_time; do sleep 0.2; done
 fi
 if ! let_go; then
   tell "$why: the guard could not resume $pooler"

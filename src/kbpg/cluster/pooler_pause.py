@@ -116,7 +116,9 @@ HEARTBEAT_INTERVAL = 0.5
 HEARTBEAT_TIMEOUT = 3
 """Seconds without a heartbeat before the guard acts: a network cut is silent; a busy controller may miss a few."""
 MAX_PAUSE_SECONDS = 20
-"""Maximum duration of a pause in seconds, even while kbpg is alive; measured: 2 s."""
+"""Maximum duration of a pause in seconds, unless kbpg extends it for a checkpoint; measured: 2 s."""
+PAUSE_EXTENSION = 10
+"""Seconds that each extension adds; also in pause-guard.sh."""
 GUARD_START_TIMEOUT = 10.0
 """Seconds for the guard to start."""
 RESUME_RETRY_SECONDS = 60
@@ -142,6 +144,9 @@ class PauseGuard:
     def announce_switchover(self) -> bool:
         """Tell the guard that the switchover is being requested. Return whether it is still running."""
         return self._holding.send(b"h")
+
+    def extend(self) -> None:
+        self._holding.send(b"+")
 
     def resume_pgbouncer(self) -> str:
         """Have the guard resume PgBouncer and remove its state file. Return RESUMED, FAILED, or "" if unknown."""
@@ -186,6 +191,10 @@ class LeftoverPause:
     def was_resumed(self) -> bool:
         return any("the guard let " in line for line in self.lines)
 
+    @property
+    def extra_seconds(self) -> int:
+        return PAUSE_EXTENSION * sum("the pause was extended" in line for line in self.lines)
+
     def may_still_be_active(self, now: float) -> bool:
         """Return whether the pause and its guard may still be active at `now` (Unix time)."""
         if any("the guard " in line for line in self.lines):
@@ -194,7 +203,7 @@ class LeftoverPause:
             began = datetime.fromisoformat(self.lines[0].split()[0])
         except ValueError:
             return False
-        return now - began.timestamp() < MAX_PAUSE_SECONDS + GUARD_START_TIMEOUT
+        return now - began.timestamp() < MAX_PAUSE_SECONDS + self.extra_seconds + GUARD_START_TIMEOUT
 
 
 def parse_pause_state_file(text: str | None) -> LeftoverPause | None:
@@ -240,13 +249,16 @@ class PgBouncerControl:
         self._lock = threading.Lock()
         self._guard: PauseGuard | None = None
         self._processes: list[ProcessPause] = []
+        self._time_limit = pause_time_limit(context)
         self.over = False
 
     def prepare_pause(self, doing: str, leaving: str) -> None:
         """Open two connections to each process's console, and start the guard. Raises `HostError`."""
         import psycopg
 
-        seconds = GUARD_START_TIMEOUT + pause_time_limit(self._context) + 2 * RESUME_TIMEOUT
+        # If the pause is extended even further, the guard sends RESUME
+        longest_pause = self._time_limit + self._context.inventory.pgbouncer.query_wait_timeout
+        seconds = GUARD_START_TIMEOUT + longest_pause + 2 * RESUME_TIMEOUT
         login = pgbouncer.console_login(self._context)
         try:
             for_pause = self._stack.enter_context(pgbouncer.open_console(self._host, login, seconds))
@@ -286,6 +298,11 @@ class PgBouncerControl:
         if self._guard and not self.over:
             self._guard.send_heartbeat()
 
+    def extend(self) -> None:
+        if self._guard and not self.over:
+            self._guard.extend()
+            self._time_limit += PAUSE_EXTENSION
+
     def announce_switchover(self) -> bool:
         """Tell the guard that the switchover is being requested. Return whether it is still running."""
         return bool(self._guard and self._guard.announce_switchover())
@@ -316,7 +333,7 @@ class PgBouncerControl:
         if ended != RESUMED:
             return (
                 "became unreachable; a guard script on the host resumes PgBouncer at most "
-                f"{pause_time_limit(self._context)} s after the pause began"
+                f"{self._time_limit} s after the pause began"
             )
         return ""
 
@@ -415,6 +432,11 @@ class PoolerPause:
         self._progress.begin(PausePhase.HOLD)
         return True
 
+    def extend(self) -> None:
+        """Raise the guards' time limit by `PAUSE_EXTENSION`."""
+        for clients in self.each.values():
+            clients.extend()
+
     def resume_clients(self, name: str | None = None) -> None:
         """Resume one PgBouncer, or all of them. Never raises."""
         chosen = [clients for each, clients in self.each.items() if name in (None, each)]
@@ -506,15 +528,29 @@ NOT_RUNNING = ("is not running", "No such container")
 def clear_leftover_pauses(runtime: Runtime) -> dict[str, tuple[str, ...]]:
     """End leftover pauses on the connected proxies, and return the lines to report, by proxy.
 
-    The caller holds kbpg's lock, so no guard is still active. Raises `HostError`.
+    The caller holds kbpg's lock, so the command that began them has ended. Raises `HostError`.
     """
     fact, facts = PAUSE_STATE.fact(runtime.context), PAUSE_STATE.read_all(runtime)
     report = {}
     for name in runtime.context.proxy_names:
         if (file := facts.get_or_none(fact, name)) and (left := parse_pause_state_file(file.text)):
+            left = _await_extended_pause(runtime, name, left)
             why = clear_leftover_pause(runtime, name, resume=not left.was_resumed)
             report[name] = (*left.lines, why) if why else left.lines
     return report
+
+
+def _await_extended_pause(runtime: Runtime, name: str, left: LeftoverPause) -> LeftoverPause:
+    """Let a guard finish that still holds clients during a long checkpoint. Return its state file afterwards."""
+    if not (left.extra_seconds and left.may_still_be_active(time.time())):
+        return left
+    runtime.say(f"{name}: waiting for an interrupted switchover or restart to finish")
+    for _ in runtime.poll(MAX_PAUSE_SECONDS + left.extra_seconds, each=[name]):
+        if file := runtime.read(PAUSE_STATE.fact(runtime.context), name):
+            left = parse_pause_state_file(file.text) or left
+        if not left.may_still_be_active(time.time()):
+            break
+    return left
 
 
 def clear_leftover_pause(runtime: Runtime, name: str, *, resume: bool) -> str:

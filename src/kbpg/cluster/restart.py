@@ -10,9 +10,10 @@ from functools import partial
 
 from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.patroni_change import OutcomeUnknown, request_patroni_change
-from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients, pause_time_limit
+from kbpg.cluster.pooler_pause import LENIENT_PAUSE, PauseOptions, pause_clients
+from kbpg.cluster.shutdown import PauseDeadline, checkpoint, prepare_shutdown
 from kbpg.cluster.startup import raise_if_start_keeps_failing, read_startup_error, start_failure
-from kbpg.cluster.switchover import checkpoint, is_standby_leader, resume_when_writable
+from kbpg.cluster.switchover import is_standby_leader, resume_when_writable
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, NotConverged
@@ -82,8 +83,8 @@ def restart_postgresql(runtime: Runtime, pause_options: PauseOptions = LENIENT_P
     """Restart PostgreSQL on `runtime.place` and wait until Patroni reports it as running.
 
     A primary is restarted in place. The connected PgBouncers are paused according to `pause_options` until a write
-    through their proxy succeeds, for at most `pause_time_limit`. Reports and returns, by proxy, why clients may wait
-    longer. Raises `HostError`, or `NotConverged` if transactions do not finish.
+    through their proxy succeeds, or until the `PauseDeadline`. Reports and returns, by proxy, why clients may wait
+    longer. Raises `HostError`, or `NotConverged` if transactions do not finish, or `Refused` for a long wait.
     """
     node = NodeFact(runtime.context.inventory.ports.patroni)
     status = runtime.read(node, runtime.place)
@@ -102,14 +103,14 @@ def restart_primary_in_place(
     if is_standby_leader(runtime, runtime.place):  # its clients write to the other site
         restart()
         return {}
-    checkpoint(runtime, runtime.place)
+    checkpoint_seconds = prepare_shutdown(runtime, runtime.place)
     with pause_clients(
         runtime, runtime.place, f"restart of PostgreSQL on {runtime.place}", pause_options, stays=True
     ) as clients:
-        restart()
-        ends = clients.since + pause_time_limit(runtime.context)
-        _await_start(runtime, ends - time.monotonic())
-        late = resume_when_writable(runtime, runtime.place, clients, ends, {})
+        with PauseDeadline(runtime, runtime.place, clients, checkpoint_seconds) as deadline:
+            restart()
+        _await_start(runtime, deadline.ends - time.monotonic())
+        late = resume_when_writable(runtime, runtime.place, clients, deadline.ends, {})
         runtime.say(
             f"{runtime.place} was restarted in place; clients waited {time.monotonic() - clients.since:.1f} s"
         )

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent import futures
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
@@ -17,7 +17,6 @@ from kbpg.cluster.pooler_pause import (
     PauseOptions,
     PoolerPause,
     pause_clients,
-    pause_time_limit,
 )
 from kbpg.cluster.replicas import (
     await_replicas_eligible,
@@ -26,12 +25,19 @@ from kbpg.cluster.replicas import (
     find_primary,
 )
 from kbpg.cluster.rewinds import await_rewinds
+from kbpg.cluster.shutdown import (
+    FENCE_HINT,
+    SHORT_CHECKPOINT,
+    PauseDeadline,
+    prepare_shutdown,
+    require_not_stalled,
+    try_checkpoint,
+)
 from kbpg.engine.context import Context
 from kbpg.engine.model import POLL_INTERVAL, Runtime
 from kbpg.errors import HostError, KbpgError, LockLost, NotConverged, Refused
 from kbpg.hosts import sql
 from kbpg.hosts.host import Reader
-from kbpg.local import run_in_background
 from kbpg.phases import Begins, Phase, Progress
 from kbpg.services.patroni import NodeFact, member_name
 from kbpg.wait import Poll
@@ -163,9 +169,9 @@ def write_directly(context: Context, node: Reader) -> None:
 
 
 def await_first_promoted(
-    runtime: Runtime, names: Sequence[str], ends: float, stop: threading.Event
+    runtime: Runtime, names: Sequence[str], ends: Callable[[], float], stop: threading.Event
 ) -> str | None:
-    """Return the first of these replicas to leave recovery, or None if none does by `ends` (monotonic).
+    """Return the first of these replicas to leave recovery, or None if none does by `ends()` (monotonic).
 
     `stop` ends the wait early. Each replica has its own thread, in case one hangs.
     """
@@ -173,7 +179,7 @@ def await_first_promoted(
     over = threading.Event()
 
     def poll_for_promotion(name: str) -> None:
-        while not (over.is_set() or stop.is_set()) and time.monotonic() < ends:
+        while not (over.is_set() or stop.is_set()) and time.monotonic() < ends():
             if _leaves_recovery(runtime, name, over):
                 found.append(name)
                 over.set()
@@ -181,7 +187,7 @@ def await_first_promoted(
 
     for name in names:
         _start_thread(poll_for_promotion, name)
-    while not (over.is_set() or stop.is_set()) and time.monotonic() < ends:
+    while not (over.is_set() or stop.is_set()) and time.monotonic() < ends():
         over.wait(PROBE_INTERVAL)
     over.set()
     return found[0] if found else None
@@ -210,9 +216,6 @@ CONFIRM_TIMEOUT = 60.0
 """Seconds for Patroni to report the new primary; it does so within one HA cycle."""
 RESPONSE_TIMEOUT = 60.0
 """Seconds for Patroni to respond to a switchover request; measured: 2 to 6 s."""
-CHECKPOINT_TIMEOUT = 600.0
-"""Seconds for the preceding checkpoint: a busy node has a lot to write."""
-FENCE_HINT = "if the primary hangs, use kbpg failover fence"
 MIN_SHUTDOWN_SECONDS = 0.3
 """Seconds allowed for the old primary to shut down before the replicas' Patroni is woken."""
 
@@ -258,32 +261,31 @@ def switchover(
     """Switch over from `leaving` to `to`, or to the best replica.
 
     The connected PgBouncers are paused according to `pause_options`, and each resumes as soon as a write through its
-    proxy succeeds. Raises `Refused` or `UsageError` without a candidate, `NotConverged` if nothing was done or no
-    node was promoted in time, and `HostError`.
+    proxy succeeds. Raises `Refused` or `UsageError` without a candidate, `Refused` if clients would wait too long,
+    `NotConverged` if nothing was done or no node was promoted in time, and `HostError`.
     """
     require_quorum(runtime)
-    _require_not_stalled(runtime, leaving)
+    require_not_stalled(runtime, leaving)
     try:
         candidate = choose_switchover_candidate(runtime, leaving, to)
     except Refused:
-        _require_not_stalled(runtime, leaving)
+        require_not_stalled(runtime, leaving)
         raise
     if is_standby_leader(runtime, leaving):
         return _switch_standby_leader(runtime, leaving, candidate.name)
     prepare_candidates(runtime, leaving, to)
-    candidate = choose_switchover_candidate(runtime, leaving, to)  # minutes may have passed
-    await_replicas_eligible(runtime, leaving)
-    named = candidate.name if to or not can_leave_choice_to_patroni(runtime, leaving) else ""
-    for hooks in runtime.context.capabilities.hooks(SwitchoverHooks):
-        hooks.before_switchover(runtime, named)
+    named = _await_ready_replicas(runtime, leaving, to)
     doing = f"switchover from {leaving}" + (f" to {named}" if named else "")
     progress = Progress(runtime.say)
     progress.begin(SwitchoverPhase.CHECKPOINT, doing=doing)
-    checkpoint(runtime, leaving)
-    await_rewinds(runtime, leaving)
+    checked_at = time.monotonic()
+    checkpoint_seconds = prepare_shutdown(runtime, leaving)
+    if time.monotonic() - checked_at > SHORT_CHECKPOINT:
+        named = _await_ready_replicas(runtime, leaving, to)
     with pause_clients(runtime, leaving, doing, pause_options) as clients:
         progress.begin(SwitchoverPhase.REQUEST)
-        done = _switch_over_while_paused(runtime, leaving, named, clients)
+        with PauseDeadline(runtime, leaving, clients, checkpoint_seconds) as deadline:
+            done = _switch_over_while_paused(runtime, leaving, named, clients, deadline)
     done = replace(done, problems={**done.problems, **clients.problems})
     runtime.say(done.format_phase_times())
     for name, seconds in done.waited.items():
@@ -291,6 +293,17 @@ def switchover(
     progress.begin(SwitchoverPhase.CONFIRM)
     _await_patroni_confirmation(runtime, leaving, done.leader)
     return done
+
+
+def _await_ready_replicas(runtime: Runtime, leaving: str, to: str) -> str:
+    """Wait until a replica can take over. Return the candidate to name in the request, or "" for any."""
+    candidate = choose_switchover_candidate(runtime, leaving, to)
+    await_replicas_eligible(runtime, leaving)
+    named = candidate.name if to or not can_leave_choice_to_patroni(runtime, leaving) else ""
+    for hooks in runtime.context.capabilities.hooks(SwitchoverHooks):
+        hooks.before_switchover(runtime, named)
+    await_rewinds(runtime, leaving)
+    return named
 
 
 def is_standby_leader(runtime: Runtime, host: str) -> bool:
@@ -302,6 +315,7 @@ def is_standby_leader(runtime: Runtime, host: str) -> bool:
 def _switch_standby_leader(runtime: Runtime, leaving: str, candidate: str) -> SwitchoverResult:
     """No client is paused: they write to the other site."""
     runtime.say(f"moving the standby leader from {leaving} to {candidate}")
+    try_checkpoint(runtime, leaving)
     refusals = list[HostError]()
     _request_switchover(runtime, leaving, candidate, refusals, [], threading.Event())
     if refusals:
@@ -311,7 +325,7 @@ def _switch_standby_leader(runtime: Runtime, leaving: str, candidate: str) -> Sw
 
 
 def _switch_over_while_paused(
-    runtime: Runtime, leaving: str, candidate: str, clients: PoolerPause
+    runtime: Runtime, leaving: str, candidate: str, clients: PoolerPause, deadline: PauseDeadline
 ) -> SwitchoverResult:
     """Request the switchover, and resume each proxy once writes reach the new primary through it.
 
@@ -325,20 +339,19 @@ def _switch_over_while_paused(
     silences: list[HostError] = []
     asked = time.monotonic() - clients.since
     _start_thread(_request_switchover, runtime, leaving, candidate, refusals, silences, stop)
-    ends = clients.since + pause_time_limit(runtime.context)
     others = [
         name for name in runtime.context.topology.promotable if name != leaving and name in runtime.hosts
     ]
     # The sooner a replica follows the new primary, the sooner it confirms the first commit
-    wake_patroni_while_paused(runtime, others, clients, ends, after=MIN_SHUTDOWN_SECONDS)
-    leader = await_first_promoted(runtime, others, ends, stop)
+    wake_patroni_while_paused(runtime, others, clients, math.inf, after=MIN_SHUTDOWN_SECONDS)
+    leader = await_first_promoted(runtime, others, lambda: deadline.ends, stop)
     led = time.monotonic() - clients.since
     done = SwitchoverResult(
         leaving, leader or "", tuple(clients.each), candidate=candidate, asked=asked, led=led
     )
     if leader:
         Progress(runtime.say).begin(SwitchoverPhase.RESUME_CLIENTS)
-        _resume_proxies_when_writable(runtime, done, clients, ends, stop)
+        _resume_proxies_when_writable(runtime, done, clients, deadline.ends, stop)
     if refusals and (leader is None or done.problems):
         refused = refusals[0]
         refused.detail = (
@@ -349,7 +362,7 @@ def _switch_over_while_paused(
         raise refused
     if leader is None:
         raise NotConverged(
-            f"timed out after {pause_time_limit(runtime.context)} s waiting for a replica to take over "
+            f"timed out after {deadline.ends - clients.since:.0f} s waiting for a replica to take over "
             f"from {leaving}; clients resume",
             detail=[silence.message for silence in silences],
             hint=f"kbpg status; {FENCE_HINT}",
@@ -437,29 +450,3 @@ def _await_patroni_confirmation(runtime: Runtime, leaving: str, leader: str) -> 
         raise NotConverged(
             f"{leaving} is still the primary {CONFIRM_TIMEOUT:g} s after the switchover was requested"
         )
-
-
-def _require_not_stalled(runtime: Runtime, primary: str) -> None:
-    node = runtime.read(NodeFact(runtime.context.inventory.ports.patroni), primary)
-    if node and node.progress.blocks_writes:
-        raise Refused(
-            f"{primary} cannot shut down cleanly: {node.progress.describe_stall()}",
-            hint="kbpg failover fence",
-        )
-
-
-def checkpoint(runtime: Runtime, leader: str) -> None:
-    """Flush dirty buffers now, so that the following shutdown is short. Raises `HostError`; `Refused` on a stall."""
-    from psycopg.sql import SQL
-
-    statement = SQL("SET statement_timeout = 0; CHECKPOINT")
-    host = runtime.hosts[leader]
-    login = runtime.context.superuser_login()
-    running = run_in_background(lambda: sql.execute(host, login, statement, seconds=CHECKPOINT_TIMEOUT))
-    while futures.wait([running], timeout=1.0).not_done:
-        _require_not_stalled(runtime, leader)
-    try:
-        running.result()
-    except HostError as error:
-        error.hint = error.hint or FENCE_HINT
-        raise

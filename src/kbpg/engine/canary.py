@@ -155,6 +155,10 @@ class WriteCanary:
                 self._excused = time.monotonic()
             self._announced = {}
 
+    def expect_downtime(self, seconds: float) -> None:
+        """Count the current change's downtime only from this many seconds from now."""
+        self._excused = max(self._excused, time.monotonic() + seconds)
+
     def raise_on_write_outage(self) -> None:
         """Raise an error if writes that worked before have been unavailable for longer than expected."""
         with self._lock:

@@ -100,6 +100,7 @@ class Runtime:
 
     `place` is a host name, CLUSTER or CONTROLLER. `hosts` are all connected hosts by name, and `controller` is the
     machine that runs kbpg. `heed` is called before every refresh of facts, and raises if the run must stop.
+    `expect_downtime` announces that writes may wait for this many seconds from now, on top of what was planned.
     """
 
     place: str
@@ -110,6 +111,7 @@ class Runtime:
     refresh: RefreshFacts
     say: Callable[[str], None]
     heed: Callable[[], None] = lambda: None
+    expect_downtime: Callable[[float], None] = lambda _: None
 
     @property
     def host(self) -> Writer:

@@ -148,6 +148,7 @@ def _fix_resources_at_place(
     recorded[CONTROLLER] = RecordingWriter(reading.controller)
     hosts = {name: recorded[name] for name in reading.hosts}
     runtime = reading.make_runtime(place, hosts, recorded[CONTROLLER], watch.canary.raise_on_write_outage)
+    runtime = replace(runtime, expect_downtime=watch.canary.expect_downtime)
     current = mine[0]
     impact = max(c.impact for c in mine)
     try:

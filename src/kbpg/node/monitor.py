@@ -9,12 +9,10 @@ from collections.abc import Callable
 
 from kbpg.node import decisions, fencing
 from kbpg.node.adapter.node import REPLICA, Document, Node
+from kbpg.node.checkpointer import ShutdownTimer
 from kbpg.node.decisions import FENCING_CAUSES, STALL_THRESHOLD, Stall
 from kbpg.node.probes import MB, SAMPLE_QUERY, Clock, Disk, Sample, Stopwatch, Wal, ping_postmaster
 from kbpg.node.staleness import Staleness
-
-SHUTDOWN_TIMEOUT = 25
-"""Seconds for a former primary to shut down. It waits for the archiver, and up to 20 s for unreachable replicas."""
 
 logger = logging.getLogger("kbpg")
 
@@ -45,7 +43,7 @@ class Monitor:
         self.fence = fencing.Fence(node, self._disk_works)
         self._takeover_possible = Stopwatch(clock)
         self._unlocked = Stopwatch(clock)
-        self._stopping = Stopwatch(clock)
+        self._shutdown = ShutdownTimer(clock)
         self._no_failover: str | None = None
 
     def start(self) -> None:
@@ -176,8 +174,9 @@ class Monitor:
         """Patroni's `primary_stop_timeout` would also apply before a switchover's candidate has all WAL."""
         is_former_primary = self._postgres.role != REPLICA and not self._node.is_leader
         is_stopping = self._postgres.state == "stopping"
-        self._stopping.observe(is_stopping and is_former_primary and not self._node.is_exiting)
-        if self._stopping.seconds > SHUTDOWN_TIMEOUT:
+        if not (is_stopping and is_former_primary) or self._node.is_exiting:
+            self._shutdown.reset()
+        elif self._shutdown.has_stalled():
             logger.warning("the former primary has not finished its shutdown: killing it")
-            self._stopping.observe(False)
+            self._shutdown.reset()
             fencing.kill_postgres()

@@ -16,15 +16,17 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
 from kbpg.node import decisions, fencing
 from kbpg.node.adapter.node import WRITABLE_ROLES, Document, Node
-from kbpg.node.monitor import SHUTDOWN_TIMEOUT, repeat
+from kbpg.node.checkpointer import SHUTDOWN_TIMEOUT, ShutdownTimer
+from kbpg.node.monitor import repeat
 from kbpg.node.peer import POSITION_QUERY, Lag, Peer, Position, Report, aged, fetch_report
+from kbpg.node.probes import Clock
 from kbpg.wal import parse_lsn
 
 KEY = SLOT = "kbpg_site"
@@ -286,7 +288,8 @@ class LocalSite:
         DEMOTING.touch()
         try:
             with ThreadPoolExecutor() as pool:
-                stopping = pool.submit(self._postgres.shut_down, SHUTDOWN_TIMEOUT)
+                stopping = pool.submit(self._postgres.shut_down)
+                pool.submit(self._abort_if_stalled, stopping)
                 # No WAL follows the checkpoint, but the postmaster still waits for the archiver and the replicas
                 while (
                     not self._publish_shutdown(epoch) and wait([stopping], SWITCHOVER_POLL_INTERVAL).not_done
@@ -296,6 +299,14 @@ class LocalSite:
             DEMOTING.unlink()
         self._publish_shutdown(epoch)
         return self._postgres.start_as_standby_leader()
+
+    def _abort_if_stalled(self, stopping: Future[None]) -> None:
+        timer = ShutdownTimer(Clock())
+        while wait([stopping], POLL_INTERVAL).not_done:
+            if timer.has_stalled():
+                logger.warning("the shutdown makes no progress: aborting it")
+                self._postgres.abort_shutdown(SHUTDOWN_TIMEOUT)
+                return
 
     def _publish_shutdown(self, epoch: int | None) -> bool:
         control = self._postgres.control_data()

@@ -40,6 +40,7 @@ from kbpg.resources.wal_position import (
     most_advanced_host,
     read_wal_position,
 )
+from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.consensus import Raft, member_addresses
 from kbpg.services.data_directory import DataFact, ownership_record_path, parse_json_object
 from kbpg.services.docker import DB_CONTAINERS
@@ -539,8 +540,7 @@ class Rebuild:
         return Refused(f"cannot rebuild Raft: {why}", detail=left)
 
     def _stop_patroni(self, name: str) -> None:
-        command = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-        self.runtime.hosts[name].run(command, timeout=PATRONI_STOP_TIMEOUT + 60)
+        stop_patroni_container(self.runtime, name)
 
     def _write_patroni_config(self, name: str, text: str) -> None:
         context, host = self._context, self.runtime.hosts[name]

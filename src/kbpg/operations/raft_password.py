@@ -35,9 +35,9 @@ from kbpg.cluster.node_progress import poll_while_advancing
 from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind
+from kbpg.cluster.shutdown import checkpoint, try_checkpoint
 from kbpg.cluster.switchover import (
     await_first_promoted,
-    checkpoint,
     is_standby_leader,
     resume_when_writable,
     wake_patroni_while_paused,
@@ -260,6 +260,7 @@ def rotate_raft_password(
         lines.append(f"automatic failover was off for {time.monotonic() - began:.0f} s")
     for name in runtime.context.topology.replica_only:  # a client cannot be asked which password it has
         await_rewind(runtime, name)
+        try_checkpoint(runtime, name)
         _restart_with_new_password(runtime, name, write)
         await_streaming(runtime, name, seconds=REJOIN_TIMEOUT)
         lines.append(f"{name} was restarted")
@@ -327,6 +328,7 @@ def _restart_replica_with_new_password(
     runtime: Runtime, seen: RaftPasswordState, host: str, leader: str, write: WritePatroniFiles
 ) -> None:
     """Restart the Patroni of a replica with the new password, and wait until it streams again."""
+    try_checkpoint(runtime, host)
     if leader:
         _await_safe_to_restart(runtime, seen, host)
         if host not in _read_primary_and_replicas(runtime)[1]:
@@ -421,7 +423,7 @@ def _await_primary_and_resume_clients(
     """Wait for one of `names` to become the primary and resume clients. Return it, or "", and a summary."""
     ends = clients.since + pause_time_limit(runtime.context)
     wake_patroni_while_paused(runtime, names, clients, ends)
-    leads = await_first_promoted(runtime, names, ends, Event()) or ""
+    leads = await_first_promoted(runtime, names, lambda: ends, Event()) or ""
     late = resume_when_writable(runtime, leads, clients, ends, {}) if leads else clients.each
     seconds = time.monotonic() - clients.since
     clients.resume_clients()

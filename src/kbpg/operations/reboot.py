@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kbpg.cluster.replicas import find_primary
+from kbpg.cluster.shutdown import try_checkpoint
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import HostError, NotConverged, Refused
@@ -55,6 +56,8 @@ def reboot(runtime: Runtime, links: ReconnectingHosts, *, upgrade: bool) -> None
     if upgrade:
         runtime.say(f"{name}: upgrading packages")
         system.upgrade_packages(runtime)
+    if name in context.db_names:
+        try_checkpoint(runtime, name)
     runtime.say(f"{name}: rebooting")
     runtime.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
     _await_boot(links, name)

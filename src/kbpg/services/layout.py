@@ -44,7 +44,8 @@ PROMETHEUS, ALERTMANAGER = "kbpg-prometheus", "kbpg-alertmanager"
 SHUTDOWN_UNIT = "kbpg-containers.service"
 """The systemd unit that stops the containers when the host shuts down."""
 PATRONI_STOP_TIMEOUT = 120
-"""Seconds for a clean shutdown of PostgreSQL, its last checkpoint included, before Docker kills it."""
+"""Seconds for a clean shutdown of PostgreSQL; `stop_patroni_container` counts them from its last progress.
+This is also an option of the container, so a change would replace it."""
 
 CONTAINER_DATA_PATH = "/var/lib/postgresql/data"
 """Where `Layout.data_mount` is mounted in Patroni's container."""

@@ -14,7 +14,8 @@ from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
 from kbpg.local import load_host_script
-from kbpg.services.layout import host_paths
+from kbpg.services.checkpointer import stop_patroni_container
+from kbpg.services.layout import PATRONI, host_paths
 
 MAX_TOTAL_BYTES = 100_000_000
 """Total bytes of saved logs per host; the oldest are deleted first. 100 MB of PostgreSQL log compress to 6 MB."""
@@ -45,8 +46,11 @@ setsid timeout 900 nice -n 19 sh -c "$@" >/dev/null 2>&1 </dev/null &
 def remove_container_keeping_log(runtime: Runtime, container: str, seconds: int) -> Iterator[None]:
     """Stop and rename a container before the block, and save its log afterwards, even if the block raises.
 
-    The container gets `seconds` to stop cleanly, and its data is kept. Raises `HostError` if it could not be removed.
+    The container gets `seconds` to stop cleanly, Patroni's also the time for its checkpoint. Its data is kept.
+    Raises `HostError` if it could not be removed.
     """
+    if container == PATRONI and seconds:
+        stop_patroni_container(runtime, runtime.place, check=False)
     script = ["sh", "-c", _STOP_AND_RENAME, "kbpg-take-away", container, str(seconds)]
     runtime.host.run(script, timeout=seconds + 30)
     try:

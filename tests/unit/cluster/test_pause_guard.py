@@ -286,6 +286,18 @@ def test_time_limit_applies_while_kbpg_is_still_connected(shell: Shell) -> None:
 
 
 @pytest.mark.external
+@pytest.mark.parametrize("leaving", ["db-2", ""], ids=["switchover", "restart in place"])
+def test_an_extended_pause_outlasts_the_connection(shell: Shell, leaving: str) -> None:
+    shell.start(limit=8, leaving=leaving, TICK="4")
+    shell.say(b"h++")
+    shell.process.stdin.close()
+    assert shell.end() == 0
+    assert shell.resumed
+    assert left(shell).extra_seconds == 20
+    assert shell.clock.read_text().split()[-1] == "28"
+
+
+@pytest.mark.external
 def test_guard_survives_sighup(shell: Shell) -> None:
     """It survives both the exit of its session leader and a direct SIGHUP, and does not resume PgBouncer for
     either.

@@ -68,6 +68,7 @@ def clients(monkeypatch: pytest.MonkeyPatch) -> Waiting:
 
     monkeypatch.setattr(module, "pause_clients", wait)
     monkeypatch.setattr(module, "checkpoint", lambda *_: None)
+    monkeypatch.setattr(module, "prepare_shutdown", lambda *_: 0.0)
     monkeypatch.setattr(module, "request_patroni_change", lambda *_: None)
     monkeypatch.setattr(ProxyWriteProbe, "wait_for_writes", search)
     return found

@@ -43,8 +43,8 @@ class SwitchoverSimulation(Simulation):
             "require_quorum",
             "prepare_candidates",
             "await_replicas_eligible",
-            "checkpoint",
             "wake_patroni_while_paused",
+            prepare_shutdown=lambda *_: 0.0,
             choose_switchover_candidate=lambda runtime, leaving, to: SimpleNamespace(name=to),
             request_patroni_change=lambda *words: self.promote(words[4]["candidate"]),
         )

@@ -67,7 +67,7 @@ class Scenario:
             "can_leave_choice_to_patroni": lambda *_: self.fit,
             "prepare_candidates": lambda *_: None,
             "await_replicas_eligible": lambda *_: self.asked.append("fitness"),
-            "checkpoint": lambda *_: self.asked.append("checkpoint"),
+            "prepare_shutdown": lambda *_: self.asked.append("checkpoint") or 0.0,
             "await_rewinds": lambda *_: self.asked.append("rewinds"),
             "pause_clients": self.wait,
             "request_patroni_change": self.ask,
@@ -97,7 +97,7 @@ class Scenario:
 
     def lead(self, runtime: Runtime, names: Sequence[str], ends: float, stop: object) -> str | None:
         assert list(names) == ["db-2", "db-3"]
-        until(lambda: len(self.asked) >= 4, "four requests")
+        until(lambda: isinstance(self.asked[-1], tuple), "the request")
         if self.answer and self.ends:
             assert stop.wait(HANG_TIMEOUT)  # type: ignore[attr-defined]
         if not self.ends:
@@ -119,8 +119,8 @@ def test_switchover_is_requested_after_clients_are_paused(scenario: Scenario) ->
     done = scenario.run()
     assert scenario.asked == [
         "fitness",
-        "checkpoint",
         "rewinds",
+        "checkpoint",
         "pause",
         ("POST", "/switchover", {"leader": "db-1"}),
     ]
@@ -135,6 +135,14 @@ def test_candidate_is_named_if_requested_or_the_only_eligible_one(
     scenario.run(to)
     assert scenario.asked[-1] == ("POST", "/switchover", {"leader": "db-1", "candidate": "db-2"})
     assert scenario.said[0] == "switchover from db-1 to db-2"
+
+
+def test_replicas_are_checked_again_after_slow_checkpoints(
+    scenario: Scenario, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "SHORT_CHECKPOINT", -1.0)
+    scenario.run()
+    assert scenario.asked[-5:-1] == ["checkpoint", "fitness", "rewinds", "pause"]
 
 
 def test_clients_are_not_paused_without_a_quorum(scenario: Scenario, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -211,6 +211,28 @@ def test_only_a_former_primarys_shutdown_is_cut_short(node, role, has_lock, exit
 
 
 @pytest.mark.parametrize(
+    ("pages", "state", "waits", "is_killed"),
+    [(1, "R", 0, False), (0, "D", 1, False), (0, "D", 0, True), (0, "S", 1, True)],
+    ids=["writing", "syncing", "hung disk", "waiting for a WAL sender"],
+)
+def test_a_shutdown_checkpoint_that_advances_is_not_cut_short(
+    node, monkeypatch, pages, state, waits, is_killed
+):
+    samples = (
+        f"wchar: {second * pages * 8192}\nState: {state}\nvoluntary_ctxt_switches: {second * waits}\n"
+        for second in range(60)
+    )
+    monkeypatch.setattr("kbpg.node.checkpointer.read_checkpointer", lambda: next(samples))
+    node.ha.state_handler.configure_mock(state="stopping", role="primary")
+    node.ha.is_leader = lambda: False
+    node.ha.patroni.received_sigterm = False
+    for _ in range(40):
+        node.run(1)
+        node.monitor.limit_shutdown()
+    assert bool(node.events) == is_killed
+
+
+@pytest.mark.parametrize(
     ("code", "cause"),
     [(errno.EIO, "disk"), (errno.EROFS, "disk"), (errno.ENOSPC, "full"), (errno.EACCES, "probe")],
 )

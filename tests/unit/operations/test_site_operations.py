@@ -21,7 +21,8 @@ def sites(tmp_path, monkeypatch):
     for name in (
         "combine_sites",
         "_require_ready",
-        "checkpoint",
+        "prepare_shutdown",
+        "PauseDeadline",
         "warm_caches",
         "mark_slots_lost",
         "pause_clients",

@@ -661,7 +661,7 @@ def test_primary_restart_has_a_checkpoint_and_a_failover_timeout(
     patroni: Patroni, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[str] = []
-    monkeypatch.setattr(restart, "checkpoint", lambda runtime, leader: written.append(leader))
+    monkeypatch.setattr(restart, "prepare_shutdown", lambda runtime, leader: written.append(leader) or 0.0)
     there = runtime("db-2", scenario(patroni), leading("250"))
     PendingRestart(CONTEXT).fix(there, Change({"pending restart": True}, {"pending restart": False}))
     assert patroni.asked == [("POST", "/restart", {"timeout": 90}, LOGIN)]

@@ -49,8 +49,8 @@ from kbpg.backup.steps.restored import LOGINS_STEP, roles_step
 from kbpg.cluster.pooler_pause import LENIENT_PAUSE, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.restart import request_restart
+from kbpg.cluster.shutdown import checkpoint
 from kbpg.cluster.switchover import (
-    checkpoint,
     resume_when_writable,
     wake_patroni_while_paused,
 )

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from kbpg.cluster.patroni_change import request_patroni_change
 from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
+from kbpg.cluster.shutdown import checkpoint
 from kbpg.cluster.switchover import (
-    checkpoint,
     resume_when_writable,
     wake_patroni_while_paused,
 )

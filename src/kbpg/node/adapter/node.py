@@ -109,8 +109,13 @@ class Postgres:
             cursor.execute(text.encode(), parameters or None)
             return cursor.fetchall() if cursor.description else []
 
-    def shut_down(self, timeout: int) -> None:
-        self._server.stop("fast", checkpoint=False, stop_timeout=timeout)
+    def shut_down(self) -> None:
+        self._server.stop("fast", checkpoint=False)
+
+    def abort_shutdown(self, timeout: int) -> None:
+        """Request an immediate shutdown, and kill the server if that takes more than `timeout` seconds."""
+        if postmaster := self._server.is_running():
+            self._server.terminate_postmaster(postmaster, "fast", timeout)
 
     def check_for_divergence(self) -> None:
         """Make the next cycle decide whether the server needs pg_rewind."""

@@ -16,7 +16,8 @@ from kbpg.cluster.patroni_change import request_patroni_change, require_quorum
 from kbpg.cluster.pooler_pause import PauseOptions, pause_clients, pause_time_limit
 from kbpg.cluster.replicas import SERVERS, describe_missing_in_haproxy
 from kbpg.cluster.rewinds import await_rewinds
-from kbpg.cluster.switchover import await_first_promoted, checkpoint, resume_when_writable
+from kbpg.cluster.shutdown import PauseDeadline, prepare_shutdown
+from kbpg.cluster.switchover import await_first_promoted, resume_when_writable
 from kbpg.engine.model import Runtime
 from kbpg.errors import KbpgError, NotConverged, Refused
 from kbpg.phases import Begins, Phase, Progress
@@ -86,13 +87,15 @@ def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, don
     epoch = next_epoch(old.read_state(), new.read_state())
     progress = Progress(both.say)
     progress.begin(SiteSwitchoverPhase.ANNOUNCE, old=old.name, new=new.name)
-    checkpoint(old.runtime, primary)
+    checkpoint_seconds = prepare_shutdown(old.runtime, primary)
     mark_slots_lost(new.runtime, new.read()[0])
     try:
         new.record(expects=epoch)
         new.await_leader("expect the switchover", lambda report: report.expects == epoch, READY_TIMEOUT)
-        with pause_clients(both, primary, f"switchover to site {new.name}", pause_options) as clients:
-            ends = clients.since + pause_time_limit(both.context)
+        with (
+            pause_clients(both, primary, f"switchover to site {new.name}", pause_options) as clients,
+            PauseDeadline(both, primary, clients, checkpoint_seconds) as deadline,
+        ):
             progress.begin(SiteSwitchoverPhase.DEMOTE)
             demotion = old.standby_patch(releasing=epoch)
             request_patroni_change(
@@ -100,14 +103,15 @@ def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, don
             )
             progress.begin(SiteSwitchoverPhase.AWAIT_PROMOTION)
             nodes = [name for name in new.runtime.context.db_names if name in new.runtime.hosts]
-            if not (
-                leader := await_first_promoted(new.runtime, nodes, ends - GUARD_MARGIN, threading.Event())
-            ):
+            leader = await_first_promoted(
+                new.runtime, nodes, lambda: deadline.ends - GUARD_MARGIN, threading.Event()
+            )
+            if not leader:
                 raise NotConverged(
                     f"site {new.name} did not confirm in time that it has the last WAL of {primary}"
                 )
             progress.begin(SiteSwitchoverPhase.RESUME_CLIENTS)
-            done.problems = resume_when_writable(both, leader, clients, ends, done.waited)
+            done.problems = resume_when_writable(both, leader, clients, deadline.ends, done.waited)
         done.problems |= clients.problems
     except KbpgError as error:
         outcome = f"writes may have stopped: run {old.command('diagnose')}"

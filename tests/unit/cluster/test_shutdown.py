@@ -1,0 +1,106 @@
+"""Checkpoints before a planned shutdown, and the pause during it. tests/lab/size has real ones."""
+
+import re
+import threading
+import time
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from tests.fakes.small_cluster import context
+from tests.fakes.waiting import HANG_TIMEOUT, until
+
+from kbpg.cluster import shutdown
+from kbpg.cluster.pooler_pause import PAUSE_EXTENSION
+from kbpg.errors import Refused
+from kbpg.hosts.host import Output
+from kbpg.services import checkpointer
+
+
+class Primary:
+    """A host whose checkpointer writes `pages` between two samples."""
+
+    def __init__(self, pages=1, awaited="awaited"):
+        self.pages = pages
+        self.awaited = awaited
+        self.samples = 0
+        self.stopped = threading.Event()
+        self.was_killed = False
+
+    def read(self, facts, timeout):
+        self.samples += 1
+        written = self.samples * self.pages * 8192
+        text = f"wchar: {written}\nState: S\nvoluntary_ctxt_switches: {self.samples}\n{self.awaited}\n"
+        return {facts[0].key: Output(0, text)}
+
+    def run(self, argv, **_):
+        if argv == ["docker", "stop", "--time", "0", "patroni"]:
+            self.was_killed = True
+            self.stopped.set()
+        assert self.stopped.wait(HANG_TIMEOUT)
+
+
+def runtime(primary=None, query_wait_timeout=60):
+    settings = f"pgbouncer: {{query_wait_timeout: {query_wait_timeout}}}\n"
+    return Mock(context=context(settings), hosts={"db-1": primary})
+
+
+@pytest.fixture(autouse=True)
+def _sample_quickly(monkeypatch):
+    for module in (shutdown, checkpointer):
+        monkeypatch.setattr(module, "SAMPLE_INTERVAL", 0.001)
+
+
+@pytest.mark.parametrize("durations", [[0.1], [300, 60, 9, 1], [40, 10, 10], [3, 8, 15, 16]], ids=str)
+def test_checkpoints_repeat_until_short_or_steady(monkeypatch, durations):
+    timed = Mock(side_effect=durations)
+    monkeypatch.setattr(shutdown, "_time_checkpoint", timed)
+    assert shutdown.prepare_shutdown(runtime(), "db-1") == durations[-1]
+    assert timed.call_count == len(durations)
+
+
+@pytest.mark.parametrize("seconds", [21, 31, 900])
+def test_a_long_wait_is_refused_until_the_hint_is_followed(monkeypatch, seconds):
+    monkeypatch.setattr(shutdown, "_time_checkpoint", Mock(return_value=seconds))
+    with pytest.raises(Refused, match="clients would wait about") as refusal:
+        shutdown.prepare_shutdown(runtime(), "db-1")
+    advised = re.search(r"query_wait_timeout to (\d+)", refusal.value.hint)[1]
+    for timeout in (advised, 0):
+        assert shutdown.prepare_shutdown(runtime(query_wait_timeout=timeout), "db-1") == seconds
+
+
+def test_the_guards_and_the_canary_learn_the_expected_wait_in_advance():
+    there = runtime(Primary(pages=0))
+    clients = Mock(since=time.monotonic())
+    with shutdown.PauseDeadline(there, "db-1", clients, 31) as deadline:
+        extension = clients.extend.call_count * PAUSE_EXTENSION
+    assert extension >= 31
+    assert deadline.ends - clients.since == pytest.approx(20 + extension)
+    there.expect_downtime.assert_called_once_with(31)
+
+
+@pytest.mark.parametrize(
+    ("pages", "awaited", "is_extended"),
+    [(1, "awaited", True), (0, "awaited", False), (1, "", False)],
+    ids=["slow", "hung", "scheduled checkpoint"],
+)
+def test_only_progress_of_the_shutdown_extends_the_pause(pages, awaited, is_extended):
+    primary = Primary(pages, awaited)
+    clients = Mock(since=time.monotonic() - 19)
+    with shutdown.PauseDeadline(runtime(primary), "db-1", clients, 0.1):
+        until(lambda: primary.samples > 3, "some samples")
+    assert clients.extend.called == is_extended
+
+
+@pytest.mark.parametrize(("pages", "is_killed"), [(1, False), (0, True)])
+def test_a_container_is_killed_only_if_its_shutdown_stalls(monkeypatch, pages, is_killed):
+    primary = Primary(pages)
+
+    def a_sample_every_half_minute():
+        if primary.samples == 20:
+            primary.stopped.set()
+        return primary.samples * 30
+
+    monkeypatch.setattr("kbpg.meter.time", SimpleNamespace(monotonic=a_sample_every_half_minute))
+    checkpointer.stop_patroni_container(runtime(primary), "db-1")
+    assert primary.was_killed == is_killed
