@@ -33,6 +33,12 @@ def promote_after_crash(servers):
     servers.run("pg_ctl", "-D", servers.living, "promote")
 
 
+def await_analyzed(servers, expected):
+    """Before PostgreSQL 15, statistics become visible with a delay."""
+    Poll(HANG_TIMEOUT, 0.1).until(lambda: servers.ask(servers.living, ANALYZED) == expected)
+    assert servers.ask(servers.living, ANALYZED) == expected
+
+
 @pytest.fixture
 def node(app, monkeypatch):
     def query(text, *parameters):
@@ -61,10 +67,10 @@ def test_each_table_is_analyzed_once_despite_locks_and_restarts(app, node):
     with psycopg.connect(**login(app) | {"dbname": "app"}) as holder:
         holder.execute("lock table locked")
         statistics.analyze_if_due()
-    assert app.ask(app.living, ANALYZED) == "a%s; b|30000|1"
+    await_analyzed(app, "a%s; b|30000|1")
     for each in (statistics, table_statistics.TableStatistics(node)):
         each.analyze_if_due()
-        assert app.ask(app.living, ANALYZED) == "a%s; b|30000|1\nlocked|0|1"
+        await_analyzed(app, "a%s; b|30000|1\nlocked|0|1")
 
 
 @pytest.mark.parametrize(

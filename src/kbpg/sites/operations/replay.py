@@ -11,7 +11,6 @@ from kbpg.backup.services.agent import call_agent
 from kbpg.errors import HostError, Refused
 from kbpg.meter import Meter
 from kbpg.services.layout import PATRONI
-from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
 from kbpg.sites.operations.cluster import SiteCluster
 from kbpg.wal import format_lsn
@@ -23,7 +22,10 @@ FETCH_TIMEOUT = 60.0
 REPLAY_TIMEOUT = 86400.0
 RETRY_REPOSITORIES = ("docker", "exec", PATRONI, "sh", "-c", "rm -f /tmp/restore-failed.*")
 """templates/backup/restore.sh skips a repository for a minute after an error."""
-_REPLAY_QUERY = "select (pg_last_wal_replay_lsn() - '0/0')::bigint, pg_last_xact_replay_timestamp()"
+_REPLAY_QUERY = """
+select (pg_last_wal_replay_lsn() - '0/0')::bigint, pg_last_xact_replay_timestamp(),
+       greatest(pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn(), 0)::bigint
+"""
 
 
 @dataclass(frozen=True)
@@ -37,6 +39,8 @@ class Replayed:
 
     lsn: int = 0
     last_commit: datetime | None = None
+    backlog: int = 0
+    """Bytes that were received and not replayed yet. WAL that is still in the archive is not counted."""
     missing_segment: str | None = None
     archive_errors: tuple[str, ...] = ()
     agent_failed: bool = False
@@ -78,7 +82,8 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
         found = read_replayed(own, leader)
         if found.lsn and found.lsn != last.lsn:
             last, changed = found, time.monotonic()
-            _report_backlog(own, leader, meter)
+            if found.backlog:
+                meter.update(found.backlog)
         elif time.monotonic() - changed > QUIET_SECONDS:
             if has_archive and last.lsn:
                 last = _compare_with_archive(own, leader, last)
@@ -90,13 +95,6 @@ def await_end_of_replay(own: SiteCluster) -> Replayed:
     return last
 
 
-def _report_backlog(own: SiteCluster, leader: str, meter: Meter) -> None:
-    """WAL that is still in the archive is not counted."""
-    status = own.runtime.read(NodeFact(own.runtime.context.inventory.ports.patroni), leader)
-    if status and status.received_lsn > status.current_lsn:
-        meter.update(status.received_lsn - status.current_lsn)
-
-
 def _compare_with_archive(own: SiteCluster, leader: str, replayed: Replayed) -> Replayed:
     try:
         found = call_agent(own.runtime.hosts[leader], CompareWithArchive(replayed.lsn))
@@ -104,4 +102,6 @@ def _compare_with_archive(own: SiteCluster, leader: str, replayed: Replayed) -> 
         return Replayed(
             replayed.lsn, replayed.last_commit, archive_errors=(error.message,), agent_failed=True
         )
-    return Replayed(replayed.lsn, replayed.last_commit, found.missing, tuple(found.errors))
+    return Replayed(
+        replayed.lsn, replayed.last_commit, missing_segment=found.missing, archive_errors=tuple(found.errors)
+    )
