@@ -165,5 +165,8 @@ class SimulatedCluster(SiteCluster):
     def patch(self, body):
         self.node.patch(body)
 
+    def await_streaming(self):
+        return self.await_leader("stream", lambda report: report.streaming)[0]
+
     def await_writable(self):
         return self.await_leader("accept writes", lambda report: report.writable and not report.standby)[0]

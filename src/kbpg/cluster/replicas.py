@@ -28,10 +28,6 @@ from kbpg.services.patroni import (
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.sql_facts import RowsFact
 
-MIN_CLONE_RATE = 10 << 20
-"""Assumed minimum clone speed in bytes per second. A slower clone continues, but kbpg stops waiting for it."""
-
-
 # --- Nodes known to HAProxy ---
 # Step 03 runs after step 02, so while hosts are added or change address, some nodes stream and could be promoted
 # although no proxy routes to them. Clients would not find such a primary.

@@ -39,7 +39,6 @@ def sites(tmp_path, monkeypatch):
         "_require_disk_space",
         "_update_passwords",
         "read_tablespace_locations",
-        "read_data_size",
         "_move_data_aside",
     ):
         monkeypatch.setattr(rejoin, name, MagicMock(return_value=0))

@@ -11,7 +11,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from kbpg.cluster.combined_sites import await_replay
-from kbpg.cluster.replicas import MIN_CLONE_RATE
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.inventory.topology import SiteRole
@@ -28,7 +27,7 @@ from kbpg.migration.services.state import (
     standby_context,
     united_context,
 )
-from kbpg.sites.operations.cluster import TIMEOUT, SiteCluster
+from kbpg.sites.operations.cluster import SiteCluster
 
 
 def require_roles(source: SiteCluster, standby: Standby) -> None:
@@ -112,8 +111,7 @@ def end(sides: Sides, standby: Standby) -> None:
             _clone(sides, standby)
         else:
             _remove_traces(standby)
-        timeout = TIMEOUT + state.size / MIN_CLONE_RATE
-        standby.cluster.await_leader("stream", lambda report: report.streaming, timeout)
+        standby.cluster.await_streaming()
 
 
 def _clone(sides: Sides, standby: Standby) -> None:

@@ -68,6 +68,12 @@ class SiteCluster:
             hint=self.command("diagnose"),
         )
 
+    def await_streaming(self) -> str:
+        """Return the standby leader, once it streams. It may take any time to clone the source or replay first."""
+        progress = NodeProgress(self.runtime, self.runtime.context.topology.promotable, TIMEOUT)
+        host, _ = self.await_leader("stream", lambda report: report.streaming, over=progress.has_stalled)
+        return host
+
     def await_writable(self) -> str:
         """Return the primary, once it has committed a write. It may take any time to replay its WAL first."""
         runtime = self.runtime

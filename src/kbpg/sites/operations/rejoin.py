@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kbpg.cluster.clone_size import read_data_size, require_disk_space
-from kbpg.cluster.replicas import MIN_CLONE_RATE, ReplicaState, RoomFact
+from kbpg.cluster.clone_size import require_disk_space
+from kbpg.cluster.replicas import ReplicaState, RoomFact
 from kbpg.engine.model import Runtime
 from kbpg.engine.run import Run
 from kbpg.errors import NotConverged, Refused
@@ -63,7 +63,6 @@ def check_source(own: SiteCluster, source: SiteCluster) -> str:
 def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
     """Return the standby leader. Repeating it after an interruption or a success is safe."""
     runtime, primary = own.runtime, check_source(own, source)
-    size = read_data_size(source.runtime, primary)
     progress = Progress(runtime.say)
     if may_clone and needs_clone(own):
         _require_ready(own)
@@ -82,7 +81,7 @@ def rejoin(own: SiteCluster, source: SiteCluster, *, may_clone: bool) -> str:
         first = runtime.context.topology.promotable[0]
         own.patch(own.standby_patch(cloning=first, **cleared))
     progress.begin(SiteRejoinPhase.CONFIRM)
-    leader, _ = own.await_leader("stream", lambda report: report.streaming, TIMEOUT + size / MIN_CLONE_RATE)
+    leader = own.await_streaming()
     own.record(cloning=None)
     for name in (each for each in runtime.context.db_names if each != leader):
         await_streaming(runtime, name)
