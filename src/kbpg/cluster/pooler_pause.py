@@ -216,6 +216,9 @@ def parse_pause_state_file(text: str | None) -> LeftoverPause | None:
 
 TRANSACTION_TIMEOUT = 2.5
 """Seconds for transactions in flight to finish; all other clients wait for them."""
+SECONDS_PER_CONNECTION = 0.01
+"""Added for each server connection: PAUSE closes the idle ones at once, and their exits slow down the primary.
+Measured on two cores: about 200 exits a second."""
 
 Result = TypeVar("Result")
 
@@ -227,6 +230,12 @@ class PausePhase(Phase):
     PAUSE_CLIENTS = Begins()
     DRAIN = Begins()
     HOLD = Begins()
+
+
+def transaction_timeout(context: Context, server_connections: int) -> float:
+    """Return the seconds for transactions to finish. Many connections raise it up to half of the pause's limit."""
+    needed = TRANSACTION_TIMEOUT + SECONDS_PER_CONNECTION * server_connections
+    return max(TRANSACTION_TIMEOUT, min(needed, pause_time_limit(context) / 2))
 
 
 def proxies_with_running_pgbouncer(runtime: Runtime, without: Iterable[str] = ()) -> list[str]:
@@ -362,12 +371,14 @@ class PoolerPause:
         self._left_out: dict[str, str] = {}
         self._ended = threading.Event()
         self.since = 0.0
+        self.transaction_timeout = TRANSACTION_TIMEOUT
 
     def __enter__(self) -> PoolerPause:
         runtime = self._runtime
-        parallel_map(
+        connections = parallel_map(
             lambda name: await_end_of_login_burst(runtime.context, runtime.hosts[name]), list(self.each)
         )
+        self.transaction_timeout = transaction_timeout(runtime.context, sum(connections))
         self._progress.begin(PausePhase.START_GUARDS)
         threading.Thread(target=self._send_heartbeats, name="beat", daemon=True).start()
         try:
@@ -412,14 +423,14 @@ class PoolerPause:
     def pause(self, *, cut: bool = False) -> bool:
         """Pause all PgBouncers once their transactions have finished, and return whether they are paused.
 
-        If a transaction outlasts `TRANSACTION_TIMEOUT`, all are resumed, unless `cut` is set. Raises `HostError` if a
+        If a transaction outlasts `transaction_timeout`, all are resumed, unless `cut` is set. Raises `HostError` if a
         guard is gone, or if PAUSE is rejected and `lenient` is not set.
         """
         self._progress.begin(PausePhase.PAUSE_CLIENTS)
         self.since = time.monotonic()
         self._run_per_proxy_in_parallel(lambda clients: clients.pause())
         self._progress.begin(PausePhase.DRAIN)
-        ends = time.monotonic() + TRANSACTION_TIMEOUT
+        ends = time.monotonic() + self.transaction_timeout
         quiet = all(
             self._run_per_proxy_in_parallel(lambda clients: self._await_pause_or_skip(clients, ends)).values()
         )
@@ -512,7 +523,7 @@ def pause_clients(
                 yield clients
                 return
     raise NotConverged(
-        f"transactions did not finish within {TRANSACTION_TIMEOUT:g} s in {PAUSE_ATTEMPTS} attempts to "
+        f"transactions did not finish within {clients.transaction_timeout:g} s in {PAUSE_ATTEMPTS} attempts to "
         "pause PgBouncer; "
         "nothing was changed",
         hint="run the same command again; kbpg switchover --cut-transactions does not wait for them",

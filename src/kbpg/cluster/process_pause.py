@@ -12,8 +12,8 @@ from kbpg.local import run_in_background
 from kbpg.services.pgbouncer import ProcessConsole
 from kbpg.wait import Poll
 
-LOGIN_TIMEOUT = 0.5
-"""Seconds to wait for server logins in progress. They take milliseconds unless the server is unresponsive."""
+LOGIN_TIMEOUT = 2.0
+"""Seconds to wait for server logins in progress. They take milliseconds unless the server is overloaded."""
 CONSOLE_POLL_INTERVAL = 0.005
 """Seconds between queries to the console while waiting for a login or a pause."""
 RESUME_TIMEOUT = 3.0

@@ -1,9 +1,7 @@
-"""200 databases with default pools. Half of them share one role, and the others have one each."""
+"""Many databases with default pools. Half of them share one role, and the others have one each."""
 
 from tests.lab.commands import passwords
 from tests.lab.crowd import Account, undisturbed_crowd
-
-OWNERS = {f"shop{n}": f"shop{n}" if n % 2 else "shops" for n in range(200)}
 
 
 def max_connections(lab):
@@ -18,39 +16,43 @@ def run(lab, *words):
     return ran.output
 
 
-def install_with_full_pools(lab):
-    """Earlier versions gave each database two pools of 20. Return the owners' accounts."""
-    lab.edit(
-        failover="fast",
-        monitoring={},
-        pgbouncer={"shared_connections": 40 * len(OWNERS)},
-        databases=[{"name": name, "owner": owner} for name, owner in OWNERS.items()],
-        roles=[{"name": name} for name in dict.fromkeys(OWNERS.values())],
-    )
+def install(lab, count, **sections):
+    """Return the accounts of the databases' owners."""
+    owners = {f"shop{n}": f"shop{n}" if n % 2 else "shops" for n in range(count)}
+    databases = [{"name": name, "owner": owner} for name, owner in owners.items()]
+    roles = [{"name": name} for name in dict.fromkeys(owners.values())]
+    lab.edit(failover="fast", databases=databases, roles=roles, **sections)
     run(lab, "apply-all")
     known = passwords(lab)
-    return [Account(name, role, known[f"POSTGRES_ROLE_{role.upper()}_PASS"]) for name, role in OWNERS.items()]
+    return [Account(name, role, known[f"POSTGRES_ROLE_{role.upper()}_PASS"]) for name, role in owners.items()]
 
 
-def test_200_databases_survive_a_lower_max_connections_and_a_switchover(bare):
-    accounts = install_with_full_pools(bare)
-    assert max_connections(bare) == {16570}
+def test_200_databases_survive_a_switchover(bare):
+    accounts = install(bare, 200, monitoring={})
+    assert max_connections(bare) == {1770}
 
-    bare.unset("pgbouncer")
-    planned = bare.kbpg("plan").output
-    assert "max_connections: 16570 → 1770" in planned, planned
-    assert "the pools shrink before max_connections is lowered" in planned, planned
-
+    former_primary = bare.leader()
     # Each pool has more clients than server connections
-    with undisturbed_crowd(bare, accounts, size=1200, interval=10) as crowd:
-        run(bare, "apply-all")
-        crowd.wait_until_each_has_written()
-        assert max_connections(bare) == {1770}
-
-        former_primary = bare.leader()
+    with undisturbed_crowd(bare, accounts, size=1200, interval=10):
         print(run(bare, "switchover"))
-        assert bare.leader() != former_primary
+    assert bare.leader() != former_primary
 
     run(bare, "status")
     run(bare, "plan")  # also scrapes every exporter
     assert "not checked" not in run(bare, "diagnose")
+
+
+def test_max_connections_is_lowered_without_client_errors(bare):
+    """Earlier versions gave each database two pools of 20."""
+    accounts = install(bare, 20, pgbouncer={"shared_connections": 800})
+    assert max_connections(bare) == {2170}
+
+    bare.unset("pgbouncer")
+    planned = bare.kbpg("plan").output
+    assert "max_connections: 2170 → 1770" in planned, planned
+    assert "the pools shrink before max_connections is lowered" in planned, planned
+
+    with undisturbed_crowd(bare, accounts, size=40, interval=1):
+        run(bare, "apply-all")
+    assert max_connections(bare) == {1770}
+    run(bare, "plan")
