@@ -10,7 +10,7 @@ from kbpg.cluster.clone_size import read_data_size
 from kbpg.engine.model import Runtime
 from kbpg.meter import Meter, StallTimer
 from kbpg.services.node_work import Activity, NodeWork, NodeWorkFact, Process
-from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.services.patroni import CLONING_STATE, NodeFact, NodeStatus
 from kbpg.services.sql_facts import RowsFact
 from kbpg.wait import Poll
 
@@ -69,6 +69,7 @@ class _Node:
         self._report = report
         self._meters: dict[str, Meter] = {}
         self._lowest_lag: int | None = None
+        self._smallest_size: int | None = None
         self._replayed = 0
 
     def advance(self, description: str, remaining: int | None) -> None:
@@ -86,6 +87,14 @@ class _Node:
             backlog = status.received_lsn - status.current_lsn
             self.advance(REPLAYING, backlog if backlog > 0 else None)
         self._replayed = max(self._replayed, status.current_lsn)
+
+    def observe_old_data(self, size: int) -> None:
+        """Patroni removes the data directory itself before a clone, so there is no process to watch."""
+        if self._smallest_size is None:
+            self._smallest_size = size
+        elif 0 < size < self._smallest_size:
+            self._smallest_size = size
+            self.advance("removing its old data", size)
 
     def observe_lag(self, lag: int) -> None:
         """Replay alone is no progress: on a busy cluster it never ends."""
@@ -128,6 +137,8 @@ class NodeProgress:
                 self._observe_processes(self._nodes[name], work)
             if status := facts.get_or_none(self._status, name):
                 self._observe_replay(self._nodes[name], status)
+            if status and status.state == CLONING_STATE and work and not work.processes:
+                self._nodes[name].observe_old_data(read_data_size(self._runtime, name))
 
     def _connected(self, names: Collection[str | None]) -> list[str]:
         return [name for name in self._nodes if name in names and name in self._runtime.hosts]

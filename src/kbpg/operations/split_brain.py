@@ -37,12 +37,11 @@ _STOP_AND_RENAME = (
 
 @dataclass(frozen=True)
 class Resolution:
-    """`primary` stays, and its `size` bytes are cloned to `replaced`. `branches` has all current primaries."""
+    """`primary` stays, and is cloned to `replaced`. `branches` has all current primaries."""
 
     primary: str
     branches: Mapping[str, Branch]
     replaced: tuple[str, ...]
-    size: int
 
 
 def read_branches(runtime: Runtime) -> dict[str, Branch]:
@@ -74,7 +73,7 @@ def plan_resolution(runtime: Runtime, primary: str) -> Resolution:
     staying = {primary, *streaming_replicas(facts, node, primary, names)}
     # The other primaries come last, so that an interrupted run can be repeated
     replaced = sorted((name for name in names if name not in staying), key=branches.__contains__)
-    total = size = ReplicaInspector(context, primary).read_state(runtime).size
+    size = ReplicaInspector(context, primary).read_state(runtime).size
     for name in replaced:
         seen = replace(
             ReplicaInspector(context, name).read_state(runtime), leaders=(primary,), leader_size=size
@@ -83,8 +82,8 @@ def plan_resolution(runtime: Runtime, primary: str) -> Resolution:
             raise Refused(
                 f"cannot clone {primary} to {name}: {why}", hint="fix that, and run this command again"
             )
-        total = require_disk_space(runtime, seen, keep=True, then="run this command again")
-    return Resolution(primary, branches, tuple(replaced), total)
+        require_disk_space(runtime, seen, keep=True, then="run this command again")
+    return Resolution(primary, branches, tuple(replaced))
 
 
 def resolve(runtime: Runtime, plan: Resolution) -> dict[str, list[str]]:

@@ -100,3 +100,15 @@ def test_a_shrinking_lag_counts(wait, clock):
 def test_a_replica_that_replays_but_never_catches_up_has_stalled(wait, clock):
     wait(lag=lambda s: 100 * MB)
     assert clock.now == TIMEOUT
+
+
+def test_the_removal_of_old_data_is_progress(clock):
+    def facts(name):
+        return {
+            NODE.key: NODE.parse(200, {"state": "creating replica"}),
+            WORK.key: WORK.parse(Output(0, "")),
+            "room:/opt/keybuzz/postgres/data/pgdata": (max(600 - int(clock.now), 1) * MB, 0),
+        }
+
+    list(poll_while_advancing(looking(hosts(DATABASES), context(), facts), ["db-2"], TIMEOUT))
+    assert clock.now == 600 + TIMEOUT

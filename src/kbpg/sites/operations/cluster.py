@@ -20,6 +20,8 @@ from kbpg.sites.services.state import SiteReport, site_fact, site_name, site_rep
 
 TIMEOUT = 120.0
 """Seconds for a site to act on a change of its role."""
+CLONE_STALL_TIMEOUT = 900.0
+"""A clone begins with a checkpoint at the other site, whose progress cannot be seen from this one."""
 
 
 def next_epoch(*reports: SiteReport) -> int:
@@ -70,8 +72,10 @@ class SiteCluster:
 
     def await_streaming(self) -> str:
         """Return the standby leader, once it streams. It may take any time to clone the source or replay first."""
-        progress = NodeProgress(self.runtime, self.runtime.context.topology.promotable, TIMEOUT)
-        host, _ = self.await_leader("stream", lambda report: report.streaming, over=progress.has_stalled)
+        progress = NodeProgress(self.runtime, self.runtime.context.topology.promotable, CLONE_STALL_TIMEOUT)
+        host, _ = self.await_leader(
+            "stream", lambda report: report.streaming, CLONE_STALL_TIMEOUT, over=progress.has_stalled
+        )
         return host
 
     def await_writable(self) -> str:
