@@ -108,16 +108,11 @@ def install_baseline(lab: Lab, commit: str) -> None:
     lab.list_hosts([PRIMARY], ["haproxy-01"])
     lab.edit(failover="tolerant")
     server = s3.S3Server(lab)
+    server.add_to_inventory()
     with tempfile.TemporaryDirectory() as source:
-
-        def apply() -> None:
-            with running_with(Path(source), lab, "--yes", "apply-all") as process:
-                assert process.wait(900) == 0
-
         extract_release(commit, Path(source))
-        apply()
-        server.add_to_inventory()
-        apply()
+        with running_with(Path(source), lab, "--yes", "apply-all") as process:
+            assert process.wait(900) == 0
     until(server.has_backup, 180, "the first backup")
 
 

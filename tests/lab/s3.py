@@ -7,7 +7,7 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
-from tests.lab.backups import DATA, WAL
+from tests.lab.backups import WAL
 from tests.lab.faults import psql
 from tests.lab.harness import killed_on_exit
 
@@ -55,10 +55,13 @@ class S3Server:
         self._lab.sh(HOST, f"kill -KILL $(cat {HOME}/pid)")
 
     def add_to_inventory(self):
-        """Make it the last repository of an installed cluster. `apply-all` is left to the caller."""
+        """Make it the last repository. `apply-all` is left to the caller."""
         lab = self._lab
         (lab.directory / "s3-ca.crt").write_text(lab.sh(HOST, f"cat {HOME}/certs/public.crt"))
-        with (lab.directory / "credentials" / "postgres.env").open("a") as file:
+        credentials = lab.directory / "credentials" / "postgres.env"
+        credentials.parent.mkdir(mode=0o700, exist_ok=True)
+        credentials.touch(mode=0o600)
+        with credentials.open("a") as file:
             file.write(f"BACKUP_S3_KEY={ACCESS_KEY}\nBACKUP_S3_SECRET={self._secret}\n")
         repository = {
             "type": "s3",
@@ -108,10 +111,10 @@ def await_archiver(lab, primary, segment):
 
 @contextmanager
 def archiving_paused(lab, primary):
-    """Let a backlog build up. The agent is frozen, because it would remove the file that holds archiving."""
-    hold = f"{DATA}/pgdata/archive.hold"
-    lab.sh(primary, f"docker pause pgbackrest && touch {hold}")
+    """Let a backlog build up. The agent is frozen too, because it would step in."""
+    archiver = psql(lab, primary, "select pid from pg_stat_activity where backend_type = 'archiver'")
+    lab.sh(primary, f"docker pause pgbackrest && docker exec patroni sh -c 'kill -STOP {archiver}'")
     try:
         yield
     finally:
-        lab.sh(primary, f"rm {hold}; docker unpause pgbackrest")
+        lab.sh(primary, f"docker unpause pgbackrest; docker exec patroni sh -c 'kill -CONT {archiver}'")
