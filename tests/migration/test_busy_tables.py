@@ -175,7 +175,7 @@ def test_replication_resumes_if_the_agent_dies_during_the_pause(migration):
         migration.verify()
     assert on_target(migration, TRACES)
     migration.old.sql(UPDATE)
-    assert Poll(60, 0.1).until(lambda: on_target(migration, "select from busy where n = 1"))
+    assert Poll(60, 0.1).until(lambda: on_target(migration, "select n from busy where n = 1"))
     migration.cut_over(skip_checksums=True)
     assert migration.new.sql(TRACES) == []
 
