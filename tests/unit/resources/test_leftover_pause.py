@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
+from datetime import UTC, datetime
 
 import pytest
 from tests.fakes.fake_host import FakeFile, FakeHost
-from tests.fakes.small_cluster import PROXIES, context, knowing, runtime
+from tests.fakes.small_cluster import PROXIES, context, knowing, looking, runtime
 
 from kbpg.cluster.pooler_pause import clear_leftover_pauses
 from kbpg.engine.compare import compare
@@ -103,3 +105,17 @@ def test_state_file_is_kept_if_resume_fails(said: str, stays: bool) -> None:
     if stays:
         with pytest.raises(NotConverged, match="could not resume PgBouncer"):
             NoLeftoverPgBouncerPause(CONTEXT).fix(there(hosts, "px-1"), Change({}, {}))
+
+
+@pytest.mark.usefixtures("clock")
+def test_next_command_leaves_an_extended_pause_to_its_guard() -> None:
+    now = datetime.fromtimestamp(time.time(), UTC).isoformat()
+    text = f"{now} switchover: pausing the clients\n{now} the pause was extended to 30 s for a checkpoint\n"
+    hosts = proxies(px_1=text)
+    versions = iter([text, text, text + ENDED])
+
+    def read_state_file(name: str) -> dict[str, object]:
+        return {NOTE.key: FileState("0:0", 0o600, "", next(versions)) if name == "px-1" else None}
+
+    assert clear_leftover_pauses(looking(hosts, CONTEXT, read_state_file))["px-1"][-1] == ENDED
+    assert not resumed(hosts["px-1"])
