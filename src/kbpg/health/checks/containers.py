@@ -403,7 +403,7 @@ DRIFT_CHECKS = (
         "a manual change or an interrupted run altered something that kbpg manages; the next run reverts it",
         "{kbpg} apply-all",
         check_config_drift,
-        explained_by=(*HOST_FAULT, *UNFINISHED_OPERATION),
+        explained_by=(*HOST_FAULT, *UNFINISHED_OPERATION, "nofile-low"),
     ),
 )
 
