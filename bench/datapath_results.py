@@ -187,7 +187,7 @@ def _row(cells: Sequence[Cell], key: tuple[str, int, str]) -> Row:
 
 
 def goals(cells: Sequence[Cell]) -> list[Goal]:
-    """Return the data path's three goals and what was reached, by the median of the rounds."""
+    """Return the data path's goals and what was reached, by the median of the rounds."""
 
     def few(workload: str, way: str) -> tuple[str, int, str]:
         return workload, FEW, way
@@ -198,6 +198,7 @@ def goals(cells: Sequence[Cell]) -> list[Goal]:
         _goal(cells, "PgBouncer of direct", 0.45, few(once, "pgbouncer"), few(once, "direct")),
         _goal(cells, "PgBouncer of direct", 2.0, few(again, "pgbouncer"), few(again, "direct")),
         _goal(cells, f"{MANY} clients of {FEW}", 0.8, many, few(once, "pgbouncer")),
+        _goal(cells, "PgBouncer of HAProxy", 0.9, few(once, "pgbouncer"), few(once, "haproxy")),
     ]
 
 

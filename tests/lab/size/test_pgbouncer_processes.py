@@ -49,7 +49,7 @@ def cancel_a_query(cluster, connection, primary):
     with ThreadPoolExecutor(1) as pool:
         query = pool.submit(connection.execute, "select pg_sleep(20)")
         cluster.until(lambda: primary.execute(sleeping).rowcount > 0, 15, "the query runs")
-        connection.cancel()
+        connection.cancel_safe()  # cancel() would hold the GIL, which the load balancer needs
         with pytest.raises(psycopg.errors.QueryCanceled):
             query.result()
 

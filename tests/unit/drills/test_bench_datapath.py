@@ -158,7 +158,7 @@ def reached(*more: Cell) -> list[Goal]:
 
 
 def test_goals_that_were_not_measured_are_neither_met_nor_missed() -> None:
-    assert [goal.met for goal in reached()] == [True, None, None]
+    assert [goal.met for goal in reached()] == [True, None, None, None]
 
 
 def test_goals_are_met() -> None:
@@ -166,11 +166,13 @@ def test_goals_are_met() -> None:
         cell(1, "reconnect", 8, "direct", 50),
         cell(1, "reconnect", 8, "pgbouncer", 100),
         cell(1, "select-only", 1000, "pgbouncer", 36),
+        cell(1, "select-only", 8, "haproxy", 50),
     )
     assert [(goal.met, goal.got and goal.got.median) for goal in met] == [
         (True, 0.45),
         (True, 2.0),
         (True, 0.8),
+        (True, 0.9),
     ]
 
 
@@ -181,7 +183,7 @@ def test_goals_are_missed_by_speed_or_by_one_error_in_one_round() -> None:
         cell(1, "select-only", 1000, "pgbouncer", 40),
         cell(2, "select-only", 1000, "pgbouncer", 40, errors=1),
     )
-    assert [goal.met for goal in slow] == [True, False, False]
+    assert [goal.met for goal in slow] == [True, False, False, None]
 
 
 def test_a_goal_whose_runs_all_failed_is_missed() -> None:
@@ -208,6 +210,7 @@ def test_table() -> None:
         "select-only, 8 clients, pgbouncer: PgBouncer of direct, wanted 0.45: 0.45 / 0.45 / 0.45, met",
         "reconnect, 8 clients, pgbouncer: PgBouncer of direct, wanted 2: not measured",
         "select-only, 1000 clients, pgbouncer: 1000 clients of 8, wanted 0.8: missed",
+        "select-only, 8 clients, pgbouncer: PgBouncer of HAProxy, wanted 0.9: not measured",
     ]
 
 

@@ -126,9 +126,14 @@ def _pgbouncer_exporter(context: Context, host: Host, process: PoolerProcess) ->
     ports = context.inventory.ports
     password = context.credentials.roles[METRICS_ROLE].reveal()
     escaped = password.replace("\\", "\\\\").replace(":", "\\:")
-    # The certificate does not name a process's loopback address
-    tls = _connection_tls_options(context, "verify-ca" if process.address else "verify-full")
-    console = f"postgres://{METRICS_ROLE}@{process.address or host.address}:{ports.pgbouncer}/pgbouncer?{tls}"
+    if process.address:
+        # The certificate does not name this loopback address. For the last parameter, see process.ini.j2.
+        options = f"{_connection_tls_options(context, 'verify-ca')}&{process.name}=on"
+    else:
+        options = _connection_tls_options(context)
+    console = (
+        f"postgres://{METRICS_ROLE}@{process.address or host.address}:{ports.pgbouncer}/pgbouncer?{options}"
+    )
     return Exporter(
         PGBOUNCER_EXPORTERS[process.number - 1],
         "pgbouncer",
