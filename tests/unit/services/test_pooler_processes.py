@@ -11,9 +11,11 @@ from kbpg.cluster.assessment.reader import _parse_pools
 from kbpg.cluster.pooler_pause import PoolerPause
 from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError
+from kbpg.hosts import sql
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.pooler_processes import MAX_PGBOUNCER_PROCESSES
 from kbpg.operations.client_certificates import _disconnect_clients
+from kbpg.operations.password_verification import log_in_to_pools
 from kbpg.services import pgbouncer
 from kbpg.services.templates import render
 
@@ -78,6 +80,21 @@ def test_a_revocation_spares_the_client_with_the_same_id_in_another_process(pool
         process.rows["CLIENTS"] = [{"id": 7, "user": user}]
     _disconnect_clients(proxy, "revoked")
     assert [each.commands for each in pooler.processes] == [[], ["KILL_CLIENT 7"], []]
+
+
+def test_a_rotation_gives_the_new_keys_to_each_process_with_clients(pooler, proxy, monkeypatch):
+    for process, clients in zip(pooler.processes, (1, 0, 2), strict=True):
+        process.rows["POOLS"] = [
+            {"database": "keybuzz", "user": "kb_app", "cl_active": clients, "cl_waiting": 0}
+        ]
+    fact = pgbouncer.PoolsFact(pgbouncer.console_login(proxy.context))
+    rotation = runtime("px-1", proxy.hosts, {"px-1": {fact.key: fact.fetch(proxy.host)}})
+    addresses = []
+    monkeypatch.setattr(
+        sql, "accepts_password", lambda host, login, *_, **__: addresses.append(login.address) or True
+    )
+    log_in_to_pools(rotation, ["POSTGRES_APP_PASS"])
+    assert sorted(addresses) == ["127.0.64.1", "127.0.64.3"]
 
 
 def server_limits(processes):
