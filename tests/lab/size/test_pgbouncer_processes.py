@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from tests.lab.harness import PROXIES
 from tests.lab.load import no_client_errors
+from tests.lab.shared_changes import growing_pools
 
 pytestmark = pytest.mark.layout("monitored")
 
@@ -141,7 +142,8 @@ def test_two_processes_from_start_to_finish(cluster):
 
     former_certificates = served_certificates(cluster)
     with no_client_errors(cluster, [PROXY], clients=8):
-        cluster.json("credentials", "rotate", "app", "pgbouncer")
+        with growing_pools(cluster, [PROXY]):
+            cluster.json("credentials", "rotate", "app", "pgbouncer")
         cluster.json("credentials", "renew-tls")
         cluster.set("pgbouncer", processes=1)  # not applied: both processes must still be paused
         cluster.json("switchover")
