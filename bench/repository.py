@@ -6,8 +6,8 @@ This destroys the lab's cluster, and needs the MinIO that `script/test backup` i
 on a single host, measures its archiving, and updates the cluster to the current source.
 
 By hand means: pgBackRest's own commands in the same container, with the same compression, encryption and bundling,
-asynchronous WAL transfer, and the fastest of several process counts. kbpg's times are those of its whole commands.
-The exit code is 1 if a limit is missed.
+asynchronous WAL transfer, no block incremental, and the fastest of several process counts. kbpg's times are those of
+its whole commands. The exit code is 1 if a limit is missed.
 """
 
 from __future__ import annotations
@@ -66,6 +66,7 @@ class ByHand:
             "PG1_SOCKET_PATH": "/run/postgresql",
             "PG1_USER": "kb_admin",
             "PROCESS_MAX": str(processes),
+            "REPO1_BLOCK": "n",
             "ARCHIVE_ASYNC": "y",
             "ARCHIVE_GET_QUEUE_MAX": "1GiB",
             "SPOOL_PATH": f"{COPY}.spool-{processes}",
@@ -88,11 +89,11 @@ class ByHand:
     def back_up(self) -> float:
         return timed(f"backup {self._label}", lambda: self._run("pgbackrest backup --type=full"))
 
-    def restore(self) -> float:
+    def restore(self, backup: str) -> float:
         """Restore a copy, replay the archive, dump one table, and remove the copy."""
         settings = "-p 5555 -c listen_addresses= -c hot_standby=off -c shared_buffers=128MB"
         script = f"""
-            pgbackrest restore --archive-mode=off
+            pgbackrest restore --set={backup} --archive-mode=off
             pg_ctl start -D {COPY} -l {COPY}/log.txt -o '{settings}'
             until grep -q ^ready {COPY}/postmaster.pid; do
                 [ -e {COPY}/postmaster.pid ] || {{ cat {COPY}/log.txt; exit 1; }}
@@ -146,7 +147,9 @@ def compare_restores(lab: Lab, rivals: list[ByHand]) -> float:
     s3.write_segments(lab, PRIMARY, SEGMENTS)
     psql(lab, PRIMARY, "create table marker as select 1 as n", "keybuzz")
     drain_archiver(lab)
-    best = min(each.restore() for each in rivals)
+    labels = sorted(each["backup"] for each in lab.json("backup", "list")["backups"])
+    last_by_hand = labels[-2]
+    best = min(each.restore(last_by_hand) for each in rivals)
     restore = partial(lab.json, "restore", "--to", "latest", "--table", "public.marker")
     return timed("restore by kbpg", restore) / best
 
@@ -155,6 +158,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("--baseline", default=FORMAT_4, help="the commit to compare archiving with")
     parser.add_argument("--megabytes", type=int, default=1024, help="the size of the database")
+    parser.add_argument("--processes", type=int, nargs="+", default=PROCESS_COUNTS, help="to try by hand")
     options = parser.parse_args()
     lab = snapshots.empty_hosts(LAB)
     install_baseline(lab, options.baseline)
@@ -162,7 +166,7 @@ def main() -> int:
         earlier = measure_archiving(lab, f"by {options.baseline}")
         lab.apply(timeout=900)
         current = measure_archiving(lab, "by kbpg")
-        rivals = [ByHand(lab, processes) for processes in PROCESS_COUNTS]
+        rivals = [ByHand(lab, processes) for processes in options.processes]
         ratios = {
             "archiving": compare_archiving(lab, rivals, current),
             "backup": compare_backups(lab, rivals, options.megabytes),
