@@ -11,6 +11,7 @@ from tests.golden.containers import PATRONI_IMAGE, container, docker, log, run, 
 
 from kbpg.services import postgres as settings_of_postgres
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
+from kbpg.steps.s04_pgbouncer import without_listeners
 
 pytestmark = pytest.mark.docker
 each_case = pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
@@ -72,6 +73,23 @@ def test_pgbouncer_starts_with_its_configuration_and_stops_when_asked(case: Case
         assert docker("stop", "-t", "20", name).returncode == 0
         state = docker("inspect", "-f", "{{.State.ExitCode}}", name).stdout.decode().strip()
         assert (state, re.findall("WARNING.*|ERROR.*|FATAL.*", log(name))) == ("0", [])
+
+
+@pytest.mark.parametrize(
+    ("damaged", "message"),
+    [({}, "nowhere to listen on"), ({"/etc/pgbouncer/tls/server.key": "no key"}, "TLS setup failed")],
+)
+def test_the_check_of_a_new_pgbouncer_ini_loads_the_tls_files(damaged, message):
+    case = CASES[0]
+    host = case.inventory.proxies[0]
+    ini = case.files()[f"pgbouncer/{host.name}/pgbouncer.ini"]
+    found = {
+        "/etc/pgbouncer/new.ini": without_listeners(ini.encode()).decode(),
+        **other_files(case.inventory, host, "pgbouncer"),
+        **damaged,
+    }
+    _, output = run(PGBOUNCER_IMAGE, ("pgbouncer", "/etc/pgbouncer/new.ini"), found)
+    assert f"FATAL {message}" in output
 
 
 @pytest.fixture(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -199,11 +200,14 @@ def _validate_config(runtime: Runtime, content: bytes) -> None:
         return
     script = 'cat >"$0" && pgbouncer "$0" 2>&1; rm -f "$0"'
     argv = ["docker", "exec", "--interactive", PGBOUNCER, "sh", "-c", script, "/run/pgbouncer/new.ini"]
-    output = runtime.host.run(
-        argv, stdin=content + b"\n[pgbouncer]\nlisten_addr =\nunix_socket_dir =\n", check=False
-    )
+    output = runtime.host.run(argv, stdin=without_listeners(content), check=False)
     if "cannot load config file" in output.stdout or "TLS setup failed" in output.stdout:
         raise StartFailed("PgBouncer rejected the new configuration", detail=output.stdout.splitlines()[-8:])
+
+
+def without_listeners(ini: bytes) -> bytes:
+    """A second [pgbouncer] section would not do: its heading resets every setting, including those for TLS."""
+    return re.sub(rb"^(listen_addr|unix_socket_dir) =.*", rb"\1 =", ini, flags=re.MULTILINE)
 
 
 def _tracks_search_path(context: Context) -> bool:
