@@ -39,7 +39,7 @@ def test_the_primary_is_read_only_as_a_last_resort(monkeypatch, number, current,
             raise AgentError("connection lost")
 
     monkeypatch.setattr(backups, "_run_backup", run)
-    monkeypatch.setattr(backups, "expire", lambda repo: [])
+    monkeypatch.setattr(backups, "apply_retention", lambda repo, before: [])
     monkeypatch.setattr(Repo, "backups", lambda repo: [backup(0)])
     monkeypatch.setattr(replica_backup, "current_replicas", lambda: current)
     monkeypatch.setattr(replica_backup, "_responds", lambda address, port: address == ADDRESSES["db-2"])

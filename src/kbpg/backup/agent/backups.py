@@ -47,9 +47,9 @@ def take_backup(repo: Repo, kind: str, progress: Progress = lambda phase, percen
     with _hold_backup_lock():
         if not _back_up_from_replica(repo, kind, progress):
             _run_backup(repo, kind, progress)
-        backup = repo.backups()[-1]
-    expire(repo)
-    return backup
+        backups = repo.backups()
+        apply_retention(repo, backups)
+    return backups[-1]
 
 
 def _back_up_from_replica(repo: Repo, kind: str, progress: Progress) -> bool:
@@ -96,29 +96,32 @@ def check_archiving(repo: Repo) -> None:
 
 def expire(repo: Repo, keep_full: int = 0) -> list[str]:
     """Apply the retention policy, or keep only the newest `keep_full` full backups. Return the expired labels."""
-    status = _require_primary()
     with _hold_backup_lock():
-        before, oldest = repo.backups(), datetime.now(UTC) - timedelta(seconds=host.settings().keep)
-        count = full_backups_to_keep(before, local_history(status.timeline), oldest, keep_full)
-        kept = [each.started for each in before if each.kind == "full"][-count:]
-        expired = [each.label for each in before if each.started < kept[0]]
-        if expired:
-            prefix = f"--repo{repo.number}-retention-full"
-            # In a full repository, the next WAL upload would take the space that the ballast frees
-            with repo.upload_lock() if ready_files(host.DATA, 5) else nullcontext():
-                if ballast := repo.find_archived_files([BALLAST]).get(BALLAST):
-                    repo.truncate(ballast)
-                run_pgbackrest(
-                    repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"), timeout=86400
-                )
-        until = datetime.now(UTC) if keep_full else oldest
-        if any(each.usable and each.earliest_recovery_target <= until for each in before):
-            try:
-                expired += _expire_predecessors(repo, host.settings().postgresql, until)
-            except AgentError as error:  # this must not prevent the next backup
-                if keep_full:
-                    raise
-                host.log(f"could not expire the backups from before an upgrade: {error}")
+        return apply_retention(repo, repo.backups(), keep_full)
+
+
+def apply_retention(repo: Repo, before: Sequence[SeenBackup], keep_full: int = 0) -> list[str]:
+    """Like `expire`, for a caller that holds the backup lock and has listed the backups."""
+    status = _require_primary()
+    oldest = datetime.now(UTC) - timedelta(seconds=host.settings().keep)
+    count = full_backups_to_keep(before, local_history(status.timeline), oldest, keep_full)
+    kept = [each.started for each in before if each.kind == "full"][-count:]
+    expired = [each.label for each in before if each.started < kept[0]]
+    if expired:
+        prefix = f"--repo{repo.number}-retention-full"
+        # In a full repository, the next WAL upload would take the space that the ballast frees
+        with repo.upload_lock() if ready_files(host.DATA, 5) else nullcontext():
+            if ballast := repo.find_archived_files([BALLAST]).get(BALLAST):
+                repo.truncate(ballast)
+            run_pgbackrest(repo.argv("expire", f"{prefix}-type=count", f"{prefix}={count}"), timeout=86400)
+    until = datetime.now(UTC) if keep_full else oldest
+    if any(each.usable and each.earliest_recovery_target <= until for each in before):
+        try:
+            expired += _expire_predecessors(repo, host.settings().postgresql, until)
+        except AgentError as error:  # this must not prevent the next backup
+            if keep_full:
+                raise
+            host.log(f"could not expire the backups from before an upgrade: {error}")
     with suppress(AgentError):  # it may still be full
         ballast = repo.find_archived_files([BALLAST]).get(BALLAST)
         if not ballast or not ballast.size:
