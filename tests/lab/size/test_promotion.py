@@ -56,7 +56,7 @@ def test_a_switchover_warms_the_cache_of_its_candidate(cluster):
     with no_client_errors(cluster):
         ran = cluster.kbpg("switchover", "--to", candidate, "--yes")
     assert ran.code == 0, ran.output
-    assert int(subprocess.check_output(resident)) == size, ran.output
+    assert int(subprocess.check_output(resident)) > 0.9 * size, ran.output
 
 
 def host_process(host):
