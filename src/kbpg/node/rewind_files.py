@@ -73,7 +73,10 @@ class SavedWal:
 
     def save(self, source_files: FileSizes, free_bytes: int) -> None:
         """A hard link is enough, unless pg_rewind overwrites the file: the source may recycle it at that moment."""
-        self._saved.mkdir()
+        try:
+            self._saved.mkdir()
+        except PermissionError:  # pg_rewind itself writes only inside the data directory
+            return
         if self._saved.stat().st_dev != self._pg_wal.stat().st_dev:
             return
         segments = {each.name for each in self._pg_wal.iterdir() if wal.is_segment(each.name)}
@@ -93,7 +96,7 @@ class SavedWal:
         label = self._label.read_text() if self._label.exists() else ""
         start = re.match(r"START WAL LOCATION: (\S+)", label)
         end = re.search(r"servers diverged at WAL location (\S+)", rewind_output)
-        sizes = {each.name: _size(each) for each in self._saved.iterdir()}
+        sizes = {each.name: _size(each) for each in self._saved.glob("*")}
         segment_size = max(sizes.values(), default=0)
         if not (start and end and segment_size):
             return
