@@ -62,6 +62,18 @@ def test_a_killed_switchover_can_be_finished_or_reverted(sites, phase, target):
     assert switch(*reversed(pair)).changed
 
 
+def test_a_standby_that_falls_behind_during_the_checkpoints_pauses_no_client(sites, clock):
+    def slow_checkpoints(*_):
+        clock.sleep(60)
+        switchover._require_ready.side_effect = NotConverged("the standby lags")
+
+    switchover.prepare_shutdown.side_effect = slow_checkpoints
+    with pytest.raises(NotConverged, match="the standby lags"):
+        switch(sites.first, sites.second)
+    switchover.pause_clients.assert_not_called()
+    assert sites.writable == "a"
+
+
 @every_phase(SiteSwitchoverPhase)
 def test_one_site_accepts_writes_without_kbpg(sites, phase):
     with killed_at(phase, ()):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -28,6 +29,8 @@ from kbpg.sites.operations.cluster import SiteCluster, next_epoch
 MAX_LAG = 5.0
 """Seconds; clients wait while the standby replays the rest."""
 READY_TIMEOUT = 30.0
+RECHECK_AFTER = 10.0
+"""Seconds of cache warming and checkpoints after which the sites are checked again."""
 GUARD_MARGIN = 3.0
 """Seconds by which kbpg gives up before the pause guards would."""
 _SWITCH_WAL = """
@@ -82,12 +85,15 @@ def switch_sites(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions
 def _switch(old: SiteCluster, new: SiteCluster, pause_options: PauseOptions, done: SiteSwitchover) -> None:
     both = combine_sites(old.runtime, new.runtime)
     primary = _require_ready(old, new, both)
+    checked_at = time.monotonic()
     standby_leader, _ = new.read()
     warm_caches(old.runtime, primary, [new.runtime.hosts[standby_leader]])
     epoch = next_epoch(old.read_state(), new.read_state())
     progress = Progress(both.say)
     progress.begin(SiteSwitchoverPhase.ANNOUNCE, old=old.name, new=new.name)
     checkpoint_seconds = prepare_shutdown(old.runtime, primary)
+    if time.monotonic() - checked_at > RECHECK_AFTER:
+        primary = _require_ready(old, new, both)
     mark_slots_lost(new.runtime, new.read()[0])
     try:
         new.record(expects=epoch)
