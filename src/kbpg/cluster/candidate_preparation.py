@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Sequence
 
 from kbpg.cluster.cache_warming import warm_caches
-from kbpg.cluster.replicas import list_switchover_candidates
+from kbpg.cluster.pooler_pause import pause_time_limit
+from kbpg.cluster.replicas import NEGLIGIBLE_BACKLOG, list_switchover_candidates
 from kbpg.engine.model import Runtime
+from kbpg.errors import Refused
 from kbpg.meter import Meter, StallTimer, format_bytes
+from kbpg.node.staleness import PARTIAL_RECORD
 from kbpg.services.patroni import NodeFact, NodeStatus
 
 STALL_TIMEOUT = 15.0
-PARTIAL_RECORD = 64 << 10
-"""Bytes that may remain, because the last record may be incomplete."""
+REPLAY_SHARE = 0.75
+"""The part of the pause that replay may take. The rest is for open transactions and the promotion."""
 
 
 def prepare_candidates(runtime: Runtime, primary: str, to: str) -> None:
     """Prepare `to` or, because the replicas then elect the winner, all that are eligible or soon may be.
 
-    This refuses nothing, so check their eligibility afterwards.
+    Check their eligibility afterwards. Raises `Refused` if replay would outlast the pause.
     """
     names = [to] if to else _possible_winners(runtime, primary)
     warm_caches(runtime, primary, [runtime.hosts[name] for name in names])
@@ -41,6 +45,8 @@ def await_replay(runtime: Runtime, candidates: Sequence[str]) -> None:
     """
     timer = StallTimer(STALL_TIMEOUT)
     meter = Meter(f"waiting for {' or '.join(candidates)} to replay WAL", runtime.say)
+    began = time.monotonic()
+    first: NodeStatus | None = None
     previous: NodeStatus | None = None
     smallest = math.inf
     for _ in runtime.poll(over=timer.expired):
@@ -50,12 +56,26 @@ def await_replay(runtime: Runtime, candidates: Sequence[str]) -> None:
         target = (previous or status).received_lsn
         if status.current_lsn >= target - PARTIAL_RECORD:
             return
+        first = first or status
         previous = status
+        replayed = status.current_lsn - first.current_lsn
         backlog = status.received_lsn - status.current_lsn
         smallest = min(smallest, backlog)
         timer.observe(smallest)
         meter.update(backlog)
-    runtime.say(f"the replay backlog of {format_bytes(backlog)} is not shrinking")
+    _require_short_replay(runtime, backlog, bytes_per_second=replayed / (time.monotonic() - began))
+
+
+def _require_short_replay(runtime: Runtime, backlog: int, bytes_per_second: float) -> None:
+    problem = f"the candidate's replay backlog of {format_bytes(backlog)} is not shrinking"
+    seconds = REPLAY_SHARE * pause_time_limit(runtime.context)
+    if backlog > max(bytes_per_second * seconds, NEGLIGIBLE_BACKLOG):
+        raise Refused(
+            f"cannot switch over: {problem}",
+            detail=[f"clients would wait more than {seconds:g} s for its replay, so they were not paused"],
+            hint="try again with fewer writes; kbpg status shows the lag of each replica",
+        )
+    runtime.say(problem)
 
 
 def _read_most_advanced(runtime: Runtime, names: Sequence[str]) -> NodeStatus | None:

@@ -5,7 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from kbpg.cluster import candidate_preparation
-from kbpg.errors import NotConverged
+from kbpg.errors import NotConverged, Refused
 from kbpg.operations import failover
 from kbpg.services.patroni import NodeFact
 from kbpg.services.sql_facts import RowsFact
@@ -24,6 +24,7 @@ class Replica:
         self.output = []
         self.runtime = Mock(hosts={"db-2": None}, say=self.output.append, refresh_facts=lambda _: self)
         self.runtime.context.db_names = ["db-2"]
+        self.runtime.context.inventory.pgbouncer.query_wait_timeout = 120
         self.runtime.poll = lambda seconds=0, over=None, **_: Poll(seconds, 1, over)
 
     @property
@@ -49,6 +50,17 @@ def test_a_switchover_waits_only_while_the_backlog_shrinks(clock, replay_rate, w
     replica = Replica(clock, replay_rate, write_rate)
     candidate_preparation.await_replay(replica.runtime, ["db-2"])
     assert replica.elapsed == pytest.approx(seconds, abs=1.5)
+
+
+@pytest.mark.parametrize(
+    ("replay_rate", "write_rate"),
+    [(MB / 2, MB / 2), (MB, 2 * MB), (0, 0)],
+    ids=["constant", "growing", "stuck"],
+)
+def test_a_switchover_is_refused_if_replay_would_outlast_the_pause(clock, replay_rate, write_rate):
+    replica = Replica(clock, replay_rate, write_rate)
+    with pytest.raises(Refused, match="is not shrinking"):
+        candidate_preparation.await_replay(replica.runtime, ["db-2"])
 
 
 def test_a_promotion_may_take_as_long_as_replay_advances(clock):
