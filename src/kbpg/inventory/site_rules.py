@@ -9,6 +9,7 @@ from operator import attrgetter
 from kbpg.errors import KbpgError
 from kbpg.inventory.document import Loc, format_value, version_tuple
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.pools import pool_sizes, pooled_connections
 from kbpg.inventory.site import BEHAVIOR_KEYS, SHARED_KEYS, is_common_key
 from kbpg.inventory.types import METRICS_ROLE
 from kbpg.secret import MASK, should_mask_setting_value
@@ -102,11 +103,21 @@ def _shared_settings(inventory: Inventory) -> dict[str, object]:
     backup, certificates = inventory.backup, inventory.user_certificates_path
     return {
         **{key: attrgetter(key)(inventory) for key in SHARED_KEYS},
+        "databases": _effective_databases(inventory),
         "credentials": os.path.realpath(inventory.credentials_path),
         "tls.certificates": certificates and os.path.realpath(certificates),
         "roles": [role for role in inventory.roles if role.name != METRICS_ROLE],
         "monitoring": inventory.monitoring is not None,
         "backup": backup and backup.model_dump(exclude={"repositories": {"__all__": {"key", "ca"}}}),
+    }
+
+
+def _effective_databases(inventory: Inventory) -> dict[str, object]:
+    """One site may spell out a `pool_size` that the other gets by default."""
+    return {
+        "entries": [each.model_copy(update={"pool_size": None}) for each in inventory.databases],
+        "pools": pool_sizes(inventory),
+        "connections": pooled_connections(inventory),
     }
 
 

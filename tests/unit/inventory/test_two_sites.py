@@ -37,6 +37,16 @@ def test_refused(tmp_path, settings, message):
     assert message in "\n".join(error.value.lines())
 
 
+@pytest.mark.parametrize(
+    ("keys", "matches"), [({"pool_size": 20}, True), ({"pool_size": 21}, False), ({"locale": "C"}, False)]
+)
+def test_one_site_may_spell_out_the_default_pool_size(tmp_path, keys, matches):
+    first = {"databases": [{"name": "shop", **keys}]}
+    second = {"databases": [{"name": "shop"}]}
+    inventory = load(write_inventories(tmp_path, first, second)[0])
+    assert (inventory.pair_error is None) == matches
+
+
 def test_the_other_inventory_must_name_this_one(tmp_path):
     inventory = load(write_inventories(tmp_path, second={"site": None})[0])
     assert "must name this file" in "\n".join(inventory.pair_error.lines())
