@@ -146,6 +146,7 @@ def _session_pool(scenario: Scenario) -> None:
         (_session_pool, "pgbouncer-mode", "keybuzz/reports is in session mode"),
         (_config(auth_type="md5"), "pgbouncer-scram", "proxy-2: auth_type is md5"),
         (_config(pool_mode="session"), "pgbouncer-mode", "proxy-2: pool_mode is session"),
+        (_config(max_client_conn="100 or 6000"), "pgbouncer-pool", "max_client_conn is 100 or 6000"),
         (_config(default_pool_size="20"), "pgbouncer-pool", "default_pool_size is 20, expected 50"),
         (lambda w: w.stop("proxy-1", "haproxy"), "haproxy", "proxy-1: container haproxy is exited"),
         (lambda w: w.stop("proxy-1", "haproxy"), "haproxy-port", "proxy-1: nothing answers there"),

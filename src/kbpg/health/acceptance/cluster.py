@@ -366,7 +366,7 @@ def check_pgbouncer_pool_sizes(subject: AcceptanceSubject) -> CheckVerdict:
 
     def is_correct(key: str, value: str | None) -> bool:
         if key == "max_client_conn" and wanted.max_client_connections is None:  # it depends on the host
-            return int(value or 0) >= sizes[key]
+            return value is not None and value.isdecimal() and int(value) >= sizes[key]
         return value == str(sizes[key])
 
     def check_config(name: str, config: Any) -> tuple[list[str], str]:
