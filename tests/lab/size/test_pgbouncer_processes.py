@@ -4,6 +4,7 @@ import json
 import socket
 import ssl
 import struct
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from select import select
@@ -16,8 +17,6 @@ import pytest
 from tests.lab.harness import PROXIES
 from tests.lab.load import no_client_errors
 from tests.lab.shared_changes import growing_pools
-
-pytestmark = pytest.mark.layout("monitored")
 
 SERVER, PROXY = PROXIES
 SSL_REQUEST = struct.pack("!ii", 8, 80877103)
@@ -79,7 +78,7 @@ class LoadBalancer(ThreadingTCPServer):
         Thread(target=self.serve_forever, daemon=True).start()
 
     def finish_request(self, client, _):
-        with socket.create_connection((self.target, 6432)) as server, suppress(OSError):
+        with socket.create_connection((self.target, 6432), 10) as server, suppress(OSError):
             other_end = {client: server, server: client}
             while True:
                 source = select(list(other_end), [], [])[0][0]
@@ -103,9 +102,8 @@ def check_totals(cluster):
         assert [pool["clients_active"] for pool in pools] == [count]
         active = f'sum(pgbouncer_pools_client_active_connections{{host="{PROXY}", database="postgres_ro"}})'
         cluster.until(lambda: query_metric(cluster, active) == [count], 60, f"{active} is {count}", 1)
-    assert query_metric(cluster, f'sum(pgbouncer_databases_pool_size{{host="{PROXY}", name="keybuzz"}})') == [
-        50
-    ]
+    pool_size = f'sum(pgbouncer_databases_pool_size{{host="{PROXY}", name="keybuzz"}})'
+    assert query_metric(cluster, pool_size) == [50]
 
 
 def check_death_of_a_process(cluster):
@@ -133,25 +131,48 @@ def served_certificates(cluster):
     return found
 
 
-def test_two_processes_from_start_to_finish(cluster):
-    cluster.set("pgbouncer", processes=2)
-    cluster.apply()
-    check_cancel_requests(cluster)
-    check_totals(cluster)
-    check_death_of_a_process(cluster)
+def run(cluster, *words):
+    ran = cluster.kbpg("--yes", *words)
+    print(f"kbpg {' '.join(words)}: {ran.seconds:.0f} s", flush=True)
+    assert ran.code == 0, ran.output
+    assert "Traceback" not in ran.err
 
+
+def check_second_process_is_added(cluster):
+    cluster.set("pgbouncer", processes=2)
+    run(cluster, "apply-all")
+
+
+def check_operations_under_load(cluster):
     former_certificates = served_certificates(cluster)
     with no_client_errors(cluster, [PROXY], clients=8):
         with growing_pools(cluster, [PROXY]):
-            cluster.json("credentials", "rotate", "app", "pgbouncer")
-        cluster.json("credentials", "renew-tls")
+            run(cluster, "credentials", "rotate", "app", "pgbouncer")
+        run(cluster, "credentials", "renew-tls")
         cluster.set("pgbouncer", processes=1)  # not applied: both processes must still be paused
-        cluster.json("switchover")
+        run(cluster, "switchover")
     assert not served_certificates(cluster) & former_certificates
-
     cluster.set("pgbouncer", processes=2)
     cluster.assert_healthy()
+
+
+def check_second_process_is_removed(cluster):
     cluster.set("pgbouncer", processes=1)
-    cluster.apply()
+    run(cluster, "apply-all")
     assert cluster.sh(PROXY, "pgrep -cx pgbouncer").strip() == "1"
     assert "kbpg-pgbouncer-metrics-2" not in cluster.containers(PROXY)
+
+
+def test_two_processes_from_start_to_finish(bare):
+    bare.edit(failover="fast", monitoring={"server": SERVER})
+    bare.apply(timeout=900)
+    for check in (
+        check_second_process_is_added,
+        check_cancel_requests,
+        check_totals,
+        check_death_of_a_process,
+        check_operations_under_load,
+        check_second_process_is_removed,
+    ):
+        print(time.strftime("%T"), check.__name__, flush=True)
+        check(bare)
