@@ -1,4 +1,4 @@
-"""Lowering `max_connections`: the pools must shrink before step 02 does that, and step 04 comes later."""
+"""Pools that get smaller: `plan` warns of them, and they shrink before step 02 lowers `max_connections`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from kbpg.engine.facts import Fact, Facts
 from kbpg.engine.model import Change, Impact, Resource, Runtime, Want
 from kbpg.inventory.hosts import Host
 from kbpg.resources.connection_budget import configured_max_connections
+from kbpg.resources.files import File
 from kbpg.services import postgres
 from kbpg.services.docker import PROXY_CONTAINERS, is_container_running, signal_container_command
 from kbpg.services.files import FileFact
@@ -22,15 +23,42 @@ _DATABASE_LIMIT = re.compile(
 )
 
 
+def _database_limits(ini: str) -> dict[str, int]:
+    return {line["name"]: int(line["limit"]) for line in _DATABASE_LIMIT.finditer(ini)}
+
+
 def lower_database_limits(current: str, desired: str) -> str:
     """Return the configuration `current`, with no `max_db_connections` higher than in `desired`."""
-    limits = {line["name"]: int(line["limit"]) for line in _DATABASE_LIMIT.finditer(desired)}
+    limits = _database_limits(desired)
 
     def lower(line: re.Match[str]) -> str:
         limit = int(line["limit"])
         return line["start"] + str(min(limit, limits.get(line["name"], limit)))
 
     return _DATABASE_LIMIT.sub(lower, current)
+
+
+class PgBouncerIni(File):
+    """With many databases, the file's diff is cut off before it shows any new pool size."""
+
+    def diff(self, change: Change, facts: Facts) -> list[str]:
+        return [*self._warn_of_smaller_pools(facts), *super().diff(change, facts)]
+
+    def _warn_of_smaller_pools(self, facts: Facts) -> list[str]:
+        file = facts.get_or_none(self._fact)
+        if file is None or file.text is None:
+            return []
+        current = _database_limits(file.text)
+        desired = _database_limits(self.desired_content(facts).decode())
+        smaller = [name for name, limit in desired.items() if limit < current.get(name, 0)]
+        if not smaller:
+            return []
+        first = smaller[0]
+        return [
+            f"warning: {len(smaller)} of {len(desired)} pools will shrink, such as {first} "
+            f"from {current[first]} to {desired[first]} server connections per PgBouncer process",
+            "hint: their sizes follow from pool_size, pgbouncer.shared_connections and pgbouncer.processes",
+        ]
 
 
 class ShrunkPools(Resource):
@@ -56,7 +84,7 @@ class ShrunkPools(Resource):
         return {"too large": False}
 
     def have(self, facts: Facts) -> Want:
-        return {"too large": self._is_needed(facts) and bool(self._edited_files(facts))}
+        return {"too large": bool(self._edited_files(facts)) and self._is_needed(facts)}
 
     def impact(self, change: Change, facts: Facts) -> Impact:
         return Impact.RELOAD
@@ -72,7 +100,12 @@ class ShrunkPools(Resource):
         runtime.host.run(signal_container_command(PGBOUNCER, "HUP"))
 
     def _is_needed(self, facts: Facts) -> bool:
-        if not is_container_running(facts.get(PROXY_CONTAINERS), PGBOUNCER):
+        if not self._lowers_max_connections(facts):
+            return False
+        return is_container_running(facts.get(PROXY_CONTAINERS), PGBOUNCER)
+
+    def _lowers_max_connections(self, facts: Facts) -> bool:
+        if self._context.inventory.site:  # two sites keep their value: see `DynamicConfig`
             return False
         present = configured_max_connections(self._context, facts)
         return present is not None and postgres.max_connections(self._context.inventory, present) < present

@@ -73,6 +73,7 @@ RAFT_PASSWORD = "Raft password"  # noqa: S105 (a title)
 NODES = "nodes"
 CLUSTER_HEALTHY = "cluster"
 SUPERUSER = "superuser"
+POOLS = "pools"
 CONFIGURATION = "configuration"
 RESTARTS = "restarts"
 ROLES = "roles"
@@ -155,7 +156,7 @@ def _managed_node_stages(context: Context, rollout: Rollout) -> Sequence[Stage]:
     return (
         Stage("certificate names", on_each(context.proxy_names, HaproxyServerNames(context, reload))),
         Stage("new servers", on_each(context.proxy_names, HaproxyNewServers(context, reload))),
-        Stage("pools", pools),
+        Stage(POOLS, pools),
         Stage("files", files),
         Stage("ownership record", tuple(Placed(host.name, HostClaim(context)) for host in hosts)),
         Stage("bootstrap", (Placed(context.inventory.first_db.name, _bootstrap_file(context)),)),

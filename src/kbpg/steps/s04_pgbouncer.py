@@ -38,6 +38,7 @@ from kbpg.resources.patroni import NoLeftoverPgBouncerPause
 from kbpg.resources.probe import Probe
 from kbpg.resources.roles import AuthQuery
 from kbpg.resources.rolling import OneProxyAtATime
+from kbpg.resources.shrinking_pools import PgBouncerIni
 from kbpg.resources.userlist import AuthUserEntry, UserlistVerifiers, render_auth_user_line
 from kbpg.services import pgbouncer
 from kbpg.services.client_limit import SPARE_FILES, client_limit, client_limit_facts
@@ -144,7 +145,7 @@ def _process_files(directory: ConfigDirectory) -> list[File]:
 def _ini_file(directory: ConfigDirectory, check: ContentValidator | None) -> File:
     context = directory.context
     host = directory.host
-    return File(
+    return PgBouncerIni(
         f"{directory.path}/pgbouncer.ini",
         lambda facts: _render_ini(context, host, client_limit(context.inventory, host.name, facts)),
         owner=directory.owner,

@@ -27,6 +27,7 @@ def select_stages(every: Sequence[Stage], titles: Sequence[str], optional: Seque
 
 SETTINGS_STAGE_TITLES = (
     s02_patroni.NOT_PAUSED,
+    s02_patroni.POOLS,
     s02_patroni.CONFIGURATION,
     s02_patroni.CLUSTER_HEALTHY,
     s02_patroni.RESTARTS,

@@ -374,7 +374,7 @@ def test_only_a_healthy_cluster_is_changed(resource: str, status: Status, fits: 
 
 def test_settings_apply_a_subset_of_stages_and_presets_also_the_proxy_steps() -> None:
     stages = [each.title for each in settings.SETTINGS_STEP.stages(CONTEXT)]
-    assert stages == ["not paused", "configuration", "cluster", "restarts"]
+    assert stages == ["not paused", "pools", "configuration", "cluster", "restarts"]
     assert [each.number for each in config.steps_for_settings(parse_assignments(["ttl=25"]))] == [2]
     assert [
         each.number for each in config.steps_for_settings(parse_assignments(["max_connections=900"]))
