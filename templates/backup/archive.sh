@@ -84,9 +84,10 @@ no_time_for_another_failure() {
 
 # Wait until the file is stored or the upload lock is ours: for five minutes, or for 5 s of a shutdown.
 await_upload() {
-    exec 9< "$config/repo$1.conf" # the agent's uploads take the same lock
+    exec 9< "$config/repo$1.lock" # the agent's uploads take the same lock
+    exec 8< "$config/repo$1.conf" # an older agent, which runs until kbpg replaces it, takes this one
     ticks=3000
-    until stored "$1" || flock --timeout 0.1 9; do
+    until stored "$1" || { flock --timeout 0.1 9 && flock --timeout 0.1 8; }; do
         running || [ "$ticks" -le 50 ] || ticks=50
         ticks=$((ticks - 1))
         [ "$ticks" -gt 0 ] || return 1

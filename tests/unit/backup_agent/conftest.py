@@ -28,6 +28,7 @@ def disk(tmp_path, monkeypatch, members):
     monkeypatch.setattr(cluster, "connect", lambda *_, **__: pytest.fail("there is no PostgreSQL"))
     configure()
     (host.CONFIG / "repo1.conf").touch()
+    (host.CONFIG / "repo1.lock").touch()
     host.write_state("state", {"stanza": STANZA})
     return host.DATA.parent
 

@@ -1,5 +1,6 @@
 """templates/backup/archive.sh, run by a real shell with a fake pgBackRest."""
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -52,6 +53,7 @@ def spool(disk, monkeypatch):
     for script in ("archive.sh", "push.sh", "processes.sh"):
         shutil.copy(templates_directory() / "backup" / script, host.CONFIG)
     (host.CONFIG / "repo2.conf").touch()
+    (host.CONFIG / "repo2.lock").touch()
     executable("pgbackrest", PGBACKREST)
     set_disk(free=50)
     monkeypatch.setenv("PATH", str(host.CONFIG), prepend=":")
@@ -147,6 +149,22 @@ def test_the_scripts_and_the_agent_use_the_same_number_of_processes(monkeypatch,
     (host.CONFIG / "pgbackrest.conf").write_text(f"[global]\nrepo2-type={kind}\n")
     assert int(subprocess.check_output(["sh", host.CONFIG / "processes.sh"])) == expected
     assert parallelism.wal_processes() == expected
+
+
+def test_an_upload_keeps_its_lock_when_the_configuration_is_replaced():
+    add_waiting(segment(6))
+    (host.CONFIG / "repo1.conf").write_text(f"HANGS_AT={segment(6)}")
+    assert run()[0] == 0
+    (host.CONFIG / "repo1.conf").unlink()
+    (host.CONFIG / "repo1.conf").touch()
+    assert Repo(1, STANZA).is_uploading()
+
+
+def test_no_upload_starts_while_an_older_agent_is_uploading():
+    (host.DATA / "postmaster.pid").write_text(f"{os.getpid()}\nstopping\n")
+    with (host.CONFIG / "repo1.conf").open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert run() == (1, [2])
 
 
 def test_a_failing_repository_keeps_the_segment_and_does_not_block_the_other():

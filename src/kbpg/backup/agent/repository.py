@@ -224,6 +224,10 @@ class Repo:
     def _config_path(self) -> Path:
         return host.CONFIG / f"repo{self.number}.conf"
 
+    @property
+    def _lock_path(self) -> Path:
+        return host.CONFIG / f"repo{self.number}.lock"
+
     def argv(self, action: str, *options: str, level: str = "warn") -> list[str]:
         argv = ["pgbackrest", f"--config={self._config_path}", f"--log-level-console={level}"]
         if self.stanza:
@@ -385,13 +389,13 @@ class Repo:
     @contextmanager
     def upload_lock(self) -> Iterator[None]:
         """Exclude this host's archive.sh: two uploads of a segment would write to the same temporary file."""
-        with self._config_path.open("rb") as file:
+        with self._lock_path.open("rb") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
     def is_uploading(self) -> bool:
         """Return whether another process on this host holds the `upload_lock`."""
-        with self._config_path.open("rb") as file, suppress(BlockingIOError):
+        with self._lock_path.open("rb") as file, suppress(BlockingIOError):
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return False
         return True

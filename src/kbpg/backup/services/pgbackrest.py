@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.backup import agent
 from kbpg.backup.agent.catalog import SeenBackup
-from kbpg.backup.agent.host import SMALLEST_RESERVE, AgentSettings, ReplicaBackups
+from kbpg.backup.agent.host import MAX_REPOSITORIES, SMALLEST_RESERVE, AgentSettings, ReplicaBackups
 from kbpg.credentials import storage
 from kbpg.credentials.model import BACKUP_KEY
 from kbpg.engine.facts import NotKnown, ShellFact
@@ -42,7 +42,11 @@ AGENT_LAUNCHER, AGENT_ZIP = "backup.py", "agent.zip"
 AGENT_SETTINGS_FILE = "backup.json"
 ARCHIVE_SCRIPTS = ("processes.sh", "push.sh", "archive.sh")
 """Each is installed before the script that calls it."""
-PUBLIC_FILES = frozenset({*ARCHIVE_SCRIPTS, "restore.sh", "archive.env", AGENT_LAUNCHER, AGENT_SETTINGS_FILE})
+UPLOAD_LOCKS = tuple(f"repo{number + 1}.lock" for number in range(MAX_REPOSITORIES))
+"""Their content must never change: replacing a file would end its lock in the middle of an upload."""
+PUBLIC_FILES = frozenset(
+    {*UPLOAD_LOCKS, *ARCHIVE_SCRIPTS, "restore.sh", "archive.env", AGENT_LAUNCHER, AGENT_SETTINGS_FILE}
+)
 """Text files without secrets, whose diff may be shown."""
 CONTAINER_REPOSITORY_DIR = "/repository"
 """Where a proxy's repository is mounted in its container."""
@@ -107,6 +111,7 @@ def render_backup_files(
     found[AGENT_SETTINGS_FILE] = _agent_settings_json(
         context, host, combined_digest(found.values()), tablespace_mounts(restoring_into or context)
     )
+    found |= dict.fromkeys(UPLOAD_LOCKS[: len(numbers)], b"# Written by kbpg. Locked during uploads.\n")
     found[AGENT_ZIP] = _agent_zip()
     found |= {
         name: (templates_directory() / "backup" / name).read_bytes()
