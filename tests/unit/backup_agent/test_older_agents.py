@@ -56,7 +56,7 @@ restoring.WalSources.from_all_sources = lambda stanza, down: SimpleNamespace(
         plan=lambda target, timeline, now: planner.RecoveryPlan(target.value, 1, 100, timeline, now.lsn),
         end_of_wal=lambda _: SimpleNamespace(lsn=9),
         recovery_window=lambda *_: [],
-        describe_gaps=lambda _: [],
+        describe_gaps=lambda *_: [],
     ),
 )
 

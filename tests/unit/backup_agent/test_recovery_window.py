@@ -125,3 +125,12 @@ def test_an_archive_without_cutover_markers_is_restored_exactly_or_not_at_all():
         for time, served in times(cluster):
             found = restore(cluster, Target("time", time.isoformat()), cluster.position())
             assert found in (served, None), f"seed {seed}, {time}: {cluster.events}"
+
+
+def test_an_upload_that_was_overtaken_during_the_listing_is_no_gap():
+    cluster = SimulatedCluster(0).run("backup", "commit", "switch")
+    began = cluster.position()
+    cluster.run(*["commit", "switch"] * 4)
+    cluster.catalog.segments.remove(sorted(cluster.catalog.segments)[-2])
+    assert list(cluster.planner.describe_gaps(1, began)) == []
+    assert len(list(cluster.planner.describe_gaps(1, cluster.position()))) == 1

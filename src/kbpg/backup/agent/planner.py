@@ -238,11 +238,13 @@ class Planner:
             if end is None or start < end:
                 yield start, end
 
-    def describe_gaps(self, timeline: int) -> Iterator[dict[str, Any]]:
+    def describe_gaps(self, timeline: int, now: Position | None = None) -> Iterator[dict[str, Any]]:
         """Yield the missing segments of a timeline's history, and the time that cannot be restored without them."""
         history, size = self.catalog.history(timeline), self.catalog.segment_size
         backups = [each for each in self.catalog.backups_on(history) if each.usable]
         for gap in self.catalog.gaps(history):
+            if now and gap.start * size > now.lsn:
+                break  # written since pg_wal was listed, and uploads finish in any order
             before = any(each.stop_lsn <= gap.start * size for each in backups)
             after = [each.earliest_recovery_target for each in backups if each.start_lsn >= gap.stop * size]
             yield {

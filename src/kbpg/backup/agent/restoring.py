@@ -77,7 +77,7 @@ def list_backups() -> BackupListing:
         info=info,
         spooled=len(Spool(sources.stanza).files()),
         window=[{"from": start.isoformat(), "to": end.isoformat() if end else None} for start, end in window],
-        gaps=list(sources.planner.describe_gaps(timeline)),
+        gaps=list(sources.planner.describe_gaps(timeline, now)),
     )
 
 
