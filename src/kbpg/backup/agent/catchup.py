@@ -40,13 +40,14 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
     if not history.contains(timeline, redo):
         return False  # diverged: that is for pg_rewind
     stanza, wal = host.own_stanza(), host.DATA / "pg_wal"
+    replay_lsn = status.lsn if status else _replay_lsn_from_patroni()
     # The last local segment is usually incomplete, so it is fetched again
-    last = replayed = (status.lsn if status else redo) // size
+    last = replayed = (replay_lsn or redo) // size
     while contains_named_segment(wal / history.segment(last + 1, size), stanza):
         last += 1
     if history.segment(replayed, size) in on_primary:
         return False
-    if history.segment(last, size) in on_primary or (status and last - replayed > PREFETCH_SEGMENTS // 2):
+    if history.segment(last, size) in on_primary or (replay_lsn and last - replayed > PREFETCH_SEGMENTS // 2):
         return True
     names = [
         history.segment(each, size)
@@ -55,6 +56,14 @@ def fetch_removed_wal(status: cluster.LocalStatus | None) -> bool:
     # One more than the primary lacks: streaming resumes at the start of the segment with the last record
     names = names[: sum(name not in on_primary for name in names) + 1]
     return _fetch_segments_into_pg_wal(names) > 1 or last > replayed
+
+
+def _replay_lsn_from_patroni() -> int | None:
+    """Patroni needs no password, which restored data may not have yet. None until the data is consistent."""
+    with suppress(AgentError):
+        if lsn := cluster.node_status().get("xlog", {}).get("replayed_location"):
+            return int(lsn)
+    return None
 
 
 def redo_point() -> tuple[int, int]:
