@@ -11,13 +11,15 @@ import shlex
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError, Refused, UsageError
 from kbpg.inventory.model import Inventory
+from kbpg.local import run_in_background
 from kbpg.operations.attach import superuser_psql_command
+from kbpg.services.checkpointer import NO_DEADLINE, CheckpointerWatch
 from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import NodeFact
 
 MARKER = "/run/postgresql/paused-for-restore"
 """The LSN at which a restore has paused replay. Any other pause is the user's own."""
-RESTARTPOINT_TIMEOUT = 3600.0
+STALL_TIMEOUT = 3600.0
 RESUME = "select pg_wal_replay_resume()"
 _RECORD_PAUSE = f"copy (select pg_last_wal_replay_lsn()) to '{MARKER}'"
 _END_OWN_PAUSE = f"{RESUME} where pg_read_file('{MARKER}', true) = pg_last_wal_replay_lsn()::text || chr(10)"
@@ -33,9 +35,17 @@ def require_delayed(inventory: Inventory, name: str) -> None:
         )
 
 
-def _execute(runtime: Runtime, name: str, statement: str) -> None:
+def _execute(runtime: Runtime, name: str, statement: str, timeout: float = STALL_TIMEOUT) -> None:
     argv = superuser_psql_command(runtime.context, ["-X", "-d", "postgres", "-c", statement], terminal=None)
-    runtime.hosts[name].run(argv, timeout=RESTARTPOINT_TIMEOUT)
+    runtime.hosts[name].run(argv, timeout=timeout)
+
+
+def _create_restartpoint(runtime: Runtime, name: str) -> None:
+    running = run_in_background(_execute, runtime, name, "checkpoint", NO_DEADLINE)
+    if not CheckpointerWatch(runtime, name, "restartpoint").wait_for(running, STALL_TIMEOUT):
+        reason = f"the restartpoint has made no progress for {STALL_TIMEOUT:g} s"
+        raise HostError(name, reason, hint="kbpg diagnose")
+    running.result()
 
 
 def pause_replay(runtime: Runtime, name: str) -> None:
@@ -50,7 +60,7 @@ def pause_replay(runtime: Runtime, name: str) -> None:
         _execute(runtime, name, "select pg_wal_replay_pause()")
         runtime.say(f"{name}: WAL replay is paused until this restore succeeds, or kbpg restore discard")
         _execute(runtime, name, _RECORD_PAUSE)
-    _execute(runtime, name, "checkpoint")
+    _create_restartpoint(runtime, name)
 
 
 def resume_replay(runtime: Runtime) -> None:
