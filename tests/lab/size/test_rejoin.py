@@ -96,7 +96,8 @@ def test_it_rewinds_with_wal_from_the_archive(cluster):
 def test_it_is_cloned_if_the_source_fails_during_the_copy(cluster):
     former, *replicas = primary_and_replicas(cluster)
     write_row(cluster)
-    cluster.sh(former, "docker kill patroni")
+    with isolated(cluster, former):
+        cluster.sh(former, "docker kill patroni")
     source = await_new_primary(cluster, replicas)
     write_segments(cluster, source, 20)
     cluster.sh(former, f"docker start patroni\n{SUSPEND_REWIND}", timeout=120)
