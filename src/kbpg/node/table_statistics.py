@@ -66,7 +66,7 @@ class TableStatistics:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._postgres = node.postgres
-        self._promoted_at: datetime | None = None
+        self._timeline: int | None = None
         self._delay = START_DELAY
         self._next_pass = math.inf
         self._is_analyzing = False
@@ -76,16 +76,15 @@ class TableStatistics:
         repeat(0.5, self.cancel_if_blocking)
 
     def analyze_if_due(self) -> None:
-        promoted_at = self._read_promotion_time()
-        if promoted_at is None:
+        timeline = self._node.store.leader_timeline if self._may_work else None
+        if timeline is None:
             return
-        if promoted_at != self._promoted_at:
-            self._promoted_at = promoted_at
+        if timeline != self._timeline:
+            self._timeline = timeline
             self._schedule_pass(START_DELAY)
         if time.monotonic() < self._next_pass:
             return
-        results = [self._analyze_database(name) for (name,) in self._postgres.query_from_thread(DATABASES)]
-        if all(results):
+        if self._analyze_databases():
             self._next_pass = math.inf
         else:
             self._schedule_pass(min(2 * self._delay, MAX_DELAY))
@@ -102,17 +101,23 @@ class TableStatistics:
     def _may_work(self) -> bool:
         return self._postgres.is_running and self._postgres.role in PRIMARY_ROLES and not self._node.is_paused
 
-    def _read_promotion_time(self) -> datetime | None:
-        """Return None on the first timeline, and whenever nothing should be analyzed."""
-        try:
-            rows = self._postgres.query_from_thread(PROMOTION_TIME) if self._may_work else []
-        except Exception:  # noqa: BLE001 (Patroni reports a PostgreSQL that it cannot query)
-            return None
-        return rows[0][0] if rows else None
-
-    def _analyze_database(self, database: str) -> bool:
+    def _analyze_databases(self) -> bool:
         """Return whether no table is left."""
-        tables = self._run(database, DUE_TABLES, self._promoted_at, MIN_TABLE_SIZE)
+        rows = self._run("postgres", PROMOTION_TIME)
+        if not rows:
+            return False
+        promoted_at = rows[0][0]
+        if promoted_at is None:  # the first timeline
+            return True
+        databases = self._run("postgres", DATABASES)
+        if databases is None:
+            return False
+        results = [self._analyze_database(name, promoted_at) for (name,) in databases]
+        return all(results)
+
+    def _analyze_database(self, database: str, promoted_at: datetime) -> bool:
+        """Return whether no table is left."""
+        tables = self._run(database, DUE_TABLES, promoted_at, MIN_TABLE_SIZE)
         if tables is None:
             return False
         if tables:

@@ -199,6 +199,11 @@ class Store:
         return None if cluster.is_unlocked() else cluster.status.last_lsn
 
     @property
+    def leader_timeline(self) -> int | None:
+        leader = self._ha.cluster.leader
+        return leader.timeline if leader else None
+
+    @property
     def published_lsn(self) -> int | None:
         """The last position of any leader; None while the store is unreachable."""
         cluster = self._ha.dcs.cluster
