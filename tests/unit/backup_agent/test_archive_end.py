@@ -28,7 +28,9 @@ def test_the_last_segment(archive, monkeypatch, archived, local, replayed, missi
     for name, records in local.items():
         write_wal(host.DATA / "pg_wal" / name, records)
     monkeypatch.setattr(Repo, "info", lambda repo: [{"archive": [{"max": archived}]}])
-    assert compare_with_archive(replayed) == ArchiveComparison(archived if missing else None, [])
+    found = compare_with_archive(replayed)
+    assert found.missing == (archived if missing else None)
+    assert not found.errors
 
 
 def test_an_unreadable_repository_is_not_an_empty_one(archive, monkeypatch):
@@ -37,3 +39,14 @@ def test_an_unreadable_repository_is_not_an_empty_one(archive, monkeypatch):
 
     monkeypatch.setattr(Repo, "info", fail)
     assert compare_with_archive(1) == ArchiveComparison(None, ["repository 1: no route"])
+
+
+@pytest.mark.parametrize("replayed", [5 * SIZE - 40, 5 * SIZE, 5 * SIZE + 40])
+def test_a_gap_is_named_until_it_is_filled(archive, monkeypatch, replayed):
+    data(host.DATA)
+    for path in (host.DATA / "pg_wal" / segment(4), archive / segment(4), archive / segment(6)):
+        write_wal(path, b"whole")
+    monkeypatch.setattr(Repo, "info", lambda repo: [{"archive": [{"max": segment(6)}]}])
+    assert compare_with_archive(replayed) == ArchiveComparison(segment(6), [], gap=segment(5))
+    write_wal(archive / segment(5), b"whole")
+    assert compare_with_archive(replayed) == ArchiveComparison(segment(6), [])

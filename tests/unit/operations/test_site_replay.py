@@ -60,3 +60,11 @@ def test_an_unreachable_repository_is_not_waited_for(standby):
     standby.agent = lambda lsn: ArchiveComparison(None, ["repository 1: no route"])
     assert replay.await_end_of_replay(standby).archive_errors == ("repository 1: no route",)
     assert standby.now < replay.FETCH_TIMEOUT
+
+
+def test_a_gap_is_not_blamed_on_the_access(standby):
+    gap = "000000010000000000000005"
+    standby.agent = lambda lsn: ArchiveComparison(SEGMENT, [], gap)
+    replayed = replay.await_end_of_replay(standby)
+    assert f"a gap at {gap}" in replayed.archive_problem
+    assert "start the other site's db hosts" in replayed.archive_remedy

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import Path
 
 from kbpg.agent.protocol import AgentError
 from kbpg.backup.agent import host
 from kbpg.backup.agent.messages import ArchiveComparison
 from kbpg.backup.agent.repository import ArchivedFile, Repo, checksum_of, repos
-from kbpg.wal import is_segment, segment_number, timeline_of
+from kbpg.wal import is_segment, segment_name, segment_number, timeline_of
 
 
 def compare_with_archive(replayed_lsn: int) -> ArchiveComparison:
@@ -24,7 +25,30 @@ def compare_with_archive(replayed_lsn: int) -> ArchiveComparison:
             continue
         if last and not _has_replayed(last, replayed_lsn):
             missing.append(last.segment)
-    return ArchiveComparison(max(missing, default=None), errors)
+    newest = max(missing, default=None)
+    gap = _find_gap(newest, replayed_lsn) if newest and not errors else None
+    return ArchiveComparison(newest, errors, gap)
+
+
+def _find_gap(newest: str, replayed_lsn: int) -> str | None:
+    """Uploads finish in any order, so a source that is lost meanwhile leaves a gap before the newest segment."""
+    local = _local_segments()
+    timeline = timeline_of(newest)
+    if not local or timeline_of(max(local).name) != timeline:
+        return None
+    size = min(local).stat().st_size
+    current = replayed_lsn // size
+    # The next record may continue in the following segment
+    needed = [segment_name(timeline, number, size) for number in (current, current + 1)]
+    try:
+        archived = {name for repo in repos() for name in repo.find_archived_files(needed)}
+    except AgentError:
+        return None
+    return next((name for name in needed if name < newest and name not in archived), None)
+
+
+def _local_segments() -> list[Path]:
+    return [each for each in host.DATA.glob("pg_wal/[0-9A-F]*") if is_segment(each.name)]
 
 
 def _last_segment(repo: Repo) -> ArchivedFile | None:
@@ -40,7 +64,7 @@ def _last_segment(repo: Repo) -> ArchivedFile | None:
 def _has_replayed(file: ArchivedFile, replayed_lsn: int) -> bool:
     """Replay stops within a segment whose last record continues in the next. Only the checksum tells then."""
     name = file.segment
-    local = [each for each in host.DATA.glob("pg_wal/[0-9A-F]*") if is_segment(each.name)]
+    local = _local_segments()
     if not local or timeline_of(max(local).name) < timeline_of(name):
         return False
     size = min(local).stat().st_size

@@ -203,6 +203,8 @@ class ArchiveComparison:
 
     missing: str | None
     errors: list[str]
+    gap: str | None = None
+    """An earlier segment that replay needs next, and that no repository has."""
 
 
 @dataclass(frozen=True)

@@ -99,7 +99,7 @@ def _confirm_promotion(
         raise Refused(
             f"{replayed.archive_problem}; nothing was changed",
             detail=replayed.archive_errors,
-            hint="repair the access to the repositories and try again, or give up those commits with --accept-loss",
+            hint=f"{replayed.archive_remedy}, or give up those commits with --accept-loss",
         )
     if replayed.archive_problem:
         console.log(

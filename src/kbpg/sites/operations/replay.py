@@ -44,6 +44,8 @@ class Replayed:
     missing_segment: str | None = None
     archive_errors: tuple[str, ...] = ()
     agent_failed: bool = False
+    gap: str | None = None
+    """The segment that replay needs next, if no repository has it. The source's other nodes may yet upload it."""
 
     def describe(self) -> str:
         when = (
@@ -57,11 +59,19 @@ class Replayed:
 
     @property
     def archive_problem(self) -> str | None:
+        if self.gap:
+            return f"the archive has a gap at {self.gap}, so its WAL up to {self.missing_segment} cannot be replayed"
         if self.missing_segment:
             return f"the archive has WAL up to {self.missing_segment}, which this site could not replay"
         if self.archive_errors:
             return "cannot tell whether the archive has commits that this site lacks"
         return None
+
+    @property
+    def archive_remedy(self) -> str:
+        if self.gap:
+            return "start the other site's db hosts so that they archive that segment"
+        return "repair the access to the repositories and try again"
 
 
 def read_replayed(own: SiteCluster, host: str) -> Replayed:
@@ -103,5 +113,9 @@ def _compare_with_archive(own: SiteCluster, leader: str, replayed: Replayed) -> 
             replayed.lsn, replayed.last_commit, archive_errors=(error.message,), agent_failed=True
         )
     return Replayed(
-        replayed.lsn, replayed.last_commit, missing_segment=found.missing, archive_errors=tuple(found.errors)
+        replayed.lsn,
+        replayed.last_commit,
+        missing_segment=found.missing,
+        archive_errors=tuple(found.errors),
+        gap=found.gap,
     )
