@@ -99,6 +99,7 @@ REPLAY_DELAY_REASONS = {
 """Wait events of a startup process that is delayed on purpose (PostgreSQL's documentation, "Wait Events")."""
 SYNCHRONOUS_STATES = ("sync", "quorum")
 """The sync_state values of a synchronous standby."""
+SLOW_REPLAY = "clients would wait too long"
 NOT_STREAMING = "it is not streaming from the primary"
 NOT_SYNCHRONOUS = "it is not a synchronous standby, so it may lack acknowledged commits"
 
@@ -116,6 +117,10 @@ class Candidate:
     lag: int | None
     why_not: str = ""
     passing: bool = False
+
+    @property
+    def is_eligible_after_replay(self) -> bool:
+        return not self.why_not or self.why_not.endswith(SLOW_REPLAY)
 
     def describe(self) -> str:
         lag = "lag unknown" if self.lag is None else f"lag {self.lag} bytes"
@@ -237,7 +242,7 @@ def _why_promotion_would_be_slow(rows: Sequence[Sequence[Any]] | None) -> str:
         return "a query on it is blocking WAL replay, for at most max_standby_streaming_delay"
     if left <= NEGLIGIBLE_BACKLOG or done * MAX_PAUSE_SECONDS >= left * REPLAY_SAMPLE_SECONDS:
         return ""
-    reason = REPLAY_DELAY_REASONS.get(event, "clients would wait too long")
+    reason = REPLAY_DELAY_REASONS.get(event, SLOW_REPLAY)
     return f"it still has {left} bytes of WAL to replay: {reason}"
 
 

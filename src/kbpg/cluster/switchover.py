@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 
-from kbpg.cluster.candidate_preparation import prepare_candidates
+from kbpg.cluster.candidate_preparation import await_replay, prepare_candidates
 from kbpg.cluster.hooks import SwitchoverHooks
 from kbpg.cluster.patroni_change import PatroniRefused, request_patroni_change, require_quorum, wake_patroni
 from kbpg.cluster.pooler_pause import (
@@ -19,10 +19,12 @@ from kbpg.cluster.pooler_pause import (
     pause_clients,
 )
 from kbpg.cluster.replicas import (
+    Candidate,
     await_replicas_eligible,
     can_leave_choice_to_patroni,
     choose_switchover_candidate,
     find_primary,
+    list_switchover_candidates,
 )
 from kbpg.cluster.rewinds import await_rewinds
 from kbpg.cluster.shutdown import (
@@ -266,11 +268,7 @@ def switchover(
     """
     require_quorum(runtime)
     require_not_stalled(runtime, leaving)
-    try:
-        candidate = choose_switchover_candidate(runtime, leaving, to)
-    except Refused:
-        require_not_stalled(runtime, leaving)
-        raise
+    candidate = _await_candidate(runtime, leaving, to)
     if is_standby_leader(runtime, leaving):
         return _switch_standby_leader(runtime, leaving, candidate.name)
     prepare_candidates(runtime, leaving, to)
@@ -293,6 +291,23 @@ def switchover(
     progress.begin(SwitchoverPhase.CONFIRM)
     _await_patroni_confirmation(runtime, leaving, done.leader)
     return done
+
+
+def _await_candidate(runtime: Runtime, leaving: str, to: str) -> Candidate:
+    """Choose a candidate. If only a replay backlog prevents that, wait for as long as it shrinks."""
+    try:
+        return choose_switchover_candidate(runtime, leaving, to)
+    except Refused:
+        require_not_stalled(runtime, leaving)
+        replaying = [
+            each.name
+            for each in list_switchover_candidates(runtime, leaving)
+            if to in ("", each.name) and each.is_eligible_after_replay
+        ]
+        if not replaying:
+            raise
+    await_replay(runtime, replaying)
+    return choose_switchover_candidate(runtime, leaving, to)
 
 
 def _await_ready_replicas(runtime: Runtime, leaving: str, to: str) -> str:

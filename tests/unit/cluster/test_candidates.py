@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, runtime
 
 from kbpg.cluster import replicas as module
+from kbpg.cluster import switchover
 from kbpg.cluster.replicas import (
     SERVERS,
     await_replicas_eligible,
@@ -343,3 +345,18 @@ def test_find_primary_fails_without_a_primary() -> None:
     )
     with pytest.raises(Refused, match="could not find the primary: there is no primary"):
         find_primary(scenario)
+
+
+@pytest.mark.parametrize("to", ["", "db-2"])
+def test_switchover_waits_for_a_long_replay_unless_it_is_paused(
+    monkeypatch: pytest.MonkeyPatch, to: str
+) -> None:
+    await_replay = Mock(side_effect=lambda *_: monkeypatch.setattr(module, "NEGLIGIBLE_BACKLOG", 500 * MB))
+    monkeypatch.setattr(switchover, "await_replay", await_replay)
+    paused = there(well("db-2"), replay=("IPC", "RecoveryPause", 500 * MB, 0))
+    with pytest.raises(Refused):
+        switchover._await_candidate(paused, "db-1", to)
+
+    replaying = there(well("db-2"), replay=(*IDLE, 500 * MB, MB))
+    assert switchover._await_candidate(replaying, "db-1", to).name == "db-2"
+    await_replay.assert_called_once_with(replaying, ["db-2"])
