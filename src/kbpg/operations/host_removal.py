@@ -25,9 +25,10 @@ from kbpg.inventory.model import Inventory
 from kbpg.operations import uninstall
 from kbpg.operations.consensus import store_operations
 from kbpg.resources.etcd import discard_member
+from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.consensus import consensus_store
 from kbpg.services.files import directory_timestamp
-from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, PGBACKREST, PGBACKREST_SERVER, host_paths
+from kbpg.services.layout import PATRONI, PGBACKREST, PGBACKREST_SERVER, host_paths
 from kbpg.services.membership import UnlistedHost, is_listening
 from kbpg.services.patroni import ConfigFact, NodeFact, streaming_replicas
 from kbpg.services.quorum import Consensus
@@ -276,8 +277,7 @@ class Removal:
         if reachable and needed:
             store_operations(runtime).keep_quorum_without(host.name, address)
         if reachable:
-            stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-            runtime.hosts[reachable].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60, check=False)
+            stop_patroni_container(runtime, reachable, check=False)
             runtime.hosts[reachable].run(["docker", "rm", "--force", "--volumes", PATRONI])
             with suppress(KbpgError):  # commits may be waiting for that node
                 wake_patroni(runtime.context, runtime.hosts[self.primary])

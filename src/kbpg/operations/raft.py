@@ -40,13 +40,13 @@ from kbpg.resources.wal_position import (
     most_advanced_host,
     read_wal_position,
 )
-from kbpg.services.checkpointer import stop_patroni_container
+from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
 from kbpg.services.consensus import Raft, member_addresses
 from kbpg.services.data_directory import DataFact, ownership_record_path, parse_json_object
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.files import FileFact, directory_timestamp
 from kbpg.services.haproxy import HaproxyFact
-from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.layout import OWNER, PATRONI, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.node_package import REPLICA_GUARD, guard_of
 from kbpg.services.patroni import NodeFact, NodeStatus, streaming_replicas
@@ -480,12 +480,11 @@ class Rebuild:
 
     def _restart_replica_only_nodes(self) -> None:
         """They have the old log in memory. The cluster does not need them, so a failure is only reported."""
-        restart = ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
         for name in self._context.topology.replica_only:
             if name in self.runtime.hosts and name not in self._without:
                 self.runtime.say(f"{name}: restarting Patroni")
                 try:
-                    self.runtime.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60)
+                    restart_patroni_container(self.runtime, name)
                 except HostError as error:
                     self.runtime.say(f"warning: could not restart Patroni on {name}: {error.reason}")
 

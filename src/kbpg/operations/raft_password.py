@@ -32,10 +32,10 @@ from typing import TypeVar
 
 from kbpg.cluster import consensus_members
 from kbpg.cluster.node_progress import poll_while_advancing
-from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, pause_clients, pause_time_limit
+from kbpg.cluster.pooler_pause import PauseOptions, PoolerPause, pause_clients
 from kbpg.cluster.replicas import SYNCHRONOUS_STATES
 from kbpg.cluster.restart import REJOIN_TIMEOUT, await_rewind
-from kbpg.cluster.shutdown import checkpoint, try_checkpoint
+from kbpg.cluster.shutdown import PauseDeadline, checkpoint, try_checkpoint
 from kbpg.cluster.switchover import (
     await_first_promoted,
     is_standby_leader,
@@ -51,8 +51,9 @@ from kbpg.operations.patroni_pause import FREEZE, find_pause_mismatches
 from kbpg.operations.reinit import await_streaming
 from kbpg.phases import Begins, Phase, Progress
 from kbpg.resources.container import read_log_tail
+from kbpg.services.checkpointer import restart_patroni_container
 from kbpg.services.consensus import member_addresses
-from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT
+from kbpg.services.layout import PATRONI
 from kbpg.services.patroni import (
     NodeFact,
     StreamingReplica,
@@ -270,8 +271,7 @@ def rotate_raft_password(
 def _restart_with_new_password(runtime: Runtime, host: str, write: WritePatroniFiles) -> None:
     write(host)
     Progress(runtime.say).begin(RaftPasswordPhase.RESTART_REPLICA, host=host)
-    restart = ["docker", "restart", "-t", str(PATRONI_STOP_TIMEOUT), PATRONI]
-    runtime.hosts[host].run(restart, timeout=PATRONI_STOP_TIMEOUT + 60.0)
+    restart_patroni_container(runtime, host)
 
 
 def _require_unpaused(runtime: Runtime) -> None:
@@ -401,15 +401,16 @@ def _restart_primary_with_new_password(
 ) -> str:
     """Move the primary, and with it the majority, to the new side while clients are paused. Return a summary."""
     _await_streaming(runtime, seen.new, READY_TIMEOUT)
-    checkpoint(runtime, leader)
+    shutdown_seconds = min(checkpoint(runtime, leader), PRIMARY_STOP_TIMEOUT)
     _require_majority(runtime, f"the primary {leader}", why_not_restart_primary)
     progress = Progress(runtime.say)
     with pause_clients(proxies, leader, "Raft password rotation", pause_options, stays=True) as clients:
         write(leader)
         progress.begin(RaftPasswordPhase.RESTART_PRIMARY, host=leader)
-        _restart_without_releasing_lock(runtime, leader)
+        with PauseDeadline(proxies, leader, clients, shutdown_seconds) as deadline:
+            _restart_without_releasing_lock(runtime, leader)
         progress.begin(RaftPasswordPhase.AWAIT_PRIMARY)
-        leads, text = _await_primary_and_resume_clients(proxies, clients, [leader, *seen.new])
+        leads, text = _await_primary_and_resume_clients(proxies, clients, [leader, *seen.new], deadline.ends)
     for name, problem in clients.problems.items():
         runtime.say(f"{name}: {problem}")
     if not leads:
@@ -418,10 +419,9 @@ def _restart_primary_with_new_password(
 
 
 def _await_primary_and_resume_clients(
-    runtime: Runtime, clients: PoolerPause, names: list[str]
+    runtime: Runtime, clients: PoolerPause, names: list[str], ends: float
 ) -> tuple[str, str]:
     """Wait for one of `names` to become the primary and resume clients. Return it, or "", and a summary."""
-    ends = clients.since + pause_time_limit(runtime.context)
     wake_patroni_while_paused(runtime, names, clients, ends)
     leads = await_first_promoted(runtime, names, lambda: ends, Event()) or ""
     late = resume_when_writable(runtime, leads, clients, ends, {}) if leads else clients.each

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 
 from kbpg.cluster.replicas import find_primary
-from kbpg.cluster.shutdown import try_checkpoint
+from kbpg.cluster.shutdown import WAIT_FACTOR, try_checkpoint
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import HostError, NotConverged, Refused
@@ -21,7 +22,7 @@ from kbpg.steps import s03_haproxy, s04_pgbouncer
 from kbpg.wait import Poll
 
 BOOT_TIMEOUT = 900.0
-"""Seconds from the command until SSH and Docker respond again; a dedicated server's firmware takes minutes."""
+"""Seconds until SSH and Docker respond again, after the last checkpoint; a server's firmware takes minutes."""
 MARKER = "/run/kbpg-rebooting"
 """/run is empty after a boot."""
 _REBOOT = """
@@ -56,11 +57,10 @@ def reboot(runtime: Runtime, links: ReconnectingHosts, *, upgrade: bool) -> None
     if upgrade:
         runtime.say(f"{name}: upgrading packages")
         system.upgrade_packages(runtime)
-    if name in context.db_names:
-        try_checkpoint(runtime, name)
+    shutdown_seconds = _shorten_shutdown(runtime) if name in context.db_names else 0.0
     runtime.say(f"{name}: rebooting")
     runtime.host.run(["sh", "-c", _REBOOT, "reboot", MARKER])
-    _await_boot(links, name)
+    _await_boot(links, name, shutdown_seconds + BOOT_TIMEOUT)
     again = make_cluster_runtime(
         context, links.connected_hosts, runtime.controller, lambda _, text: runtime.say(text)
     ).for_place(name)
@@ -68,6 +68,13 @@ def reboot(runtime: Runtime, links: ReconnectingHosts, *, upgrade: bool) -> None
     _await_proxies(again)
     if name in context.proxy_names:
         _reconnect_pgbouncer_to_local_haproxy(again)
+
+
+def _shorten_shutdown(runtime: Runtime) -> float:
+    """Return the seconds to allow for the last checkpoint. It cannot be watched, because Docker stops first."""
+    began = time.monotonic()
+    try_checkpoint(runtime, runtime.place)
+    return WAIT_FACTOR * (time.monotonic() - began)
 
 
 def _reconnect_pgbouncer_to_local_haproxy(runtime: Runtime) -> None:
@@ -80,14 +87,14 @@ def _reconnect_pgbouncer_to_local_haproxy(runtime: Runtime) -> None:
         _await_proxies(runtime)
 
 
-def _await_boot(links: ReconnectingHosts, name: str) -> None:
+def _await_boot(links: ReconnectingHosts, name: str, seconds: float) -> None:
     argv = ["sh", "-c", _BOOTED, "booted", MARKER]
-    for _ in Poll(BOOT_TIMEOUT, 1.0):
+    for _ in Poll(seconds, 1.0):
         with suppress(HostError):
             if links.call_on_host(name, lambda host: host.run(argv, timeout=10, check=False).ok):
                 return
     raise NotConverged(
-        f"timed out after {BOOT_TIMEOUT:.0f} s waiting for {name} to boot and start Docker",
+        f"timed out after {seconds:.0f} s waiting for {name} to boot and start Docker",
         hint="check its console, then run kbpg diagnose",
     )
 

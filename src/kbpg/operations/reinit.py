@@ -23,6 +23,7 @@ from kbpg.errors import HostError, KbpgError, NotConverged, Refused
 from kbpg.hosts.host import format_ssh_command
 from kbpg.operations.tablespaces import FILE_OPERATION_TIMEOUT, clear_tablespaces, read_tablespace_locations
 from kbpg.resources.container import read_log_tail
+from kbpg.services.checkpointer import restart_patroni_container, stop_patroni_container
 from kbpg.services.consensus import consensus_store, member_addresses
 from kbpg.services.docker import DB_CONTAINERS, ContainersFact
 from kbpg.services.files import directory_timestamp
@@ -159,7 +160,7 @@ def patroni_stopped(runtime: Runtime, host: str) -> Iterator[None]:
     again = ["restart", "--time", str(PATRONI_STOP_TIMEOUT)]
     try:
         if there:
-            _run_docker_on_patroni_container(runtime, host, "stop", "--time", str(PATRONI_STOP_TIMEOUT))
+            stop_patroni_container(runtime, host)
         again = ["start"]
         yield
     except BaseException as error:
@@ -280,9 +281,7 @@ def restart_patroni(runtime: Runtime, host: str) -> str:
     watch = ReplicaInspector(runtime.context, host)
     require_safe_to_stop_patroni(runtime, watch, watch.read_state(runtime))
     await_rewind(runtime, host)
-    runtime.hosts[host].run(
-        ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI], timeout=PATRONI_STOP_TIMEOUT + 60
-    )
+    restart_patroni_container(runtime, host)
     await_streaming(runtime, host)
     return f"Patroni on {host} was restarted, and the replica is streaming"
 

@@ -21,6 +21,7 @@ from kbpg.operations import patroni_pause
 from kbpg.operations.reinit import await_streaming
 from kbpg.operations.tablespaces import clear_tablespaces, read_tablespace_locations
 from kbpg.resources.container import read_log_tail
+from kbpg.services.checkpointer import restart_patroni_container
 from kbpg.services.divergence import Branch, BranchFact
 from kbpg.services.files import directory_timestamp
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
@@ -29,6 +30,7 @@ from kbpg.services.patroni import LEADER_ROLES, ClusterFact, NodeFact, streaming
 DIVERGED_SUFFIX = ".diverged-"
 TIMEOUT = 60.0
 """Seconds for Patroni to start or, in addition to `ttl`, to take the leader lock."""
+# This fences one primary after another, so it does not wait for a slow checkpoint
 _STOP_AND_RENAME = (
     f'trap "" HUP PIPE; docker stop --time {PATRONI_STOP_TIMEOUT} {PATRONI} >/dev/null'
     ' && mkdir -p "$0" && mv -T "$0" "$1" && sync "${1%/*}"'
@@ -137,8 +139,7 @@ def _move_data_aside(runtime: Runtime, name: str, tablespaces: list[str]) -> lis
 
 def _restart_patroni(runtime: Runtime, name: str) -> None:
     node = NodeFact(runtime.context.inventory.ports.patroni)
-    restart = ["docker", "restart", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-    runtime.hosts[name].run(restart, timeout=PATRONI_STOP_TIMEOUT + TIMEOUT)
+    restart_patroni_container(runtime, name)
     if not runtime.wait_for(node, name, TIMEOUT, lambda found: found.paused):
         detail = read_log_tail(runtime, PATRONI, name)
         raise NotConverged(f"Patroni on {name} has not rejoined the cluster", detail=detail)

@@ -17,12 +17,13 @@ from kbpg.hosts.host import Writer
 from kbpg.local import parallel_map
 from kbpg.phases import Begins, Phase, Progress
 from kbpg.resources.wal_position import NO_DATA, most_advanced_host, read_wal_positions
+from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.consensus import consensus_state, consensus_store
 from kbpg.services.data_directory import DataFact, ownership_record_path
 from kbpg.services.docker import DB_CONTAINERS
 from kbpg.services.external_etcd import key_prefix
 from kbpg.services.files import FileFact, directory_timestamp
-from kbpg.services.layout import OWNER, PATRONI, PATRONI_STOP_TIMEOUT, host_paths
+from kbpg.services.layout import OWNER, PATRONI, host_paths
 from kbpg.services.membership import find_unlisted_hosts, membership_facts
 from kbpg.services.node_package import guard_of
 from kbpg.services.patroni import NO_CONFIGURATION, ConfigFact, NodeFact
@@ -174,8 +175,7 @@ def prepare_empty_store(runtime: Runtime, chosen: str, *, reset: bool) -> None:
     context, store, when = runtime.context, consensus_store(runtime.context), directory_timestamp()
     names = [host.name for host in context.inventory.db if host.name in runtime.hosts]
     stopped = _nodes_to_stop(runtime, names, store.nodes_to_stop_for_reset if reset else ())
-    stop = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-    parallel_map(lambda name: runtime.hosts[name].run(stop, timeout=PATRONI_STOP_TIMEOUT + 60), stopped)
+    parallel_map(lambda name: stop_patroni_container(runtime, name), stopped)
     progress = Progress(runtime.say)
     for name in names:
         progress.begin(StoreRebuildPhase.RESET_HOST)

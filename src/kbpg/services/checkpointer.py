@@ -101,9 +101,17 @@ class CheckpointerWatch:
 
 def stop_patroni_container(runtime: Runtime, name: str, *, check: bool = True) -> None:
     """Stop Patroni and PostgreSQL on a host, and kill them only if the shutdown stalls. Raises `HostError`."""
+    _shut_down(runtime, name, "stop", check=check)
 
+
+def restart_patroni_container(runtime: Runtime, name: str) -> None:
+    """Like `stop_patroni_container`, but Docker then starts it again, even if kbpg has died."""
+    _shut_down(runtime, name, "restart", check=True)
+
+
+def _shut_down(runtime: Runtime, name: str, verb: str, *, check: bool) -> None:
     def stop(seconds: int) -> None:
-        argv = ["docker", "stop", "--time", str(seconds), PATRONI]
+        argv = ["docker", verb, "--time", str(seconds), PATRONI]
         runtime.hosts[name].run(argv, timeout=seconds + 60, check=check)
 
     stopping = run_in_background(stop, NO_DEADLINE)

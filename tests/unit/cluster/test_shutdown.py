@@ -4,7 +4,7 @@ import re
 import threading
 import time
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from tests.fakes.small_cluster import context
@@ -14,6 +14,7 @@ from kbpg.cluster import shutdown
 from kbpg.cluster.pooler_pause import PAUSE_EXTENSION
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
+from kbpg.operations import raft_password
 from kbpg.services import checkpointer
 
 
@@ -26,6 +27,7 @@ class Primary:
         self.samples = 0
         self.stopped = threading.Event()
         self.was_killed = False
+        self.verbs = set()
 
     def read(self, facts, timeout):
         self.samples += 1
@@ -34,7 +36,8 @@ class Primary:
         return {facts[0].key: Output(0, text)}
 
     def run(self, argv, **_):
-        if argv == ["docker", "stop", "--time", "0", "patroni"]:
+        self.verbs.add(argv[1])
+        if argv[2:] == ["--time", "0", "patroni"]:
             self.was_killed = True
             self.stopped.set()
         assert self.stopped.wait(HANG_TIMEOUT)
@@ -93,7 +96,11 @@ def test_only_progress_of_the_shutdown_extends_the_pause(pages, awaited, is_exte
 
 
 @pytest.mark.parametrize(("pages", "is_killed"), [(1, False), (0, True)])
-def test_a_container_is_killed_only_if_its_shutdown_stalls(monkeypatch, pages, is_killed):
+@pytest.mark.parametrize(
+    ("verb", "shut_down"),
+    [("stop", checkpointer.stop_patroni_container), ("restart", checkpointer.restart_patroni_container)],
+)
+def test_a_container_is_killed_only_if_its_shutdown_stalls(monkeypatch, verb, shut_down, pages, is_killed):
     primary = Primary(pages)
 
     def a_sample_every_half_minute():
@@ -102,5 +109,21 @@ def test_a_container_is_killed_only_if_its_shutdown_stalls(monkeypatch, pages, i
         return primary.samples * 30
 
     monkeypatch.setattr("kbpg.meter.time", SimpleNamespace(monotonic=a_sample_every_half_minute))
-    checkpointer.stop_patroni_container(runtime(primary), "db-1")
+    shut_down(runtime(primary), "db-1")
     assert primary.was_killed == is_killed
+    assert primary.verbs == {verb}
+
+
+@pytest.mark.parametrize(("seconds", "is_extended"), [(0.1, False), (8, True)])
+def test_a_raft_password_rotation_extends_the_pause(monkeypatch, seconds, is_extended):
+    for name in ("_await_streaming", "_require_majority", "_restart_without_releasing_lock", "pause_clients"):
+        monkeypatch.setattr(raft_password, name, MagicMock())
+    resume = Mock(return_value=("db-1", "resumed"))
+    monkeypatch.setattr(raft_password, "_await_primary_and_resume_clients", resume)
+    monkeypatch.setattr(raft_password, "checkpoint", lambda *_: seconds)
+    clients = raft_password.pause_clients().__enter__()
+    clients.since = time.monotonic()
+    there = runtime(Primary(pages=0))
+    raft_password._restart_primary_with_new_password(there, Mock(new=()), "db-1", Mock(), Mock(), there)
+    assert clients.extend.called == is_extended
+    assert (resume.call_args.args[-1] > clients.since + 20 + seconds) == is_extended

@@ -1,12 +1,14 @@
 """The order of a rolling reboot, and its refusal of a paused cluster."""
 
+from unittest.mock import Mock
+
 import pytest
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, context
 
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.model import Runtime
-from kbpg.errors import Refused
+from kbpg.errors import NotConverged, Refused
 from kbpg.operations.reboot import next_host_to_reboot, reboot
 from kbpg.services.patroni import NodeFact
 
@@ -35,3 +37,13 @@ def test_replicas_are_rebooted_first_then_the_primary_then_the_proxies(primary):
 def test_paused_cluster_is_not_rebooted():
     with pytest.raises(Refused, match="Patroni is paused"):
         reboot(site_with(DATABASES[1], pause=True), None, upgrade=False)
+
+
+@pytest.mark.parametrize(("checkpoint_seconds", "timeout"), [(0, 900), (400, 2100)])
+def test_slow_checkpoints_extend_the_wait_for_the_boot(monkeypatch, clock, checkpoint_seconds, timeout):
+    for name in ("OneNodeAtATime", "_await_proxies"):
+        monkeypatch.setattr(f"kbpg.operations.reboot.{name}", Mock())
+    monkeypatch.setattr("kbpg.operations.reboot.try_checkpoint", lambda *_: clock.sleep(checkpoint_seconds))
+    monkeypatch.setattr(FakeHost, "run", Mock())
+    with pytest.raises(NotConverged, match=f"after {timeout} s"):
+        reboot(site_with(DATABASES[1]), Mock(call_on_host=lambda *_: False), upgrade=False)

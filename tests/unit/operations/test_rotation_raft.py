@@ -219,7 +219,7 @@ def test_resume_uses_the_quorum_that_forms_while_it_waits_for_a_primary(scenario
 def test_member_that_fails_during_a_wait_prevents_the_next_restart(
     scenario, monkeypatch, wait, failed, restarted
 ):
-    monkeypatch.setattr(raft_password, wait, lambda *_: scenario.rafts.update({failed: "another"}))
+    monkeypatch.setattr(raft_password, wait, lambda *_: scenario.rafts.update({failed: "another"}) or 0.0)
     with pytest.raises(NotConverged, match="cannot restart"):
         rotate(scenario, "raft")
     assert [name for name, _ in scenario.restarts] == restarted

@@ -20,6 +20,7 @@ from kbpg.health.finding import Action, Repair
 from kbpg.hosts.host import Output
 from kbpg.operations import raft
 from kbpg.operations.raft import reset_raft_log
+from kbpg.services.checkpointer import NO_DEADLINE
 from kbpg.services.consensus import member_addresses
 from kbpg.services.data_directory import DataState
 from kbpg.services.docker import DB_CONTAINERS
@@ -30,7 +31,7 @@ from kbpg.services.quorum import ConsensusMember
 CONTEXT = context()
 PATHS = host_paths(CONTEXT)
 MEMBERS = member_addresses(CONTEXT)
-START, STOP = ["docker", "start", "patroni"], ["docker", "stop", "--time", "120", "patroni"]
+START, STOP = ["docker", "start", "patroni"], ["docker", "stop", "--time", str(NO_DEADLINE), "patroni"]
 
 
 @dataclass

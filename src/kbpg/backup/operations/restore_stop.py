@@ -10,6 +10,7 @@ from kbpg.cluster.patroni_change import wake_patroni
 from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.hosts.host import Writer
+from kbpg.services.checkpointer import stop_patroni_container
 from kbpg.services.layout import PATRONI, PATRONI_STOP_TIMEOUT, host_paths
 from kbpg.services.patroni import NodeFact
 
@@ -51,8 +52,7 @@ def stop_patroni(runtime: Runtime, name: str) -> bool:
     """Stop Patroni, so that resuming the others leaves this node's data alone. Return whether it worked."""
     if name in runtime.hosts:
         with suppress(HostError):
-            argv = ["docker", "stop", "--time", str(PATRONI_STOP_TIMEOUT), PATRONI]
-            runtime.hosts[name].run(argv, timeout=PATRONI_STOP_TIMEOUT + 60)
+            stop_patroni_container(runtime, name)
             runtime.say(
                 f"{name}: stopped Patroni to protect its data, until kbpg apply-all finishes the restore"
             )
