@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 
 DEFAULT_SEGMENT_SIZE = 16 << 20
+PARTIAL_RECORD = 64 << 10
+"""A position at a page boundary may be inside a record, which cannot be replayed yet. This much may remain."""
 _SEGMENT = re.compile(r"[0-9A-F]{24}")
 
 

@@ -12,8 +12,8 @@ from kbpg.cluster.replicas import NEGLIGIBLE_BACKLOG, list_switchover_candidates
 from kbpg.engine.model import Runtime
 from kbpg.errors import Refused
 from kbpg.meter import Meter, StallTimer, format_bytes
-from kbpg.node.staleness import PARTIAL_RECORD
 from kbpg.services.patroni import NodeFact, NodeStatus
+from kbpg.wal import PARTIAL_RECORD
 
 STALL_TIMEOUT = 15.0
 REPLAY_SHARE = 0.75

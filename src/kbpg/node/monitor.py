@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 from kbpg.node import decisions, fencing
 from kbpg.node.adapter.node import REPLICA, Document, Node
-from kbpg.node.checkpointer import ShutdownTimer
 from kbpg.node.decisions import FENCING_CAUSES, STALL_THRESHOLD, Stall
 from kbpg.node.probes import MB, SAMPLE_QUERY, Clock, Disk, Sample, Stopwatch, Wal, ping_postmaster
+from kbpg.node.shutdown import ShutdownTimer
 from kbpg.node.staleness import Staleness
 
 logger = logging.getLogger("kbpg")

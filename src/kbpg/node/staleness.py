@@ -6,9 +6,9 @@ import math
 import threading
 from collections import deque
 
+from kbpg.wal import PARTIAL_RECORD
+
 PAGE = 8192
-PARTIAL_RECORD = 64 << 10
-"""A position at a page boundary may be inside a record, which cannot be replayed yet. This much may remain."""
 MAX_POSITIONS = 10_000
 
 

@@ -9,7 +9,19 @@ SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
 PACKAGES = ("backup", "cdc", "monitoring", "sites", "migration")
 """The capabilities. Each imports only those before it. Their subpackages belong to the layer of the same name."""
 LAYERS = (
-    {"errors", "secret", "prompts", "local", "wait", "meter", "phases", "wal", "durable", "version"},
+    {
+        "errors",
+        "secret",
+        "prompts",
+        "local",
+        "wait",
+        "meter",
+        "phases",
+        "wal",
+        "checkpointer",
+        "durable",
+        "version",
+    },
     {"node"},
     {"agent"},
     {"inventory"},

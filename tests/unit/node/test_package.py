@@ -47,7 +47,8 @@ def test_the_controller_which_has_no_patroni_imports_none_of_the_modules():
 
 def test_it_imports_only_what_is_shipped():
     names = {name for path in PACKAGE.rglob("*.py") for name in imports(path)}
-    assert {name.split(".")[1] for name in names if name.startswith("kbpg.")} == {"node", "durable", "wal"}
+    own = {name.split(".")[1] for name in names if name.startswith("kbpg.")}
+    assert own == {"node", "checkpointer", "durable", "wal"}
 
 
 def test_the_decisions_can_reach_no_clock_file_or_socket():
