@@ -29,8 +29,8 @@ MAX_CHECKPOINTS = 10
 SHRINKING = 0.9
 GROWING = 1.25
 """Between these ratios to the previous checkpoint, the duration counts as steady."""
-WAIT_FACTOR = 3
-"""query_wait_timeout must cover this many checkpoints: Patroni's, the shutdown's, and as much again for the rest."""
+WAIT_FACTOR = 4
+"""query_wait_timeout must cover this many checkpoints: a running one, Patroni's, the shutdown's, and a margin."""
 MIN_CHECKPOINT_LIMIT = 5.0
 """Seconds that a checkpoint may take, however low query_wait_timeout is."""
 
@@ -63,7 +63,7 @@ def _wait_is_too_long(context: Context, primary: str, seconds: float) -> Refused
         "so it was not shut down",
         detail=[
             "repeated checkpoints do not get short enough: pages are modified as fast as the disk writes them",
-            "the wait may double if writes bypass PgBouncer, "
+            "the wait may triple if writes bypass PgBouncer, "
             f"and queries fail after {timeout} s (pgbouncer.query_wait_timeout)",
         ],
         hint="try again with fewer writes; or, to accept the wait, "

@@ -49,6 +49,17 @@ def dirtying_pages(cluster, pages):
         updating.result()
 
 
+def set_parameters(cluster, **parameters):
+    cluster.set("postgresql", parameters=cluster.settings["postgresql"]["parameters"] | parameters)
+
+
+@pytest.fixture(autouse=True)
+def _usual_max_wal_size(cluster):
+    """With the layout's 64 MB, PostgreSQL would add checkpoints of its own at random."""
+    set_parameters(cluster, max_wal_size="1GB")
+    cluster.apply()
+
+
 @pytest.mark.layout("backup")
 def test_a_long_wait_is_refused_and_causes_no_error_once_accepted(cluster):
     former = cluster.leader()
@@ -83,7 +94,8 @@ def test_a_long_wait_is_refused_and_causes_no_error_once_accepted(cluster):
 def test_a_rolling_restart_is_not_rolled_back_for_an_announced_wait(cluster):
     """Two checkpoints of 12 s outlast the usual limits of both the pause and the write canary."""
     former = cluster.leader()
-    cluster.set("postgresql", parameters={"max_files_per_process": 999})
+    set_parameters(cluster, max_files_per_process=999)
+    cluster.set("pgbouncer", query_wait_timeout=120)
     with (
         no_client_errors(cluster, clients=4),
         dirtying_pages(cluster, 550),

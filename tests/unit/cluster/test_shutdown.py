@@ -54,7 +54,7 @@ def _sample_quickly(monkeypatch):
         monkeypatch.setattr(module, "SAMPLE_INTERVAL", 0.001)
 
 
-@pytest.mark.parametrize("durations", [[0.1], [300, 60, 9, 1], [40, 10, 10], [3, 8, 15, 16]], ids=str)
+@pytest.mark.parametrize("durations", [[0.1], [300, 60, 9, 1], [40, 10, 10], [3, 8, 13, 14]], ids=str)
 def test_checkpoints_repeat_until_short_or_steady(monkeypatch, durations):
     timed = Mock(side_effect=durations)
     monkeypatch.setattr(shutdown, "_time_checkpoint", timed)
@@ -62,7 +62,7 @@ def test_checkpoints_repeat_until_short_or_steady(monkeypatch, durations):
     assert timed.call_count == len(durations)
 
 
-@pytest.mark.parametrize("seconds", [21, 31, 900])
+@pytest.mark.parametrize("seconds", [16, 31, 900])
 def test_a_long_wait_is_refused_until_the_hint_is_followed(monkeypatch, seconds):
     monkeypatch.setattr(shutdown, "_time_checkpoint", Mock(return_value=seconds))
     with pytest.raises(Refused, match="clients would wait about") as refusal:
