@@ -77,7 +77,8 @@ def assert_nothing_to_apply(hosts):
 def test_install_update_and_roll_back_with_both_image_stores(hosts):
     assert "sending" in hosts.apply(timeout=900).output
     assert_nothing_to_apply(hosts)
-    table = hosts.create_table(1)
+    with hosts.connect(BUILDER, 6432) as connection:
+        connection.execute("create table kept as select 7")
     first_revision = running_revision(hosts)
 
     create_base_images(hosts)
@@ -90,4 +91,4 @@ def test_install_update_and_roll_back_with_both_image_stores(hosts):
 
     hosts.json("images", "rollback")
     assert running_revision(hosts) == first_revision
-    assert hosts.rows(table) == [1]
+    assert hosts.one(BUILDER, 6432, "table kept") == 7
