@@ -98,7 +98,7 @@ def test_it_is_cloned_if_the_source_fails_during_the_copy(cluster):
     write_row(cluster)
     with isolated(cluster, former):
         cluster.sh(former, "docker kill patroni")
-    source = await_new_primary(cluster, replicas)
+        source = await_new_primary(cluster, replicas)  # until then, the kernel would still deliver its WAL
     write_segments(cluster, source, 20)
     cluster.sh(former, f"docker start patroni\n{SUSPEND_REWIND}", timeout=120)
     with undone(cluster, source, "docker kill patroni", "docker start patroni"):
