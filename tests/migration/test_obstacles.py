@@ -70,6 +70,12 @@ def test_an_import_needs_a_free_replication_origin(node):
     assert importing.check() == {"wal-level": ["max_active_replication_origins=1"]}
 
 
+def test_a_single_free_slot_does_not_block_an_import(node):
+    importing = LiveImport(node(16, options="-c max_replication_slots=1"), node(16))
+    assert importing.check() == {}
+    assert importing.check(blocking=False)["verification-slot"] == ["max_replication_slots=2"]
+
+
 def test_the_value_of_a_custom_setting_is_not_printed(importing):
     importing.old.admin("alter database app set app.key = 'secret'; alter database app set work_mem = '8MB'")
     assert importing.check(blocking=False)["database-settings"] == ["app.key", "work_mem=8MB"]

@@ -190,10 +190,15 @@ def _replication_obstacles(source: Server, database: str) -> Iterator[Obstacle]:
     slots, senders = source.main.rows(
         "select (select count(*) from pg_replication_slots), (select count(*) from pg_stat_replication)"
     )[0]
-    # One of each for the subscription, and one for the snapshots of the verification
-    if changes := _too_low(source.main, {"max_replication_slots": slots + 2, "max_wal_senders": senders + 2}):
+    for_subscription = {"max_replication_slots": slots + 1, "max_wal_senders": senders + 2}
+    changes = _too_low(source.main, for_subscription | {"max_replication_slots": slots + 2})
+    if _too_low(source.main, for_subscription):
         fix = "change them on the source and restart it, or use --offline"
         yield Obstacle("wal-level", "logical replication needs other settings", fix, changes)
+    elif changes:
+        problem = "comparing the rows needs a second free replication slot"
+        fix = "change this on the source and restart it, or add --skip-checksums to the cutover"
+        yield Obstacle("verification-slot", problem, fix, changes, blocking=False)
     if source.main.value("select pg_is_in_recovery()"):
         yield Obstacle("standby", "the source is a standby", "connect to its primary, or use --offline")
     try:
