@@ -40,11 +40,11 @@ def hosts(bare):
 
 
 def base_image_script(name, installed, skipped_programs):
-    """Lab hosts cannot download packages, so this base image has them already, and its installers do nothing."""
-    stubs = f"mkdir /stubs; for each in {skipped_programs}; do ln -s /bin/true /stubs/$each; done"
+    """Lab hosts cannot download packages, so this base image has them, and root's installers do nothing."""
+    stubs = f"mkdir -m 700 /stubs; for each in {skipped_programs}; do ln -s /bin/true /stubs/$each; done"
     return f"""set -e
-        docker run --name base --network none --user 0 --entrypoint sh {installed} -c {shlex.quote(stubs)}
-        docker commit -c 'ENTRYPOINT []' -c 'ENV PATH=/stubs:$PATH' base {name}
+        docker run --name base --network none --user 0 {installed} sh -c {shlex.quote(stubs)}
+        docker commit -c 'ENV PATH=/stubs:$PATH' base {name}
         docker rm base"""
 
 
