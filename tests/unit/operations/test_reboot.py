@@ -39,7 +39,7 @@ def test_paused_cluster_is_not_rebooted():
         reboot(site_with(DATABASES[1], pause=True), None, upgrade=False)
 
 
-@pytest.mark.parametrize(("checkpoint_seconds", "timeout"), [(0, 900), (400, 2100)])
+@pytest.mark.parametrize(("checkpoint_seconds", "timeout"), [(0, 900), (400, 2500)])
 def test_slow_checkpoints_extend_the_wait_for_the_boot(monkeypatch, clock, checkpoint_seconds, timeout):
     for name in ("OneNodeAtATime", "_await_proxies"):
         monkeypatch.setattr(f"kbpg.operations.reboot.{name}", Mock())
