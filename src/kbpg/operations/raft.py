@@ -26,7 +26,7 @@ from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.trust import OLD_SUFFIX
 from kbpg.local import parallel_map
 from kbpg.operations.reinit import (
-    CLONE_BASE_TIMEOUT,
+    CLONE_STALL_TIMEOUT,
     describe_manual_command,
     patroni_stopped,
 )
@@ -578,7 +578,7 @@ class Rebuild:
         self._await_condition(
             name,
             "start streaming",
-            CLONE_BASE_TIMEOUT,
+            CLONE_STALL_TIMEOUT,
             [name, leader],
             lambda: self._has_joined(name, leader, add=time.monotonic() > asked),
         )

@@ -32,7 +32,7 @@ from kbpg.services.node_work import Activity, NodeWorkFact
 from kbpg.services.patroni import CLONING_STATE, NodeFact, following_replicas
 from kbpg.services.raft import require_no_unfinished_rebuild
 
-CLONE_BASE_TIMEOUT = 180.0
+CLONE_STALL_TIMEOUT = 180.0
 """Seconds without progress while Patroni starts, clones and catches up."""
 IDLE_TIMEOUT = 5.0
 """Seconds for Patroni to finish another task, before it is stopped instead."""
@@ -237,7 +237,7 @@ def await_streaming(
     runtime: Runtime,
     host: str,
     *,
-    seconds: float = CLONE_BASE_TIMEOUT,
+    seconds: float = CLONE_STALL_TIMEOUT,
     former: str | None = None,
 ) -> None:
     """Wait until `host` streams from the primary, or has made no progress for `seconds`.
