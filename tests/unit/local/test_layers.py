@@ -16,6 +16,7 @@ LAYERS = (
         "local",
         "wait",
         "meter",
+        "time_range",
         "phases",
         "wal",
         "checkpointer",

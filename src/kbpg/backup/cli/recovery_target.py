@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 from kbpg.backup.agent.catalog import format_time
 from kbpg.backup.agent.planner import Target
 from kbpg.errors import UsageError
+from kbpg.time_range import parse_time_or_age
 
-_UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 _EXAMPLES = (
     "'2026-12-24 08:30:00', 10m, latest, a backup's name, lsn:0/5A000060, xid:7421 or name:RESTORE_POINT"
 )
@@ -38,13 +38,9 @@ def parse_target(text: str, *, exclusive: bool = False, allow_damaged: bool = Fa
 
 def parse_time(text: str, now: datetime) -> datetime:
     """Return a time, which is UTC unless it has a zone, or an age such as `10m`. Raises `UsageError`."""
-    try:
-        if ago := re.fullmatch(r"(\d+)\s*([smhd])(\s+ago)?", text.strip()):
-            return now - timedelta(**{_UNITS[ago[2]]: int(ago[1])})
-        found = datetime.fromisoformat(text.strip().removesuffix(" UTC"))  # as kbpg prints times
-        found = found.replace(tzinfo=UTC) if found.tzinfo is None else found.astimezone(UTC)
-    except (ValueError, OverflowError):
-        raise UsageError(f"--to: not a recovery target: {text}", hint=f"such as {_EXAMPLES}") from None
+    found = parse_time_or_age(text, now)
+    if found is None:
+        raise UsageError(f"--to: not a recovery target: {text}", hint=f"such as {_EXAMPLES}")
     if found > now:
         raise UsageError(
             f"--to: {format_time(found)} is in the future; the current time is {format_time(now)}"
