@@ -110,9 +110,12 @@ def validate_answers(answers: Answers) -> list[str]:
     given = {name: value for name in _ANSWER_PATHS if (value := getattr(answers, name)) is not None}
     _, problems = parse_and_validate(_answers_to_yaml(given, answers.implied_settings))
     general = [escape_unprintable(problem.text) for problem in problems if not problem.loc]
+    reported = list(given)
+    if answers.proxies and answers.proxies == answers.combined_proxies:
+        reported.remove("proxies")  # their problems repeat those of the db hosts
     return general + [
         _format_problem(problem, name, given)
-        for name in given
+        for name in reported
         for problem in problems
         if problem.loc[: len(_ANSWER_PATHS[name])] == _ANSWER_PATHS[name]
     ]

@@ -91,6 +91,12 @@ def test_inventory_is_written_from_options(capsys: Capture) -> None:
     assert run_command_line(["inventory", "check"]) == 0
 
 
+def test_an_invalid_combined_host_is_reported_once(capsys: Capture) -> None:
+    assert run_command_line(["init", "--combined", "--db", "pg=127.0.0.1"]) == 2
+    _, problem = capsys.readouterr().err.splitlines()
+    assert "loopback address" in problem
+
+
 def test_omitted_options_use_defaults() -> None:
     assert run_command_line(["init", *HOSTS]) == 0
     inventory = load("inventory.yaml")
