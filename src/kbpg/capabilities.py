@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kbpg.advice.capability import ADVICE
 from kbpg.backup.capability import BACKUP
 from kbpg.cdc.capability import CDC
 from kbpg.engine.capability import Capabilities
@@ -9,4 +10,4 @@ from kbpg.migration.capability import MIGRATION
 from kbpg.monitoring.capability import MONITORING
 from kbpg.sites.capability import SITES
 
-CAPABILITIES = Capabilities((BACKUP, MONITORING, MIGRATION, CDC, SITES))
+CAPABILITIES = Capabilities((BACKUP, MONITORING, MIGRATION, CDC, SITES, ADVICE))

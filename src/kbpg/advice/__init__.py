@@ -1,0 +1,1 @@
+"""Advice on indexes, bloat, autovacuum and vector searches, with its evidence."""

@@ -1,0 +1,9 @@
+"""The sources of advice, in the order of the report."""
+
+from __future__ import annotations
+
+from kbpg.advice.health.model import Source
+
+
+def list_sources() -> list[Source]:
+    return []

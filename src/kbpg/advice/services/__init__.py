@@ -1,0 +1,1 @@
+"""Read the workload from PostgreSQL, and plan its statements."""

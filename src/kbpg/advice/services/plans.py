@@ -1,0 +1,28 @@
+"""Plans, as `EXPLAIN (VERBOSE, FORMAT JSON)` returns them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kbpg.advice.services.workload import Statement
+
+PlanNode = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class PlannedStatement:
+    statement: Statement
+    plan: PlanNode
+
+    @property
+    def cost(self) -> float:
+        return float(self.plan["Total Cost"])
+
+
+def walk(node: PlanNode) -> Iterator[PlanNode]:
+    """Yield a node and all nodes below it."""
+    yield node
+    for child in node.get("Plans", ()):
+        yield from walk(child)
