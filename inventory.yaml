@@ -294,6 +294,13 @@ monitoring:
   # Interval between the health checks of kbpg monitoring watch.
   #check_every: 5m
 
+# A history of statements and wait events for kbpg queries (docs/query-history.md). Removing this section deletes it.
+query_history:
+  # How long the history is retained.
+  keep: 30d
+  # Disk space on each db host; at this size, old details are deleted early.
+  #max_size: 1GB
+
 # SSH settings for all hosts. A host may override them: ssh: {host: …, port: …, user: …, key: …, jump: …, …}.
 # Per host only: ssh: {fingerprint: "SHA256:…"} pins its host key; use a list for several key types (run
 # ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub on that host). Any other key is rejected without a prompt.

@@ -6,8 +6,9 @@ from kbpg.advice.capability import ADVICE
 from kbpg.backup.capability import BACKUP
 from kbpg.cdc.capability import CDC
 from kbpg.engine.capability import Capabilities
+from kbpg.history.capability import HISTORY
 from kbpg.migration.capability import MIGRATION
 from kbpg.monitoring.capability import MONITORING
 from kbpg.sites.capability import SITES
 
-CAPABILITIES = Capabilities((BACKUP, MONITORING, MIGRATION, CDC, SITES, ADVICE))
+CAPABILITIES = Capabilities((BACKUP, MONITORING, MIGRATION, CDC, SITES, HISTORY, ADVICE))

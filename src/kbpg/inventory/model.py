@@ -29,6 +29,7 @@ from kbpg.inventory.document import Loc, Yaml11Boolean, ZeroPaddedNumber, format
 from kbpg.inventory.external_etcd import ExternalEtcd
 from kbpg.inventory.hosts import DbHost, Host, ProxyHost, Role, Ssh, SshSettings
 from kbpg.inventory.monitoring import Monitoring
+from kbpg.inventory.query_history import QueryHistory
 from kbpg.inventory.services import (
     BaseImages,
     Build,
@@ -380,6 +381,9 @@ class Inventory(Section):
         None,
         description="metrics of all hosts and services, and alerts (null: only HAProxy's and Patroni's built-in "
         "metrics)",
+    )
+    query_history: QueryHistory | None = Field(
+        None, description="records statement statistics and wait events for kbpg queries (null: no history)"
     )
     site: SiteSettings | None = Field(
         None, description="pairs this cluster with a standby or source at a second site (docs/sites.md)"

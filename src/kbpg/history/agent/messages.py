@@ -1,0 +1,76 @@
+"""The collector's requests and replies. A collector stays on its host, so give each new field a default."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kbpg.agent.protocol import Reply, Request
+from kbpg.history.agent.model import Blocking, LoadPoint, Period, StatementPoint, StatementTotal, WaitTotal
+
+
+class HistoryRequest(Request[Reply]):
+    timeout = 120.0
+
+
+@dataclass(frozen=True, order=True)
+class PrimarySighting:
+    """A collector connected to the primary, or saw its promotion."""
+
+    at: int
+    node: str
+
+
+@dataclass(frozen=True)
+class Contents:
+    periods: list[Period]
+    primaries: list[PrimarySighting]
+
+
+class ListContents(HistoryRequest[Contents]):
+    command = "contents"
+    timeout = 20.0
+
+
+@dataclass(frozen=True)
+class StatementFilter:
+    """None matches everything."""
+
+    queryid: int | None = None
+    role: str | None = None
+    database: str | None = None
+
+
+@dataclass(frozen=True)
+class Selection:
+    period_ids: list[int]
+    statements: StatementFilter
+
+
+@dataclass(frozen=True)
+class ReadStatements(HistoryRequest[list[StatementTotal]]):
+    command = "statements"
+    selection: Selection
+
+
+@dataclass(frozen=True)
+class ReadSeries(HistoryRequest[list[StatementPoint]]):
+    command = "series"
+    selection: Selection
+
+
+@dataclass(frozen=True)
+class ReadLoad(HistoryRequest[list[LoadPoint]]):
+    command = "load"
+    selection: Selection
+
+
+@dataclass(frozen=True)
+class ReadWaits(HistoryRequest[list[WaitTotal]]):
+    command = "waits"
+    selection: Selection
+
+
+@dataclass(frozen=True)
+class ReadBlocking(HistoryRequest[list[Blocking]]):
+    command = "blocking"
+    selection: Selection

@@ -1,0 +1,1 @@
+"""Read the query history from the collectors."""
