@@ -12,6 +12,8 @@ PERIOD_LENGTHS = (MINUTE, 10 * MINUTE, HOUR, DAY)
 """Everything is added to one period of each length. The shorter ones expire sooner."""
 CPU = "CPU"
 """The wait type and the wait event of an active session that is not waiting."""
+OTHER_QUERYID = 0
+"""Stands for the cheaper statements of a role that has too many different ones. PostgreSQL never assigns it."""
 
 
 @dataclass(frozen=True, order=True)

@@ -1,0 +1,35 @@
+"""The collector's files in its container: the settings that step 09 writes, and the status that it reads."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+CONFIG_DIR = "/etc/kbpg"
+AGENT_FILE = "agent.zip"
+SETTINGS_FILE = "settings.json"
+PASSWORD_FILE = "password"  # noqa: S105
+DATA_DIR = "/data"
+STORE_PATH = f"{DATA_DIR}/history.db"
+RUN_DIR = "/run/kbpg"
+"""In memory, so that the status can report a full disk."""
+STATUS_PATH = f"{RUN_DIR}/status.json"
+
+
+@dataclass(frozen=True)
+class Settings:
+    nodes: dict[str, str]
+    """The addresses of the nodes to record, by name."""
+    site_addresses: list[str]
+    """A node that streams from any other address is the leader of a standby site."""
+    connection: dict[str, str]
+    """libpq parameters, without the host and the password."""
+    keep: int
+    max_size: int
+
+
+@dataclass(frozen=True)
+class NodeStatus:
+    """A node that is sampled may still have a `problem`, with its statement statistics or with storing them."""
+
+    is_sampled: bool
+    problem: str | None = None

@@ -1,0 +1,139 @@
+"""Sum the selected periods on the host, so that a reply is small whatever its time range."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Sequence
+
+from kbpg.history.agent.messages import Contents, PrimarySighting, Selection
+from kbpg.history.agent.minute import Counters
+from kbpg.history.agent.model import (
+    Blocker,
+    Blocking,
+    LoadPoint,
+    Period,
+    Statement,
+    StatementPoint,
+    StatementTotal,
+    TimeRange,
+    Usage,
+    WaitTotal,
+)
+from kbpg.history.agent.scrub import ELLIPSIS
+
+MAX_ROWS = 20_000
+"""The totals in a reply; those with the most time are kept."""
+TEXT_BUDGET = 8_000_000
+SHORT_TEXT = 200
+"""Characters. Once a reply has used its budget, further texts are shortened to this."""
+
+_FILL_MATCHING = """
+insert into matching select id from statement
+ where (:queryid is null or queryid = :queryid)
+   and (:role is null or role = :role)
+   and (:database is null or database = :database)
+"""
+_SELECTED = (
+    "create temporary table selected as select * from period where id in (select value from json_each(?))"
+)
+# In this join order, SQLite groups the rows without sorting them all in memory
+_STATEMENTS = """
+select matching.id, sum(calls), sum(microseconds), sum(rows), sum(blocks_hit), sum(blocks_read), sum(temporary_bytes)
+  from matching cross join usage on statement = matching.id and period in (select id from selected where node = ?)
+ group by matching.id order by sum(microseconds) desc limit ?
+"""
+_PERIOD_USAGE = """
+select sum(calls), sum(microseconds), sum(rows), sum(blocks_hit), sum(blocks_read), sum(temporary_bytes)
+  from usage where period = ? and statement in matching group by period
+"""
+# The plus makes SQLite scan the few waits of a period, instead of searching them for every statement
+_PERIOD_LOAD = (
+    "select wait_type, sum(seconds) from wait where period = ? and +statement in matching group by 1"
+)
+_WAITS = """
+select node, statement, wait_type, wait_event, sum(seconds)
+  from selected cross join wait on period = selected.id where +statement in matching
+ group by 1, 2, 3, 4 order by sum(seconds) desc limit ?
+"""
+_BLOCKING = """
+select node, statement, blocker_statement, pid, application, state, min(since), max(until), sum(seconds)
+  from selected cross join lock_wait on period = selected.id where +statement in matching
+ group by 1, 2, 3, 4, 5, 6 order by sum(seconds) desc limit ?
+"""
+
+
+def list_contents(connection: sqlite3.Connection) -> Contents:
+    periods = connection.execute("select id, node, start, length, recorded_seconds from period")
+    sightings = connection.execute("select at, node from primary_sighting")
+    return Contents([Period(*row) for row in periods], [PrimarySighting(*row) for row in sightings])
+
+
+class Totals:
+    def __init__(self, connection: sqlite3.Connection, selection: Selection) -> None:
+        self._connection = connection
+        self._text_budget = TEXT_BUDGET
+        connection.execute("create temporary table matching (id integer primary key)")
+        connection.execute(_FILL_MATCHING, vars(selection.statements))
+        connection.execute(_SELECTED, [json.dumps(selection.period_ids)])
+        rows = connection.execute("select id, node, start, length, recorded_seconds from selected")
+        self._periods = [Period(*row) for row in rows]
+
+    def statements(self) -> list[StatementTotal]:
+        return [
+            StatementTotal(node, self._statement(statement), _usage(counters))
+            for node in sorted({period.node for period in self._periods})
+            for statement, *counters in self._connection.execute(_STATEMENTS, [node, MAX_ROWS])
+        ]
+
+    def series(self) -> list[StatementPoint]:
+        points = []
+        for period in self._periods:
+            counters = self._connection.execute(_PERIOD_USAGE, [period.id]).fetchone()
+            usage = _usage(counters) if counters else Usage()
+            points.append(StatementPoint(period.node, period.range, period.recorded_seconds, usage))
+        return points
+
+    def load(self) -> list[LoadPoint]:
+        points = []
+        for period in self._periods:
+            seconds = dict(self._connection.execute(_PERIOD_LOAD, [period.id]))
+            points.append(LoadPoint(period.node, period.range, period.recorded_seconds, seconds))
+        return points
+
+    def waits(self) -> list[WaitTotal]:
+        return [
+            WaitTotal(node, self._statement(statement), wait_type, wait_event, seconds)
+            for node, statement, wait_type, wait_event, seconds in self._connection.execute(
+                _WAITS, [MAX_ROWS]
+            )
+        ]
+
+    def blocking(self) -> list[Blocking]:
+        totals = []
+        for row in self._connection.execute(_BLOCKING, [MAX_ROWS]):
+            node, waiting, blocker_statement, pid, application, state, since, until, seconds = row
+            blocker = Blocker(pid, application, state, self._statement(blocker_statement))
+            totals.append(Blocking(node, blocker, self._statement(waiting), TimeRange(since, until), seconds))
+        return totals
+
+    def _statement(self, statement_id: int) -> Statement:
+        query = "select role, database, queryid, text from statement where id = ?"
+        role, database, queryid, text = self._connection.execute(query, [statement_id]).fetchone()
+        if text and len(text) > SHORT_TEXT:
+            self._text_budget -= len(text)
+            if self._text_budget < 0:
+                text = text[:SHORT_TEXT] + ELLIPSIS
+        return Statement(role, database, queryid, text)
+
+
+def _usage(values: Sequence[int]) -> Usage:
+    counters = Counters(*values)
+    return Usage(
+        calls=counters.calls,
+        total_seconds=counters.microseconds / 1_000_000,
+        rows=counters.rows,
+        blocks_hit=counters.blocks_hit,
+        blocks_read=counters.blocks_read,
+        temporary_bytes=counters.temporary_bytes,
+    )
