@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -33,6 +33,7 @@ from kbpg.hosts.host import Reader
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.local import parallel_map
 from kbpg.needs import READ_FOR_DIAGNOSIS
+from kbpg.report.page_sections import PageSection, PageSections
 from kbpg.secret import mask_json_strings
 from kbpg.session import Session, UserInteraction, open_session
 from kbpg.wait import periodically
@@ -105,6 +106,9 @@ def status(
 STATUS_CONNECT_DEADLINE = 2.5
 """Seconds for each stage of an SSH login, unless the inventory sets a timeout: a slow host must not delay others."""
 
+SECTIONS_TIMEOUT = 20.0
+"""Seconds that `--html` waits for the capabilities' sections, after it has printed the status and written the page."""
+
 StatusPrinter = Callable[[ClusterStatus], None]
 
 
@@ -156,7 +160,6 @@ def serve_status(options: Options, port: int, every: float) -> int:
     The hosts are queried on each request, but at most once in `every` seconds.
     """
     from kbpg.report.http_server import serve_page
-    from kbpg.report.status import render_html
 
     turn, made = threading.Lock(), [(-math.inf, "")]
     with (
@@ -164,6 +167,7 @@ def serve_status(options: Options, port: int, every: float) -> int:
         _open_status_session(options, "status --serve") as (console, session),
         _reconnecting_hosts(session, options) as links,
     ):
+        sections = PageSections(session.context)
 
         def render_page() -> str:
             with turn:
@@ -171,14 +175,15 @@ def serve_status(options: Options, port: int, every: float) -> int:
                 if time.monotonic() - at < every:
                     return text
                 status = _collect(session, *links.connected_and_lost_hosts())
-                text = options.mask_secrets(
-                    render_html(status, list(labelled_summary_lines(status)), every=every)
-                )
+                text = _render_page(status, sections.latest(links.connected_hosts), options, every)
                 made[0] = time.monotonic(), text
                 return text
 
         serve_page(
-            render_page, port, lambda address: console.print_result([Line(f"{address} (Ctrl-C to stop)")])
+            render_page,
+            port,
+            lambda address: console.print_result([Line(f"{address} (Ctrl-C to stop)")]),
+            sections.names,
         )
     return int(Exit.OK)
 
@@ -189,16 +194,25 @@ def _reconnecting_hosts(session: Session, options: Options) -> ReconnectingHosts
     return ReconnectingHosts(again, session.hosts, session.unreachable)
 
 
-def _write_html_page(
-    page: Path | None, status: ClusterStatus, options: Options, every: float | None = None
-) -> None:
-    """Write the HTML page, if one was requested. Raises `KbpgError`."""
-    if page:
-        from kbpg.report.files import write_report_files
-        from kbpg.report.status import render_html
+def _render_page(
+    status: ClusterStatus, sections: Sequence[PageSection], options: Options, every: float | None = None
+) -> str:
+    from kbpg.report.status import render_html
 
-        text = render_html(status, list(labelled_summary_lines(status)), every=every)
-        write_report_files(page.parent, {}, {page.name: lambda _: options.mask_secrets(text)})
+    facts = list(labelled_summary_lines(status))
+    return options.mask_secrets(render_html(status, facts, every=every, sections=sections))
+
+
+def _write_page(page: Path, text: str) -> None:
+    """Raises `KbpgError`."""
+    from kbpg.report.files import write_report_files
+
+    write_report_files(page.parent, {}, {page.name: lambda _: text})
+
+
+def _add_sections_to_page(page: Path, status: ClusterStatus, session: Session, options: Options) -> None:
+    if sections := PageSections(session.context).latest(session.hosts, timeout=SECTIONS_TIMEOUT):
+        _write_page(page, _render_page(status, sections, options))
 
 
 def _collect_status_with_full_timeout(session: Session, options: Options) -> ClusterStatus:
@@ -226,22 +240,27 @@ def _show_status_once(console: Console, session: Session, options: Options, page
     ):
         console.show_spinner("waiting for slow hosts")
         status = _collect_status_with_full_timeout(session, options)
-    _write_html_page(page, status, options)
+    if page:
+        _write_page(page, _render_page(status, (), options))
     if options.json:
         console.print_json(status_to_json(status))
     else:
         console.print_result(format_status_screen(status))
+    if page:
+        _add_sections_to_page(page, status, session, options)
     return int(Exit.OK if status.health.state.is_serving else Exit.FAILED)
 
 
 def _watch_status(
     console: Console, session: Session, options: Options, every: float, page: Path | None
 ) -> None:
+    sections = PageSections(session.context)
     with _reconnecting_hosts(session, options) as links, _open_status_printer(console, options) as show:
         for _ in periodically(lambda: every):
             connected, lost = links.connected_and_lost_hosts()
             status = _collect(session, connected, lost)
-            _write_html_page(page, status, options, every)
+            if page:
+                _write_page(page, _render_page(status, sections.latest(connected), options, every))
             show(status)
 
 

@@ -43,6 +43,7 @@ class HookKind(Enum):
     DIAGNOSIS = auto()
     DRILL = auto()
     UNDO = auto()
+    PAGE = auto()
     SESSION = auto()
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
@@ -11,7 +11,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 from kbpg.errors import KbpgError, UsageError
-from kbpg.report.status import load_stale_page_script
+from kbpg.report.status import page_scripts
 
 LOOPBACK = "127.0.0.1"
 ALLOWED_HOST_NAMES = frozenset({LOOPBACK, "localhost"})
@@ -25,9 +25,10 @@ _CONTENT_SECURITY_POLICY = (
 PageRenderer = Callable[[], str]
 
 
-def _script_hash() -> str:
-    """Return the Content-Security-Policy hash of the only script that browsers may run."""
-    return b64encode(sha256(load_stale_page_script().encode()).digest()).decode()
+def _content_security_policy(scripts: Sequence[str]) -> str:
+    """Browsers may run only these scripts."""
+    hashes = (b64encode(sha256(script.encode()).digest()).decode() for script in scripts)
+    return _CONTENT_SECURITY_POLICY + " ".join(f"'sha256-{digest}'" for digest in hashes)
 
 
 class _Server(ThreadingHTTPServer):
@@ -39,8 +40,9 @@ class _Handler(BaseHTTPRequestHandler):
     server_version, sys_version = "kbpg", ""
     timeout = REQUEST_TIMEOUT
 
-    def __init__(self, page: PageRenderer, *args: Any) -> None:
+    def __init__(self, page: PageRenderer, policy: str, *args: Any) -> None:
         self._page = page
+        self._policy = policy
         super().__init__(*args)
 
     def do_GET(self) -> None:
@@ -64,7 +66,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.send_response(status)
         self.send_header("Content-Type", f"{kind}; charset=utf-8")
         self.send_header("Content-Length", str(len(body)))
-        self.send_header("Content-Security-Policy", f"{_CONTENT_SECURITY_POLICY}'sha256-{_script_hash()}'")
+        self.send_header("Content-Security-Policy", self._policy)
         self.send_header("X-Content-Type-Options", "nosniff")
         self.send_header("Cache-Control", "no-store")
         self.end_headers()
@@ -74,14 +76,17 @@ class _Handler(BaseHTTPRequestHandler):
         """Suppress the access log."""
 
 
-def serve_page(page: PageRenderer, port: int, ready: Callable[[str], None]) -> None:
+def serve_page(
+    page: PageRenderer, port: int, ready: Callable[[str], None], section_names: Sequence[str] = ()
+) -> None:
     """Serve the page on the loopback interface until an exception, such as KeyboardInterrupt.
 
     `ready` is called with the URL once the server is listening. Port 0 picks a free port. Raises `UsageError` if the
     port cannot be bound.
     """
+    policy = _content_security_policy(page_scripts(section_names))
     try:
-        server = _Server((LOOPBACK, port), partial(_Handler, page))
+        server = _Server((LOOPBACK, port), partial(_Handler, page, policy))
     except OSError as error:
         raise UsageError(
             f"could not listen on port {port}: {(error.strerror or str(error)).lower()}",

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import functools
 import math
+from collections.abc import Sequence
 from typing import Any
 
 from kbpg.cluster.assessment.state import MemberStatus, ProxyStatus, format_replication_lag
 from kbpg.health.status import ClusterStatus
 from kbpg.report.acceptance import jinja_environment
+from kbpg.report.page_sections import PageSection
 from kbpg.report.topology import build_narrow_diagram, build_wide_diagram
 from kbpg.services.templates import templates_directory
 
@@ -19,12 +21,22 @@ def stale_after_seconds(every: int) -> int:
 
 
 @functools.cache
-def load_stale_page_script() -> str:
-    """Return the JavaScript that marks an auto-refreshing page as stale."""
-    return (templates_directory() / "report" / "stale_banner.js").read_text("utf-8")
+def load_script(name: str) -> str:
+    return (templates_directory() / "report" / f"{name}.js").read_text("utf-8")
 
 
-def render_html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: float | None = None) -> str:
+def page_scripts(section_names: Sequence[str]) -> list[str]:
+    """Return all JavaScript that a page with these sections may contain."""
+    return [load_script(name) for name in ("stale_banner", "reload", *section_names)]
+
+
+def render_html(
+    status: ClusterStatus,
+    facts: list[tuple[str, str]],
+    *,
+    every: float | None = None,
+    sections: Sequence[PageSection] = (),
+) -> str:
     """Return the page. `facts` are the labelled lines of the `kbpg status` output.
 
     With `every`, browsers reload the page after that many seconds, and it shows a warning when it is stale.
@@ -47,7 +59,8 @@ def render_html(status: ClusterStatus, facts: list[tuple[str, str]], *, every: f
             facts=facts,
             every=seconds,
             limit=seconds and stale_after_seconds(seconds),
-            script=load_stale_page_script(),
+            load_script=load_script,
+            sections=sections,
             drawings={"wide": build_wide_diagram(topology), "tall": build_narrow_diagram(topology)},
         )
     )

@@ -331,7 +331,7 @@ def test_served_page_is_cached_for_the_refresh_interval(
 ) -> None:
     pages = list[str]()
 
-    def serve(page: Callable[[], str], port: int, ready: Callable[[str], None]) -> None:
+    def serve(page: Callable[[], str], port: int, ready: Callable[[str], None], names: list[str]) -> None:
         ready(f"http://127.0.0.1:{port}/")
         pages.extend((page(), page()))
         signal.raise_signal(signal.SIGINT)

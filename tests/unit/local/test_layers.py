@@ -16,6 +16,7 @@ LAYERS = (
         "local",
         "wait",
         "meter",
+        "text",
         "time_range",
         "phases",
         "wal",
