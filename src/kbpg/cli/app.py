@@ -56,7 +56,6 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
         CommandEntry("app", "kbpg.cli.application", "add a database and its owner role for an application"),
         CommandEntry("psql", "kbpg.cli.attach", "open psql on the primary"),
         CommandEntry("top", "kbpg.cli.activity", "show active queries and blocked sessions"),
-        CommandEntry("queries", "kbpg.cli.activity", "show the most expensive statements"),
         CommandEntry("logs", "kbpg.cli.attach", "show a service's log"),
         CommandEntry("journal", "kbpg.cli.journal", "show the history of kbpg runs"),
     ),

@@ -107,7 +107,7 @@ STATUS_CONNECT_DEADLINE = 2.5
 """Seconds for each stage of an SSH login, unless the inventory sets a timeout: a slow host must not delay others."""
 
 SECTIONS_TIMEOUT = 20.0
-"""Seconds that `--html` waits for the capabilities' sections, after it has printed the status and written the page."""
+"""Seconds that `--html` waits for the capabilities' sections, once the status is printed and written."""
 
 StatusPrinter = Callable[[ClusterStatus], None]
 

@@ -2,6 +2,18 @@
 
 from __future__ import annotations
 
-from kbpg.engine.capability import Capability
+from kbpg.engine.capability import Capability, CommandEntry, HookKind
 
-HISTORY = Capability()
+HISTORY = Capability(
+    commands=(
+        CommandEntry(
+            "queries",
+            "kbpg.history.cli.queries",
+            "show expensive statements, slowdowns and waits",
+            before="logs",
+        ),
+    ),
+    hooks={
+        HookKind.PAGE: "kbpg.history.report.load_page:PAGE",
+    },
+)

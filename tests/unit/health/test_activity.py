@@ -55,7 +55,8 @@ def test_client_address_is_resolved_through_pgbouncer(monkeypatch: pytest.Monkey
             {"process": 1, "link": "", "remote_pid": 8},
         ],
     }
-    monkeypatch.setattr(activity, "_query_primary", lambda runtime, query: [row])
+    monkeypatch.setattr(activity, "find_primary", lambda runtime: "db-1")
+    monkeypatch.setattr(activity, "query_node", lambda runtime, node, query: [row])
     monkeypatch.setattr(activity.pgbouncer, "run_show_command", lambda context, host, what: answers[what])
     runtime: Any = SimpleNamespace(context=SimpleNamespace(proxy_names=["proxy-1"]), hosts={"proxy-1": None})
     (found,) = activity.list_active_sessions(runtime)

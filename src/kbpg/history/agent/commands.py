@@ -32,6 +32,7 @@ def build_handlers(path: Path) -> dict[str, Handler]:
         messages.ReadLoad.handled_by(lambda request: read(Totals.load, request.selection)),
         messages.ReadWaits.handled_by(lambda request: read(Totals.waits, request.selection)),
         messages.ReadBlocking.handled_by(lambda request: read(Totals.blocking, request.selection)),
+        messages.ReadBreakdown.handled_by(lambda request: read(Totals.breakdown, request.selection)),
     )
 
 

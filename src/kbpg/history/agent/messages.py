@@ -5,7 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kbpg.agent.protocol import Reply, Request
-from kbpg.history.agent.model import Blocking, LoadPoint, Period, StatementPoint, StatementTotal, WaitTotal
+from kbpg.history.agent.model import (
+    Blocking,
+    Breakdown,
+    LoadPoint,
+    Period,
+    StatementPoint,
+    StatementTotal,
+    WaitTotal,
+)
 
 
 class HistoryRequest(Request[Reply]):
@@ -73,4 +81,10 @@ class ReadWaits(HistoryRequest[list[WaitTotal]]):
 @dataclass(frozen=True)
 class ReadBlocking(HistoryRequest[list[Blocking]]):
     command = "blocking"
+    selection: Selection
+
+
+@dataclass(frozen=True)
+class ReadBreakdown(HistoryRequest[Breakdown]):
+    command = "breakdown"
     selection: Selection

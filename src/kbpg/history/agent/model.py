@@ -155,3 +155,39 @@ class PrimaryChange:
     at: int
     node: str
     previous: str
+
+
+class WaitShare(NamedTuple):
+    """`statement` is a position in `Breakdown.statements`. It is a tuple because a reply lists thousands."""
+
+    statement: int
+    wait_type: str
+    wait_event: str
+    seconds: int
+
+
+class BlockerShare(NamedTuple):
+    """A `Blocker`, and how long others waited for it. `statement` is as in `WaitShare`."""
+
+    statement: int
+    pid: int
+    application: str
+    state: str
+    seconds: int
+
+
+@dataclass(frozen=True)
+class PeriodBreakdown:
+    """`load` is complete, but `waits` and `blockers` are only the largest."""
+
+    load: LoadPoint
+    waits: list[WaitShare]
+    blockers: list[BlockerShare]
+
+
+@dataclass(frozen=True)
+class Breakdown:
+    """What caused the load of each period. The texts of the `statements` are shortened."""
+
+    statements: list[Statement]
+    periods: list[PeriodBreakdown]

@@ -5,19 +5,24 @@ from __future__ import annotations
 import json
 import sqlite3
 from collections.abc import Sequence
+from dataclasses import replace
 
 from kbpg.history.agent.messages import Contents, PrimarySighting, Selection
 from kbpg.history.agent.minute import Counters
 from kbpg.history.agent.model import (
     Blocker,
+    BlockerShare,
     Blocking,
+    Breakdown,
     LoadPoint,
     Period,
+    PeriodBreakdown,
     Statement,
     StatementPoint,
     StatementTotal,
     TimeRange,
     Usage,
+    WaitShare,
     WaitTotal,
 )
 from kbpg.history.agent.scrub import ELLIPSIS
@@ -27,6 +32,10 @@ MAX_ROWS = 20_000
 TEXT_BUDGET = 8_000_000
 SHORT_TEXT = 200
 """Characters. Once a reply has used its budget, further texts are shortened to this."""
+BREAKDOWN_WAITS = 12
+BREAKDOWN_BLOCKERS = 3
+BREAKDOWN_TEXT = 240
+"""Rows per period, and characters per statement. They bound the size of the status page."""
 
 _FILL_MATCHING = """
 insert into matching select id from statement
@@ -60,6 +69,15 @@ _BLOCKING = """
 select node, statement, blocker_statement, pid, application, state, min(since), max(until), sum(seconds)
   from selected cross join lock_wait on period = selected.id where +statement in matching
  group by 1, 2, 3, 4, 5, 6 order by sum(seconds) desc limit ?
+"""
+_PERIOD_WAITS = """
+select statement, wait_type, wait_event, seconds from wait where period = ? and +statement in matching
+ order by seconds desc limit ?
+"""
+_PERIOD_BLOCKERS = """
+select blocker_statement, pid, application, state, sum(seconds)
+  from lock_wait where period = ? and +statement in matching
+ group by 1, 2, 3, 4 order by sum(seconds) desc limit ?
 """
 
 
@@ -117,6 +135,21 @@ class Totals:
             totals.append(Blocking(node, blocker, self._statement(waiting), TimeRange(since, until), seconds))
         return totals
 
+    def breakdown(self) -> Breakdown:
+        positions: dict[int, int] = {}
+
+        def position_of(statement_id: int) -> int:
+            return positions.setdefault(statement_id, len(positions))
+
+        periods = []
+        for period, load in zip(self._periods, self.load(), strict=True):
+            rows = self._connection.execute(_PERIOD_WAITS, [period.id, BREAKDOWN_WAITS])
+            waits = [WaitShare(position_of(statement), *rest) for statement, *rest in rows]
+            rows = self._connection.execute(_PERIOD_BLOCKERS, [period.id, BREAKDOWN_BLOCKERS])
+            blockers = [BlockerShare(position_of(statement), *rest) for statement, *rest in rows]
+            periods.append(PeriodBreakdown(load, waits, blockers))
+        return Breakdown([_shortened(self._statement(statement)) for statement in positions], periods)
+
     def _statement(self, statement_id: int) -> Statement:
         query = "select role, database, queryid, text from statement where id = ?"
         role, database, queryid, text = self._connection.execute(query, [statement_id]).fetchone()
@@ -125,6 +158,15 @@ class Totals:
             if self._text_budget < 0:
                 text = text[:SHORT_TEXT] + ELLIPSIS
         return Statement(role, database, queryid, text)
+
+
+def _shortened(statement: Statement) -> Statement:
+    """Keep the end too: generated statements begin with long lists of columns."""
+    text = " ".join((statement.text or "").split())
+    if len(text) > BREAKDOWN_TEXT:
+        half = BREAKDOWN_TEXT // 2
+        text = f"{text[:half]} {ELLIPSIS} {text[-half:]}"
+    return replace(statement, text=text or None)
 
 
 def _usage(values: Sequence[int]) -> Usage:

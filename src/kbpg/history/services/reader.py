@@ -17,6 +17,7 @@ from kbpg.history.agent.model import (
     MINUTE,
     PERIOD_LENGTHS,
     Blocking,
+    Breakdown,
     LoadPoint,
     PrimaryChange,
     StatementPoint,
@@ -91,6 +92,10 @@ class History:
         self._trees = {node: build_trees(copies) for node, copies in by_node.items()}
         self._primaries = sorted(sighting for reply in contents.values() for sighting in reply.primaries)
 
+    def limit_to(self, nodes: Iterable[str]) -> None:
+        """From now on, report only the activity of these db hosts, whichever host has stored it."""
+        self._trees = {node: self._trees[node] for node in nodes}
+
     def statements(
         self, time_range: TimeRange, only: StatementFilter = ALL_STATEMENTS
     ) -> list[StatementTotal]:
@@ -129,6 +134,10 @@ class History:
         totals = map(_merge_blocking, _group(parts, _blocking_key))
         return sorted(totals, key=lambda total: -total.seconds)
 
+    def breakdowns(self, time_range: TimeRange, max_length: int) -> list[Breakdown]:
+        """Return one for each collector that is needed. No period is in two of them."""
+        return self._call(messages.ReadBreakdown, time_range, ALL_STATEMENTS, max_length)
+
     def primary_changes(self, time_range: TimeRange) -> list[PrimaryChange]:
         return [
             PrimaryChange(current.at, current.node, previous.node)
@@ -164,15 +173,24 @@ class History:
         only: StatementFilter,
         max_length: int = DAY,
     ) -> list[T]:
+        return [item for reply in self._call(request, time_range, only, max_length) for item in reply]
+
+    def _call(
+        self,
+        request: Callable[[Selection], Request[T]],
+        time_range: TimeRange,
+        only: StatementFilter,
+        max_length: int,
+    ) -> list[T]:
         period_ids = defaultdict(list)
         for node in self._trees:
             for copy in self._choose(node, time_range, max_length):
                 period_ids[copy.host].append(copy.period.id)
 
-        def read_from(host: str) -> list[T]:
+        def read_from(host: str) -> T:
             return self._collectors[host].call(request(Selection(period_ids[host], only)))
 
-        return [item for reply in parallel_map(read_from, period_ids) for item in reply]
+        return parallel_map(read_from, period_ids)
 
 
 def period_length(time_range: TimeRange, max_points: int) -> int:

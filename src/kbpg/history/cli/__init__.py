@@ -1,0 +1,1 @@
+"""`kbpg queries`."""

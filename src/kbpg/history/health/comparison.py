@@ -1,0 +1,108 @@
+"""Compare the statements of a time range with those of an earlier one, the baseline."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from itertools import groupby
+
+from kbpg.history.agent.model import TimeRange, Usage
+from kbpg.history.health.statements import StatementCost
+from kbpg.history.health.timeline import UsageInterval
+
+SLOWER_FACTOR = 1.5
+MORE_CALLS_FACTOR = 2.0
+MIN_ADDED_SECONDS = 1.0
+MIN_ADDED_SHARE = 0.001
+"""A change is noise unless it adds this share of the range's duration: 3.6 s in an hour."""
+
+
+class ChangeKind(StrEnum):
+    SLOWER = "slower"
+    MORE_CALLS = "more calls"
+    NEW = "new"
+
+
+@dataclass(frozen=True)
+class Workload:
+    costs: Sequence[StatementCost]
+    recorded_seconds: int
+
+
+@dataclass(frozen=True)
+class Baseline:
+    """What is normal for one statement."""
+
+    usage: Usage
+    recorded_seconds: int
+
+    @property
+    def calls_per_second(self) -> float:
+        return self.usage.calls / self.recorded_seconds
+
+    def added_seconds(self, kind: ChangeKind, usage: Usage, recorded_seconds: int) -> float:
+        """Return the execution time that this kind of change has added to `usage`; 0 if there is no such change."""
+        if not self.usage.calls:
+            return usage.total_seconds if kind is ChangeKind.NEW else 0.0
+        normal_mean = self.usage.mean_seconds
+        normal_calls = self.calls_per_second * recorded_seconds
+        if kind is ChangeKind.SLOWER and usage.mean_seconds >= SLOWER_FACTOR * normal_mean:
+            return (usage.mean_seconds - normal_mean) * usage.calls
+        if kind is ChangeKind.MORE_CALLS and usage.calls >= MORE_CALLS_FACTOR * max(normal_calls, 1):
+            return (usage.calls - normal_calls) * min(normal_mean, usage.mean_seconds)
+        return 0.0
+
+
+@dataclass(frozen=True)
+class Change:
+    """`began` and `ended` delimit its worst episode. `ended` is None if the statement has not been normal since."""
+
+    kind: ChangeKind
+    cost: StatementCost
+    baseline: Baseline
+    added_seconds: float
+    began: int | None = None
+    ended: int | None = None
+
+
+def find_changes(before: Workload, current: Workload) -> list[Change]:
+    """Return the changes that matter, by descending added time."""
+    by_queryid = {cost.statement.key: cost.usage for cost in before.costs}
+    # A statement gets another queryid when its table is recreated, and with a major upgrade
+    by_text = {
+        replace(cost.statement, queryid=None): cost.usage for cost in before.costs if cost.statement.text
+    }
+    threshold = max(MIN_ADDED_SECONDS, MIN_ADDED_SHARE * current.recorded_seconds)
+    changes = []
+    for cost in current.costs:
+        earlier = by_queryid.get(cost.statement.key) or by_text.get(replace(cost.statement, queryid=None))
+        baseline = Baseline(earlier or Usage(), before.recorded_seconds)
+        added = {
+            kind: baseline.added_seconds(kind, cost.usage, current.recorded_seconds) for kind in ChangeKind
+        }
+        total_added = sum(added.values())
+        if total_added >= threshold:
+            main_kind = max(added, key=added.__getitem__)
+            changes.append(Change(main_kind, cost, baseline, total_added))
+    return sorted(changes, key=lambda change: -change.added_seconds)
+
+
+def with_episode(change: Change, course: Sequence[UsageInterval], time_range: TimeRange) -> Change:
+    """Find the run of abnormal intervals that added most time within the range. It may have begun earlier."""
+    if change.kind is not ChangeKind.MORE_CALLS:
+        course = [interval for interval in course if interval.usage.calls]
+
+    def added_in(interval: UsageInterval) -> float:
+        return change.baseline.added_seconds(change.kind, interval.usage, interval.recorded_seconds)
+
+    def added_within_range(episode: list[UsageInterval]) -> float:
+        return sum(added_in(interval) for interval in episode if interval.range.overlaps(time_range))
+
+    runs = groupby(course, lambda interval: added_in(interval) > 0)
+    episodes = [list(run) for is_abnormal, run in runs if is_abnormal]
+    if not episodes:
+        return change
+    worst = max(episodes, key=added_within_range)
+    ended = None if worst[-1] is course[-1] else worst[-1].range.end
+    return replace(change, began=worst[0].range.start, ended=ended)

@@ -1,0 +1,64 @@
+"""Summarize what sessions waited for, and who blocked them. All seconds are summed over sessions."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from kbpg.history.agent.model import CPU, Blocker, Blocking, Statement, TimeRange, WaitTotal
+
+
+@dataclass(frozen=True)
+class StatementWaits:
+    statement: Statement
+    seconds_by_event: Counter[str]
+
+
+@dataclass(frozen=True)
+class LockQueue:
+    node: str
+    blocker: Blocker
+    range: TimeRange
+    seconds_by_statement: Counter[Statement]
+
+
+def event_name(wait_type: str, wait_event: str) -> str:
+    return CPU if wait_type == CPU else f"{wait_type}:{wait_event}"
+
+
+def sum_by_event(waits: Iterable[WaitTotal]) -> Counter[str]:
+    seconds = Counter[str]()
+    for wait in waits:
+        seconds[event_name(wait.wait_type, wait.wait_event)] += wait.seconds
+    return seconds
+
+
+def sum_by_statement(waits: Iterable[WaitTotal]) -> list[StatementWaits]:
+    """Return the statements by descending time."""
+    groups = defaultdict(list)
+    for wait in waits:
+        groups[wait.statement.key].append(wait)
+    totals = [StatementWaits(group[0].statement, sum_by_event(group)) for group in groups.values()]
+    return sorted(totals, key=lambda total: -total.seconds_by_event.total())
+
+
+def sum_by_blocker(blockings: Iterable[Blocking]) -> list[LockQueue]:
+    """Return the queues by descending time."""
+    groups = defaultdict(list)
+    for blocking in blockings:
+        groups[blocking.node, blocking.blocker].append(blocking)
+    queues = []
+    for (node, blocker), group in groups.items():
+        start = min(blocking.range.start for blocking in group)
+        end = max(blocking.range.end for blocking in group)
+        seconds = Counter({blocking.waiting: blocking.seconds for blocking in group})
+        queues.append(LockQueue(node, blocker, TimeRange(start, end), seconds))
+    return sorted(queues, key=lambda queue: -queue.seconds_by_statement.total())
+
+
+def describe_blocker(node: str, blocker: Blocker) -> str:
+    if blocker.pid == 0:
+        return f"a prepared transaction on {node}"
+    details = filter(None, (blocker.statement.role, blocker.application, blocker.state))
+    return f"pid {blocker.pid} on {node} ({', '.join(details)})"

@@ -1,0 +1,1 @@
+"""The load chart on the status page."""
