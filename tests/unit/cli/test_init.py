@@ -93,7 +93,7 @@ def test_inventory_is_written_from_options(capsys: Capture) -> None:
 
 def test_an_invalid_combined_host_is_reported_once(capsys: Capture) -> None:
     assert run_command_line(["init", "--combined", "--db", "pg=127.0.0.1"]) == 2
-    _, problem = capsys.readouterr().err.splitlines()
+    [problem] = capsys.readouterr().err.splitlines()
     assert "loopback address" in problem
 
 
