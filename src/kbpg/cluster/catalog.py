@@ -13,7 +13,7 @@ DATABASES_AT_A_TIME = 8
 
 # Templates are omitted, because a connection to one makes CREATE DATABASE wait. A limit of -2 marks a database whose
 # DROP was interrupted.
-_DATABASES_QUERY = (
+DATABASES_QUERY = (
     "select datname from pg_catalog.pg_database"
     " where datallowconn and not datistemplate and datconnlimit <> -2 order by 1"
 )
@@ -22,7 +22,7 @@ _DATABASES_QUERY = (
 def query_all_databases(runtime: Runtime, host: str, title: str, query: str) -> list[tuple[Any, ...]]:
     """Return the rows of `query` from all databases. Raises `NotKnown` if any of them cannot be read."""
     login = runtime.context.superuser_login
-    listing = RowsFact(login("postgres"), "connectable databases", _DATABASES_QUERY, live=True)
+    listing = RowsFact(login("postgres"), "connectable databases", DATABASES_QUERY, live=True)
     databases = _fetch_rows(runtime, host, [listing])
     queries = [RowsFact(login(database), title, query, live=True) for (database,) in databases]
     rows = []

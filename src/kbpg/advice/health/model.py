@@ -37,6 +37,7 @@ class Note:
 
     database: str | None
     text: str
+    example: str | None = None
 
 
 @dataclass(frozen=True)
@@ -65,5 +66,11 @@ class Source:
 
 @dataclass
 class Report:
+    """`databases` were examined. `statements` is the size of their workload."""
+
     items: list[Item] = field(default_factory=list)
     notes: list[Note] = field(default_factory=list)
+    databases: list[str] = field(default_factory=list)
+    failed_databases: list[str] = field(default_factory=list)
+    statements: int = 0
+    planned_statements: int = 0

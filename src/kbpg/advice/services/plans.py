@@ -10,6 +10,8 @@ from kbpg.advice.services.workload import Statement
 
 PlanNode = Mapping[str, Any]
 
+_TABLE_SCANS = ("Seq Scan", "Index Scan", "Index Only Scan", "Bitmap Heap Scan")
+
 
 @dataclass(frozen=True)
 class PlannedStatement:
@@ -26,3 +28,11 @@ def walk(node: PlanNode) -> Iterator[PlanNode]:
     yield node
     for child in node.get("Plans", ()):
         yield from walk(child)
+
+
+def table_scans(plan: PlanNode) -> list[PlanNode]:
+    return [node for node in walk(plan) if node["Node Type"] in _TABLE_SCANS]
+
+
+def node_types(plan: PlanNode) -> set[str]:
+    return {node["Node Type"] for node in walk(plan)}

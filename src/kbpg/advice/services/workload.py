@@ -2,21 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
 
-import psycopg
+from kbpg.history.agent.scrub import ELLIPSIS, scrub
 
-# Utility statements have no plan, and may contain a password
-_STATEMENTS_QUERY = r"""
-select d.datname, r.rolname, s.queryid, s.query, s.calls, s.total_exec_time / 1000, s.rows,
-       s.shared_blks_hit + s.shared_blks_read
-  from public.pg_stat_statements s
-  join pg_roles r on r.oid = s.userid
-  join pg_database d on d.oid = s.dbid
- where s.calls > 0 and s.query ~* '^[\s(]*(select|with|insert|update|delete|merge)\M'
-"""
+EXCERPT_LENGTH = 240
+
+_COLUMN_LIST = re.compile(r"^(select) .*? (from )", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -37,6 +31,30 @@ class Statement:
     def key(self) -> tuple[str, str, int]:
         return self.database, self.role, self.queryid
 
+    @property
+    def rows_per_call(self) -> float:
+        return self.rows / self.calls
+
+    @property
+    def pages_per_call(self) -> float:
+        return self.pages / self.calls
+
+    @property
+    def is_truncated(self) -> bool:
+        return self.text.endswith(ELLIPSIS)
+
+    @property
+    def excerpt(self) -> str:
+        """The text on one line. A long one loses its list of columns first."""
+        text = " ".join(self.text.split())
+        if len(text) > EXCERPT_LENGTH:
+            text = _COLUMN_LIST.sub(rf"\1 {ELLIPSIS} \2", text)
+        return text if len(text) <= EXCERPT_LENGTH else text[:EXCERPT_LENGTH] + ELLIPSIS
+
+    def without_literals(self) -> Statement:
+        """pg_stat_statements keeps comments, and sometimes literals."""
+        return replace(self, text=scrub(self.text))
+
     def plus(self, other: Statement) -> Statement:
         return replace(
             self,
@@ -48,15 +66,26 @@ class Statement:
         )
 
 
-def read_statements(connection: psycopg.Connection[Any], node: str) -> list[Statement]:
-    """Return a node's statements of all databases. `connection` is to the database `postgres`."""
-    return [replace(Statement(*row), nodes=(node,)) for row in connection.execute(_STATEMENTS_QUERY)]
+@dataclass(frozen=True)
+class RecordedWorkload:
+    """Each node's statements in the query history. If it `is_exclusive`, pg_stat_statements is not read."""
+
+    statements: Sequence[Statement] = ()
+    problems: Sequence[str] = ()
+    is_exclusive: bool = False
+
+    def merged_with(self, live: Iterable[Statement]) -> list[Statement]:
+        """Return the totals over all nodes, the most time-consuming first.
+
+        Both sources count the same calls, so for each node only the larger record of a statement is taken.
+        """
+        records = sorted([*self.statements, *live], key=lambda each: each.seconds)
+        largest = {(each.key, each.nodes): each for each in records}
+        totals: dict[tuple[str, str, int], Statement] = {}
+        for statement in largest.values():
+            earlier = totals.get(statement.key)
+            totals[statement.key] = earlier.plus(statement) if earlier else statement
+        return sorted(totals.values(), key=lambda each: each.seconds, reverse=True)
 
 
-def add_up(statements: Iterable[Statement]) -> list[Statement]:
-    """Return one entry for each statement, the most time-consuming first."""
-    totals: dict[tuple[str, str, int], Statement] = {}
-    for statement in statements:
-        earlier = totals.get(statement.key)
-        totals[statement.key] = earlier.plus(statement) if earlier else statement
-    return sorted(totals.values(), key=lambda each: each.seconds, reverse=True)
+NO_HISTORY = RecordedWorkload()
