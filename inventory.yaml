@@ -301,6 +301,10 @@ query_history:
   # Disk space on each db host; at this size, old details are deleted early.
   #max_size: 1GB
 
+# A window for unattended updates of certificates, images and host packages, and for reboots (docs/maintenance.md),
+# such as {days: [sun], start: "04:00", time_zone: Europe/Paris, duration: 3h}; null: none.
+#maintenance: null
+
 # SSH settings for all hosts. A host may override them: ssh: {host: …, port: …, user: …, key: …, jump: …, …}.
 # Per host only: ssh: {fingerprint: "SHA256:…"} pins its host key; use a list for several key types (run
 # ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub on that host). Any other key is rejected without a prompt.

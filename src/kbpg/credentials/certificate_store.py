@@ -65,6 +65,7 @@ class Pki:
     supplies the certificates, or with `ca_key_lost`. `hosts` is keyed by host name; `client` is kbpg's client
     certificate. Those in `unavailable` are missing or unusable and cannot be issued: they are placeholders that
     no service accepts. `fresh` lists the files that were just generated and have not been saved yet.
+    `renewed` lists those that a later certificate on the hosts replaces; they are never saved (`renewal.py`).
     During a `replacement`, `former_ca` has the CAs that no longer issue certificates.
 
     `exposed` has the mode of each key, or of their directory, that other users can access, if that was tolerated.
@@ -84,6 +85,7 @@ class Pki:
     unavailable: frozenset[str] = frozenset()
     replacement: CaStage | None = None
     former_ca: bytes = b""
+    renewed: frozenset[str] = frozenset()
 
     @property
     def is_user_supplied(self) -> bool:
@@ -95,7 +97,7 @@ class Pki:
         return (*own, self.client.key, *(leaf.key for leaf in self.hosts.values()))
 
     def file_contents(self) -> dict[str, Secret]:
-        """Return the content of every file by name; empty if the user supplies the certificates."""
+        """Return the content of every file to save, by name; empty if the user supplies the certificates."""
         if self.is_user_supplied:
             return {}
         found = {certificate_file_name(CA): Secret(self.ca.decode())}
@@ -105,7 +107,7 @@ class Pki:
             if name not in self.unavailable:
                 found[certificate_file_name(name)] = Secret(leaf.certificate.decode())
                 found[key_file_name(name)] = leaf.key
-        return found
+        return {name: content for name, content in found.items() if name not in self.renewed}
 
 
 def certificate_file_name(name: str) -> str:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
-from kbpg.credentials.certificate_store import certificate_file_name, normalize_pem
+from kbpg.credentials.certificate_store import LeafCertificate, certificate_file_name, normalize_pem
 from kbpg.inventory.types import CA, CLIENT
 from kbpg.local import STATE_DIRECTORY, EncodingError, replace_file
 
@@ -124,6 +124,7 @@ class Trust:
     `authority`: the CA certificate file, if it is not the one in `directory`.
     `changing`: this run changes `tls`, so a service may legitimately still be in the other mode.
     `db_names`: if kbpg's own client certificate is lost, it presents that of one of these hosts.
+    `renewed_client`: presented instead of the file, unless the command replaces its key.
     """
 
     directory: Path
@@ -131,6 +132,7 @@ class Trust:
     changing: bool = False
     authority: Path | None = None
     db_names: tuple[str, ...] = ()
+    renewed_client: LeafCertificate | None = None
     _spoken: dict[tuple[str, int], bool] = field(default_factory=dict)
     _contexts: dict[bytes, ssl.SSLContext] = field(default_factory=dict, repr=False)
     _loading: threading.Lock = field(default_factory=threading.Lock, repr=False, compare=False)
@@ -171,6 +173,7 @@ class Trust:
         files = self.ca_file.read_bytes()
         if client:
             files += (self.directory / certificate_file_name(client)).read_bytes()
+            files += self.renewed_client.certificate if self.renewed_client else b""
         with self._loading:  # all first requests start at once
             if files not in self._contexts:
                 self._contexts[files] = (
@@ -184,8 +187,11 @@ class Trust:
             load_user_leaf,  # imports cryptography
         )
 
+        leaf = load_user_leaf(self.directory, name)
+        if self.renewed_client and self.renewed_client.key == leaf.key:
+            leaf = self.renewed_client
         context = self._new_verifying_ssl_context()
-        load_into_ssl_context(context, load_user_leaf(self.directory, name))
+        load_into_ssl_context(context, leaf)
         return context
 
     @property

@@ -28,6 +28,7 @@ from kbpg.inventory.consensus import STORE_PROFILES, StoreProfile
 from kbpg.inventory.document import Loc, Yaml11Boolean, ZeroPaddedNumber, format_value
 from kbpg.inventory.external_etcd import ExternalEtcd
 from kbpg.inventory.hosts import DbHost, Host, ProxyHost, Role, Ssh, SshSettings
+from kbpg.inventory.maintenance import Maintenance
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.query_history import QueryHistory
 from kbpg.inventory.services import (
@@ -384,6 +385,9 @@ class Inventory(Section):
     )
     query_history: QueryHistory | None = Field(
         None, description="records statement statistics and wait events for kbpg queries (null: no history)"
+    )
+    maintenance: Maintenance | None = Field(
+        None, description="the window for unattended updates (docs/maintenance.md; null: none)"
     )
     site: SiteSettings | None = Field(
         None, description="pairs this cluster with a standby or source at a second site (docs/sites.md)"

@@ -11,7 +11,7 @@ from functools import partial
 from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 from itertools import combinations, product
 
-from kbpg.inventory import replica_rules
+from kbpg.inventory import maintenance_rules, replica_rules
 from kbpg.inventory.access_checks import check_access
 from kbpg.inventory.backup import DAY, HOUR, REPOSITORY_KEYS, Repository
 from kbpg.inventory.cdc import member_slot_name
@@ -99,6 +99,7 @@ def check_db_count(inventory: Inventory) -> Iterator[Violation]:
 rule("db")(replica_rules.check_replica_settings)
 rule("db", "haproxy.read_fallback")(replica_rules.check_read_port_has_a_replica)
 rule("db", "proxies")(replica_rules.check_zones)
+rule("db", "proxies", "maintenance")(maintenance_rules.check_maintenance)
 
 
 @rule("db", "cluster.synchronous", "haproxy.read_fallback")

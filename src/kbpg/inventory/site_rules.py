@@ -8,6 +8,7 @@ from operator import attrgetter
 
 from kbpg.errors import KbpgError
 from kbpg.inventory.document import Loc, format_value, version_tuple
+from kbpg.inventory.maintenance_rules import check_windows_of_sites
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.pools import pool_sizes, pooled_connections
 from kbpg.inventory.site import BEHAVIOR_KEYS, SHARED_KEYS, is_common_key
@@ -53,6 +54,7 @@ def find_mismatches(own: Inventory, peer: Inventory) -> Violations:
     for key, value in _shared_settings(own).items():
         if value != theirs[key]:
             yield tuple(key.split(".")), f"must be the same as in {peer.path}"
+    yield from check_windows_of_sites(own, peer)
 
 
 def describe_differences(inventory: Inventory) -> list[str]:

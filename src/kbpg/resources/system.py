@@ -48,8 +48,18 @@ def install_packages(runtime: Runtime, packages: Sequence[str]) -> None:
 
 
 def upgrade_packages(runtime: Runtime) -> None:
-    """Upgrade all packages, new kernels included; none is removed. Raises `CommandFailed`."""
+    """Install the upgrades from all sources that can be reached. Raises `CommandFailed`."""
     _run_apt_get(runtime, "update")
+    install_upgrades(runtime)
+
+
+def update_package_lists(runtime: Runtime) -> None:
+    """Raises `CommandFailed` if a source cannot be reached, which by default is only a warning."""
+    _run_apt_get(runtime, "update", "--option=APT::Update::Error-Mode=any")
+
+
+def install_upgrades(runtime: Runtime) -> None:
+    """Upgrade all packages, new kernels included; none is removed. Raises `CommandFailed`."""
     _run_apt_get(runtime, "upgrade", "--with-new-pkgs", timeout=UPGRADE_TIMEOUT)
 
 

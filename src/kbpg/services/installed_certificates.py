@@ -28,6 +28,8 @@ from kbpg.services.state_file import StateFile
 
 CA_RELOAD_STATE = StateFile("ca-reload")
 """Exists on any host that may have the files of a new CA without having loaded them."""
+RENEWED_STATE = StateFile("renewed.crt")
+"""On every host: all certificates as of the last unattended renewal, kbpg's client certificate included."""
 
 
 def installed_tls_fact(context: Context, host: str, name: str) -> FileFact:

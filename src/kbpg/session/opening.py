@@ -42,6 +42,7 @@ from kbpg.session.host_secrets import with_missing_certificates, with_missing_pa
 from kbpg.session.journaling import open_journal
 from kbpg.session.model import NO_INTERACTION, Session, UserInteraction
 from kbpg.session.outdated_files import check_local_files
+from kbpg.session.renewed_certificates import with_renewed_certificates
 from kbpg.session.threads import close_on_interrupt, start_preload_thread
 from kbpg.session.unfinished import (
     find_interrupted_on_hosts,
@@ -120,6 +121,7 @@ def open_session(
         checks.check_ca_replacement(opening, needs, known)
         facts = Facts(known, CONTROLLER)
         context = with_missing_certificates(opening, needs, redactor)
+        context = with_renewed_certificates(context, hosts, needs)
         context = with_locked_roles(context, facts)
         checks.check_consensus_store(context, facts, needs)
         installed = with_installed_store(context, facts)

@@ -1,0 +1,60 @@
+"""Use the certificates that a maintenance window has renewed, so that the controller's files stay current."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+
+from cryptography import x509
+
+from kbpg.credentials.certificate_store import certificate_file_name
+from kbpg.credentials.certificates import UnusablePemError, parse_certificates
+from kbpg.credentials.renewal import adopt_renewals, due_files
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Facts, FactStore
+from kbpg.engine.gather import gather
+from kbpg.engine.model import CONTROLLER
+from kbpg.hosts.host import Writer
+from kbpg.hosts.trust import CERTIFICATE
+from kbpg.inventory.types import CLIENT
+from kbpg.needs import Access, Needs
+from kbpg.services.installed_certificates import RENEWED_STATE, installed_tls_fact
+from kbpg.session.outdated_files import BACKGROUND_READ_TIMEOUT
+
+
+def with_renewed_certificates(context: Context, hosts: Mapping[str, Writer], needs: Needs) -> Context:
+    """The hosts are queried only if one of the controller's certificates is due for renewal."""
+    now = datetime.now(UTC)
+    stored = due_files(context.pki, context.inventory.pki_path, now)
+    if not stored or needs.access is Access.SALVAGE:
+        return context
+    pki = adopt_renewals(context.pki, stored, _read_candidates(context, hosts, needs), now)
+    if not pki.renewed:
+        return context
+    for host in hosts.values():
+        if host.trust and certificate_file_name(CLIENT) in pki.renewed:
+            host.trust.renewed_client = pki.client
+    return replace(context, pki=pki)
+
+
+def _read_candidates(context: Context, hosts: Mapping[str, Writer], needs: Needs) -> list[x509.Certificate]:
+    queries = {name: [RENEWED_STATE.fact(context)] for name in hosts}
+    if context.inventory.maintenance:  # a colleague's apply-all may have renewed them before the window
+        for name in hosts:
+            queries[name].append(installed_tls_fact(context, name, CERTIFICATE))
+    if needs.diagnoses:
+        from kbpg.health.batch import query_hosts  # gives up on a host that hangs
+
+        facts = query_hosts(hosts, queries, deadline=BACKGROUND_READ_TIMEOUT)
+    else:
+        known = FactStore()
+        gather(hosts, known, queries)
+        facts = Facts(known, CONTROLLER)
+    files = [facts.get_or_none(fact, name) for name in queries for fact in queries[name]]
+    candidates = []
+    for text in {file.text for file in files if file and file.text}:
+        with suppress(UnusablePemError):
+            candidates += parse_certificates(text.encode())
+    return candidates

@@ -1,0 +1,99 @@
+"""After an unattended renewal, a controller with the earlier files uses the renewed certificates."""
+
+from dataclasses import replace
+from datetime import UTC, datetime
+
+import pytest
+from tests.fakes.connected_hosts import connect_fake_hosts
+from tests.fakes.fake_host import FakeFile
+from tests.fakes.pki_scenario import DAY, Store
+from tests.fakes.small_cluster import HOSTS
+
+from kbpg.capabilities import CAPABILITIES
+from kbpg.cli.plan import PLAN_NEEDS
+from kbpg.credentials import certificates
+from kbpg.credentials.certificate_store import load
+from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
+from kbpg.engine.options import Options
+from kbpg.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, Situation
+from kbpg.session import open_session
+
+NOW = datetime.now(UTC)
+
+
+class Checkout:
+    """Its certificates were issued 900 days ago, and have expired."""
+
+    def __init__(self, directory, monkeypatch):
+        self.options = Options(chosen=directory / "inventory.yaml", capabilities=CAPABILITIES)
+        self.options.chosen.write_text(
+            f"cluster: {{name: kb}}\nmaintenance: {{days: [sun], start: '4:00'}}\n{HOSTS}"
+        )
+        self.store = Store(directory / "credentials" / "pki")
+        self.old = self.store.run(NOW - 900 * DAY)
+        self.hosts = connect_fake_hosts(monkeypatch)
+
+    def record_renewal(self, pki, at=NOW, host="db-2"):
+        renewed = renew_due_certificates(pki, self.store.directory, at)
+        bundle = b"".join(leaf.certificate for leaf in all_leaves(renewed).values())
+        self.hosts[host].files["/opt/keybuzz/kbpg/renewed.crt"] = FakeFile(bundle)
+        return renewed
+
+    def pki(self, needs=PLAN_NEEDS):
+        with open_session(self.options, "test", needs.also_despite(Situation.MISSING_CREDENTIALS)) as session:
+            return session.context.pki
+
+
+@pytest.fixture
+def checkout(tmp_path, monkeypatch):
+    return Checkout(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("needs", [PLAN_NEEDS, READ_ALL_HOSTS, READ_FOR_DIAGNOSIS])
+def test_the_latest_renewal_is_used_and_nothing_needs_saving(checkout, needs):
+    checkout.record_renewal(checkout.old, NOW - 100 * DAY, "db-1")
+    renewed = checkout.record_renewal(checkout.old)
+    checkout.hosts["db-3"].files["/opt/keybuzz/kbpg/renewed.crt"] = FakeFile(b"damaged")
+    pki = checkout.pki(needs)
+    assert all_leaves(pki) == all_leaves(renewed)
+    assert not pki.fresh
+    assert not load(checkout.store.directory).missing_or_outdated_files(pki)
+    assert not due_certificates(pki, NOW)
+
+
+def test_the_renewed_client_certificate_is_presented_until_its_key_is_replaced(checkout, monkeypatch):
+    presented = []
+    monkeypatch.setattr(certificates, "load_into_ssl_context", lambda _, leaf: presented.append(leaf))
+    renewed = checkout.record_renewal(checkout.old)
+    checkout.pki()
+    assert checkout.hosts["db-1"].trust.ssl_context_with_client_cert
+    replaced = checkout.store.run(NOW, renew=True)
+    assert checkout.hosts["db-1"].trust.ssl_context_with_client_cert
+    assert presented == [renewed.client, replaced.client]
+
+
+def test_a_renewal_that_is_due_again_is_reissued_by_apply_all(checkout):
+    renewed = checkout.record_renewal(checkout.old, NOW - 400 * DAY)
+    assert checkout.pki(READ_ALL_HOSTS).hosts == renewed.hosts
+    assert "db-1.crt" in checkout.pki().fresh
+
+
+def test_a_colleagues_renewal_is_not_repeated(checkout):
+    leaf = checkout.store.complete(NOW).hosts["db-1"]
+    checkout.hosts["db-1"].files["/opt/keybuzz/patroni/tls/server.crt"] = FakeFile(leaf.certificate)
+    assert checkout.pki(READ_ALL_HOSTS).hosts["db-1"] == leaf
+
+
+def test_certificates_from_another_ca_are_ignored(checkout, tmp_path):
+    other = Store(tmp_path / "other").complete(NOW)
+    checkout.record_renewal(replace(checkout.old, ca=other.ca, ca_key=other.ca_key))
+    assert not checkout.pki().renewed
+
+
+def test_new_keys_and_new_names_get_new_certificates(checkout):
+    checkout.record_renewal(checkout.old)
+    file = checkout.options.chosen
+    file.write_text(file.read_text().replace("{name: kb}", "{name: kb, load_balancer: db.example.com}"))
+    assert checkout.pki().renewed == {"kbpg.crt"}
+    checkout.options.renew_tls = True
+    assert not checkout.pki().renewed
