@@ -35,8 +35,11 @@ treated as an escape, although it is one only in E'…': masking too much is saf
 
 def mask_sql_passwords(text: str) -> str:
     """Mask all password literals and verifiers in `text`, which may contain SQL, even those unknown to kbpg."""
-    shorter = _VERIFIER.sub(lambda found: f"{found[1] or found[2]}{MASK}", text)
-    return _PASSWORD.sub(rf"\1'{MASK}'", shorter)
+    return _PASSWORD.sub(rf"\1'{MASK}'", mask_verifiers(text))
+
+
+def mask_verifiers(text: str) -> str:
+    return _VERIFIER.sub(lambda found: f"{found[1] or found[2]}{MASK}", text)
 
 
 class Secret:

@@ -56,7 +56,7 @@ CORE_COMMANDS: Mapping[str, Sequence[CommandEntry]] = {
         CommandEntry("app", "kbpg.cli.application", "add a database and its owner role for an application"),
         CommandEntry("psql", "kbpg.cli.attach", "open psql on the primary"),
         CommandEntry("top", "kbpg.cli.activity", "show active queries and blocked sessions"),
-        CommandEntry("logs", "kbpg.cli.attach", "show a service's log"),
+        CommandEntry("logs", "kbpg.cli.logs", "show the logs of all hosts, merged by time"),
         CommandEntry("journal", "kbpg.cli.journal", "show the history of kbpg runs"),
     ),
     "Operate": (

@@ -1,4 +1,4 @@
-"""`kbpg psql` and `kbpg logs`: attach the user's terminal or pipe to a process on a host."""
+"""`kbpg psql`: attach the user's terminal or pipe to a process on a host."""
 
 from __future__ import annotations
 
@@ -12,30 +12,25 @@ from typing import TYPE_CHECKING, Annotated, cast
 
 import typer
 
-from kbpg.cli.console import Console, Style
+from kbpg.cli.console import Console
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_group, single_host_name
+from kbpg.cli.options import command_group
 from kbpg.cli.session_setup import open_cli_session
 from kbpg.cli.status import STATUS_CONNECT_DEADLINE
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.options import Options
-from kbpg.errors import Exit, KbpgError, Refused
+from kbpg.errors import Exit, Refused
 from kbpg.hosts.attached import run_attached, run_in_terminal
 from kbpg.hosts.command import STDOUT, Terminal
 from kbpg.needs import Access, Needs, Situation
 from kbpg.operations import attach as client
-from kbpg.operations import attach as log
-from kbpg.services.layout import host_paths
 from kbpg.services.patroni import NodeFact, primary_from_facts
 from kbpg.session import Session, read_context
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
 
-LOGS_NEEDS = Needs(
-    Access.READ, runs_despite={Situation.UPGRADE, Situation.MISSING_CREDENTIALS}, secrets=frozenset()
-)
 _READ_SIZE = 1 << 15
 
 PSQL_ON_HOST_NEEDS = Needs(Access.READ, runs_despite={Situation.UPGRADE}, secrets=frozenset())
@@ -44,7 +39,7 @@ PSQL_NEEDS = PSQL_ON_HOST_NEEDS.also_despite(Situation.UNREACHABLE_HOST)
 
 
 @contextmanager
-def _until_pipe_closes() -> Iterator[None]:
+def until_pipe_closes() -> Iterator[None]:
     """Treat a reader that closed the pipe, as `head` does, as a normal exit."""
     try:
         yield
@@ -104,28 +99,6 @@ def _write_bytes(stream: object, data: bytes) -> None:
         buffer.flush()
 
 
-def _is_caused_by_interrupt(error: BaseException | None) -> bool:
-    """Return whether Ctrl-C caused the error: it closes the connection, which makes pending reads fail."""
-    while error is not None and not isinstance(error, KeyboardInterrupt):
-        error = error.__context__
-    return error is not None
-
-
-def _stream_container_log(console: Console, options: Options, host: str, request: log.LogRequest) -> None:
-    with open_cli_session(options, console, "logs", LOGS_NEEDS, only=(host,)) as session:
-        if session.found is None:
-            console.log_line("no credentials file: passwords cannot be masked", Style.WARNING)
-        target = cast("SshHost", session.hosts[host])
-        argv = request.command(host_paths(session.context).saved_logs_dir)
-        with run_attached(target, argv, shown=request.command_for_journal()) as running:
-            pieces = (data for _, data in running.output)
-            for line in log.masked_lines(pieces, options.mask):
-                sys.stdout.write(f"{line}\n")
-                sys.stdout.flush()
-        if running.status:
-            raise KbpgError(f"{host}: docker logs failed with exit code {running.status}")
-
-
 # --- Commands ---
 
 
@@ -169,7 +142,7 @@ def psql(
     options.patience = None if host else STATUS_CONNECT_DEADLINE
     status = 0
     with (
-        _until_pipe_closes(),
+        until_pipe_closes(),
         Console.from_options(options) as console,
         open_cli_session(
             options, console, "psql", needs, only=[host] if host else context.db_names
@@ -178,42 +151,3 @@ def psql(
         target = cast("SshHost", session.hosts[host or _find_primary(session)])
         status = _run_psql(session, target, [*words, *(arguments or ())], pooled=pooled)
     raise typer.Exit(int(Exit.FAILED if status else Exit.OK))
-
-
-@app.command("logs")
-@declares(LOGS_NEEDS)
-def logs(
-    ctx: typer.Context,
-    hosts: Annotated[
-        list[str], typer.Option("--host", metavar="HOST", help="The host that runs the service.")
-    ],
-    component: Annotated[
-        str,
-        typer.Argument(
-            metavar="COMPONENT",
-            help="patroni (PostgreSQL too), haproxy, pgbouncer, pgbackrest or pgbackrest-backup.",
-        ),
-    ],
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Follow the log until Ctrl-C.")] = False,
-    since: Annotated[
-        str | None, typer.Option("--since", metavar="TIME", help="Such as 10m, 2h, 2026-11-23T15:00:00Z.")
-    ] = None,
-    lines: Annotated[
-        int | None,
-        typer.Option(
-            "--lines", "-n", metavar="N", min=0, help="The last N lines (100, or all with --since)."
-        ),
-    ] = None,
-) -> None:
-    """Show a service's log, including that of replaced containers. Passwords are masked."""
-    options: Options = ctx.obj
-    host = single_host_name(hosts)
-    context, _ = read_context(options, secrets=LOGS_NEEDS.secrets)
-    container = log.container_for_component(context, host, component)
-    request = log.LogRequest(container, follow=follow, since=since, lines=lines)
-    try:
-        with _until_pipe_closes(), Console.from_options(options) as console:
-            _stream_container_log(console, options, host, request)
-    except (KeyboardInterrupt, KbpgError) as error:
-        if not follow or not _is_caused_by_interrupt(error):  # Ctrl-C is the normal way to stop following
-            raise

@@ -85,7 +85,7 @@ _LIMIT_ERRORS: dict[str, tuple[str, str | None]] = {
     "consensus": ("the consensus store spans all db hosts", None),
     "reinit": ("it affects only the replica that you name", None),
     "psql": ("it connects to one node", "use --host HOST to choose the node"),
-    "logs": ("it shows only the host that you name", None),
+    "logs": ("", "use --host HOST to choose the hosts"),
     "destroy": ("it removes the whole cluster", None),
     "config set": ("all nodes share the configuration", CONFIG_SET_LIMIT_HINT),
     "config show": ("all nodes share the configuration", None),

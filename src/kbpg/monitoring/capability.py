@@ -23,6 +23,7 @@ MONITORING = Capability(
     ),
     hooks={
         HookKind.INSTALL: "kbpg.monitoring.steps.hooks:INSTALL",
+        HookKind.OPERATION: "kbpg.monitoring.operations.hooks:HOOKS",
         HookKind.DIAGNOSIS: "kbpg.monitoring.health.diagnosis:DIAGNOSIS",
     },
 )

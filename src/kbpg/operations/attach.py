@@ -1,142 +1,20 @@
-"""Build the commands for interactive use on a host: container logs and psql."""
+"""Build the commands for psql on a host.
+
+It runs in the Patroni container: over the socket as the superuser, or through PgBouncer as the application. The
+socket needs no password (`peer`, see templates/patroni/patroni.yml.j2). The password for PgBouncer is passed on
+standard input into a file in the container's memory, which is removed once psql has had time to read it.
+"""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 
 from kbpg.credentials.certificate_store import CA_FILE
 from kbpg.engine.context import Context
-from kbpg.errors import UsageError
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import TLS_DIRECTORY
-from kbpg.local import load_host_script
-from kbpg.operations.hooks import Component, OperationHooks
 from kbpg.secret import Secret
-from kbpg.services.consensus import STORES
-from kbpg.services.layout import HAPROXY, KEEPALIVED, OWNER, PATRONI, PGBOUNCER
-from kbpg.services.saved_logs import READ_SAVED_LOGS_SCRIPT
-
-DEFAULT_LINES = 100
-"""Number of lines shown without `--since`."""
-MAX_LINE_BYTES = 1 << 16
-"""Maximum line length in bytes. A longer line is replaced by its length, because truncation could split a secret."""
-_SINCE = re.compile(r"(\d+[hms])+|\d{4}-\d\d-\d\d(T\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?")
-_ENDS_WITH_PASSWORD_KEYWORD = re.compile(r"\bPASSWORD\s*$", re.IGNORECASE)
-_UNITS = {"h": "hour", "m": "min", "s": "sec"}
-_LOGS_SCRIPT = READ_SAVED_LOGS_SCRIPT + load_host_script("logs.sh")
-
-
-def container_for_component(context: Context, host: str, component: str) -> str:
-    """Return the container of a component. Raises `UsageError` if the host does not have it."""
-    known, name = {each.name: each for each in _components(context)}, context.inventory.host(host).name
-    there = [each.name for each in known.values() if name in each.hosts]
-    if component in there:
-        return component
-    if found := known.get(component):
-        runs = f"runs on {', '.join(found.hosts)}" if found.hosts else f"is not installed: {found.why_absent}"
-        raise UsageError(
-            f"{host} has no {component}", hint=f"{component} {runs}; {host} has {' and '.join(there)}"
-        )
-    hint = f"on {host}: {' or '.join(there)}; PostgreSQL's messages are in the {PATRONI} log"
-    raise UsageError(f"unknown component {component}", hint=hint)
-
-
-def _components(context: Context) -> Iterator[Component]:
-    db, proxies = [host.name for host in context.inventory.db], context.proxy_names
-    yield from (Component(PATRONI, db), Component(HAPROXY, proxies), Component(PGBOUNCER, proxies))
-    for key, store in STORES.items():
-        hosts = context.inventory.topology.voters if key == context.inventory.consensus else []
-        for name in store.own_containers:
-            yield Component(name, hosts, f"the inventory has no `consensus: {key}`")
-    holders = proxies if context.inventory.cluster.virtual_ip else []
-    yield Component(KEEPALIVED, holders, "the inventory has no `cluster.virtual_ip`")
-    for hooks in context.capabilities.hooks(OperationHooks):
-        yield from hooks.components(context)
-
-
-@dataclass(frozen=True)
-class LogRequest:
-    """A selection of lines from the log of a container and of its predecessors.
-
-    `since` is a duration before now ("90s", "10m", "1h30m") or an ISO 8601 time. `lines` is the number of last lines;
-    None means all since `since`, or `DEFAULT_LINES` without it.
-    """
-
-    container: str
-    follow: bool = False
-    since: str | None = None
-    lines: int | None = None
-
-    def __post_init__(self) -> None:
-        if self.since is not None and not _SINCE.fullmatch(self.since):
-            raise UsageError(
-                f"--since: not a duration or time: {self.since}",
-                hint="such as 10m, 2h, 2026-11-23T15:00:00Z",
-            )
-
-    def command(self, directory: str) -> list[str]:
-        """Return the command that prints the lines and exits when its standard input is closed.
-
-        `directory` holds the logs of former containers.
-        """
-        ago = re.sub(r"(\d+)([hms])", lambda found: f"-{found[1]} {_UNITS[found[2]]} ", self.since or "")
-        since = self.since if self.since and "-" in self.since else ago.strip()
-        follow = "--follow" if self.follow else ""
-        last = self._tail_line_count()
-        words = (directory, self.container, since, "" if last is None else str(last), follow)
-        return ["sh", "-c", _LOGS_SCRIPT, "logs", *words, *self._docker_logs_arguments()]
-
-    def command_for_journal(self) -> tuple[str, ...]:
-        """Return the simplified command for the journal, which covers only the current container."""
-        return ("docker", "logs", *(["--follow"] if self.follow else []), *self._docker_logs_arguments())
-
-    def _tail_line_count(self) -> int | None:
-        return DEFAULT_LINES if self.lines is None and self.since is None else self.lines
-
-    def _docker_logs_arguments(self) -> list[str]:
-        last = self._tail_line_count()
-        words = ["--since", self.since] if self.since else []
-        return [*words, *([] if last is None else ["--tail", str(last)]), self.container]
-
-
-def masked_lines(chunks: Iterator[bytes], mask: Callable[[str], str]) -> Iterator[str]:
-    """Yield the masked lines of `chunks`. Only whole lines are masked, so a chunk boundary never splits a secret.
-
-    A password may be on the line after the PASSWORD keyword, so such lines are masked together. A line longer than
-    `MAX_LINE_BYTES` is replaced by its length, and is assumed to end with that keyword.
-    """
-    before = ""
-    for line in _split_into_lines(chunks):
-        if isinstance(line, int):
-            yield f"… one line of {line} bytes not shown"
-            before = "PASSWORD"
-            continue
-        yield mask(f"{before}\n{line}").rpartition("\n")[2]
-        before = line if _ENDS_WITH_PASSWORD_KEYWORD.search(line) else ""
-
-
-def _split_into_lines(chunks: Iterator[bytes]) -> Iterator[str | int]:
-    """Yield each line, or only the length in bytes of one that exceeds `MAX_LINE_BYTES`."""
-    line, dropped = b"", 0
-    for chunk in chunks:
-        for number, piece in enumerate(chunk.split(b"\n")):
-            if number:
-                yield dropped or line.decode(errors="replace")
-                line, dropped = b"", 0
-            line += piece
-            if dropped or len(line) > MAX_LINE_BYTES:
-                line, dropped = b"", dropped + len(line)
-    if line or dropped:
-        yield dropped or line.decode(errors="replace")
-
-
-# --- psql ---
-# It runs in the Patroni container: over the socket as the superuser, or through PgBouncer as the application. The
-# socket needs no password (`peer`, see templates/patroni/patroni.yml.j2). The password for PgBouncer is passed on
-# standard input into a file in the container's memory, which is removed once psql has had time to read it.
-
+from kbpg.services.layout import OWNER, PATRONI
 
 CONNECT_TIMEOUT = 5
 """Seconds psql waits for each proxy."""

@@ -1,4 +1,4 @@
-"""Save the log of a container that kbpg replaces or removes, and read saved logs.
+"""Save the log of a container that kbpg replaces or removes.
 
 Docker deletes a log together with its container. So the old container is only renamed, which is instant while clients
 wait for its replacement. Once that is running, a background job on the host compresses the log and removes the old
@@ -23,11 +23,8 @@ MIN_FREE_BYTES = 1_000_000_000
 """Bytes that must be free for a log to be saved: PostgreSQL's data is on the same disk."""
 MAX_LINES = 2_000_000
 """Lines saved per log. kbpg's own containers keep fewer, but an adopted one may have more."""
-RETIRED_PREFIX = "kbpg-former-"  # also in templates/host/save-logs.sh and saved-logs.sh
+RETIRED_PREFIX = "kbpg-former-"  # also in templates/host/save-logs.sh and logs.sh, and the log shipper
 """A container whose log is waiting to be saved is named with this prefix, its old name and the time."""
-
-# --- Saving logs ---
-
 
 # Docker must never restart it: two PostgreSQL servers must not share a data directory. A container that cannot be
 # stopped or renamed is removed together with its log.
@@ -76,11 +73,3 @@ def remove_retired_containers(host: Writer) -> None:
     if found := host.run(asked, check=False).stdout.split():
         # Docker refuses if the background job is already removing one
         host.run(["docker", "rm", "--force", "--volumes", *found], check=False)
-
-
-# --- Reading saved logs ---
-
-
-READ_SAVED_LOGS_SCRIPT = load_host_script("saved-logs.sh")
-"""Shell functions. They use the variables `directory`, `name` (of the container), `from` (a UTC time in Docker's
-format, or "") and `lines` (a count, or "")."""

@@ -52,7 +52,7 @@ def unconnected(scenario: Any, monkeypatch: pytest.MonkeyPatch) -> None:
             ["logs", "db-1", "patroni", "--since", "noon"],
             [
                 "error: --since: not a duration or time: noon",
-                "hint: such as 10m, 2h, 2026-11-23T15:00:00Z",
+                "hint: such as 10m, 1h30m, 2d, 02:30 or '2026-11-23 15:00'",
             ],
         ),
         (

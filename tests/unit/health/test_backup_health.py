@@ -20,7 +20,7 @@ from kbpg.engine.facts import NotKnown
 from kbpg.errors import UsageError
 from kbpg.health.queries import NeighboursFact
 from kbpg.hosts.host import Output
-from kbpg.operations.attach import container_for_component
+from kbpg.operations.logs.sources import select_sources
 from kbpg.report.status import render_html
 
 pytestmark = pytest.mark.external
@@ -251,9 +251,7 @@ def test_a_new_primary_promises_no_window_before_it_has_checked(agent):
 def test_the_second_backup_container_is_known():
     name = "pgbackrest-backup"
     assert NeighboursFact(()).parse(Output(0, f"{name}\timage\t/opt/keybuzz/postgres/data\n")) == ()
-    assert (
-        container_for_component(context(BACKUP + "postgresql: {mounts: [/srv/fast]}\n"), "db-1", name) == name
-    )
+    assert select_sources(context(BACKUP + "postgresql: {mounts: [/srv/fast]}\n"), ["db-1"], [name])
     with pytest.raises(UsageError) as caught:
-        container_for_component(context(BACKUP), "db-1", name)
+        select_sources(context(BACKUP), ["db-1"], [name])
     assert "postgresql.mounts" in caught.value.hint

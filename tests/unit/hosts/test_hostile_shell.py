@@ -214,12 +214,10 @@ def test_missing_library_is_reported_by_name(place: Path, words: list[str]) -> N
 
 @settings(max_examples=60)
 @given(st.lists(hostile.anything, min_size=1, max_size=3))
-def test_psql_and_logs_arguments_are_passed_verbatim(place: Path, words: list[str]) -> None:
+def test_psql_arguments_are_passed_verbatim(place: Path, words: list[str]) -> None:
     file = "/nowhere/kbpg-pass.x"
     line = shlex.join(["sh", "-c", attach._PSQL_WITH_PASSWORD_FILE_SCRIPT, "psql", file, "0", *words])
     assert calls(line, place) == [["psql", *words]]
-    line = shlex.join(["sh", "-c", attach._LOGS_SCRIPT, "logs", "/nowhere", "app", "", "0", "", *words])
-    assert calls(line, place) == [["docker", "logs", *words]]
 
 
 @settings(max_examples=60)

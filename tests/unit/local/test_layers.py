@@ -24,6 +24,7 @@ LAYERS = (
         "durable",
         "version",
     },
+    {"log_parsing"},
     {"node"},
     {"agent"},
     {"inventory"},

@@ -1,0 +1,203 @@
+"""`kbpg logs`: the logs of all hosts and services, merged by time."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, cast
+
+import typer
+
+from kbpg.cli.attach import until_pipe_closes
+from kbpg.cli.console import Console
+from kbpg.cli.declarations import declares
+from kbpg.cli.log_output import LogPrinter
+from kbpg.cli.options import command_group, split_host_names
+from kbpg.cli.session_setup import CONNECT_DEADLINE, open_session_with_spinner, warning_printer
+from kbpg.engine.options import Options
+from kbpg.errors import KbpgError, UsageError
+from kbpg.hosts.command import MAX_SESSIONS
+from kbpg.hosts.connect import connect_all, raise_if_unreachable
+from kbpg.log_parsing.formats import Level
+from kbpg.log_parsing.lines import EPOCH, to_timestamp
+from kbpg.needs import Access, Needs, Situation
+from kbpg.operations.logs import merge
+from kbpg.operations.logs.filters import EntryFilter, Probes
+from kbpg.operations.logs.reader import LogReader
+from kbpg.operations.logs.sources import Source, select_sources
+from kbpg.operations.logs.transfer import Transfer
+from kbpg.services.layout import host_paths
+from kbpg.session import Session, read_context
+from kbpg.time_range import TIME_HELP, parse_time_option
+
+if TYPE_CHECKING:
+    from kbpg.hosts.ssh import SshHost
+
+LOGS_NEEDS = Needs(
+    Access.DIAGNOSE,
+    runs_despite={Situation.MISSING_CREDENTIALS, Situation.UNREACHABLE_HOST},
+    secrets=frozenset(),
+)
+DEFAULT_ENTRIES = 100
+_LEVEL_NAMES = ", ".join(map(str, Level))
+
+
+def _parse_level(name: str) -> Level:
+    try:
+        return Level[name.upper()]
+    except KeyError:
+        raise UsageError(f"--level: unknown level {name}", hint=f"expected one of {_LEVEL_NAMES}") from None
+
+
+def _parse_pattern(option: str, pattern: str | None) -> re.Pattern[str] | None:
+    try:
+        return re.compile(pattern, re.IGNORECASE | re.MULTILINE) if pattern else None
+    except (re.error, OverflowError) as error:
+        raise UsageError(f"{option}: invalid regular expression: {error}") from None
+
+
+def _connections(options: Options, session: Session, name: str, stack: ExitStack) -> Iterator[SshHost]:
+    """Yield a connection for each log of a host. sshd allows only so many commands on one."""
+    host = cast("SshHost", session.hosts[name])
+    while True:
+        yield from [host] * MAX_SESSIONS
+        hosts, errors = connect_all(session.context.inventory, options, session.journal, None, stack, [name])
+        raise_if_unreachable(errors, frozenset())
+        host = hosts[name]
+
+
+@contextmanager
+def _open_readers(
+    options: Options, console: Console, sources: Sequence[Source], entry_filter: EntryFilter
+) -> Iterator[list[LogReader]]:
+    """Yield a reader for each source on a reachable host. A slow host is waited for only if it is the only one."""
+    names = {source.host for source in sources}
+    is_patient = len(names) == 1
+    options.patience = None if is_patient else CONNECT_DEADLINE
+    warn = warning_printer(console)
+    with (
+        open_session_with_spinner(
+            options, console, "logs", LOGS_NEEDS, "reading logs", only=names
+        ) as session,
+        ExitStack() as stack,
+    ):
+        if not session.hosts:
+            raise_if_unreachable(session.unreachable, frozenset())
+        if session.found is None:
+            warn("no credentials file: passwords are masked only where their context identifies them")
+        directory = host_paths(session.context).saved_logs_dir
+        connections = {name: _connections(options, session, name, stack) for name in session.hosts}
+        readers = []
+        for source in sources:
+            if source.host in connections:
+                start = partial(Transfer, next(connections[source.host]), source.container, directory)
+                readers.append(LogReader(source, start, entry_filter, warn, is_patient=is_patient))
+        yield readers
+
+
+@contextmanager
+def _until_interrupted(*, is_following: bool) -> Iterator[None]:
+    """Ctrl-C is the normal way to stop following."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        if not is_following:
+            raise
+
+
+app = command_group()
+
+
+@app.command("logs")
+@declares(LOGS_NEEDS)
+def logs(
+    ctx: typer.Context,
+    service: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[SERVICE[,SERVICE]]",
+            help="Such as postgresql, patroni (PostgreSQL too), haproxy, pgbouncer or pgbackrest; all by default.",
+        ),
+    ] = None,
+    *,
+    hosts: Annotated[
+        list[str] | None,
+        typer.Option("--host", metavar="HOST[,HOST]", help="Only these hosts; may be repeated."),
+    ] = None,
+    since: Annotated[str | None, typer.Option("--since", metavar="TIME", help=TIME_HELP)] = None,
+    until: Annotated[
+        str | None, typer.Option("--until", metavar="TIME", help="The end of the range.")
+    ] = None,
+    level: Annotated[
+        str, typer.Option("--level", metavar="LEVEL", help=f"The lowest level: {_LEVEL_NAMES}.")
+    ] = "debug",
+    grep: Annotated[
+        str | None, typer.Option("--grep", metavar="REGEX", help="Only entries that match, ignoring case.")
+    ] = None,
+    exclude: Annotated[
+        str | None, typer.Option("--exclude", metavar="REGEX", help="Leave out entries that match.")
+    ] = None,
+    show_probes: Annotated[
+        bool, typer.Option("--all", help="Include the routine checks of kbpg, Patroni and the exporters.")
+    ] = False,
+    count: Annotated[
+        int | None,
+        typer.Option(
+            "--lines", "-n", metavar="N", min=0, help="The last N entries (100, or all with --since)."
+        ),
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Follow the logs until Ctrl-C.")] = False,
+) -> None:
+    """Show the logs of all hosts and services, merged by time.
+
+    Times are in UTC. Includes the logs of replaced containers, and masks passwords. Exit code 1 if a log could not be
+    read; the others are still shown.
+    """
+    options: Options = ctx.obj
+    now = datetime.now(UTC)
+    start = EPOCH if since is None else to_timestamp(parse_time_option("--since", since, now))
+    end = None if until is None else min(now, parse_time_option("--until", until, now))
+    if end and follow:
+        raise UsageError("--until cannot be combined with --follow")
+    if end and to_timestamp(end) <= start:
+        raise UsageError("--since must be before --until")
+    if count is None and since is None:
+        count = DEFAULT_ENTRIES
+
+    context, _ = read_context(options, secrets=LOGS_NEEDS.secrets)
+    services = service.split(",") if service else []
+    sources = select_sources(context, split_host_names(hosts), services)
+    entry_filter = EntryFilter(
+        since=start,
+        until=to_timestamp(end) if end else None,
+        level=_parse_level(level),
+        services=services,
+        include=_parse_pattern("--grep", grep),
+        exclude=_parse_pattern("--exclude", exclude),
+        hidden=None if show_probes else Probes(context.inventory),
+    )
+    names_one_log = bool(hosts and services) and len(sources) == 1
+    printer = LogPrinter(options, sources, has_columns=not names_one_log)
+
+    with (
+        _until_interrupted(is_following=follow),
+        until_pipe_closes(),
+        Console.from_options(options) as console,
+        _open_readers(options, console, sources, entry_filter) as readers,
+    ):
+        if count is None:
+            entries = merge.entries_in_range(readers, start, end)
+        else:
+            entries = iter(merge.last_entries(readers, min(count, sys.maxsize), start, end))
+        console.stop_spinner()
+        printer.print(entries)
+        if follow:
+            for new_entries in merge.follow(readers):
+                printer.print(new_entries)
+        complete = {reader.source for reader in readers if not reader.has_failed}
+        if incomplete := sorted({source.host for source in sources if source not in complete}):
+            raise KbpgError(f"the logs of {', '.join(incomplete)} are missing or incomplete")

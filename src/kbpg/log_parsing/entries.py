@@ -1,0 +1,103 @@
+"""Join the lines that belong together, such as an error and its DETAIL, or a traceback."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, replace
+
+from kbpg.log_parsing.formats import Heading, Level, parse_heading
+from kbpg.log_parsing.lines import LogLine, Timestamp
+from kbpg.log_parsing.masking import mask_passwords
+from kbpg.secret import Mask
+
+POSTGRESQL = "postgresql"
+"""The service of PostgreSQL's own entries in the log of Patroni's container."""
+MAX_ENTRY_LENGTH = 1 << 18
+"""Characters after which an entry is truncated."""
+_MAX_SECRET_LENGTH = 1024
+_MAX_INTERRUPTIONS = 20
+"""Lines of other programs that may appear inside one entry."""
+_TRACEBACK = "Traceback (most recent call last):"
+_TRACEBACK_LINE = re.compile(
+    r"(\w+\.[\w.]+|[A-Z]+[a-z]\w*)(: |$)|During handling of the above|The above exception was"
+)
+
+
+@dataclass(slots=True)
+class Entry:
+    """One message of a service. `text` has all its lines, and may contain passwords."""
+
+    time: Timestamp
+    heading: Heading
+    text: str
+
+    def service(self, container: str) -> str:
+        return POSTGRESQL if self.heading.is_postgresql and container == "patroni" else container
+
+    def masked_text(self, mask_known_secrets: Mask = str) -> str:
+        text = mask_known_secrets(mask_passwords(self.text))
+        if len(self.text) < MAX_ENTRY_LENGTH:
+            return text
+        # The truncation may have left the start of a secret, which cannot be recognized
+        return f"{text[: max(len(text) - _MAX_SECRET_LENGTH, self.heading.message_start)]} … (truncated)"
+
+    def append(self, line: str) -> None:
+        if len(self.text) < MAX_ENTRY_LENGTH:
+            self.text = f"{self.text}\n{line}"[:MAX_ENTRY_LENGTH]
+
+
+class EntryAssembler:
+    """Turns the lines of one container into entries.
+
+    Lines whose beginning was not read are dropped, because a password in them could not be recognized.
+    """
+
+    def __init__(self) -> None:
+        self._pending: list[Entry] = []
+        self._last: Entry | None = None
+        self._last_labelled: Entry | None = None
+
+    def add(self, line: LogLine) -> list[Entry]:
+        """Return the entries that are now complete."""
+        text = line.text
+        if text.startswith("\t"):
+            # PostgreSQL's indentation. Docker may have put a line of standard output in between.
+            self._extend(self._last_labelled or self._last, text)
+            return []
+        if not text or text.startswith(" ") or self._continues_traceback(text):
+            self._extend(self._last, text)
+            return []
+        heading = parse_heading(text)
+        if heading.is_supplement:
+            self._extend(self._last_labelled, text)
+            return []
+        return self._begin(Entry(line.time, heading, text[:MAX_ENTRY_LENGTH]))
+
+    def flush(self) -> list[Entry]:
+        """Return the remaining entries. One that is continued after all will be returned again, in full."""
+        entries = [replace(entry) for entry in self._pending]
+        self._pending = []
+        return entries
+
+    def _begin(self, entry: Entry) -> list[Entry]:
+        complete = []
+        if entry.heading.label or len(self._pending) > _MAX_INTERRUPTIONS:
+            complete = self._pending
+            self._pending = []
+            self._last_labelled = entry if entry.heading.label else None
+        self._pending.append(entry)
+        self._last = entry
+        return complete
+
+    def _extend(self, entry: Entry | None, text: str) -> None:
+        if entry is None:
+            return
+        entry.append(text)
+        if entry not in self._pending:
+            self._pending.insert(0, entry)
+
+    def _continues_traceback(self, text: str) -> bool:
+        last = self._last
+        if last is None or last.heading.level < Level.WARNING or last.heading.is_postgresql:
+            return False
+        return text == _TRACEBACK or (_TRACEBACK in last.text and bool(_TRACEBACK_LINE.match(text)))

@@ -1,0 +1,1 @@
+"""The part of monitoring in the core's operations."""

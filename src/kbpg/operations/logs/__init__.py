@@ -1,0 +1,1 @@
+"""Read, filter and merge the logs of all containers, for `kbpg logs`."""
