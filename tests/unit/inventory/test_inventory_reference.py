@@ -42,6 +42,7 @@ def keys(model: type[Section], prefix: str = "") -> set[str]:
             "extension_packages",
             "external_etcd",
             "ldap",
+            "maintenance",
             "site",
         }:
             found.add(prefix + name)
