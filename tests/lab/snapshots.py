@@ -55,7 +55,7 @@ def with_etcd(lab):
 
 
 def with_monitoring(lab):
-    lab.edit(backup=BACKUP, monitoring={"server": PROXIES[0]})
+    lab.edit(backup=BACKUP, monitoring={"server": PROXIES[0]}, query_history={})
 
 
 def with_both_roles(lab, hosts):

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from kbpg.drills.model import Drill, do_nothing
 from kbpg.drills.observer import DrillCluster
-from kbpg.drills.soak.state import Event
+from kbpg.drills.soak.state import Event, Soak
 from kbpg.engine.capability import HookKind, Hooks
 from kbpg.inventory.model import Inventory
 
@@ -23,6 +23,8 @@ class DrillHooks(Hooks):
     soak_events: Sequence[Event] = ()
     before_soak: Callable[[DrillCluster], object] = do_nothing
     """Raises `Refused` if the events would destroy something."""
+    after_soak: Callable[[Soak], object] = do_nothing
+    """A check of the healthy cluster, while clients still write. Raises `KbpgError`."""
     soak_skip_reason: Callable[[Inventory, Event], str] = lambda inventory, event: ""
     """Returns why the capability rules out an event, or ""."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kbpg.engine.capability import Capability, CommandEntry, HookKind
+from kbpg.engine.capability import Capability, CommandEntry, HookKind, StepEntry
 
 HISTORY = Capability(
     commands=(
@@ -13,7 +13,15 @@ HISTORY = Capability(
             before="logs",
         ),
     ),
+    steps=(
+        StepEntry(
+            9, "history", "kbpg.history.steps.s09_history", "collectors of the query history on the db hosts"
+        ),
+    ),
     hooks={
+        HookKind.OPERATION: "kbpg.history.operations.hooks:HOOKS",
+        HookKind.DIAGNOSIS: "kbpg.history.health.diagnosis:DIAGNOSIS",
+        HookKind.DRILL: "kbpg.history.drills.hooks:HOOKS",
         HookKind.PAGE: "kbpg.history.report.load_page:PAGE",
     },
 )

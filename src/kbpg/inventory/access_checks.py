@@ -102,7 +102,7 @@ def _required_logins(inventory: Inventory) -> Iterator[tuple[str, Connection]]:
         ("PgBouncer", "pgbouncer_auth", ["postgres"], proxies),
         ("kbpg", cluster.app_user, [cluster.database, DRILL_DATABASE], proxies),
     ]
-    if inventory.monitoring:
+    if inventory.has_metrics_role:
         needs.append(("monitoring", METRICS_ROLE, ["postgres", cluster.database], nodes))
     if inventory.backup and inventory.backup.stream_wal and keeper:
         needs.append(("replication", STREAM_ROLE, [REPLICATION], [keeper.address]))

@@ -328,6 +328,8 @@ Failover = Annotated[Literal["instant", "fast", "balanced", "tolerant"], BeforeV
 
 METRICS_CONNECTIONS = 6
 """The exporter's connection limit in PostgreSQL: one persistent connection, plus one per scrape in progress."""
+HISTORY_CONNECTIONS = 4
+"""Added to that limit for the two collectors of each node, either of which may have left a dead session."""
 
 
 class Inventory(Section):
@@ -541,18 +543,24 @@ class Inventory(Section):
         """The one address of all proxies, if there is one."""
         return self.cluster.load_balancer or self.cluster.virtual_ip
 
+    @property
+    def has_metrics_role(self) -> bool:
+        """Whether there are exporters or collectors of the query history, which share this role."""
+        return self.monitoring is not None or self.query_history is not None
+
     def with_metrics_role(self) -> Inventory:
-        """Return the inventory with the exporters' role added to `roles`, if monitoring is enabled.
+        """Return the inventory with the metrics role added to `roles`, if it has one.
 
         That role then gets a password, access to PostgreSQL and PgBouncer, and rotation like any other. Its name is
         reserved, so call this after validation.
         """
-        if self.monitoring is None:
+        if not self.has_metrics_role:
             return self
+        for_history = HISTORY_CONNECTIONS if self.query_history else 0
         role = OwnRole(
             name=METRICS_ROLE,
             member_of=("pg_monitor",),
-            connection_limit=max(METRICS_CONNECTIONS, len(self.proxies)),
+            connection_limit=max(METRICS_CONNECTIONS, len(self.proxies)) + for_history,
             grants=(Grant(on=self.cluster.database, access="connect"),),
             direct_from=tuple(f"{host.address}/32" for host in self.db),
         )

@@ -110,6 +110,7 @@ def _shared_settings(inventory: Inventory) -> dict[str, object]:
         "tls.certificates": certificates and os.path.realpath(certificates),
         "roles": [role for role in inventory.roles if role.name != METRICS_ROLE],
         "monitoring": inventory.monitoring is not None,
+        "query_history": inventory.query_history is not None,
         "backup": backup and backup.model_dump(exclude={"repositories": {"__all__": {"key", "ca"}}}),
     }
 

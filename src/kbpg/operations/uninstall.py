@@ -51,6 +51,7 @@ from kbpg.services.docker import (
     DB_CONTAINERS,
     DB_EXPORTERS,
     ETCD_CONTAINER,
+    HISTORY_CONTAINER,
     KEEPALIVED_CONTAINER,
     LABEL_INPUTS,
     LABEL_SPEC,
@@ -73,6 +74,7 @@ from kbpg.services.layout import (
     PGBACKREST_SERVER,
     POOLER_USER,
     POSTGRESQL_METRICS,
+    QUERY_HISTORY,
     REPLICATION_USER,
     SHUTDOWN_UNIT,
     host_paths,
@@ -149,6 +151,7 @@ def _container_facts(context: Context, name: str) -> tuple[ContainersFact, ...]:
         BACKUP_CONTAINER,
         ContainersFact((PGBACKREST_BACKUP,)),
         DB_EXPORTERS,
+        HISTORY_CONTAINER,
         BRIDGE_CONTAINERS,
         ETCD_CONTAINER,
     )
@@ -342,6 +345,7 @@ DB_ROLE_CONTAINERS = (
     PGBACKREST,
     PGBACKREST_BACKUP,
     POSTGRESQL_METRICS,
+    QUERY_HISTORY,
 )
 """On a proxy that is not a db host, `PGBACKREST` is the repository server."""
 REMOVE_TIMEOUT = 1800.0
@@ -494,7 +498,10 @@ def remove_roles(runtime: Runtime, footprint: HostFootprint, roles: Collection[R
     )
     if "db" in roles:
         _run_removal_script(host, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
-    own = {"db": (paths.patroni_dir, paths.etcd_dir), "proxy": _proxy_directories(runtime.context)}
+    own = {
+        "db": (paths.patroni_dir, paths.etcd_dir, paths.history_dir),
+        "proxy": _proxy_directories(runtime.context),
+    }
     directories = [*(path for role in roles for path in own[role]), *map(paths.monitoring_service_dir, gone)]
     _remove_directories(host, *directories)
     host.run(["rm", "-f", *map(paths.loaded_config_marker, (*gone, *[PATRONI, ETCD] * ("db" in roles)))])
@@ -539,7 +546,7 @@ def _remove_files(runtime: Runtime, name: str, removed: RemovedItems, *, with_da
     )
     _run_removal_script(host, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
     host.run(["rmdir", paths.backup_config_dir], check=False)
-    _remove_directories(host, paths.monitoring_dir, paths.etcd_dir, paths.bridge_dir)
+    _remove_directories(host, paths.monitoring_dir, paths.history_dir, paths.etcd_dir, paths.bridge_dir)
     if name in runtime.context.proxy_names:
         _remove_directories(host, *_proxy_directories(runtime.context))
     if name not in runtime.context.db_names:

@@ -153,7 +153,7 @@ def _flatten(node: Node, key: str) -> Iterator[tuple[str, str]]:
     if node.value is None or _CONTROLLER_ONLY.fullmatch(key):
         return
     if isinstance(node.value, dict):
-        if key == "monitoring":  # an empty section enables it
+        if key in ("monitoring", "query_history"):  # an empty section enables it
             yield key, PRESENT
         for name, child in node.children.items():
             yield from _flatten(child, f"{key}.{name}" if key else str(name))

@@ -53,6 +53,7 @@ class ServiceFilesOwner(Resource):
             paths.raft_dir: ["*.journal*", "*.dump*"],
             paths.etcd_data_dir: ["data", "data/member", "peers"],
             paths.backup_config_dir: ["state"],
+            paths.history_dir: ["data"],
             paths.monitoring_service_dir(PROMETHEUS): ["data"],
             paths.monitoring_service_dir(ALERTMANAGER): ["data"],
         }

@@ -63,7 +63,7 @@ def role_stages(context: Context) -> Iterator[Stage]:
         yield Stage("new roles", _place_on_cluster([RoleBeforeMemberships(context, role) for role in others]))
     elif others:
         yield roles
-    if context.inventory.monitoring is None:
+    if not context.inventory.has_metrics_role:
         yield Stage("remove unused roles", _place_on_cluster([NoMetricsRole(context)]))
     # Memberships granted manually to the application's role are kept, unless its entry has `member_of`
     members = [role for role in own if role.name != application or "member_of" in role.model_fields_set]

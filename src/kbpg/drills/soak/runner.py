@@ -143,6 +143,8 @@ class Runner:
         soak.faults.clear()
         cluster.await_healthy(soak.ground)
         checks.check_live_rows(soak)
+        for hooks in soak.ground.context.capabilities.hooks(DrillHooks):
+            hooks.after_soak(soak)
         soak.clients.stop()
         checks.check_recovery_window(soak)
         soak.ground.say(f"healthy and no gap in the recovery window after {self._elapsed(began):.1f} s")

@@ -32,7 +32,8 @@ create table if not exists statement (
 );
 create table if not exists usage (
     period integer references period on delete cascade, statement integer,
-    calls integer, microseconds integer, rows integer, blocks_hit integer, blocks_read integer, temporary_bytes integer,
+    calls integer, microseconds integer, rows integer,
+    blocks_hit integer, blocks_read integer, temporary_bytes integer,
     primary key (period, statement)
 ) without rowid;
 create table if not exists wait (

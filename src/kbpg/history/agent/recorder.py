@@ -13,7 +13,7 @@ import psycopg
 from kbpg.agent.protocol import AgentError, describe_error
 from kbpg.history.agent.minute import Entry, Minute, usage_between
 from kbpg.history.agent.model import MINUTE, Statement
-from kbpg.history.agent.settings import NodeStatus
+from kbpg.history.agent.settings import RecorderStatus
 from kbpg.history.agent.source import Sample, Source
 from kbpg.history.agent.store import Store
 
@@ -21,7 +21,7 @@ SAMPLE_INTERVAL = 1.0
 MAX_SAMPLE_DISTANCE = 30
 """Seconds. More time between two samples is a gap: the node or the collector hung, or the clock was set."""
 MAX_RETRY_INTERVAL = 30.0
-"""Seconds between connection attempts, each of which PostgreSQL logs."""
+"""Seconds between connection attempts that PostgreSQL rejects, and logs."""
 TEXTS_PER_QUERY = 1000
 
 log = logging.getLogger(__name__)
@@ -103,42 +103,50 @@ class Recorder(threading.Thread):
         self._connect = connect
         self._store = store
         self._stopping = stopping
-        self._status = NodeStatus(is_sampled=False, problem="not connected yet")
-        self._reported_at = time.monotonic()
+        self._has_sampled = False
+        self._problem: str | None = "not connected yet"
+        self._healthy_at = time.monotonic()
+        self._rejections = 0
 
     @property
-    def status(self) -> NodeStatus:
-        if time.monotonic() - self._reported_at > 2 * MAX_RETRY_INTERVAL:
-            return NodeStatus(is_sampled=False, problem="the node or the collector's disk is unresponsive")
-        return self._status
+    def status(self) -> RecorderStatus:
+        seconds = time.monotonic() - self._healthy_at
+        if self._problem is None and seconds <= MAX_SAMPLE_DISTANCE:
+            return RecorderStatus(self._has_sampled)
+        problem = self._problem or "the node or the collector's disk is unresponsive"
+        return RecorderStatus(self._has_sampled, problem, seconds)
 
     def run(self) -> None:
-        retry_interval = SAMPLE_INTERVAL
         while not self._stopping.is_set():
-            started = time.monotonic()
             try:
                 with closing(self._connect()) as source:
                     self._record(source)
             except Exception as error:  # noqa: BLE001 (it is reported, and recording starts again)
-                self._report(NodeStatus(is_sampled=False, problem=describe_error(error, (psycopg.Error,))))
-            if time.monotonic() - started > MAX_RETRY_INTERVAL:
-                retry_interval = SAMPLE_INTERVAL
-            self._stopping.wait(retry_interval)
-            retry_interval = min(1.5 * retry_interval, MAX_RETRY_INTERVAL)
+                self._report(describe_error(error, (psycopg.Error,)))
+                self._rejections = 0 if _is_unreachable(error) else self._rejections + 1
+            self._stopping.wait(min(SAMPLE_INTERVAL * (1 + self._rejections), MAX_RETRY_INTERVAL))
 
     def _record(self, source: Source) -> None:
         recording = Recording(self.node, source, self._store, source.sample().at)
+        self._has_sampled = True
         try:
             while not self._stopping.is_set():
                 recording.add(source.sample())
-                self._report(NodeStatus(is_sampled=True, problem=recording.problem))
+                self._rejections = 0
+                self._report(recording.problem)
                 self._stopping.wait(SAMPLE_INTERVAL)
         finally:
             recording.store_minute()
 
-    def _report(self, status: NodeStatus) -> None:
-        if status != self._status:
-            level = logging.WARNING if status.problem else logging.INFO
-            log.log(level, "%s: %s", self.node, status.problem or "recording")
-        self._status = status
-        self._reported_at = time.monotonic()
+    def _report(self, problem: str | None) -> None:
+        if problem != self._problem:
+            log.log(logging.WARNING if problem else logging.INFO, "%s: %s", self.node, problem or "recording")
+        self._problem = problem
+        if problem is None:
+            self._healthy_at = time.monotonic()
+
+
+def _is_unreachable(error: Exception) -> bool:
+    """Such an attempt leaves nothing in PostgreSQL's log, so it may be repeated soon."""
+    causes = ("Connection refused", "No route to host", "timeout expired")
+    return any(cause in str(error) for cause in causes)

@@ -10,7 +10,7 @@ SETTINGS_FILE = "settings.json"
 PASSWORD_FILE = "password"  # noqa: S105
 DATA_DIR = "/data"
 STORE_PATH = f"{DATA_DIR}/history.db"
-RUN_DIR = "/run/kbpg"
+RUN_DIR = "/tmp"  # noqa: S108
 """In memory, so that the status can report a full disk."""
 STATUS_PATH = f"{RUN_DIR}/status.json"
 
@@ -28,8 +28,9 @@ class Settings:
 
 
 @dataclass(frozen=True)
-class NodeStatus:
-    """A node that is sampled may still have a `problem`, with its statement statistics or with storing them."""
-
-    is_sampled: bool
+class RecorderStatus:
+    has_sampled: bool
+    """Whether any sample has succeeded since the collector started."""
     problem: str | None = None
+    problem_seconds: float = 0.0
+    """The time since there was no problem."""

@@ -58,7 +58,8 @@ select floor(date_part('epoch', now()))::bigint as at, pg_is_in_recovery() as in
        (select sender_host from pg_stat_wal_receiver) as upstream,
        pg_has_role('pg_read_all_stats', 'usage') as is_permitted, waits.*
   from (select) as node left join (
-    select role, database, queryid, min(query collate "C") as query, wait_event_type, wait_event, count(*) as sessions,
+    select role, database, queryid, min(query collate "C") as query, wait_event_type, wait_event,
+           count(*) as sessions,
            (array_agg(pid order by query_start)
               filter (where wait_event_type = 'Lock' and query_start < now() - interval '250 ms'))[1] as blocked_pid
       from ({_SESSIONS}) as sessions
@@ -72,7 +73,8 @@ _BLOCKERS = f"""
 with recursive queue (waiter, blocker, depth) as (
     select pid, pid, 0 from unnest(%s::int[]) as pid
      union all
-    select waiter, (pg_blocking_pids(blocker))[1], depth + 1 from queue where blocker > 0 and depth < {MAX_QUEUE_DEPTH}
+    select waiter, (pg_blocking_pids(blocker))[1], depth + 1
+      from queue where blocker > 0 and depth < {MAX_QUEUE_DEPTH}
 )
 select distinct on (waiter) waiter, blocker, sessions.*
   from queue left join ({_SESSIONS}) as sessions on pid = blocker

@@ -1,18 +1,78 @@
-"""Call the collector (`kbpg.history.agent`) on a db host."""
+"""Configure and call the collector (`kbpg.history.agent`) on a db host."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cache
 from typing import TYPE_CHECKING
 
+from kbpg.agent.codec import from_json
 from kbpg.agent.protocol import UNKNOWN_COMMAND, Reply, Request
+from kbpg.credentials.certificate_store import CA_FILE
+from kbpg.engine.facts import NotKnown
 from kbpg.errors import HostError
+from kbpg.history import agent
+from kbpg.history.agent.settings import AGENT_FILE, CONFIG_DIR, STATUS_PATH, RecorderStatus, Settings
+from kbpg.hosts.trust import TLS_DIRECTORY
+from kbpg.inventory.types import METRICS_ROLE
 from kbpg.services.agent_client import AgentClient
+from kbpg.services.agent_zip import build_agent_zip
+from kbpg.services.docker import ContainerProbe
 from kbpg.services.layout import QUERY_HISTORY
 
 if TYPE_CHECKING:
+    from kbpg.engine.context import Context
     from kbpg.hosts.host import Output, Writer
+    from kbpg.inventory.hosts import DbHost
+    from kbpg.inventory.query_history import QueryHistory
 
-PROGRAM = ("python3", "/etc/kbpg/agent.zip")
+PROGRAM = ("python3", f"{CONFIG_DIR}/{AGENT_FILE}")
+_MAIN = "from kbpg.history.agent.commands import main\nraise SystemExit(main())\n"
+
+
+@cache
+def collector_zip() -> bytes:
+    return build_agent_zip(agent, main=_MAIN)
+
+
+def collector_settings(context: Context, section: QueryHistory, host: DbHost) -> Settings:
+    """Each collector also records the next db host, so that a node's history outlives its host."""
+    hosts = context.inventory.db
+    following = hosts[(hosts.index(host) + 1) % len(hosts)]
+    return Settings(
+        nodes={node.name: node.address for node in (host, following)},
+        site_addresses=[node.address for node in hosts],
+        connection={
+            "port": str(context.inventory.ports.postgresql),
+            "user": METRICS_ROLE,
+            "dbname": "postgres",
+            # Servers accept both modes during a change
+            "sslmode": "disable" if context.inventory.tls.mode == "off" else "verify-full",
+            "sslrootcert": f"{CONFIG_DIR}/{TLS_DIRECTORY}/{CA_FILE}",
+        },
+        keep=section.keep,
+        max_size=section.max_size,
+    )
+
+
+@dataclass(frozen=True)
+class CollectorStatusFact(ContainerProbe[Mapping[str, RecorderStatus]]):
+    """The status of each node that the host records. It is empty if the collector has stopped updating it."""
+
+    live = True
+    container = QUERY_HISTORY
+    script = f"timeout 10 docker exec {QUERY_HISTORY} find {STATUS_PATH} -mmin -1 -exec cat {{}} +"
+    shortcut = f'find "$root{STATUS_PATH}" -mmin -1 -exec cat {{}} +'
+
+    def parse(self, output: Output) -> Mapping[str, RecorderStatus]:
+        if not output.ok:
+            raise NotKnown("the collector is not running")
+        try:
+            return from_json(dict[str, RecorderStatus], json.loads(output.stdout or "{}"))
+        except ValueError as error:
+            raise NotKnown("could not read the collector's status") from error
 
 
 class CollectorClient(AgentClient):

@@ -127,7 +127,7 @@ def _clone(sides: Sides, standby: Standby) -> None:
             nodes.empty_host(runtime, name, state.stamp)
         standby.remove_state()
     sides.begin(UpgradePhase.CLONE_STANDBY, name=standby.cluster.name, major=sides.state.new.major)
-    for step in (1, 3, 2, 7, 8):
+    for step in (1, 3, 2, 7, 8, 9):
         apply_stages(runtime, step)
 
 

@@ -240,7 +240,7 @@ def complete_cutover(sides: Sides) -> None:
         if host.name in sides.state.old.hosts:
             nodes.move_host(sides, host.name, sides.state.new.major)
     sides.begin(UpgradePhase.UPDATE_SERVICES)
-    for step in (2, 3, 7, 8):
+    for step in (2, 3, 7, 8, 9):
         apply_stages(sides.serving, step)
     if sides.standby:
         standby_site.confirm_cutover(sides, sides.standby)
@@ -405,7 +405,7 @@ def _unite(sides: Sides) -> Runtime:
 def _update_services(sides: Sides) -> Runtime:
     """Apply the steps to the whole cluster, and then let a standby site follow it."""
     sides.begin(UpgradePhase.UNITE)
-    for step in (2, 3, 5, 7, 8):
+    for step in (2, 3, 5, 7, 8, 9):
         apply_stages(sides.united, step)
     if sides.standby:
         standby_site.end(sides, sides.standby)

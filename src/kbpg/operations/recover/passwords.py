@@ -76,9 +76,13 @@ def recover_passwords(
 
 
 def _metrics_passwords(inventory: Inventory, hosts: Mapping[str, Writer]) -> dict[str, Secret]:
-    if inventory.monitoring is None:
+    if not inventory.has_metrics_role:
         return {}
-    path = f"{Layout(inventory.cluster.base_dir).monitoring_service_dir(POSTGRESQL_METRICS)}/password"
+    paths = Layout(inventory.cluster.base_dir)
+    directory = (
+        paths.monitoring_service_dir(POSTGRESQL_METRICS) if inventory.monitoring else paths.history_config_dir
+    )
+    path = f"{directory}/password"
     return {host: Secret(text) for host, text in HostFiles(hosts, [path]).all_copies(path).items()}
 
 

@@ -1,0 +1,1 @@
+"""The query history's part in the soak test."""

@@ -1,0 +1,1 @@
+"""The collectors' part in the core's operations."""
