@@ -187,12 +187,32 @@ install_unstarted() {
 need_postgresql() {
     for major; do
         prefix=/var/tmp/kbpg-postgresql-$(id -u)/$major
-        if [ -x "/usr/lib/postgresql/$major/bin/initdb" ] || [ -x "$prefix/bin/initdb" ]; then continue; fi
-        say "installing PostgreSQL $major"
-        micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" \
-            "postgresql=$major" || die "could not install PostgreSQL $major" "install postgresql-$major, or micromamba"
+        if [ -x "/usr/lib/postgresql/$major/bin/initdb" ]; then continue; fi
+        if [ ! -x "$prefix/bin/initdb" ]; then
+            say "installing PostgreSQL $major"
+            micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" \
+                "postgresql=$major" ||
+                die "could not install PostgreSQL $major" "install postgresql-$major, or micromamba"
+        fi
+        [ -f "$prefix/lib/hypopg.so" ] || build_hypopg "$prefix" ||
+            say "could not build hypopg for PostgreSQL $major: the tests of index advice will be skipped"
     done
 }
+
+# Compile Debian's source of hypopg for the PostgreSQL in $1. conda-forge's headers expect xlocale.h.
+HYPOPG_SOURCE=pool/main/h/hypopg/hypopg_1.4.2.orig.tar.gz
+HYPOPG_SHA256=30596ca3d71b33af53326cdf27ed9fc794dc6db33864c531fde1e48c1bf7de7d
+build_hypopg() (
+    scratch=$(mktemp -d) || exit
+    trap 'rm -rf "$scratch"' EXIT
+    cd "$scratch" || exit
+    echo '#include <locale.h>' > xlocale.h
+    archive=$(apt-get indextargets --format "\$(REPO_URI)" 'Label: Debian' | head -n 1)
+    /usr/lib/apt/apt-helper -qq -o APT::Sandbox::User=root download-file \
+        "$archive$HYPOPG_SOURCE" source.tar.gz "SHA256:$HYPOPG_SHA256" &&
+        tar -xzf source.tar.gz --strip-components=1 &&
+        make --silent install PG_CONFIG="$1/bin/pg_config" CC=gcc CFLAGS=-fPIC LDFLAGS= with_llvm=no
+)
 
 # Install MinIO, the S3 server that tests/lab/s3.py runs on a lab host.
 need_minio() {

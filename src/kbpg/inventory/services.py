@@ -141,6 +141,10 @@ class Build(Section):
     images: BuildImages = Field(BuildImages(), description="overrides for the default base images")
 
     @property
+    def pinned_packages(self) -> list[str]:
+        return [package.partition("=")[0] for package in self.packages if "=" in package]
+
+    @property
     def public_args(self) -> list[str]:
         """The arguments that an image's last stage may declare: `docker history` shows their values.
 

@@ -1,4 +1,4 @@
-"""Stand-ins for `pgvector/pgvector`: PostgreSQL from conda-forge or Debian, pgvector from Debian's source."""
+"""Stand-ins for `pgvector/pgvector`: PostgreSQL from conda-forge or Debian, extensions from Debian's source."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from kbpg.services.layout import CONTAINER_DATA_PATH
 
 DEBIAN_MAJOR = 17
 """The major version in Debian's archive. Only its stand-in can install packages of extensions."""
+HYPOPG_VERSION = "1.4.2"
+HYPOPG_SHA256 = "30596ca3d71b33af53326cdf27ed9fc794dc6db33864c531fde1e48c1bf7de7d"
 _OWN_PACKAGES = ("postgresql", "libpq")
 
 
@@ -65,6 +67,8 @@ def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
                 "DATA_VOLUME": "/var/lib/postgresql" if major >= 18 else CONTAINER_DATA_PATH,
                 "PGVECTOR_VERSION": recipe.pgvector,
                 "PGVECTOR_SHA256": recipe.source_sha256,
+                "HYPOPG_VERSION": HYPOPG_VERSION,
+                "HYPOPG_SHA256": HYPOPG_SHA256,
             },
             labels=stand_in_labels({"postgresql": recipe.minor, "pgvector": recipe.pgvector}),
             network="host",

@@ -16,6 +16,16 @@ RUN set -e; \
       "${archive}pool/main/p/pgvector/pgvector_${PGVECTOR_VERSION}.orig.tar.gz" source.tar.gz "SHA256:${PGVECTOR_SHA256}"; \
     tar -xzf source.tar.gz --strip-components=1; \
     make -j "$(nproc)" install PG_CONFIG=/usr/lib/postgresql/${MAJOR}/bin/pg_config CC=gcc OPTFLAGS= LDFLAGS= with_llvm=no
+ARG HYPOPG_VERSION
+ARG HYPOPG_SHA256
+WORKDIR /tmp/hypopg
+# On the public image, kbpg installs PGDG's package of hypopg. Debian has none for this PostgreSQL.
+RUN set -e; \
+    archive=$(apt-get indextargets --format '$(REPO_URI)' 'Codename: trixie' | head -n 1); \
+    /usr/lib/apt/apt-helper -o APT::Sandbox::User=root download-file \
+      "${archive}pool/main/h/hypopg/hypopg_${HYPOPG_VERSION}.orig.tar.gz" source.tar.gz "SHA256:${HYPOPG_SHA256}"; \
+    tar -xzf source.tar.gz --strip-components=1; \
+    make -j "$(nproc)" install PG_CONFIG=/usr/lib/postgresql/${MAJOR}/bin/pg_config CC=gcc LDFLAGS= with_llvm=no
 # Remove what only builds need, and the libraries that nothing links to. Time zones are Debian's.
 WORKDIR /usr/lib/postgresql/${MAJOR}
 RUN set -e; \

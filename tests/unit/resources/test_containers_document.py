@@ -95,7 +95,7 @@ MET: dict[str, Callable[[Made], object]] = {
         "--no-install-recommends" in line for line in re.findall(r"apt-get .*install .*", c.dockerfile)
     ),
     "4.7": lambda c: all(
-        "install -y" in part
+        re.search("(install|upgrade) -y", part)
         for part in re.split(r"\n(?=RUN|COPY|FROM)", c.dockerfile)
         if re.search(r"apt-get \S* ?update", part)
     ),

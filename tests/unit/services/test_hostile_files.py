@@ -228,13 +228,12 @@ def read_dockerfiles(inventory: Inventory, found: dict[str, str]) -> None:
     for name in ("patroni", "haproxy", "pgbouncer"):
         lines = hostile.instructions(found[f"{name}/Dockerfile"])
         assert [rest for word, rest in lines if word == "FROM"] == bases.get(name, [images.debian])
-        # Once more in the stage that installs the inventory's packages
-        stages = 2 if name == "patroni" and inventory.build.packages else 1
-        declared = [*sorted(inventory.build.args), *(inventory.build.public_args if stages == 2 else ())]
+        stages = 2 if name == "patroni" else 1
+        declared = [*sorted(inventory.build.args), *inventory.build.public_args]
         assert [rest for word, rest in lines if word == "ARG"] == (
             declared if name == "patroni" else inventory.build.public_args
         )
-        if stages == 2:
+        if name == "patroni" and inventory.build.packages:
             commands = [shlex.split(rest) for word, rest in lines if word == "RUN"]
             (install,) = (words for words in commands if inventory.build.packages[0] in words)
             at = install.index("--no-install-recommends")

@@ -4,9 +4,11 @@
 FROM python:3.12-slim-trixie AS python
 LABEL kbpg.revision=""
 # Since Debian 13, legacy time zone names such as Asia/Calcutta are in a separate package.
+# Of this stage's packages, only tini, tzdata and libffi reach the image. Installing one also upgrades it.
 RUN apt-get update \
- && apt-get install -y --no-install-recommends patch tini tzdata $(apt-cache search --names-only "^tzdata-legacy$" | cut -d " " -f 1) \
- && mkdir /records && for name in tini tzdata; do dpkg-query --status $name > /records/$name; done \
+ && shipped="tini tzdata $(dpkg-query --search '*/libffi.so.*' | cut -d : -f 1 | sort -u)" \
+ && apt-get install -y --no-install-recommends patch $shipped $(apt-cache search --names-only "^tzdata-legacy$" | cut -d " " -f 1) \
+ && mkdir /records && for name in $shipped; do dpkg-query --status $name > /records/$name; done \
  && rm -rf /var/lib/apt/lists/* /usr/share/zoneinfo/right
 # Versions are pinned, so that builds are repeatable.
 RUN PIP_CERT=/etc/ssl/certs/ca-certificates.crt PIP_NO_CACHE_DIR=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore \
@@ -51,6 +53,26 @@ RUN python -B /tmp/node.zip check \
 
 FROM pgvector/pgvector:0.8.7-pg16-trixie
 LABEL kbpg.revision=""
+# Not upgraded: what the inventory pins, the metapackages that lead to the next major version, and `locales`, whose
+# upgrade deletes the locales that a base image has made with localedef.
+# Base images lag behind security fixes. The build continues without a package source that it cannot reach, and
+# kbpg reports the warning.
+RUN set -e; \
+    export DEBIAN_FRONTEND=noninteractive UCF_FORCE_CONFFOLD=1; \
+    options=""; \
+    upgrade="apt-get $options upgrade -y --with-new-pkgs --no-install-recommends -o Dpkg::Options::=--force-confold"; \
+    warn() { sed 's/^/kbpg-warning: /' /tmp/errors; }; \
+    mkdir -p /etc/apt/preferences.d; \
+    printf 'Package: %s\nPin: version *\nPin-Priority: -1\n' 'pgbackrest postgresql-16-pgvector locales postgresql postgresql-client postgresql-contrib' > /etc/apt/preferences.d/kbpg; \
+    apt-get $options update --error-on=any 2> /tmp/errors || warn; \
+    if $upgrade --download-only 2> /tmp/errors; then $upgrade; else warn; fi; \
+    rm -rf /tmp/errors /etc/apt/preferences.d/kbpg /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
+# hypopg is optional. Its package fits only a PostgreSQL that is a package too, and must not bring another one.
+RUN if [ ! -f /usr/share/postgresql/16/extension/hypopg.control ] && dpkg-query --status postgresql-16 > /dev/null; then \
+      apt-get update; \
+      apt-get install -y --no-install-recommends --no-remove postgresql-16-hypopg || echo "skipped hypopg"; \
+      rm -rf /var/lib/apt/lists/*; \
+    fi
 COPY --from=python /records/ /var/lib/dpkg/status.d/
 COPY --from=python /usr/local/ /usr/local/
 COPY --from=python /usr/bin/tini /usr/bin/tini

@@ -3,6 +3,16 @@ FROM debian:trixie-slim
 ARG PIP_INDEX_URL
 COPY ca-bundle.crt /etc/ssl/kbpg-build.crt
 LABEL kbpg.revision="it's \"one\" \$HOME \\ more"
+# Base images lag behind security fixes. The build continues without a package source that it cannot reach, and
+# kbpg reports the warning.
+RUN set -e; \
+    export DEBIAN_FRONTEND=noninteractive UCF_FORCE_CONFFOLD=1; \
+    options="-o Acquire::https::CAInfo=/etc/ssl/kbpg-build.crt"; \
+    upgrade="apt-get $options upgrade -y --with-new-pkgs --no-install-recommends -o Dpkg::Options::=--force-confold"; \
+    warn() { sed 's/^/kbpg-warning: /' /tmp/errors; }; \
+    apt-get $options update --error-on=any 2> /tmp/errors || warn; \
+    if $upgrade --download-only 2> /tmp/errors; then $upgrade; else warn; fi; \
+    rm -rf /tmp/errors /etc/apt/preferences.d/kbpg /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
 # HAProxy and PgBouncer run on the same hosts, so they share one layer, which is built and transferred once.
 # PgBouncer's package depends on Perl (70 MB) for unused scripts, so only its binary is extracted.
 # Its package record goes to status.d, where vulnerability scanners and `kbpg diagnose` read it.
