@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, fields, is_dataclass
+from functools import cache
 from types import NoneType, UnionType
 from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
@@ -68,8 +69,13 @@ def _convert_optional(required: type, value: object) -> object:
     return _convert(required, value)
 
 
+@cache  # a reply may have thousands of objects of one type
+def _field_types(annotation: type) -> Mapping[str, Any]:
+    return get_type_hints(annotation)
+
+
 def _convert_dataclass(annotation: Any, given: Mapping[str, object]) -> object:
-    types = get_type_hints(annotation)
+    types = _field_types(annotation)
     values = {}
     for field in fields(annotation):
         if field.name in given:
@@ -80,7 +86,7 @@ def _convert_dataclass(annotation: Any, given: Mapping[str, object]) -> object:
 
 
 def _convert_named_tuple(annotation: type, given: Sequence[object]) -> object:
-    types = get_type_hints(annotation).values()
+    types = _field_types(annotation).values()
     if len(given) != len(types):
         raise FormatError(f"{annotation.__name__} needs {len(types)} values")
     return annotation(*map(_convert, types, given))

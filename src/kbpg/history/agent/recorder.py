@@ -22,7 +22,8 @@ MAX_SAMPLE_DISTANCE = 30
 """Seconds. More time between two samples is a gap: the node or the collector hung, or the clock was set."""
 MAX_RETRY_INTERVAL = 30.0
 """Seconds between connection attempts that PostgreSQL rejects, and logs."""
-TEXTS_PER_QUERY = 1000
+TEXTS_PER_QUERY = 500
+"""This many of the longest texts fit into the store's `HEADROOM`."""
 
 log = logging.getLogger(__name__)
 
