@@ -18,13 +18,13 @@ from kbpg.cli.console import WIDTH, Line, Style
 from kbpg.cli.output import format_count
 from kbpg.inventory.document import escape_unprintable
 from kbpg.local import format_kbpg_command
+from kbpg.services.invalid_indexes import BUILD_SETTINGS
 
 ITEMS_PER_KIND = 10
 """Shown for each database without -v."""
 DATABASES_PER_NOTE = 3
 
-_NO_TIMEOUTS = "SET statement_timeout = 0; SET lock_timeout = 0"
-"""A concurrent build that times out leaves an invalid index."""
+_NO_LIMITS = "; ".join(BUILD_SETTINGS)
 
 
 def report_to_json(report: Report, inventory: Path) -> dict[str, Any]:
@@ -103,9 +103,12 @@ def _command_parts(item: Item, inventory: Path) -> list[str]:
     is_plain = re.fullmatch(r"[\w-]+", item.database)
     database = item.database if is_plain else make_conninfo(dbname=item.database)
     psql = format_kbpg_command(inventory, "psql", "--")
-    stop_on_error = " -v ON_ERROR_STOP=1" if len(item.sql) > 1 else ""
-    start = f"{psql} -d {_quote(database)}{stop_on_error} -c {_quote(_NO_TIMEOUTS)}"
-    return [start, *(f"-c {_quote(statement)}" for statement in item.sql)]
+    commands = list(item.sql)
+    if item.program:
+        commands.append(f"\\! {shlex.join(item.program)}")
+    stop_on_error = " -v ON_ERROR_STOP=1" if len(commands) > 1 else ""
+    start = f"{psql} -d {_quote(database)}{stop_on_error} -c {_quote(_NO_LIMITS)}"
+    return [start, *(f"-c {_quote(command)}" for command in commands)]
 
 
 def _quote(word: str) -> str:

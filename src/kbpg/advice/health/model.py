@@ -20,6 +20,7 @@ class Item:
 
     `kind` is a stable id such as `missing-index`, and `object` a qualified, quoted name. Each statement of `sql` runs
     in its own transaction, in one superuser session without timeouts. `details` has the evidence's numbers for `--json`.
+    `program` runs on the primary after the SQL, where no statement can do the work.
     """
 
     kind: str
@@ -29,6 +30,7 @@ class Item:
     evidence: Sequence[str]
     sql: Sequence[str] = ()
     details: Mapping[str, Any] = field(default_factory=dict)
+    program: Sequence[str] = ()
 
 
 @dataclass(frozen=True)

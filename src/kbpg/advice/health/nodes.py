@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
+from functools import partial
 
 from kbpg.advice.health.model import Connection
 from kbpg.advice.health.survey import Cluster
@@ -17,11 +18,13 @@ SECONDS_PER_DATABASE = 600
 
 def locate_cluster(runtime: Runtime) -> Cluster:
     """Raises `Refused` if there is no primary."""
+    return Cluster(find_primary(runtime), runtime.context.topology.current, partial(connect_to_node, runtime))
 
-    def connect(node: str, database: str) -> AbstractContextManager[Connection]:
-        if node not in runtime.hosts:
-            raise Unreachable(node, "the host is unreachable")
-        login = runtime.context.superuser_login(database)
-        return sql.connect(runtime.hosts[node], login, catalog=True, seconds=SECONDS_PER_DATABASE)
 
-    return Cluster(find_primary(runtime), runtime.context.topology.current, connect)
+def connect_to_node(
+    runtime: Runtime, node: str, database: str, seconds: float = SECONDS_PER_DATABASE
+) -> AbstractContextManager[Connection]:
+    if node not in runtime.hosts:
+        raise Unreachable(node, "the host is unreachable")
+    login = runtime.context.superuser_login(database)
+    return sql.connect(runtime.hosts[node], login, catalog=True, seconds=seconds)

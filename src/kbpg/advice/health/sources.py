@@ -2,9 +2,29 @@
 
 from __future__ import annotations
 
+from functools import partial
+
+from kbpg.advice.health.autovacuum import find_vacuum_backlogs
+from kbpg.advice.health.bloat import find_bloat
+from kbpg.advice.health.invalid_indexes import find_invalid_indexes
 from kbpg.advice.health.missing_indexes import find_missing_indexes
 from kbpg.advice.health.model import Source
+from kbpg.advice.health.needless_indexes import find_needless_indexes
+from kbpg.advice.health.observers import Observers
+from kbpg.advice.health.vector_memory import find_oversized_indexes
+from kbpg.advice.health.vector_searches import find_unindexed_searches
 
 
-def list_sources() -> list[Source]:
-    return [Source("missing indexes", find_missing_indexes)]
+def list_sources(observers: Observers, unused_for: float) -> list[Source]:
+    return [
+        Source("missing indexes", find_missing_indexes),
+        Source("invalid indexes", find_invalid_indexes),
+        Source("vector searches", find_unindexed_searches),
+        Source("the size of vector indexes", find_oversized_indexes),
+        Source(
+            "unused and duplicate indexes",
+            partial(find_needless_indexes, observers=observers, unused_for=unused_for),
+        ),
+        Source("autovacuum", find_vacuum_backlogs),
+        Source("bloat", find_bloat),
+    ]
