@@ -305,6 +305,9 @@ query_history:
 # such as {days: [sun], start: "04:00", time_zone: Europe/Paris, duration: 3h}; null: none.
 #maintenance: null
 
+# Send all logs to a syslog receiver over TLS (docs/logs.md), such as {receiver: logs.example.com, ca: logs-ca.crt}.
+#log_shipping: null
+
 # SSH settings for all hosts. A host may override them: ssh: {host: …, port: …, user: …, key: …, jump: …, …}.
 # Per host only: ssh: {fingerprint: "SHA256:…"} pins its host key; use a list for several key types (run
 # ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub on that host). Any other key is rejected without a prompt.

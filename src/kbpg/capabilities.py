@@ -7,8 +7,9 @@ from kbpg.backup.capability import BACKUP
 from kbpg.cdc.capability import CDC
 from kbpg.engine.capability import Capabilities
 from kbpg.history.capability import HISTORY
+from kbpg.log_shipping.capability import LOG_SHIPPING
 from kbpg.migration.capability import MIGRATION
 from kbpg.monitoring.capability import MONITORING
 from kbpg.sites.capability import SITES
 
-CAPABILITIES = Capabilities((BACKUP, MONITORING, MIGRATION, CDC, SITES, HISTORY, ADVICE))
+CAPABILITIES = Capabilities((BACKUP, MONITORING, MIGRATION, CDC, SITES, HISTORY, ADVICE, LOG_SHIPPING))

@@ -132,6 +132,7 @@ class CredentialsDirectory:
         inventory = self._inventory
         names = [each.key for each in inventory.backup.repositories] if inventory.backup else []
         names += [inventory.external_etcd.key] if inventory.external_etcd else []
+        names += [inventory.log_shipping.key] if inventory.log_shipping else []
         names += [inventory.monitoring.receivers] if inventory.monitoring else []
         files = [inventory.resolve_path(name) for name in names if name]
         if inventory.user_certificates_path:

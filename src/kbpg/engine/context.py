@@ -13,7 +13,7 @@ from kbpg.inventory.topology import Topology
 
 if TYPE_CHECKING:
     from kbpg.credentials.certificate_store import Pki
-    from kbpg.credentials.external_etcd import EtcdCertificates
+    from kbpg.credentials.external_services import ExternalCertificates
     from kbpg.credentials.model import Credentials
     from kbpg.inventory.hosts import DbHost, Host
     from kbpg.inventory.model import Inventory
@@ -55,7 +55,7 @@ class Context:
     _: KW_ONLY
     pki: Pki
     capabilities: Capabilities
-    etcd_certificates: EtcdCertificates | None = None
+    etcd_certificates: ExternalCertificates | None = None
     scope: Scope = Scope()
     sibling: SiblingCluster | None = None
     accepts_both_tls_modes: bool = False

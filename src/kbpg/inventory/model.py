@@ -28,6 +28,7 @@ from kbpg.inventory.consensus import STORE_PROFILES, StoreProfile
 from kbpg.inventory.document import Loc, Yaml11Boolean, ZeroPaddedNumber, format_value
 from kbpg.inventory.external_etcd import ExternalEtcd
 from kbpg.inventory.hosts import DbHost, Host, ProxyHost, Role, Ssh, SshSettings
+from kbpg.inventory.log_shipping import LogShipping
 from kbpg.inventory.maintenance import Maintenance
 from kbpg.inventory.monitoring import Monitoring
 from kbpg.inventory.query_history import QueryHistory
@@ -390,6 +391,9 @@ class Inventory(Section):
     )
     maintenance: Maintenance | None = Field(
         None, description="the window for unattended updates (docs/maintenance.md; null: none)"
+    )
+    log_shipping: LogShipping | None = Field(
+        None, description="sends all logs to a syslog receiver (null: they stay on the hosts)"
     )
     site: SiteSettings | None = Field(
         None, description="pairs this cluster with a standby or source at a second site (docs/sites.md)"

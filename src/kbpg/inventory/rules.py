@@ -340,6 +340,15 @@ def check_external_etcd(inventory: Inventory) -> Iterator[Violation]:
         yield ("external_etcd", given), f"requires external_etcd.{missing}"
 
 
+@rule("log_shipping")
+def check_log_shipping_certificate(inventory: Inventory) -> Iterator[Violation]:
+    section = inventory.log_shipping
+    if section and section.certificate and not section.key:
+        yield ("log_shipping", "certificate"), "requires log_shipping.key"
+    if section and section.key and not section.certificate:
+        yield ("log_shipping", "key"), "requires log_shipping.certificate"
+
+
 @rule("ssh.port")
 def check_ssh_port_conflicts(inventory: Inventory) -> Iterator[Violation]:
     """The firewall must never filter an SSH port, even if SSH uses an address other than the host's own."""

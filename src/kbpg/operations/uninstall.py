@@ -55,6 +55,7 @@ from kbpg.services.docker import (
     KEEPALIVED_CONTAINER,
     LABEL_INPUTS,
     LABEL_SPEC,
+    LOG_SHIPPER_CONTAINER,
     PROMETHEUS_CONTAINERS,
     PROXY_CONTAINERS,
     PROXY_EXPORTERS,
@@ -67,6 +68,7 @@ from kbpg.services.files import FileFact
 from kbpg.services.layout import (
     ETCD,
     HOST_METRICS,
+    LOG_SHIPPER,
     PATRONI,
     PATRONI_STOP_TIMEOUT,
     PGBACKREST,
@@ -87,6 +89,7 @@ from kbpg.steps.images import (
     etcd_image,
     exporters_image,
     keepalived_image,
+    log_shipper_image,
     prometheus_image,
     proxy_images,
 )
@@ -155,7 +158,7 @@ def _container_facts(context: Context, name: str) -> tuple[ContainersFact, ...]:
         BRIDGE_CONTAINERS,
         ETCD_CONTAINER,
     )
-    return proxy * (name in context.proxy_names) + db * (name in context.db_names)
+    return proxy * (name in context.proxy_names) + db * (name in context.db_names) + (LOG_SHIPPER_CONTAINER,)
 
 
 def _image_names(context: Context) -> tuple[str, ...]:
@@ -169,6 +172,7 @@ def _image_names(context: Context) -> tuple[str, ...]:
         etcd_image(context),
         exporters_image(context),
         prometheus_image(context),
+        log_shipper_image(context),
     )
     names = (*map(patroni_image_name, SUPPORTED_POSTGRESQL), *(image.name for image in images))
     return tuple(tag for name in names for tag in (name, previous_image_name(name)))
@@ -491,7 +495,8 @@ def remove_roles(runtime: Runtime, footprint: HostFootprint, roles: Collection[R
     gone = [
         name
         for name in footprint.containers
-        if name != HOST_METRICS and ("db" if name in DB_ROLE_CONTAINERS else "proxy") in roles
+        if name not in (HOST_METRICS, LOG_SHIPPER)
+        and ("db" if name in DB_ROLE_CONTAINERS else "proxy") in roles
     ]
     _remove_containers(
         runtime, {footprint.host: footprint}, RemovedItems(), footprint.containers.keys() - gone, host.name
@@ -546,7 +551,9 @@ def _remove_files(runtime: Runtime, name: str, removed: RemovedItems, *, with_da
     )
     _run_removal_script(host, _REMOVE_ALL_BUT_BACKUPS_SCRIPT, paths.backup_config_dir)
     host.run(["rmdir", paths.backup_config_dir], check=False)
-    _remove_directories(host, paths.monitoring_dir, paths.history_dir, paths.etcd_dir, paths.bridge_dir)
+    _remove_directories(
+        host, paths.monitoring_dir, paths.history_dir, paths.log_shipper_dir, paths.etcd_dir, paths.bridge_dir
+    )
     if name in runtime.context.proxy_names:
         _remove_directories(host, *_proxy_directories(runtime.context))
     if name not in runtime.context.db_names:

@@ -26,7 +26,7 @@ from kbpg.services.data_directory import parse_json_object
 from kbpg.services.quorum import Consensus, ConsensusMember, ConsensusSummary, MemberFact
 
 if TYPE_CHECKING:
-    from kbpg.credentials.external_etcd import EtcdCertificates
+    from kbpg.credentials.external_services import ExternalCertificates
 
 T = TypeVar("T")
 NOT_MANAGED = "kbpg does not manage the members of an external etcd"
@@ -170,7 +170,7 @@ class ExternalEtcdFact(MemberFact):
     settings: ExternalEtcd
     prefix: str
     password: Secret
-    certificates: EtcdCertificates | None = field(repr=False)
+    certificates: ExternalCertificates | None = field(repr=False)
 
     @classmethod
     def from_context(cls, context: Context) -> ExternalEtcdFact:

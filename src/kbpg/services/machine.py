@@ -58,6 +58,8 @@ class DockerDaemon:
     security: frozenset[str] = frozenset()
     live_restore: bool = False
     swarm: bool = False
+    root: str = "/var/lib/docker"
+    """Its data directory."""
 
 
 @dataclass(frozen=True)
@@ -177,7 +179,11 @@ def _parse_docker_daemon(said: dict[str, str], info: dict[str, Any]) -> DockerDa
     elif "rootless" in security or (not info and "rootless" in said):
         kind = "rootless"
     return DockerDaemon(
-        kind, security, bool(info.get("live_restore")), info.get("swarm") not in (None, "", "inactive")
+        kind,
+        security,
+        bool(info.get("live_restore")),
+        info.get("swarm") not in (None, "", "inactive"),
+        root or DockerDaemon.root,
     )
 
 

@@ -59,7 +59,7 @@ def load_inventory_and_credentials(
     external secrets are not required.
     """
     from kbpg.credentials.certificates import pki_for_inventory  # imports cryptography
-    from kbpg.credentials.external_etcd import load_etcd_certificates
+    from kbpg.credentials.external_services import load_etcd_certificates
 
     inventory = load(options.inventory_path)
     for name in sorted(options.limit):

@@ -25,6 +25,7 @@ PGBOUNCER_IMAGE = "kbpg-pgbouncer:latest"
 KEEPALIVED_IMAGE = "kbpg-keepalived:latest"
 ETCD_IMAGE = "kbpg-etcd:latest"
 EXPORTERS_IMAGE = "kbpg-exporters:latest"
+LOG_SHIPPER_IMAGE = "kbpg-log-shipper:latest"
 PROMETHEUS_IMAGE = "kbpg-prometheus:latest"
 
 
@@ -64,6 +65,10 @@ def exporters_image(context: Context) -> ImageSpec:
 def prometheus_image(context: Context) -> ImageSpec:
     """Return the image with Prometheus, Alertmanager and their configuration checkers."""
     return _image_spec(context, PROMETHEUS_IMAGE, "monitoring/server.Dockerfile.j2")
+
+
+def log_shipper_image(context: Context) -> ImageSpec:
+    return _image_spec(context, LOG_SHIPPER_IMAGE, "log_shipping/Dockerfile.j2")
 
 
 def _image_spec(context: Context, name: str, template: str) -> ImageSpec:

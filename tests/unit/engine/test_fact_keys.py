@@ -36,7 +36,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "ExtraSecrets": (ExtraSecrets(), ExtraSecrets(("a",))),
     "Condition | None": (None,),
     "ExternalEtcd": (None,),
-    "EtcdCertificates | None": (None,),
+    "ExternalCertificates | None": (None,),
     "Secret": (SECRET,),
     "Secret | None": (None, SECRET),
     "Login": tuple(

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from tests.fakes.small_cluster import context
 
-from kbpg.credentials.external_etcd import EtcdCertificates
+from kbpg.credentials.external_services import ExternalCertificates
 from kbpg.engine.facts import Facts, FactStore, NotKnown
 from kbpg.health.checks import etcd, raft
 from kbpg.health.diagnose import run_checks
@@ -93,6 +93,6 @@ def test_findings_for_an_external_etcd(views, expected):
 
 @pytest.mark.parametrize(("days", "reported"), [(-1, True), (29, True), (31, False)])
 def test_a_certificate_for_an_external_etcd_is_reported_a_month_before_it_expires(days, reported):
-    files = EtcdCertificates(b"", None, ((Path("ca.pem"), NOW + timedelta(days=days)),))
+    files = ExternalCertificates(b"", None, ((Path("ca.pem"), NOW + timedelta(days=days)),))
     found = findings(USABLE, replace(EXTERNAL, etcd_certificates=files))
     assert found == ({("external-etcd-certificate", "cluster")} if reported else set())

@@ -41,6 +41,7 @@ def keys(model: type[Section], prefix: str = "") -> set[str]:
             "repositories",
             "extension_packages",
             "external_etcd",
+            "log_shipping",
             "ldap",
             "maintenance",
             "site",

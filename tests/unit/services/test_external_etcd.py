@@ -10,7 +10,7 @@ import yaml
 from tests.fakes.small_cluster import CREDENTIALS, DATABASES, context, hosts, knowing
 
 from kbpg.credentials import certificates
-from kbpg.credentials.external_etcd import load_etcd_certificates
+from kbpg.credentials.external_services import load_etcd_certificates
 from kbpg.engine.facts import NotKnown
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import CredentialsError, InventoryError, Refused, UsageError

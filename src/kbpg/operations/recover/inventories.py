@@ -32,6 +32,9 @@ _SITE_FILE_NAMES: Mapping[Loc, str] = {
     ("external_etcd", "ca"): "etcd-ca.crt",
     ("external_etcd", "certificate"): "etcd.crt",
     ("external_etcd", "key"): "etcd.key",
+    ("log_shipping", "ca"): "syslog-ca.crt",
+    ("log_shipping", "certificate"): "syslog.crt",
+    ("log_shipping", "key"): "syslog.key",
 }
 """Files that may differ between the sites."""
 

@@ -79,6 +79,13 @@ def _named_files(inventory: Inventory) -> Iterator[_Copy]:
         bundle = f"{paths.etcd_client_dir}/{external_etcd.CLIENT_FILE}"
         yield _Copy(resolve(etcd.certificate), bundle, ".crt")
         yield _Copy(resolve(etcd.key), bundle, ".key")
+    shipping = inventory.log_shipping
+    if shipping:
+        yield _Copy(resolve(shipping.ca), f"{paths.log_shipper_dir}/{CA_FILE}")
+    if shipping and shipping.certificate and shipping.key:
+        bundle = f"{paths.log_shipper_dir}/client.pem"
+        yield _Copy(resolve(shipping.certificate), bundle, ".crt")
+        yield _Copy(resolve(shipping.key), bundle, ".key")
 
 
 def recover_certificates(inventory: Inventory, hosts: Mapping[str, Reader]) -> dict[Path, Secret]:

@@ -1,4 +1,4 @@
-"""The certificates for an external etcd, which the user supplies as files on the controller."""
+"""The certificates for an external etcd or syslog receiver, which the user supplies as files on the controller."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from kbpg.inventory.model import Inventory
 
 
 @dataclass(frozen=True)
-class EtcdCertificates:
-    """The PEM of etcd's CA, and Patroni's client certificate if it has one. `expiry` has each file's expiry time."""
+class ExternalCertificates:
+    """The PEM of a service's CA, and the client certificate if any. `expiry` has each file's expiry time."""
 
     ca: bytes
     client: LeafCertificate | None
@@ -51,7 +51,7 @@ def _naming(path: Path) -> Iterator[None]:
         raise CredentialsError(f"{path}: {error}") from None
 
 
-def load_etcd_certificates(inventory: Inventory, *, lenient: bool = False) -> EtcdCertificates | None:
+def load_etcd_certificates(inventory: Inventory, *, lenient: bool = False) -> ExternalCertificates | None:
     """Return None unless `external_etcd` uses TLS. `lenient` allows a key that others can read.
 
     Raises `CredentialsError`.
@@ -59,19 +59,33 @@ def load_etcd_certificates(inventory: Inventory, *, lenient: bool = False) -> Et
     settings = inventory.external_etcd
     if settings is None or settings.ca is None:
         return None
-    with _naming(ca_path := inventory.resolve_path(settings.ca)):
+    return load_external_certificates(
+        inventory, settings.ca, settings.certificate, settings.key, lenient=lenient
+    )
+
+
+def load_external_certificates(
+    inventory: Inventory,
+    ca_file: str,
+    certificate_file: str | None,
+    key_file: str | None,
+    *,
+    lenient: bool = False,
+) -> ExternalCertificates:
+    """Read the files that the inventory names. Raises `CredentialsError`."""
+    with _naming(ca_path := inventory.resolve_path(ca_file)):
         roots = parse_certificates(read_file(ca_path, follow=True, kind=".crt").reveal().encode())
     ca, expiry = b"".join(map(certificate_pem, roots)), [(ca_path, max(r.not_valid_after_utc for r in roots))]
-    if not (settings.certificate and settings.key):
-        return EtcdCertificates(ca, None, tuple(expiry))
-    with _naming(key_path := inventory.resolve_path(settings.key)):
+    if not (certificate_file and key_file):
+        return ExternalCertificates(ca, None, tuple(expiry))
+    with _naming(key_path := inventory.resolve_path(key_file)):
         key = read_file(key_path, follow=True, exposed={} if lenient else None, kind=".key")
         private = parse_private_key(key)
-    with _naming(path := inventory.resolve_path(settings.certificate)):
+    with _naming(path := inventory.resolve_path(certificate_file)):
         chain = sort_chain(
             parse_certificates(read_file(path, follow=True, kind=".crt").reveal().encode()), private
         )
     if not key_matches_certificate(private, chain[0]):
         raise CredentialsError(f"{path}: the certificate does not match the key in {key_path}")
     client = LeafCertificate(b"".join(map(certificate_pem, chain)), key)
-    return EtcdCertificates(ca, client, (*expiry, (path, chain[0].not_valid_after_utc)))
+    return ExternalCertificates(ca, client, (*expiry, (path, chain[0].not_valid_after_utc)))

@@ -1,0 +1,1 @@
+"""Ship the containers' logs to a syslog receiver over TLS."""

@@ -1,0 +1,1 @@
+"""The log shipper, which runs in a container on every host."""

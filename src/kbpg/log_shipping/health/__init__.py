@@ -1,0 +1,1 @@
+"""Findings about logs that do not arrive."""

@@ -1,0 +1,1 @@
+"""The part of log shipping in the core's operations."""

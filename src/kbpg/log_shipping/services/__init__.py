@@ -1,0 +1,1 @@
+"""The files and the status of the log shipper."""

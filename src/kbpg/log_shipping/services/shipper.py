@@ -1,0 +1,64 @@
+"""The shipper's files, and the query for its status."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass
+
+from kbpg import durable, log_parsing, secret
+from kbpg.credentials.external_services import ExternalCertificates, load_external_certificates
+from kbpg.engine.facts import NotKnown
+from kbpg.hosts.host import Output
+from kbpg.inventory.log_shipping import LogShipping
+from kbpg.inventory.model import Inventory
+from kbpg.log_shipping import agent
+from kbpg.log_shipping.agent.settings import STATUS_FILE, Settings, Status
+from kbpg.services.agent_zip import build_agent_zip
+from kbpg.services.docker import ContainerProbe
+from kbpg.services.layout import LOG_SHIPPER
+
+PROGRAM_FILE = "shipper.zip"
+
+
+def shipper_zip() -> bytes:
+    main = f"from {agent.__name__}.shipper import main\nmain()\n"
+    return build_agent_zip(agent, shared=(durable, log_parsing, secret), main=main)
+
+
+def render_settings(section: LogShipping, host: str) -> bytes:
+    settings = Settings(host, section.receiver, section.port, section.level)
+    return f"{json.dumps(asdict(settings), indent=2)}\n".encode()
+
+
+def load_certificates(inventory: Inventory, section: LogShipping) -> ExternalCertificates:
+    """Raises `CredentialsError`."""
+    return load_external_certificates(inventory, section.ca, section.certificate, section.key)
+
+
+@dataclass(frozen=True)
+class Delivery:
+    """`lag` is the seconds since the receiver last had everything."""
+
+    lag: float
+    error: str | None
+
+
+@dataclass(frozen=True)
+class DeliveryFact(ContainerProbe[Delivery]):
+    container = LOG_SHIPPER
+    live = True
+
+    @property
+    def script(self) -> str:
+        return f"docker exec {LOG_SHIPPER} cat {STATUS_FILE} && date '+ %s'"
+
+    @property
+    def shortcut(self) -> str:
+        return f"cat \"$root{STATUS_FILE}\" && date '+ %s'"
+
+    def parse(self, output: Output) -> Delivery:
+        if not output.ok:
+            raise NotKnown("the log shipper has not reported its status")
+        document, now = output.stdout.rsplit(maxsplit=1)
+        status = Status(**json.loads(document))
+        return Delivery(float(now) - status.delivered_until, status.error)

@@ -1,0 +1,1 @@
+"""The container and the files that step 10 installs."""
