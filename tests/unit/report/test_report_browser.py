@@ -5,7 +5,6 @@ from __future__ import annotations
 import html as escaping
 import json
 import re
-import shutil
 import struct
 import subprocess
 import zlib
@@ -13,23 +12,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.fakes.browser import BROWSER, QUIET
 from tests.fakes.validation_scenario import document, scenario
 
 from kbpg.report.acceptance import render_html
 
-BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 pytestmark = [
     pytest.mark.external,
     pytest.mark.browser,
     pytest.mark.skipif(BROWSER is None, reason="needs Chromium (chromium)"),
 ]
-QUIET = (
-    *("--headless", "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--hide-scrollbars"),
-    *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
-    # The page must fetch nothing: any request fails
-    "--proxy-server=127.0.0.1:9",
-    "--enable-logging=stderr",
-)
 DARK = ("--blink-settings=preferredColorScheme=0",)
 PHONE, SCREEN = 390, 1100
 MEASURE = """

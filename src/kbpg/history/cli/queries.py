@@ -104,7 +104,7 @@ def _open_command(options: Options, hosts: Sequence[str] | None) -> Iterator[_Co
 def queries(
     ctx: typer.Context,
     by: Annotated[
-        str, typer.Option("--by", metavar="ORDER", help=f"Sort by {', '.join(SORT_ORDERS)}; default: total.")
+        str, typer.Option("--by", metavar="ORDER", help=f"Sort by {', '.join(SORT_ORDERS)}.")
     ] = "total",
     last: Limit = 20,
     internal: Internal = False,

@@ -17,6 +17,7 @@ from kbpg.history.health.events import Event
 from kbpg.history.health.statements import StatementCost, role_and_database
 from kbpg.history.health.timeline import LoadInterval, UsageInterval
 from kbpg.history.health.waits import LockQueue, StatementWaits, describe_blocker
+from kbpg.local import format_kbpg_command
 from kbpg.meter import format_bytes, format_estimate
 from kbpg.text import escape_unprintable
 
@@ -36,6 +37,7 @@ class Screen:
     def __init__(self, options: Options) -> None:
         self.lines: list[Line] = []
         self._mask = options.mask_secrets
+        self._inventory = options.inventory_path
         self._verbose = bool(options.verbose)
         self._width = shutil.get_terminal_size((WIDTH, 0)).columns
 
@@ -101,10 +103,12 @@ class Screen:
     def add_next_steps(self, changes: Sequence[Change], time_range: TimeRange) -> None:
         since = format_minute(time_range.start).replace(" ", "T")
         until = format_minute(time_range.end).replace(" ", "T")
+        waits = format_kbpg_command(self._inventory, "queries", "waits", "--since", since, "--until", until)
         self._add()
-        self._add(f"for waits: kbpg queries waits --since {since} --until {until}", Style.HINT)
+        self._add(f"for waits: {waits}", Style.HINT)
         if any(map(_reads_more_blocks, changes)):
-            self._add("more blocks per call can mean a missing index: kbpg advise", Style.HINT)
+            advise = format_kbpg_command(self._inventory, "advise")
+            self._add(f"more blocks per call can mean a missing index: {advise}", Style.HINT)
 
     def add_load(self, load: Sequence[LoadInterval], peak: LoadInterval) -> None:
         if not peak.total_sessions:

@@ -16,6 +16,8 @@ MORE_CALLS_FACTOR = 2.0
 MIN_ADDED_SECONDS = 1.0
 MIN_ADDED_SHARE = 0.001
 """A change is noise unless it adds this share of the range's duration: 3.6 s in an hour."""
+MIN_EPISODE_SHARE = 0.05
+"""An episode's intervals have this share of the time added per call, so that jitter does not date it too early."""
 
 
 class ChangeKind(StrEnum):
@@ -50,7 +52,8 @@ class Baseline:
         if kind is ChangeKind.SLOWER and usage.mean_seconds >= SLOWER_FACTOR * normal_mean:
             return (usage.mean_seconds - normal_mean) * usage.calls
         if kind is ChangeKind.MORE_CALLS and usage.calls >= MORE_CALLS_FACTOR * max(normal_calls, 1):
-            return (usage.calls - normal_calls) * min(normal_mean, usage.mean_seconds)
+            without_slowdown = min(usage.total_seconds, usage.calls * normal_mean)
+            return max(0.0, without_slowdown - normal_calls * normal_mean)
         return 0.0
 
 
@@ -99,8 +102,11 @@ def with_episode(change: Change, course: Sequence[UsageInterval], time_range: Ti
     def added_within_range(episode: list[UsageInterval]) -> float:
         return sum(added_in(interval) for interval in episode if interval.range.overlaps(time_range))
 
-    runs = groupby(course, lambda interval: added_in(interval) > 0)
-    episodes = [list(run) for is_abnormal, run in runs if is_abnormal]
+    def is_abnormal(interval: UsageInterval) -> bool:
+        added_per_call = change.added_seconds / change.cost.usage.calls
+        return added_in(interval) > MIN_EPISODE_SHARE * added_per_call * interval.usage.calls
+
+    episodes = [list(run) for abnormal, run in groupby(course, is_abnormal) if abnormal]
     if not episodes:
         return change
     worst = max(episodes, key=added_within_range)
