@@ -91,6 +91,7 @@ def run_as_printed(server, report):
         ("select max(created) from orders", ["orders (created)"]),
         ("select * from orders where not is_paid", ["orders (is_paid)"]),
         ("select * from orders where state = 'new'", ["orders (state)"]),
+        ("select * from orders where state = 'new' order by id limit 10", ["orders (state)"]),
         ("select * from orders where customer > 1997", ["orders (customer)"]),
         ("select * from orders where created > now() - interval '1 hour'", ["orders (created)"]),
         (
@@ -124,6 +125,7 @@ def test_nothing_is_proposed_where_an_index_would_not_help(shop):
         shop,
         "select * from orders where state = 'new' and email = 'User1000'",
         "select * from orders where state = 'done'",
+        "select * from orders where state = 'done' order by id limit 1000",
         "select count(*) from orders where is_gift = true",
         "select * from orders where customer between 0 and 5000",
         "select * from orders order by created limit 20000",

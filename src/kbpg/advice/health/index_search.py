@@ -51,7 +51,7 @@ class IndexSearch:
         typical = with_typical_value(self._database.primary, planned)
         before = self._database.planner.plan(typical) if typical else planned
         best = self._try(before, candidates)
-        if not best.used or best.cost >= before.cost / MIN_GAIN:
+        if not best.used or before.cost <= best.cost * MIN_GAIN + TOLERATED_COST:
             return False
         after = self._simplify(before, best, _tolerated_cost(before, best))
         self.improvements.append(Improvement(planned.statement, before, after))

@@ -12,6 +12,7 @@ from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.history.agent import model
 from kbpg.history.agent.scrub import MAX_LENGTH
+from kbpg.history.health.statements import is_internal
 from kbpg.history.services.reader import HistoryUnavailable, open_history
 from kbpg.time_range import TimeRange
 
@@ -69,7 +70,7 @@ def _select_statements(totals: Iterable[model.StatementTotal], superuser: str) -
         statement = total.statement
         if statement.queryid is None or statement.text is None or not total.usage.calls:
             continue
-        if (statement.role == superuser and "pg_" in statement.text) or not _READS_ROWS.match(statement.text):
+        if is_internal(statement, superuser) or not _READS_ROWS.match(statement.text):
             continue
         selected.append(
             Statement(

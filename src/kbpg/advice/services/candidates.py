@@ -19,7 +19,7 @@ NAME = r'(?:"(?:[^"]|"")+"|[a-z_][a-z0-9_]*)'
 COLUMN = rf"(?P<alias>{NAME})\.(?P<column>{NAME})(?P<cast>\)::text)?"
 _OPERAND = re.compile(rf"(?:\b(?P<function>lower|upper|md5)\(\(?)?{COLUMN}(?(function)\))")
 _SORT_KEY = re.compile(rf"\(*{COLUMN}\)*(?P<descending> DESC)?(?P<nulls> NULLS (?:FIRST|LAST))?")
-_EXTREME = re.compile(rf"\b(?:min|max)\(\(?{COLUMN}\)")
+_EXTREME = re.compile(rf"\b(?:min|max)\(\(?(?:{NAME}\.)?({NAME})\)")
 _EQUALITY = ("=", "IS NULL")
 _RANGE = ("<", "<=", ">", ">=", "IS NOT NULL")
 _SCAN_CONDITIONS = ("Filter", "Index Cond", "Recheck Cond")
@@ -115,8 +115,8 @@ class Scan:
             if is_limited and "Sort Key" in node:
                 yield self._sort_keys(node["Sort Key"])
             if node["Node Type"] == "Aggregate":
-                extremes = _EXTREME.finditer(" ".join(node.get("Output", ())))
-                yield from ([match["column"]] for match in extremes if self._is_own(match))
+                extremes = _EXTREME.findall(" ".join(node.get("Output", ())))
+                yield from ([column] for column in extremes if column in self.table.columns)
         if is_limited:  # the plan may follow an index for its order, and discard most rows
             followed = [each for each in self.table.indexes if each.relation == self.node.get("Index Name")]
             yield [each.first_key for each in followed if each.first_key in self.table.columns]

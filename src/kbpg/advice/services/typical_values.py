@@ -20,15 +20,16 @@ from kbpg.advice.services.workload import Statement
 MIN_OVERESTIMATE = 5
 
 _NODES_THAT_KEEP_ALL_ROWS = {"Seq Scan", "Sort", "Result", "LockRows", "ModifyTable"}
+_NODES_THAT_STOP_EARLY = {"Seq Scan", "Index Scan", "Limit", "Result", "LockRows"}
 _PARAMETER = r"(?P<is_age>\((?:now\(\)|CURRENT_TIMESTAMP|CURRENT_DATE) - )?(?P<parameter>\$\d+)(?(is_age)\))"
 _COMPARISON = re.compile(rf"\(\(?{COLUMN} (?P<operator>=|[<>]=?) {_PARAMETER}\)")
 # With row security, the role may not be allowed to see these values
 _VALUES_QUERY = """
-select c.reltuples, most_common_vals::text::text[], most_common_freqs, histogram_bounds::text::text[]
+select c.reltuples, c.relpages, most_common_vals::text::text[], most_common_freqs, histogram_bounds::text::text[]
   from pg_stats
   join pg_class c on c.oid = to_regclass(quote_ident(schemaname) || '.' || quote_ident(tablename))
  where schemaname = %s and tablename = %s and attname = %s
-   and not inherited and not c.relrowsecurity and c.reltuples > 0
+   and not inherited and not c.relrowsecurity and c.reltuples > 0 and c.relpages > 0
 """
 
 
@@ -39,7 +40,10 @@ def with_typical_value(connection: psycopg.Connection[Any], planned: PlannedStat
     """
     statement = planned.statement
     scans = table_scans(planned.plan)
-    if len(scans) != 1 or not node_types(planned.plan) <= _NODES_THAT_KEEP_ALL_ROWS:
+    nodes = node_types(planned.plan)
+    stops_early = "Limit" in nodes
+    allowed_nodes = _NODES_THAT_STOP_EARLY if stops_early else _NODES_THAT_KEEP_ALL_ROWS
+    if len(scans) != 1 or "Index Cond" in scans[0] or not nodes <= allowed_nodes:
         return None
     [scan] = scans
     comparison = _COMPARISON.fullmatch(scan.get("Filter", ""))
@@ -50,14 +54,15 @@ def with_typical_value(connection: psycopg.Connection[Any], planned: PlannedStat
     if statistics is None:
         return None
 
-    table_rows, common_values, frequencies, bounds = statistics
+    table_rows, table_pages, common_values, frequencies, bounds = statistics
     if comparison["operator"] == "=":
         shares = dict(zip(common_values or (), frequencies or (), strict=True))
     else:
         shares = _shares_beyond_bounds(bounds or [], comparison["operator"])
     if not shares:
         return None
-    observed_share = statement.rows_per_call / table_rows
+    share_read = min(1, statement.pages_per_call / table_pages) if stops_early else 1
+    observed_share = statement.rows_per_call / max(1, table_rows * share_read)
     value = min(shares, key=lambda each: abs(shares[each] - observed_share))
     if comparison["is_age"]:
         [(value,)] = connection.execute("select (now() - %s::timestamptz)::text", [value])

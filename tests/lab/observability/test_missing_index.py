@@ -1,0 +1,42 @@
+"""A statement that runs only on a replica gets its index, through the command that `kbpg advise` prints."""
+
+import shlex
+
+import pytest
+
+LOOKUP = 'select * from "Order" where customer = 7'
+
+
+@pytest.mark.layout("backup")
+def test_the_printed_command_indexes_a_replicas_statement(cluster):
+    primary = cluster.leader()
+    replica = next(host for host in cluster.db if host != primary)
+
+    def on_replica(*statements):
+        commands = [word for statement in statements for word in ("-c", statement)]
+        return cluster.kbpg("psql", "--host", replica, "-c", "set role kb_app", *commands)
+
+    with cluster.connect(cluster.proxies[0], 5432) as connection:
+        connection.execute('create table "Order" as select generate_series(1, 100000) as customer')
+        connection.execute('analyze "Order"')
+        cluster.until(lambda: on_replica(LOOKUP, LOOKUP, LOOKUP).code == 0, 30, "the replica's table")
+        assert on_replica(LOOKUP, LOOKUP).code == 0
+
+        printed = cluster.kbpg("advise")
+        print(printed.output, printed.seconds)
+        [item] = [each for each in cluster.json("advise")["items"] if each["kind"] == "missing-index"]
+        assert item["details"]["statements"][0]["nodes"] == [replica]
+        assert item["sql"][0] in printed.out
+        assert (
+            connection.execute("select oid from pg_proc where proname ~ 'hypopg|kbpg_explain'").fetchall()
+            == []
+        )
+
+        words = shlex.split(item["command"])
+        created = cluster.kbpg(*words[words.index("psql") :])
+        assert created.code == 0, created.output
+        assert "Index" in connection.execute(f"explain {LOOKUP}").fetchone()[0]
+
+    refused = cluster.kbpg("advise", "--since", "1h")
+    assert refused.code != 0
+    assert "the query history is not enabled" in refused.err
