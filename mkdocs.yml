@@ -21,6 +21,7 @@ nav:
       - connecting.md
       - operations.md
       - incidents.md
+      - advice.md
       - configuration.md
       - extensions.md
       - cdc.md

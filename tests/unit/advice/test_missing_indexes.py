@@ -193,14 +193,14 @@ def test_partitions_are_indexed_concurrently_and_attached(shop):
 
 
 @pytest.mark.parametrize("name", ["select", "a=b 'c' \"d\".e %s {} $(f) \\ é", "new\nline\x1b[2J'", "L" * 63])
-def test_the_printed_command_works_for_odd_names_and_despite_a_timeout(shop, name):  # noqa: S608
+def test_the_printed_command_works_for_odd_names_and_despite_a_timeout(shop, name):
     quoted = '"' + name.replace('"', '""') + '"'
-    login = {"user": name, "database": name}  # noqa: S608
+    login = {"user": name, "database": name}
     shop.admin(f"create role {quoted} login")
     shop.admin(f"create database {quoted} owner {quoted}")
-    rows = f"select n as {quoted} from generate_series(1, 20000) n"
+    rows = f"select n as {quoted} from generate_series(1, 20000) n"  # noqa: S608
     shop.sql(f"create schema {quoted}; create table {quoted} as {rows}; analyze {quoted}", **login)
-    run(shop, f"select * from {quoted} where {quoted} = 7", **login)
+    run(shop, f"select * from {quoted} where {quoted} = 7", **login)  # noqa: S608
     report = survey(cluster_of(shop), SOURCES, [name])
     shop.admin(f"alter role admin in database {quoted} set statement_timeout = '1h'")
     shop.sql(REJECT_DDL_WITH_TIMEOUT, "admin", name)

@@ -19,7 +19,7 @@ class Item:
     """One piece of advice.
 
     `kind` is a stable id such as `missing-index`, and `object` a qualified, quoted name. Each statement of `sql` runs
-    in its own transaction, in one superuser session without timeouts. `details` has the evidence's numbers for `--json`.
+    in its own transaction, in one superuser session without timeouts. `details` has the numbers for `--json`.
     `program` runs on the primary after the SQL, where no statement can do the work.
     """
 

@@ -33,7 +33,7 @@ _SESSION_SETTINGS = {
     "pg_stat_statements.track": "none",
 }
 _PLANNER_SETTINGS = {**NO_LOGGING_SETTINGS, "log_min_messages": "log"}
-"""Its temporary functions are no change to audit, and a statement that cannot be planned is no application's error."""
+"""Keep the temporary functions, and the errors of statements that cannot be planned, out of the server log."""
 _CONNECTION_ERRORS = (psycopg.Error, OSError, HostError)
 
 

@@ -5,6 +5,7 @@ No SQL is parsed: `EXPLAIN (VERBOSE)` prints conditions in one canonical form, w
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -14,6 +15,8 @@ from kbpg.advice.services.tables import Table
 
 MAX_KEYS = 3
 MAX_CANDIDATES_PER_SCAN = 30
+MAX_PARTITION_INDEXES = 1000
+"""For each scan. hypopg compares every hypothetical index with every partition, and has about 2,500 OIDs."""
 
 NAME = r'(?:"(?:[^"]|"")+"|[a-z_][a-z0-9_]*)'
 COLUMN = rf"(?P<alias>{NAME})\.(?P<column>{NAME})(?P<cast>\)::text)?"
@@ -60,7 +63,8 @@ class Scan:
         found = [Candidate(self.table, keys) for keys in dict.fromkeys(key_lists)]
         if len(table_scans(self.plan)) > 1:  # hypopg applies an expression to a statement's first table
             found = [each for each in found if not each.has_expression]
-        return [each for each in found if not each.exists][:MAX_CANDIDATES_PER_SCAN]
+        limit = min(MAX_CANDIDATES_PER_SCAN, math.ceil(MAX_PARTITION_INDEXES / len(self.table.leaves)))
+        return [each for each in found if not each.exists][:limit]
 
     @property
     def filters_indexed_column(self) -> bool:

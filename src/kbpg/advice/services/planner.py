@@ -94,7 +94,7 @@ class Planner:
 
 
 def _plannable_text(statement: Statement) -> str:
-    """Undo two effects of normalization: `interval $1` is not SQL, and `LIMIT $1` is taken for a tenth of all rows."""
+    """Undo two effects of normalization: `interval $1` is not SQL, and `LIMIT $1` counts as a tenth of all rows."""
     limit = max(MIN_ASSUMED_LIMIT, math.ceil(statement.rows_per_call))
     text = _TYPED_LITERAL.sub(r"(\2::\1)", statement.text)
     return _LIMIT.sub(rf"\1 {limit}", text)

@@ -1,7 +1,7 @@
 """Replace a parameter with a value that selects as many rows as the statement was seen to return.
 
-A generic plan assumes that `created > $1` matches a third of the rows, and `state = $1` an average value. Applications
-usually ask for the last few rows, or for the rare state.
+A generic plan assumes that `created > $1` matches a third of the rows, and `state = $1` an average value.
+Applications usually ask for the last few rows, or for the rare state.
 """
 
 from __future__ import annotations
