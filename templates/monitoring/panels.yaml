@@ -133,7 +133,7 @@ queries:
   job: postgresql
   panels:
     - title: Top statements by total time
-      about: Execution seconds per second. kbpg queries shows the text of a queryid.
+      about: Execution seconds per second. For a statement's text, run kbpg queries show QUERYID.
       width: 24
       queries:
         "{{datname}} {{queryid}}": >-

@@ -7,7 +7,7 @@
     backup: { symbol: "●", label: "backup" },
     change: { symbol: "◆", label: "applied change" },
   };
-  const PLOT = { left: 36, top: 22, bottom: 208, height: 240 };
+  const PLOT = { left: 36, top: 30, bottom: 208, height: 240 };
   const DAY = 86400;
   const TICK_STEPS = [600, 1200, 1800, 3600, 7200, 10800, 21600, 43200, DAY, 2 * DAY, 5 * DAY, 10 * DAY];
   const TICK_WIDTH = 64;
@@ -182,11 +182,12 @@
 
   const drawEvent = (event) => {
     const x = xOf(event.start);
-    // Backups are frequent and take time, so their line shows the duration
-    const path = event.kind === "backup" ? `M${x},11 H${xOf(event.end)}` : `M${x},18 V${PLOT.bottom}`;
+    // Backups are frequent and take time, so they have a row of their own, and their line shows the duration
+    const isBackup = event.kind === "backup";
+    const path = isBackup ? `M${x},21 H${xOf(event.end)}` : `M${x},15 V${PLOT.bottom}`;
     chart.append(svg("path", { class: "eventline", d: path }));
     const title = svg("title", {}, `${clock(event.start)} ${event.text}`);
-    chart.append(svg("text", { class: "mark", x, y: 15, "text-anchor": "middle" }, MARKS[event.kind].symbol, title));
+    chart.append(svg("text", { class: "mark", x, y: isBackup ? 25 : 12, "text-anchor": "middle" }, MARKS[event.kind].symbol, title));
   };
 
   const drawLegend = (bars, events) => {
@@ -258,7 +259,7 @@
       const time = html("div", {}, iso(event.start).slice(11, 19), caption(date(event.start)));
       return row(time, `${MARKS[event.kind].symbol} ${event.text}`);
     });
-    const eventsTitle = allEvents.length > MAX_ROWS ? `Events (the last ${MAX_ROWS} of ${allEvents.length})` : "Events";
+    const eventsTitle = allEvents.length > MAX_ROWS ? `Cluster events (the last ${MAX_ROWS} of ${allEvents.length})` : "Cluster events";
 
     part("summary").replaceChildren(html("b", {}, formatRange(range)), `: ${describeLoad(load)}`);
     part("clear").hidden = !selection();

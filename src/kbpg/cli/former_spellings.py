@@ -44,7 +44,7 @@ _OPTIONS_WITH_VALUE = frozenset(
         *("--inventory", "-i", "--limit", "--host", "--to"),
         *("--cluster", "--database", "--from", "--from-replica", "--schema", "--show", "--table"),
         *("--by", "--jobs", "--last", "--lines", "-n", "--since", "--without"),
-        *("--exclude", "--grep", "--level", "--until"),
+        *("--exclude", "--grep", "--level", "--until", "--baseline-since", "--baseline-until"),
     }
 )
 """Those of the translated commands. Their value is never taken for a flag or an argument, whatever it looks like."""

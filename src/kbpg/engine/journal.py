@@ -54,6 +54,7 @@ _READ_ONLY_COMMANDS = (
     ("docker", "ps"),
     ("docker", "images"),
     ("docker", "logs"),
+    ("docker", "exec", "-i", "kbpg-query-history"),
     ("systemctl", "is-active"),
     ("test",),
     ("stat",),

@@ -18,14 +18,17 @@ from tests.fakes.slow_night import (
     UPDATE,
     SlowNight,
 )
-from tests.unit.cli.conftest import INVENTORY
+from tests.unit.cli.conftest import CREDENTIALS, INVENTORY, PASSWORD
 
 from kbpg.__main__ import run_command_line
 from kbpg.errors import Unreachable
 from kbpg.hosts.controller import LocalHost
 from kbpg.records.applied import AppliedRecord, Origin, Revision
+from kbpg.secret import mask_sql_passwords
 
 pytestmark = pytest.mark.external
+
+MASKED_REPORT = mask_sql_passwords(REPORT.text)
 
 
 @pytest.fixture(scope="module")
@@ -51,6 +54,9 @@ def queries(scenario, night, monkeypatch, capsys, tmp_path):
 
     monkeypatch.setattr(LocalHost, "read", read_below_tmp_path)
     Path("inventory.yaml").write_text(INVENTORY + "query_history: {}\n")
+    Path("credentials/postgres.env").write_text(
+        f"{CREDENTIALS}POSTGRES_ROLE_KBPG_METRICS_PASS={PASSWORD}-m\n"
+    )
     scenario.unreachable["db-1"] = Unreachable("db-1", "timed out")
     night.answer_for_collectors(monkeypatch)
 
@@ -69,7 +75,7 @@ def texts(document):
 
 def test_range_sums_all_nodes_and_names_what_is_missing(queries, night, last_hour):
     document = queries(*last_hour, "--json")
-    assert texts(document) == [LOOKUP.text, UPDATE.text, REPORT.text]
+    assert texts(document) == [LOOKUP.text, UPDATE.text, MASKED_REPORT]
     assert document["statements"][0]["hosts"] == ["db-1", "db-2"]
     assert document["statements"][0]["calls"] == 6000 * (60 - len(GAP))
     assert list(document["unavailable"]) == ["db-1"]
@@ -80,8 +86,8 @@ def test_range_sums_all_nodes_and_names_what_is_missing(queries, night, last_hou
 
 
 def test_released_options_apply_to_the_history(queries, last_hour):
-    assert texts(queries(*last_hour, "--json", "--by", "mean", "-n", "1")) == [REPORT.text]
-    assert texts(queries(*last_hour, "--json", "--all", "--host", "db-3")) == [REPORT.text, PROBE.text]
+    assert texts(queries(*last_hour, "--json", "--by", "mean", "-n", "1")) == [MASKED_REPORT]
+    assert texts(queries(*last_hour, "--json", "--all", "--host", "db-3")) == [MASKED_REPORT, PROBE.text]
 
 
 def test_comparison_names_each_change_and_its_time(queries, night, last_hour):
@@ -89,7 +95,7 @@ def test_comparison_names_each_change_and_its_time(queries, night, last_hour):
     assert [(each["text"], each["change"], each["began"], each["ended"]) for each in changes] == [
         (LOOKUP.text, "slower", night.iso(INDEX_DROPPED), None),
         (UPDATE.text, "slower", night.iso(LOCKED.start), night.iso(LOCKED.stop)),
-        (REPORT.text, "new", night.iso(FAILOVER), None),
+        (MASKED_REPORT, "new", night.iso(FAILOVER), None),
     ]
 
 
@@ -160,7 +166,7 @@ def test_queryid_is_searched_on_every_node_without_a_history(queries, monkeypatc
     rows = {"db-2": [], "db-3": [("kb_app", "shop", -7, "SELECT $1", 1, 1.0, 1, 0, 0, 0)]}
     monkeypatch.setattr("kbpg.history.health.statements.query_node", lambda runtime, node, query: rows[node])
     assert texts(queries("show", "-7", "--json")) == ["SELECT $1"]
-    assert "query_history: {}" in queries("waits", code=3)
+    assert "query_history: {}" in queries("waits", code=1)
     rows["db-3"] = []
     assert "found no statement" in queries("show", "8", code=1)
 
@@ -173,8 +179,8 @@ def test_terminal_escapes_are_shown_as_text(queries, last_hour, command):
 @pytest.mark.parametrize(
     ("words", "code", "message"),
     [
-        ("--since 3d --until 2d", 3, "it begins at"),
-        ("compare --since 5h", 3, "its baseline precedes it"),
+        ("--since 3d --until 2d", 1, "it begins at"),
+        ("compare --since 5h", 1, "its baseline precedes it"),
         ("compare --baseline-until 5m", 2, "the baseline must"),
         ("waits --host proxy-1", 2, "not a db host"),
         ("--since yesterday", 2, "not a duration or time"),
