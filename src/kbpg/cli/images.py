@@ -22,7 +22,7 @@ from kbpg.inventory.edit import prepare_key_edits, set_string_value
 from kbpg.needs import ANY_SITE, NO_SESSION, Access, Effect, Needs, Situation
 from kbpg.operations import image_bundle, images
 from kbpg.operations.images import PackageChange
-from kbpg.session import read_context
+from kbpg.session import Session, read_context
 from kbpg.steps import all_steps
 
 app = command_group(
@@ -97,13 +97,24 @@ def rollback(ctx: typer.Context) -> None:
         Console.from_options(options) as console,
         open_session_with_spinner(options, console, "images rollback", SET_REVISION_NEEDS) as session,
     ):
-        revision = images.previous_revision(runtime_for_session(session, console))
-        require_confirmation(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT_NOTICE}")
-        _set_revision(options, revision)
+        _select_previous_images(options, console, session)
     applied = apply_and_print(
         options, ApplyRequest(all_steps(options.capabilities)), ROLLOUT_NEEDS, doing="images rollback"
     )
     raise typer.Exit(applied.exit_code)
+
+
+def _select_previous_images(options: Options, console: Console, session: Session) -> None:
+    assert session.records is not None  # noqa: S101 (the session holds the lock)
+    updates = session.records.record.images
+    previous = images.previous_images(runtime_for_session(session, console), updates)
+    revision = previous.inventory.build.revision
+    if revision == session.context.inventory.build.revision:
+        require_confirmation(options, console, f"roll back to the previous images? {ROLLOUT_NOTICE}")
+        session.records.record_image_updates(updates.swapped())
+    else:
+        require_confirmation(options, console, f"roll back to build.revision {revision!r}? {ROLLOUT_NOTICE}")
+        _set_revision(options, revision)
 
 
 def _set_revision(options: Options, revision: str) -> None:

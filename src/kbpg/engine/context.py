@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import KW_ONLY, dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from kbpg.engine.capability import Capabilities
@@ -59,6 +59,8 @@ class Context:
     scope: Scope = Scope()
     sibling: SiblingCluster | None = None
     accepts_both_tls_modes: bool = False
+    image_updates: Mapping[str, str] = field(default_factory=dict, hash=False)
+    """By image name, the revision that an unattended update has put in the place of `build.revision`."""
     _declared: Inventory | None = None
 
     @property

@@ -10,6 +10,7 @@ import json
 import tarfile
 import tempfile
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -60,8 +61,13 @@ def save(context: Context, controller: Writer, path: Path, say: Callable[[str], 
 
 def load(runtime: Runtime, path: Path) -> list[str]:
     """Send the file to every host that lacks one of its images, and return those hosts. Raises `KbpgError`."""
-    needed, architecture = cluster_images(runtime.context), hosts_architecture(runtime)
-    specs = [spec for spec, _ in needed.values()]
+    context = runtime.context
+    architecture = hosts_architecture(runtime)
+    # `save` contacts no host, so the file has nothing from unattended updates. The hosts pass those images on.
+    declared = cluster_images(replace(context, image_updates={}))
+    needed = {name: each for name, each in declared.items() if name not in context.image_updates}
+    updated = [spec for name, (spec, _) in cluster_images(context).items() if name not in needed]
+    specs = [spec for spec, _ in declared.values()]
 
     def has_all_images(host: Writer) -> bool:
         return image.reuse_existing_images(
@@ -95,6 +101,8 @@ def load(runtime: Runtime, path: Path) -> list[str]:
     except (tarfile.TarError, KeyError, ValueError) as error:
         raise UsageError(f"{path} is incomplete, or was not written by kbpg images save") from error
     for host in targets:
+        for spec in updated:  # the file's image has taken its tag
+            image.reuse_existing_images(host, [spec], architecture)
         if not has_all_images(host):
             raise HostError(host.name, f"Docker did not load all images of {path}")
     return [host.name for host in targets]

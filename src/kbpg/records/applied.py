@@ -17,6 +17,7 @@ from pydantic import BaseModel, Field
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.errors import Refused
+from kbpg.records.image_updates import ImageUpdates
 from kbpg.records.snapshot import may_expose_secret, take_snapshot, without_locations
 from kbpg.services.data_directory import parse_json_object
 from kbpg.services.state_file import StateFile
@@ -95,6 +96,7 @@ class AppliedRecord(BaseModel):
     secrets: dict[str, SecretHistory] = {}
     rotation: Origin | None = None
     revisions: list[Revision] = []
+    images: ImageUpdates = ImageUpdates()
 
     def fingerprint(self, value: str) -> str:
         return _scrypt(value, self.salt)
@@ -159,6 +161,20 @@ def read_copies(context: Context, facts: Facts) -> dict[str, AppliedRecord | Non
     return {
         n: each for n, each in found.items() if not each or each.cluster == context.inventory.cluster.name
     }
+
+
+def newest_copy(context: Context, copies: Mapping[str, AppliedRecord | None]) -> AppliedRecord:
+    empty = AppliedRecord(cluster=context.inventory.cluster.name)
+    return max(filter(None, copies.values()), key=lambda each: each.serial, default=empty)
+
+
+def with_recorded_images(context: Context, facts: Facts) -> Context:
+    """Return the context with the images of unattended updates; the same object if it has them."""
+    try:
+        copies = read_copies(context, facts)
+    except Refused:  # the session reports a newer format
+        return context
+    return newest_copy(context, copies).images.applied_to(context)
 
 
 def parse_record(text: str, host: str) -> AppliedRecord | None:

@@ -20,14 +20,15 @@ from kbpg.local import YesNoPrompt, format_kbpg_command, parallel_map
 from kbpg.records import outdated
 from kbpg.records.applied import (
     APPLIED_STATE,
-    AppliedRecord,
     Origin,
     Result,
     Revision,
     SiteFiles,
+    newest_copy,
     read_copies,
 )
 from kbpg.records.checkout import Checkout
+from kbpg.records.image_updates import ImageUpdates
 from kbpg.records.snapshot import Settings, Snapshot, settings_with_ssh, snapshot_of_contents
 from kbpg.version import kbpg_version
 from kbpg.workflow import OpeningSession
@@ -83,9 +84,7 @@ class Records:
         copies = read_copies(self._context, facts)
         name = self._inventory.cluster.name
         self._serials = {host: each.serial if each else -1 for host, each in copies.items()}
-        self.record = max(
-            filter(None, copies.values()), key=lambda each: each.serial, default=AppliedRecord(cluster=name)
-        )
+        self.record = newest_copy(self._context, copies)
         self._stored = self.record.model_dump()
         self.record.redact_revisions()
         self.checkout = Checkout(self._inventory.path, name, self._inventory.shared_path)
@@ -99,6 +98,9 @@ class Records:
     @cached_property
     def snapshot(self) -> Snapshot:
         return snapshot_of_contents(self._source, self._inventory.sources.shared, self.record.fingerprint)
+
+    def with_image_updates(self, context: Context) -> Context:
+        return self.record.images.applied_to(context)
 
     def _command(self, *words: str) -> str:
         return format_kbpg_command(self._inventory.path, *words)
@@ -275,6 +277,13 @@ class Records:
         values = outdated.secret_values(context, context.credentials)
         self.record.set_secrets({outdated.OWN_CA: values[outdated.OWN_CA]}, str(self._origin))
         self._save(everywhere=True)
+
+    def record_image_updates(self, updates: ImageUpdates) -> None:
+        """Raises `KbpgError` if no host has stored them."""
+        self.record.images = updates
+        self._save(everywhere=True)
+        if self.record.serial not in self._serials.values():
+            raise KbpgError("could not record the images on any host", hint="kbpg diagnose")
 
     def copy_to(self, hosts: Mapping[str, Writer]) -> None:
         """A host that cannot store the record, such as one with a full disk, does not fail the command."""

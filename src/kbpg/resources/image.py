@@ -8,6 +8,7 @@ previous image for `kbpg images rollback`.
 from __future__ import annotations
 
 import io
+import re
 import tarfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -36,6 +37,8 @@ docker tag "$new" "$1"
 """
 _UNPACK_ERROR = "Error unpacking image"
 """With the containerd image store, `docker load` prints this, but tags the image and exits with 0."""
+_BUILD_WARNING = re.compile(r"^(?:\x1b\[0m)?kbpg-warning: (.+)$", re.MULTILINE)
+"""templates/docker/upgrade.Dockerfile.j2 prints it. Docker may first end the colour of an earlier line."""
 _EXPORT_FIRST_LINE_SCRIPT = 'IFS= read -r line && eval "$line" && exec "$@"'
 _NEEDS_INTERNET_HINT = (
     "a build needs a container registry, and Debian and Python packages; without internet access, use "
@@ -47,9 +50,13 @@ _BUILD_HOST_DOWN_HINT = (
 )
 
 
+def with_tag(name: str, tag: str) -> str:
+    return f"{name.rpartition(':')[0]}:{tag}"
+
+
 def previous_image_name(name: str) -> str:
     """Return the name under which a host keeps the previous version of an image."""
-    return f"{name.rpartition(':')[0]}:previous"
+    return with_tag(name, "previous")
 
 
 @dataclass(frozen=True)
@@ -154,8 +161,9 @@ class Images(Resource):
         lacking = [host for host, has in zip(hosts, provided, strict=True) if not has]
         if not lacking:
             return
+        # The hosts come first: the controller's build of the same inputs may have another day's packages
         source = next((host for host in hosts if host not in lacking), None)
-        if reuse_existing_images(runtime.controller, self.specs, architecture):
+        if source is None and reuse_existing_images(runtime.controller, self.specs, architecture):
             source = runtime.controller
         elif source is None:
             source = choose_build_host(runtime, architecture)
@@ -207,12 +215,19 @@ def build_images(host: Writer, specs: Sequence[ImageSpec], say: Callable[[str], 
     """Build images on a host. Raises `HostError`."""
     _tag_as_previous(host, specs)
     for spec in specs:
-        say(f"building {spec.name} on {host.name}")
-        try:
-            host.run(spec.build_command(), stdin=spec.build_input(), timeout=BUILD_TIMEOUT)
-        except CommandFailed as error:
-            error.hint = _NEEDS_INTERNET_HINT
-            raise
+        for warning in build_image(host, spec, say):
+            say(f"warning: {spec.name} may lack security fixes: {warning}")
+
+
+def build_image(host: Writer, spec: ImageSpec, say: Callable[[str], None]) -> list[str]:
+    """Return apt's messages about package updates that it could not fetch. Raises `HostError`."""
+    say(f"building {spec.name} on {host.name}")
+    try:
+        output = host.run(spec.build_command(), stdin=spec.build_input(), timeout=BUILD_TIMEOUT)
+    except CommandFailed as error:
+        error.hint = _NEEDS_INTERNET_HINT
+        raise
+    return _BUILD_WARNING.findall(output.stdout)
 
 
 def load_images(

@@ -31,6 +31,7 @@ from kbpg.hosts.host import Writer
 from kbpg.inventory.load import read_inventory_bytes
 from kbpg.local import current_username
 from kbpg.needs import Access, Effect, Needs, Situation
+from kbpg.records.applied import with_recorded_images
 from kbpg.records.keeper import Records, applied_facts
 from kbpg.services.consensus_record import record_facts, with_installed_store
 from kbpg.services.locked_roles import rule_file_facts, with_locked_roles
@@ -123,6 +124,7 @@ def open_session(
         context = with_missing_certificates(opening, needs, redactor)
         context = with_renewed_certificates(context, hosts, needs)
         context = with_locked_roles(context, facts)
+        context = with_recorded_images(context, facts)
         checks.check_consensus_store(context, facts, needs)
         installed = with_installed_store(context, facts)
         checks.check_protection(installed, records, needs)

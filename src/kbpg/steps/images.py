@@ -71,8 +71,15 @@ def log_shipper_image(context: Context) -> ImageSpec:
     return _image_spec(context, LOG_SHIPPER_IMAGE, "log_shipping/Dockerfile.j2")
 
 
+def with_build_revision(inventory: Inventory, revision: str) -> Inventory:
+    build = inventory.build.model_copy(update={"revision": revision})
+    return inventory.model_copy(update={"build": build})
+
+
 def _image_spec(context: Context, name: str, template: str) -> ImageSpec:
     inventory = context.inventory
+    if name in context.image_updates:
+        inventory = with_build_revision(inventory, context.image_updates[name])
     dockerfile = render(template, inventory=inventory)
     return ImageSpec(
         name,

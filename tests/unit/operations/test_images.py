@@ -8,6 +8,7 @@ from tests.fakes.small_cluster import context
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.errors import InventoryError, Refused
 from kbpg.operations import images
+from kbpg.records.image_updates import ImageUpdates
 from kbpg.steps import images as specs
 
 
@@ -54,6 +55,10 @@ def site_with(tags):
     return make_cluster_runtime(current, hosts, FakeHost("controller"))
 
 
+def previous_revision(runtime):
+    return images.previous_images(runtime, ImageUpdates()).inventory.build.revision
+
+
 @pytest.fixture(autouse=True)
 def _amd64(monkeypatch):
     monkeypatch.setattr(images, "hosts_architecture", lambda runtime: "amd64")
@@ -61,12 +66,12 @@ def _amd64(monkeypatch):
 
 def test_a_rollback_finds_the_previous_revision_also_after_half_an_update():
     updated = {"latest": "new", "previous": ""}
-    assert images.previous_revision(site_with(lambda name: updated)) == ""
+    assert previous_revision(site_with(lambda name: updated)) == ""
     half = site_with(lambda name: updated if "patroni" in name else {"latest": "", "previous": "older"})
-    assert images.previous_revision(half) == ""
+    assert previous_revision(half) == ""
 
 
 def test_a_rollback_that_would_need_a_build_is_refused():
     runtime = site_with(lambda name: {"latest": "new"} | ({"previous": "old"} if "patroni" in name else {}))
     with pytest.raises(Refused, match="no complete set"):
-        images.previous_revision(runtime)
+        previous_revision(runtime)

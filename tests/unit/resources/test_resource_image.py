@@ -191,6 +191,13 @@ def test_retagged_previous_image_is_sent_and_not_built(builder: str) -> None:
     assert scenario.whole()
 
 
+def test_a_new_host_gets_the_build_of_the_other_hosts_and_not_the_controllers() -> None:
+    scenario = Scenario()
+    scenario.has(CONTROLLER, "db-1", "db-2")
+    assert scenario.apply() is Status.CHANGED
+    assert (scenario.packed(), scenario.loaded()) == (["db-1"], ["db-3"])
+
+
 def test_images_on_one_host_are_sent_to_the_others() -> None:
     scenario = Scenario()
     scenario.has("db-2")

@@ -63,10 +63,10 @@ RUN set -e; \
     upgrade="apt-get $options upgrade -y --with-new-pkgs --no-install-recommends -o Dpkg::Options::=--force-confold"; \
     warn() { sed 's/^/kbpg-warning: /' /tmp/errors; }; \
     mkdir -p /etc/apt/preferences.d; \
-    printf 'Package: %s\nPin: version *\nPin-Priority: -1\n' 'pgbackrest postgresql-16-pgvector locales postgresql postgresql-client postgresql-contrib' > /etc/apt/preferences.d/kbpg; \
+    printf 'Package: %s\nPin: release a=now\nPin-Priority: 990\n' 'pgbackrest postgresql-16-pgvector locales postgresql postgresql-client postgresql-contrib' > /etc/apt/preferences.d/kbpg; \
     apt-get $options update --error-on=any 2> /tmp/errors || warn; \
     if $upgrade --download-only 2> /tmp/errors; then $upgrade; else warn; fi; \
-    rm -rf /tmp/errors /etc/apt/preferences.d/kbpg /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
+    rm -rf /tmp/errors /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
 # hypopg is optional. Its package fits only a PostgreSQL that is a package too, and must not bring another one.
 RUN if [ ! -f /usr/share/postgresql/16/extension/hypopg.control ] && dpkg-query --status postgresql-16 > /dev/null; then \
       apt-get update; \

@@ -10,7 +10,7 @@ RUN set -e; \
     warn() { sed 's/^/kbpg-warning: /' /tmp/errors; }; \
     apt-get $options update --error-on=any 2> /tmp/errors || warn; \
     if $upgrade --download-only 2> /tmp/errors; then $upgrade; else warn; fi; \
-    rm -rf /tmp/errors /etc/apt/preferences.d/kbpg /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
+    rm -rf /tmp/errors /var/lib/apt/lists/* /var/cache/apt/*.bin /var/cache/apt/archives/*.deb
 # HAProxy and PgBouncer run on the same hosts, so they share one layer, which is built and transferred once.
 # PgBouncer's package depends on Perl (70 MB) for unused scripts, so only its binary is extracted.
 # Its package record goes to status.d, where vulnerability scanners and `kbpg diagnose` read it.

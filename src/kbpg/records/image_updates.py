@@ -1,0 +1,40 @@
+"""Which images an unattended update has replaced. Only the hosts record this, so no inventory becomes outdated."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from pydantic import BaseModel
+
+from kbpg.engine.context import Context
+
+UPDATE_PREFIX = "unattended-"
+"""It begins the revision of an unattended update."""
+
+
+class ImageUpdates(BaseModel):
+    build_revision: str = ""
+    """The updates are in effect for as long as the inventory has this `build.revision`."""
+    current: dict[str, str] = {}
+    """By image name, the revision that takes the place of `build.revision`."""
+    previous: dict[str, str] | None = None
+    """What `current` was before the last update or rollback."""
+    unfinished: str | None = None
+    """The revision of an update that is running or was interrupted."""
+    failed_at: float | None = None
+    """The Unix time at which a rollout last failed."""
+
+    def for_revision(self, build_revision: str) -> ImageUpdates:
+        if build_revision == self.build_revision:
+            return self
+        return ImageUpdates(build_revision=build_revision)
+
+    def swapped(self) -> ImageUpdates:
+        return self.model_copy(update={"current": self.previous or {}, "previous": self.current})
+
+    def applied_to(self, context: Context) -> Context:
+        """Return the context with the updated images; the same object if it has them."""
+        current = self.for_revision(context.inventory.build.revision).current
+        if current == context.image_updates:
+            return context
+        return replace(context, image_updates=current)

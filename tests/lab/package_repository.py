@@ -1,0 +1,107 @@
+"""An apt repository on the loopback address, from which builds of the Patroni image get a newer package."""
+
+import hashlib
+import os
+import re
+import subprocess
+import threading
+from contextlib import contextmanager
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from kbpg.inventory.load import load
+from kbpg.lab.docker import docker, inspect
+
+ORIGINAL_LABEL = "kbpg.lab-original"
+BREAK_POSTGRESQL = r"""
+server=$(ls /usr/lib/postgresql/*/bin/postgres)
+mv "$server" "$server.real"
+cat > "$server" <<END
+#!/bin/sh
+case "\$*" in *--cluster_name=*) echo 'FATAL:  this build is broken' >&2; exit 1 ;; esac
+exec $server.real "\$@"
+END
+chmod 755 "$server"
+"""
+"""Only Patroni passes that option, so the build's own checks succeed."""
+
+
+class PackageRepository:
+    PACKAGE = "less"
+    """No other image has it."""
+
+    def __init__(self, lab, directory):
+        self._lab = lab
+        self._directory = directory
+        self._release = 0
+        (directory / "Packages").touch()
+
+    def publish_update(self, postinst=""):
+        """Return the new version."""
+        self._release += 1
+        version = f"9999.{self._release}"
+        control = (
+            f"Package: {self.PACKAGE}\nVersion: {version}\nArchitecture: all\n"
+            "Maintainer: Test <test@example.com>\nDescription: an update\n"
+        )
+        metadata = self._directory / version / "DEBIAN"
+        metadata.mkdir(parents=True)
+        metadata.chmod(0o755)
+        (metadata / "control").write_text(control)
+        (metadata / "postinst").write_text(f"#!/bin/sh -e\n{postinst}")
+        (metadata / "postinst").chmod(0o755)
+        file = self._directory / f"{version}.deb"
+        subprocess.run(["dpkg-deb", "--root-owner-group", "--build", metadata.parent, file], check=True)
+        content = file.read_bytes()
+        location = (
+            f"Filename: {file.name}\nSize: {len(content)}\nSHA256: {hashlib.sha256(content).hexdigest()}\n"
+        )
+        (self._directory / "Packages").write_text(control + location)
+        return version
+
+    def publish_broken(self):
+        return self.publish_update(BREAK_POSTGRESQL)
+
+    def installed_version(self, host):
+        return self._lab.sh(host, f"docker exec patroni dpkg-query --show {self.PACKAGE}").split()[1]
+
+
+class QuietHandler(SimpleHTTPRequestHandler):
+    def log_message(self, *arguments):
+        pass
+
+
+@contextmanager
+def added_apt_source(tag, port):
+    """A killed test leaves the derived image under the tag. Its label leads the next one to the original."""
+    (found,) = inspect("image", tag)
+    original = (found["Config"].get("Labels") or {}).get(ORIGINAL_LABEL, found["Id"])
+    kept = "lab-cache:" + re.sub(r"\W", "-", tag)
+    docker("tag", original, kept)
+    dockerfile = (
+        f"FROM {kept}\nLABEL {ORIGINAL_LABEL}={kept}\n"
+        f"RUN echo 'deb [trusted=yes] http://127.0.0.1:{port}/ ./' > /etc/apt/sources.list.d/lab.list\n"
+    )
+    build = ["docker", "build", "--quiet", "--force-rm", "--network", "none", "--tag", tag, "-"]
+    subprocess.run(build, input=dockerfile.encode(), env={**os.environ, "DOCKER_BUILDKIT": "0"}, check=True)
+    try:
+        yield
+    finally:
+        docker("tag", kept, tag)
+
+
+@contextmanager
+def package_repository(lab):
+    """During the block, the base image on this machine has the repository among its sources."""
+    with (
+        TemporaryDirectory() as directory,
+        ThreadingHTTPServer(("127.0.0.1", 0), partial(QuietHandler, directory=directory)) as server,
+    ):
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            with added_apt_source(load(lab.inventory).images.pgvector, server.server_port):
+                yield PackageRepository(lab, Path(directory))
+        finally:
+            server.shutdown()

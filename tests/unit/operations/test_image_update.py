@@ -1,0 +1,274 @@
+"""Unattended image updates, with the real engine and records on hosts with a simulated Docker."""
+
+import io
+import json
+import re
+import tarfile
+from datetime import UTC, datetime
+from unittest.mock import Mock
+
+import pytest
+from tests.fakes.failpoints import every_phase, killed_at
+from tests.fakes.fake_docker import docker, image, shell, with_docker
+from tests.fakes.fake_host import FakeHost
+from tests.fakes.small_cluster import DATABASES, PROXIES, context, stage
+
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.model import CLUSTER, CONTROLLER, Step
+from kbpg.engine.run import Run
+from kbpg.errors import Refused
+from kbpg.hosts.host import Output
+from kbpg.operations import container_rollout, images
+from kbpg.operations.image_update import ImageUpdatePhase, Outcome, update_images
+from kbpg.records.applied import with_recorded_images
+from kbpg.records.keeper import Records, applied_facts
+from kbpg.resources.container import Container, ContainerConfiguration, ContainerSpec
+from kbpg.resources.files import File
+from kbpg.resources.image import SWAP_TAGS_SCRIPT, Images
+from kbpg.resources.probe import Probe
+from kbpg.services.docker import ContainersFact
+from kbpg.steps.images import haproxy_image, patroni_image
+
+PATRONI = patroni_image(context()).name
+HAPROXY = haproxy_image(context()).name
+SERVICE = ContainersFact(("service",))
+STATE = "/opt/keybuzz/kbpg"
+
+
+def service_step(given, spec, hosts):
+    options = ContainerSpec("service", spec.name, spec.inputs, (str(given.inventory.ports.patroni),), (), 1)
+    container = Container(options, SERVICE, ContainerConfiguration("service", f"{STATE}/loaded", ""))
+    file = File(f"{STATE}/conf", str(given.inventory.haproxy.drain_timeout).encode(), owner="0:0", mode=0o600)
+
+    def see(facts):
+        versions = [facts.get(SERVICE, host)["service"]["Config"]["Labels"]["version"] for host in hosts]
+        return {"works": "broken" not in versions}
+
+    probe = Probe("service", {"works": True}, see, [(host, SERVICE) for host in hosts], deadline=0)
+    return [
+        stage((CONTROLLER, Images(spec.name, [spec], hosts))),
+        stage(*((host, each) for host in hosts for each in (file, container))),
+        stage((CLUSTER, probe)),
+    ]
+
+
+STEPS = (
+    Step(1, "nodes", "", lambda given: service_step(given, patroni_image(given), DATABASES)),
+    Step(2, "proxies", "", lambda given: service_step(given, haproxy_image(given), PROXIES)),
+)
+
+
+def tag(host, found, name):
+    host.images[name] = found | {"RepoTags": [name]}
+
+
+def run_docker(host, argv, stdin):
+    match argv:
+        case ["version", *_]:
+            return Output(0, "amd64")
+        case ["tag", source, target]:
+            tag(host, host.images[source], target)
+        case ["rmi", name]:
+            host.images.pop(name, None)
+        case ["load"]:
+            host.images |= json.loads(stdin)
+        case ["image", "prune", *_]:
+            pass
+        case _:
+            return docker(host, argv, stdin)
+    return Output(0, "")
+
+
+def run_shell(host, argv, stdin):
+    match argv[1:]:
+        case ["command -v zstd"]:
+            return Output(1, "")
+        case [_, "package records", name]:
+            return Output(0, f"Package: lib\nVersion: {host.images[name]['Config']['Labels']['version']}\n")
+        case [script, _, name] if script.startswith("docker save"):
+            return Output(0, json.dumps({name: host.images[name]}))
+        case [script, _, latest, previous] if script == SWAP_TAGS_SCRIPT:
+            replaced = host.images[latest]
+            tag(host, host.images[previous], latest)
+            tag(host, replaced, previous)
+            return Output(0, "")
+    return shell(host, argv, stdin)
+
+
+class Cluster:
+    """`available` has the version of the only package that a build of each image gets."""
+
+    def __init__(self):
+        self.available = {PATRONI: "1", HAPROXY: "1"}
+        self.build_output = ""
+        self.settings = ""
+        self.machines = {
+            name: with_docker(FakeHost(name), STATE) for name in (*DATABASES, *PROXIES, CONTROLLER)
+        }
+        for host in self.machines.values():
+            host.programs |= {"docker": run_docker, "sh": run_shell, "env": self._build}
+        self.hosts = dict(self.machines)
+        self.controller = self.hosts.pop(CONTROLLER)
+        self.window_start = datetime.now(UTC)
+
+    def _build(self, host, argv, stdin):
+        name = argv[argv.index("--tag") + 1]
+        built = image(argv[argv.index("--label") + 1].partition("=")[2], name)
+        with tarfile.open(fileobj=io.BytesIO(stdin)) as tar:
+            revision = re.search('kbpg.revision="(.*)"', tar.extractfile("Dockerfile").read().decode())[1]
+        version = self.available[f"{name.partition(':')[0]}:latest"]
+        built["Config"]["Labels"] |= {"kbpg.revision": revision, "version": version}
+        host.images[name] = built
+        return Output(0, self.build_output)
+
+    def open(self):
+        """Start from the files and the hosts, as every command does."""
+        declared = context(self.settings)
+        facts = make_cluster_runtime(declared, self.hosts, self.controller).refresh_facts(
+            applied_facts(declared)
+        )
+        self.records = Records(Mock(context=declared, hosts=self.hosts), b"", facts)
+        return make_cluster_runtime(with_recorded_images(declared, facts), self.hosts, self.controller)
+
+    def apply(self):
+        report = Run(self.open().context, self.hosts, self.controller, watched=False).apply(STEPS)
+        assert not report.has_failures, report
+
+    def update(self, **options):
+        runtime = self.open()
+        return update_images(runtime, self.records, window_start=self.window_start, **options)
+
+    def previous(self):
+        runtime = self.open()
+        return images.previous_images(runtime, self.records.record.images)
+
+    def versions(self, hosts):
+        return {self.hosts[name].containers["service"]["Config"]["Labels"]["version"] for name in hosts}
+
+    def containers(self, hosts=(*DATABASES, *PROXIES)):
+        return [self.hosts[name].containers["service"]["Id"] for name in hosts]
+
+    def stored_images(self):
+        return {
+            (host.name, name): found["Config"]["Labels"]["version"]
+            for host in self.machines.values()
+            for name, found in host.images.items()
+        }
+
+
+@pytest.fixture(params=["controller", "first_db"])
+def cluster(request, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    for module in (images, container_rollout):
+        monkeypatch.setattr(module, "all_steps", lambda capabilities: STEPS)
+    found = Cluster()
+    found.settings = f"build: {{on: {request.param}}}\n"
+    found.apply()
+    return found
+
+
+def test_only_the_changed_image_is_rolled_out_and_unedited_files_keep_it(cluster):
+    proxies = cluster.containers(PROXIES)
+    cluster.available[PATRONI] = "2"
+    result = cluster.update()
+    assert (result.outcome, result.updated) == (Outcome.UPDATED, [PATRONI]), result.error
+    assert result.changes == [images.PackageChange(PATRONI, "lib", "1", "2")]
+    assert cluster.versions(DATABASES) == {"2"}
+    assert cluster.containers(PROXIES) == proxies
+
+    before = cluster.containers(), cluster.stored_images()
+    cluster.apply()
+    assert cluster.update().outcome is Outcome.UP_TO_DATE
+    assert (cluster.containers(), cluster.stored_images()) == before
+
+
+def test_only_the_broken_image_is_rolled_back_and_it_waits_for_the_next_window(cluster):
+    cluster.available = {PATRONI: "2", HAPROXY: "broken"}
+    result = cluster.update()
+    assert (result.outcome, result.updated) == (Outcome.ROLLED_BACK, [PATRONI]), result.error
+    assert (cluster.versions(DATABASES), cluster.versions(PROXIES)) == ({"2"}, {"1"})
+    assert "broken" not in cluster.stored_images().values()
+
+    before = cluster.containers()
+    assert "already failed in this window" in cluster.update().error.message
+    assert cluster.containers() == before
+    cluster.window_start = datetime.now(UTC)
+    cluster.available[HAPROXY] = "3"
+    assert cluster.update().updated == [HAPROXY]
+
+
+@pytest.mark.slow
+@every_phase(ImageUpdatePhase)
+def test_the_next_update_cleans_up_after_a_killed_one(cluster, phase):
+    cluster.available = {PATRONI: "2", HAPROXY: "broken"}
+    with killed_at(phase, cluster.machines.values()):
+        cluster.update()
+    cluster.available[HAPROXY] = "1"
+    cluster.window_start = datetime.now(UTC)
+
+    assert cluster.update().error is None
+    assert (cluster.versions(DATABASES), cluster.versions(PROXIES)) == ({"2"}, {"1"})
+    assert "broken" not in cluster.stored_images().values()
+    assert {name.partition(":")[2] for _, name in cluster.stored_images()} == {"latest", "previous"}
+
+
+def test_apply_all_removes_a_broken_image_that_a_killed_update_left(cluster):
+    cluster.available[PATRONI] = "broken"
+    with killed_at(ImageUpdatePhase.ROLL_BACK, cluster.machines.values()):
+        cluster.update()
+    cluster.apply()
+    assert cluster.versions(DATABASES) == {"1"}
+
+
+@pytest.mark.parametrize("edit", ["ports: {patroni: 8009}\n", "versions: {patroni: 3.3.6}\n"])
+def test_an_unapplied_edit_of_a_container_or_an_image_stops_the_update(cluster, edit):
+    before = cluster.containers()
+    cluster.available[PATRONI] = "2"
+    cluster.settings += edit
+    assert "do not match the inventory" in cluster.update().error.message
+    assert cluster.containers() == before
+
+
+def test_any_other_edit_stays_unapplied(cluster):
+    before = cluster.hosts[PROXIES[0]].files[f"{STATE}/conf"].content
+    cluster.available[HAPROXY] = "2"
+    cluster.settings += "haproxy: {drain_timeout: 7m}\n"
+    assert cluster.update().outcome is Outcome.UPDATED
+    assert cluster.hosts[PROXIES[0]].files[f"{STATE}/conf"].content == before
+
+
+def test_nothing_remains_of_a_postponed_update_or_an_incomplete_build(cluster):
+    before = cluster.containers(), cluster.stored_images()
+    cluster.available[PATRONI] = "2"
+    assert cluster.update(may_start=lambda: False).outcome is Outcome.POSTPONED
+    cluster.build_output = "Step 5 : RUN sed 's/^/kbpg-warning: /'\nkbpg-warning: E: Failed to fetch\n"
+    result = cluster.update()
+    assert (result.outcome, result.error.detail) == (Outcome.FAILED, ("E: Failed to fetch",))
+    assert (cluster.containers(), cluster.stored_images()) == before
+
+
+def test_rollbacks_find_the_images_on_either_side_of_an_unattended_update(cluster):
+    with pytest.raises(Refused):
+        cluster.previous()
+    cluster.available = {PATRONI: "2", HAPROXY: "2"}
+    cluster.update()
+    updated = cluster.open().context.image_updates
+    assert cluster.previous().image_updates == {}
+
+    cluster.available = {PATRONI: "3", HAPROXY: "3"}
+    cluster.settings = "build: {revision: edited}\n"
+    cluster.apply()
+    assert cluster.versions(cluster.hosts) == {"3"}
+    previous = cluster.previous()
+    assert (previous.inventory.build.revision, previous.image_updates) == ("", updated)
+
+
+def test_a_new_host_gets_the_updated_image_of_the_others(cluster):
+    cluster.available[PATRONI] = "2"
+    cluster.update()
+    cluster.available[PATRONI] = "3"
+    new = cluster.hosts[DATABASES[0]]
+    for stored in (new.images, new.containers, new.files):
+        stored.clear()
+    cluster.apply()
+    assert cluster.versions(DATABASES) == {"2"}
