@@ -17,6 +17,7 @@ from kbpg.errors import CommandFailed, HostError
 from kbpg.hosts.host import DEFAULT_TIMEOUT, RELEASE_TIMEOUT, Output, ShellQuery, Writer
 from kbpg.hosts.settings import HeldLock
 from kbpg.hosts.tunnel import PortForward
+from kbpg.services.path_mtu import PathMtuFact
 
 Program = Callable[["FakeHost", Sequence[str], bytes], Output]
 """A fake program. It receives the host, its arguments without its name, and all of its standard input."""
@@ -106,6 +107,9 @@ class FakeHost(Writer):
             if question.key in answered:
                 raise ValueError(f"duplicate query keys: {question.key}")
             answer = next((self.answers[kind] for kind in type(question).mro() if kind in self.answers), None)
+            if answer is None and isinstance(question, PathMtuFact):  # every `plan` asks, whatever its steps
+                answered[question.key] = Output(0, "", "")
+                continue
             if answer is None:
                 raise UnsupportedByFake(
                     f"{self.name} cannot answer a {type(question).__name__}: {question.key}"

@@ -63,6 +63,7 @@ from kbpg.resources.userlist import AuthUserEntry, UserlistFact
 from kbpg.resources.virtual_ip import AddressUserFact
 from kbpg.secret import Secret
 from kbpg.services.connectivity import ConnectivityFact, FirewallNameFact
+from kbpg.services.damaged_pages import LoggedPagesFact
 from kbpg.services.data_directory import DataFact, DataState, ownership_record_path
 from kbpg.services.divergence import BranchFact
 from kbpg.services.docker import (
@@ -89,12 +90,14 @@ from kbpg.services.machine import (
     System,
     SystemFact,
 )
+from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import Member, NodeStatus, StreamingReplica
 from kbpg.services.pgbouncer import PgBouncerStatus
 from kbpg.services.quorum import ConsensusMember
 from kbpg.services.raft import RaftPatchFact
 from kbpg.services.running_config import WrittenSecretsFact
 from kbpg.services.sql_facts import RowsFact
+from kbpg.services.temp_files import TempFilesFact
 from kbpg.services.templates import render
 from kbpg.services.virtual_ip import AddressesFact, ClientQueryFact, OtherHolderFact, ReachableFact
 from kbpg.services.volumes import MissingVolumesFact
@@ -371,6 +374,9 @@ class Scenario:
             DaemonFileFact: DaemonFile("/etc/docker/daemon.json", 812, {}, b'{"live-restore": true}'),
             HardwareFact: Hardware(8 * GB, 4),
             SwappedFact: 0,
+            LoggedPagesFact: (),
+            PathMtuFact: {},
+            TempFilesFact: (),
             DiskContentsFact: (),
             DirectClientsFact: (0, 0),
             DirectUsageFact: {},
@@ -503,7 +509,7 @@ class Scenario:
             views.rules.key: (("host", "all", "all", "192.0.2.11", "scram-sha-256", ""),),
             views.available.key: (("vector", "0.8.1", False),),
             **{fact.key: () for fact in (views.sessions, views.prepared, views.horizons)},
-            **{fact.key: () for fact in (*views.old_tables, *views.sequences)},
+            **{fact.key: () for fact in (*views.old_tables, *views.sequences, *views.invalid_indexes)},
             views.versions.key: (("16.11", "0.8.1", "900", SYSTEM_ID, f"{SYSTEM_ID} 16.11/0.8.1@700"),),
             views.plugins.key: (),
             **{fact.key: () for fact in (*views.indexes, *views.held, *views.unlogged, *views.collations)},
@@ -516,6 +522,7 @@ class Scenario:
         }
         by_name: dict[str, Any] = {
             "unapplied parameters": (),
+            "database oids": ((16384, "keybuzz"), (5, "postgres")),
             "postmaster settings": (("max_connections", "100"),),
             "databases": (
                 ("postgres", "UTF8", True, ["public"], "kb_admin", "C.UTF-8"),

@@ -177,6 +177,12 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
         series("pg_replication_slots_active", "db-1", 0, slot_name="kbpg_upgrade_0_18_0"),
         ("UpgradeUndoLost",),
     ),
+    "a checksum fails, and a crash resets the count": (
+        series("pg_checksum_last_failure_seconds", "db-2", f"0x39 1200x2 0x{LOOKS}"),
+        ("ChecksumFailure db-2",),
+    ),
+    "no checksum has failed": (series("pg_checksum_last_failure_seconds", "db-2", 0), ()),
+    "a page is still damaged": (finding(id="checksum-failure", on="db-2"), ("ChecksumFailure db-2",)),
     "a lock queue": (series("kbpg_node_lock_waiters", "db-1", 50), ("LockQueue db-1",)),
     "an application leaks connections": (
         series("haproxy_backend_sessions_total", "px-1", f"0+1x{LOOKS}", proxy="refused"),

@@ -26,11 +26,12 @@ from tests.unit.services.test_hostile_files import SPOKEN, checked, routed
 
 from kbpg.credentials import scram
 from kbpg.credentials.model import Credentials
-from kbpg.health.checks import remedies, replication
+from kbpg.health.checks import replication
 from kbpg.hosts.trust import TlsState
 from kbpg.inventory.model import Inventory
 from kbpg.inventory.types import DRILL_DATABASE, read_only_database_name
 from kbpg.services import patroni, postgres
+from kbpg.services.alter_system import quote_parameter_name
 from kbpg.services.templates import haproxy, pgbouncer_ini, render, sql_identifier, sql_literal, userlist
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
 
@@ -304,7 +305,7 @@ class Postgresql:
                 for name in self.names
                 for statement in (
                     replication.drop_slot_sql(name),
-                    f"alter system reset {remedies._quote_parameter_name(name)}",
+                    f"alter system reset {quote_parameter_name(name)}",
                 )
             ],
             "role": [

@@ -41,6 +41,7 @@ from kbpg.operations.config import (
     VerificationResult,
 )
 from kbpg.secret import Secret
+from kbpg.services.alter_system import describe_overrides
 from kbpg.services.patroni import max_lag_on_failover
 from kbpg.services.site_changes import SharedChange
 from kbpg.session import Session
@@ -68,7 +69,7 @@ def show(ctx: typer.Context) -> None:
             found = config.compare_config_with_inventory(
                 runtime_for_session(session, console), list(session.unreachable)
             )
-        console.report(found.to_json(), format_settings_comparison(found))
+        console.report(found.to_json(), format_settings_comparison(found, suggested_command(session.context)))
     raise typer.Exit(int(Exit.OK if found.matches_inventory else Exit.DIFFERS))
 
 
@@ -402,7 +403,7 @@ def format_effective_settings(verified: VerificationResult) -> list[Line]:
     return output.format_table(rows)
 
 
-def format_settings_comparison(found: ConfigComparison) -> list[Line]:
+def format_settings_comparison(found: ConfigComparison, kbpg: str = "kbpg") -> list[Line]:
     """Return the settings, with the inventory's value beside those that differ, then the pending restarts."""
     width = max((len(row.key) for row in found.rows), default=0)
     values = max((len(row.cluster or "none") for row in found.rows), default=0)
@@ -424,7 +425,8 @@ def format_settings_comparison(found: ConfigComparison) -> list[Line]:
                 Style.WARNING,
             )
         )
-    if found.matches_inventory:
+    lines += [Line(text, Style.WARNING) for text in describe_overrides(found.overrides, kbpg)]
+    if found.matches_inventory and not found.overrides:
         lines.append(Line("the cluster matches the inventory, no restart pending", Style.GOOD))
     return lines
 

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from typing import Any
 
 from kbpg.cli import output
 from kbpg.cli.apply import read_unlisted_hosts
 from kbpg.cli.console import Console, Line
+from kbpg.cli.mtu_warning import MtuWarning
 from kbpg.cli.records import plan_outcomes
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
 from kbpg.cli.step_preparation import READING_HOSTS_MESSAGE, StepPreparation
@@ -19,6 +21,7 @@ from kbpg.engine.model import CONTROLLER, Impact, Runtime, Status, Step
 from kbpg.engine.options import Options
 from kbpg.engine.run import Run
 from kbpg.errors import Exit
+from kbpg.hosts.host import Writer
 from kbpg.needs import Access, Effect, Needs, Situation
 from kbpg.services.consensus_record import is_migration_due
 from kbpg.services.layout import PATRONI
@@ -37,6 +40,8 @@ class Planned:
 
     report: Report
     context: Context
+    warnings: Sequence[str] = ()
+    """These were printed while the hosts were being read."""
 
     @property
     def unmet(self) -> Sequence[ResourceOutcome]:
@@ -49,12 +54,27 @@ class Planned:
         return Exit.DIFFERS if self.report.outcomes_with_status(*output.CHANGE_STATUSES) else Exit.OK
 
     def to_json(self) -> dict[str, Any]:
-        return output.plan_to_json(self.report, self.unmet)
+        document = output.plan_to_json(self.report, self.unmet)
+        return {**document, "notes": [*self.warnings, *document["notes"]]}
 
     def to_lines(self, options: Options) -> list[Line]:
         if not options.verbose and output.is_first_installation(self.report, self.context):
             return output.format_first_installation_plan(self.report)
         return output.format_plan(self.report, self.unmet)
+
+
+class _PlanPreparation(StepPreparation):
+    """Reports an MTU problem before the unreachable host that it may explain."""
+
+    def __init__(self, steps: Sequence[Step], mtu: MtuWarning) -> None:
+        super().__init__(steps)
+        self._mtu = mtu
+
+    def unreachable_details(
+        self, context: Context, reachable: Mapping[str, Writer], controller: Writer
+    ) -> Sequence[str]:
+        self._mtu.report()
+        return super().unreachable_details(context, reachable, controller)
 
 
 def show_plan(options: Options, steps: Sequence[Step], *, removes_hosts: bool = True) -> int:
@@ -66,10 +86,18 @@ def show_plan(options: Options, steps: Sequence[Step], *, removes_hosts: bool = 
 
 
 def plan_site(options: Options, console: Console, steps: Sequence[Step], *, removes_hosts: bool) -> Planned:
-    preparation = StepPreparation(steps)
-    with open_session_with_spinner(
-        options, console, "plan", PLAN_NEEDS, then=READING_HOSTS_MESSAGE, preparation=preparation
-    ) as session:
+    mtu = MtuWarning(console)
+    preparation = _PlanPreparation(steps, mtu)
+    opening = open_session_with_spinner(
+        options,
+        console,
+        "plan",
+        PLAN_NEEDS,
+        then=READING_HOSTS_MESSAGE,
+        preparation=preparation,
+        connected=mtu.start_probe,
+    )
+    with closing(mtu), opening as session:
         report = _plan_steps_and_migration(session, steps, preparation)
         if removes_hosts and (unlisted_hosts := read_unlisted_hosts(session)):
             from kbpg.cli.host_removal import plan_removal, prepend_removal  # seldom needed
@@ -78,7 +106,7 @@ def plan_site(options: Options, console: Console, steps: Sequence[Step], *, remo
             report.outcomes = prepend_removal(removal, report.outcomes)
         report.outcomes[:0] = plan_outcomes(session)
         _add_switchover_warning(report, runtime_for_session(session, console))
-    return Planned(report, session.context)
+        return Planned(report, session.context, mtu.report())
 
 
 def _plan_steps_and_migration(
@@ -102,11 +130,11 @@ def _plan_steps_and_migration(
 
 
 def _add_switchover_warning(report: Report, runtime: Runtime) -> None:
-    """Add any warning about unlogged data to the first change that causes a switchover."""
-    from kbpg.cluster.unlogged import switchover_warning  # not needed before the hosts are connected
+    """Add any warning about what it loses to the first change that causes a switchover."""
+    from kbpg.cluster.switchover_warnings import switchover_warnings  # seldom needed
 
     for index, outcome in enumerate(report.outcomes):
         replaces_only_node = (outcome.impact, outcome.resource) == (Impact.DOWNTIME, f"container:{PATRONI}")
         if outcome.impact is Impact.SWITCHOVER or replaces_only_node:
-            report.outcomes[index] = replace(outcome, lines=(*outcome.lines, *switchover_warning(runtime)))
+            report.outcomes[index] = replace(outcome, lines=(*outcome.lines, *switchover_warnings(runtime)))
             return

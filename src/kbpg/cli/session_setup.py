@@ -81,13 +81,13 @@ def runtime_for_session(session: Session, console: Console) -> Runtime:
 
 
 def confirm_switchover(options: Options, console: Console, runtime: Runtime) -> None:
-    """Warn if a switchover would lose unlogged data, and ask on a terminal. Raises `Refused` if the answer is no.
+    """Warn if a switchover would lose data or settings, and ask on a terminal. Raises `Refused` if the answer is no.
 
     Without a terminal the command continues, so that an unlogged cache table does not stop scheduled maintenance.
     """
-    from kbpg.cluster.unlogged import switchover_warning  # most commands never switch over
+    from kbpg.cluster.switchover_warnings import switchover_warnings  # seldom needed
 
-    lines = switchover_warning(runtime)
+    lines = switchover_warnings(runtime)
     console.log([Line(text, Style.WARNING) for text in lines])
     if lines and console.prompter and not options.yes and not console.confirm("continue?"):
         raise Refused("nothing was changed")

@@ -64,6 +64,10 @@ def format_status_screen(status: ClusterStatus) -> list[Line]:
     )
     if status.health.verdict is not ClusterVerdict.HEALTHY:
         problems.append(Line("hint: kbpg diagnose shows the cause and the fix", Style.HINT))
+    else:
+        notes.append(
+            Line("note: kbpg diagnose also checks disks, certificates, settings and data", Style.QUIET)
+        )
     return [*shown, *with_leading_blank_line(problems), *with_leading_blank_line(notes)]
 
 

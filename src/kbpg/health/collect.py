@@ -8,13 +8,13 @@ from dataclasses import replace
 
 from kbpg.cluster.assessment.queries import AssessmentQueries
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, FactsByHost, merge_facts
+from kbpg.engine.facts import FactsByHost, merge_facts
 from kbpg.errors import HostError
 from kbpg.health.batch import QUERY_TIMEOUT, query_hosts
 from kbpg.health.diagnosis_hooks import DiagnosisHooks
+from kbpg.health.follow_up import follow_up_queries
 from kbpg.health.port_timeouts import confirm_connect_timeouts
 from kbpg.health.queries import (
-    SqlQueries,
     StepResources,
     build_diagnosis_queries,
     list_step_resources,
@@ -48,8 +48,9 @@ def take_snapshot(
     facts = query_hosts(hosts, wanted, deadline=deadline, late=late)
     if (in_use := effective_context(context, facts)) is not context:
         return take_snapshot(in_use, hosts, unreachable, more=more)
-    if skipped := _skipped_collation_queries(context, facts):
-        facts = facts.merged_with(query_hosts(hosts, skipped, deadline=deadline))
+    if further := follow_up_queries(context, facts):
+        deadline += SECONDS_PER_DATABASE * max(map(len, further.values()))
+        facts = facts.merged_with(query_hosts(hosts, further, deadline=deadline))
     facts = confirm_connect_timeouts(context, hosts, facts)
     return Snapshot(context, facts, items, unreachable, time.time())
 
@@ -59,13 +60,3 @@ def snapshot_queries(context: Context, items: StepResources) -> FactsByHost:
     assessment = AssessmentQueries.for_cluster(context).by_host(context)
     added = [hooks.facts(context) for hooks in context.capabilities.hooks(DiagnosisHooks)]
     return merge_facts(assessment, *added, build_diagnosis_queries(context, items))
-
-
-def _skipped_collation_queries(context: Context, facts: Facts) -> FactsByHost:
-    """A replica's own collation versions matter only in the databases where the primary has found some in use."""
-    wanted: dict[str, list[Fact[object]]] = {}
-    for fact in SqlQueries(context).collations:
-        if any(facts.get_or_none(fact, name) for name in context.db_names):
-            for name in (each for each in context.db_names if not facts.was_queried(fact, each)):
-                wanted.setdefault(name, []).append(fact)
-    return wanted

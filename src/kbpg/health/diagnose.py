@@ -20,11 +20,13 @@ from kbpg.health.batch import QUERY_TIMEOUT
 from kbpg.health.check import CONTAINER_FAULT, PRIMARY_BLOCKED, Check, Observation, observe_problems
 from kbpg.health.checks import (
     ca,
+    checksums,
     clients,
     containers,
     contents,
     etcd,
     hosts,
+    indexes,
     layout,
     network,
     patroni,
@@ -34,6 +36,7 @@ from kbpg.health.checks import (
     replication,
     sessions,
     stalls,
+    temp_files,
     wraparound,
 )
 from kbpg.health.collect import take_snapshot
@@ -59,6 +62,7 @@ _STORE_CHECKS = [check for checks in _CHECKS_BY_STORE.values() for check in chec
 def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
     added = capabilities.hooks(DiagnosisHooks)
     return (
+        network.MTU_CHECK,
         *hosts.HOST_CHECKS,
         *hosts.CERTIFICATE_CHECKS,
         *ca.CA_CHECKS,
@@ -67,6 +71,8 @@ def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
         *etcd.MIGRATION_CHECKS,
         *containers.IMAGE_CHECKS,
         *containers.CONTAINER_CHECKS,
+        *checksums.CHECKS,
+        *temp_files.CHECKS,
         *hosts.STORAGE_CHECKS,
         *stalls.CHECKS,
         *sessions.CHECKS,
@@ -82,6 +88,7 @@ def all_checks(capabilities: Capabilities) -> tuple[Check, ...]:
         *postgres.PGVECTOR_CHECKS,
         *postgres.UPGRADE_CHECKS,
         *contents.CONTENT_CHECKS,
+        *indexes.CHECKS,
         *wraparound.CHECKS,
         *proxies.HAPROXY_CHECKS,
         *proxies.PGBOUNCER_CHECKS,

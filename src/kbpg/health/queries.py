@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from kbpg.cluster.assessment.queries import PostgresFact
+from kbpg.cluster.catalog import DATABASES_QUERY
 from kbpg.cluster.unlogged import UNLOGGED_QUERY
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Condition, Fact, Facts, FactsByHost, FactStore, NotKnown, ShellFact
@@ -24,11 +25,14 @@ from kbpg.resources.live_restore import DaemonFileFact
 from kbpg.resources.probe import Probe
 from kbpg.resources.versions import versions_fact
 from kbpg.services import pgbouncer
+from kbpg.services.alter_system import OVERRIDES_QUERY
 from kbpg.services.consensus import consensus_store, member_status_fact
+from kbpg.services.damaged_pages import LoggedPagesFact
 from kbpg.services.divergence import BranchFact
 from kbpg.services.docker import PROXY_CONTAINERS, ContainerProbe, ContainersFact, ImagesFact, main_containers
 from kbpg.services.files import FileFact
 from kbpg.services.haproxy import HaproxyFact
+from kbpg.services.invalid_indexes import INVALID_INDEXES_QUERY
 from kbpg.services.layout import (
     HAPROXY,
     PATRONI,
@@ -39,11 +43,13 @@ from kbpg.services.layout import (
     patroni_image_name,
 )
 from kbpg.services.machine import ClockFact, HardwareFact, SystemFact
+from kbpg.services.path_mtu import PathMtuFact
 from kbpg.services.patroni import ClusterFact, ConfigFact, NodeFact
 from kbpg.services.pgbouncer import PoolerFact
 from kbpg.services.pooled_login import pooled_login
 from kbpg.services.sql_facts import RolesFact, RowsFact
 from kbpg.services.state_file import RAFT_REBUILD_STATE
+from kbpg.services.temp_files import TempFilesFact
 from kbpg.services.virtual_ip import ReachableFact, virtual_ip_queries
 from kbpg.steps.images import HAPROXY_IMAGE, PGBOUNCER_IMAGE
 from kbpg.steps.s00_credentials import HOST_CERTIFICATE_FILE, host_tls_path
@@ -258,10 +264,6 @@ select type, array_to_string(database, ','), array_to_string(user_name, ','), co
 _PGVECTOR_VERSIONS_SQL = (
     "select name, version, installed from pg_catalog.pg_available_extension_versions where name = 'vector'"
 )
-_ALTER_SYSTEM_SETTINGS_SQL = """
-select f.name, f.setting, s.context from pg_catalog.pg_file_settings f join pg_catalog.pg_settings s using (name)
- where f.sourcefile like '%/postgresql.auto.conf'
-"""
 _AFFECTED_INDEXES_SQL = """
 select n.nspname, c.relname, k.kind, pg_snapshot_xmax(pg_current_snapshot())::text::bigint - age(c.xmin)
   from pg_catalog.pg_index i join pg_catalog.pg_class c on c.oid = i.indexrelid
@@ -311,7 +313,7 @@ class SqlQueries:
         self.slots = self._on_nodes("slots", _SLOTS_SQL)
         self.plugins = self._on_nodes("plugins", _OUTPUT_PLUGINS_SQL)
         self.settings = self._on_nodes("settings", _SETTINGS_SQL)
-        self.overridden = self._on_nodes("overridden", _ALTER_SYSTEM_SETTINGS_SQL)
+        self.overridden = self._on_nodes("overridden", OVERRIDES_QUERY)
         self.rules = self._on_nodes("rules", _HBA_RULES_SQL)
         self.available = self._on_nodes("available", _PGVECTOR_VERSIONS_SQL)
         self.sessions = self._on_nodes("sessions", incident_queries.SESSIONS_QUERY)
@@ -320,6 +322,7 @@ class SqlQueries:
         self.old_tables = self._in_each_database("old tables", incident_queries.OLD_TABLES_QUERY)
         self.sequences = self._in_each_database("sequences", incident_queries.SEQUENCES_QUERY)
         self.indexes = self._in_each_database("indexes", _AFFECTED_INDEXES_SQL)
+        self.invalid_indexes = self._in_each_database("invalid indexes", INVALID_INDEXES_QUERY)
         self.held = self._in_each_database("held", _IDLE_SESSION_STATE_SQL)
         self.unlogged = self._in_each_database("unlogged", UNLOGGED_QUERY)
         self.collations = self._in_each_database("collations", COLLATIONS_QUERY)
@@ -344,6 +347,11 @@ class SqlQueries:
         fact = RowsFact(login, f"health {name}", query, pooled=pooled, live=True)
         self.on_proxies.append(fact)
         return fact
+
+
+def connectable_databases_fact(context: Context) -> RowsFact:
+    query = f"select oid, datname from pg_catalog.pg_database where datname in ({DATABASES_QUERY})"  # noqa: S608
+    return RowsFact(context.superuser_login(), "database oids", query, live=True)
 
 
 def without_extra_logins(context: Context, fact: RowsFact) -> RowsFact:
@@ -372,6 +380,7 @@ class HealthQueries:
         self.pooler = PoolerFact(pgbouncer.console_login(context))
         self.roles = RolesFact(context.superuser_login())
         self.extensions = extensions_fact(context, context.inventory.cluster.database)
+        self.temp_files = TempFilesFact(context.superuser_login())
         self.views = SqlQueries(context)
         self.usage = UsageFact((base,))
         self.usage_on_db = UsageFact(
@@ -419,6 +428,9 @@ def build_diagnosis_queries(context: Context, items: StepResources) -> FactsByHo
         found[name].append(BranchFact(context.superuser_login()))
         found[name] += [
             SwappedFact(),
+            LoggedPagesFact.for_cluster(context),
+            connectable_databases_fact(context),
+            ask.temp_files,
             incident_queries.DiskContentsFact(host_paths(context).data_mount),
             *ask.views.on_db_hosts,
         ]
@@ -456,6 +468,7 @@ def _queries_for_any_host(context: Context, host: str, ask: HealthQueries) -> It
         *virtual_ip_queries(context, host),
         DaemonFileFact(),
         HardwareFact(),
+        PathMtuFact.from_host(inventory, host),
         ask.clock,
         ask.disk_usage_query(context, host),
     )

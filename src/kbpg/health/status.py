@@ -19,6 +19,7 @@ from kbpg.inventory.model import Inventory
 from kbpg.inventory.prediction import predict_recovery_times
 from kbpg.inventory.types import read_only_database_name
 from kbpg.services.consensus import member_status_fact
+from kbpg.services.damaged_pages import LoggedPagesFact, page_queries
 from kbpg.services.serving import effective_context, effective_context_facts
 from kbpg.services.virtual_ip import virtual_ip_queries
 
@@ -131,6 +132,21 @@ def _predict_downtime(inventory: Inventory) -> tuple[DowntimePrediction, ...]:
     )
 
 
+def _with_damaged_pages(
+    context: Context, hosts: Mapping[str, Reader], facts: Facts, ask: AssessmentQueries
+) -> Facts:
+    """Unlike `diagnose`, search a node's log only if its PostgreSQL has counted a checksum failure."""
+    searches = {}
+    for name in context.db_names:
+        status = facts.get_or_none(ask.postgres, name) if ask.postgres else None
+        if status and status.last_checksum_failure:
+            searches[name] = [LoggedPagesFact.for_cluster(context)]
+    if not searches:
+        return facts
+    logged = query_hosts(hosts, searches)
+    return facts.merged_with(query_hosts(hosts, page_queries(context, logged)))
+
+
 def collect_status(
     context: Context,
     hosts: Mapping[str, Reader],
@@ -162,6 +178,7 @@ def collect_status(
     facts = query_hosts(hosts, wanted, deadline=timeout, patient=False, late=STATUS_PATIENCE)
     if (in_use := effective_context(context, facts)) is not context:
         return collect_status(in_use, hosts, lost, missing=missing, deadline=deadline)
+    facts = _with_damaged_pages(context, hosts, facts, ask)
     details = [
         fact for hooks in context.capabilities.hooks(StatusHooks) for fact in hooks.details(context, facts)
     ]

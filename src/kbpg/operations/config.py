@@ -31,6 +31,7 @@ from kbpg.hosts.sql import Login
 from kbpg.inventory.edit import Edit, SettingChange, raise_if_problems, suggest_similar_name
 from kbpg.resources.parameter_recovery import StartupParameters
 from kbpg.resources.patroni import UNMANAGED_KEYS, desired_configuration, flatten_config, sizing_facts
+from kbpg.services.alter_system import Override, overrides_fact, parse_overrides
 from kbpg.services.files import content_digest
 from kbpg.services.layout import CONTAINER_DATA_PATH, OWNER, PATRONI
 from kbpg.services.machine import HardwareFact, minimum_hardware
@@ -446,6 +447,8 @@ class ConfigComparison:
     unknown: str = ""
     pending: Mapping[str, Sequence[str]] = field(default_factory=dict)
     silent: Mapping[str, str] = field(default_factory=dict)
+    overrides: Sequence[Override] = ()
+    """`apply-all` leaves these alone, so they do not count as differences."""
 
     @property
     def matches_inventory(self) -> bool:
@@ -460,6 +463,9 @@ class ConfigComparison:
             "inventory_unknown": self.unknown or None,
             "pending_restart": {host: list(names) for host, names in self.pending.items()},
             "silent": dict(self.silent),
+            "overrides": [
+                {"host": each.host, "name": each.name, "value": each.shown_value} for each in self.overrides
+            ],
         }
 
 
@@ -470,7 +476,9 @@ def compare_config_with_inventory(runtime: Runtime, unreachable: Sequence[str] =
     node, config = NodeFact(ports.patroni), ConfigFact(ports.patroni)
     server = SettingsFact(context.superuser_login())
     reachable = [name for name in names if name not in unreachable]
-    facts = runtime.refresh_facts(dict.fromkeys(reachable, (node, config, server, *sizing_facts(context))))
+    overridden = overrides_fact(context)
+    queries = (node, config, server, overridden, *sizing_facts(context))
+    facts = runtime.refresh_facts(dict.fromkeys(reachable, queries))
     try:
         leader = primary_from_facts(facts, node, reachable)
         present = facts.get(config, leader)
@@ -485,7 +493,14 @@ def compare_config_with_inventory(runtime: Runtime, unreachable: Sequence[str] =
     except NotKnown as silence:
         unknown = silence.reason
     pending, silent = _pending_restart_parameters(facts, node, server, names)
-    return ConfigComparison(leader, build_setting_rows(present, wanted), unknown, pending, silent)
+    rows = build_setting_rows(present, wanted)
+    limit = (facts.get_or_none(server, leader) or {}).get("temp_file_limit")
+    if limit and limit.file.endswith("postgresql.base.conf"):  # from initdb, see services/temp_files.py
+        rows.append(SettingRow(limit.name, limit.shown, None, left_alone=True))
+    overrides = [
+        each for name in reachable for each in parse_overrides(name, facts.get_or_none(overridden, name))
+    ]
+    return ConfigComparison(leader, rows, unknown, pending, silent, overrides)
 
 
 def build_setting_rows(present: Mapping[str, Any], wanted: Mapping[str, Any]) -> list[SettingRow]:

@@ -46,8 +46,9 @@ select current_database()::text, d.name, d.table_name, d.definition, d.indisuniq
           from pg_catalog.pg_inherits h join pg_catalog.pg_class p on p.oid = h.inhrelid
          where i.relkind = 'I' and h.inhparent = i.indrelid and p.relkind in ('r', 'p')
            and not exists (select from pg_catalog.pg_constraint where conindid = i.indexrelid)
-           and not exists (select from pg_catalog.pg_inherits a join pg_catalog.pg_index x on x.indexrelid = a.inhrelid
-                            where a.inhparent = i.indexrelid and x.indrelid = p.oid))
+           and not exists (
+             select from pg_catalog.pg_inherits a join pg_catalog.pg_index x on x.indexrelid = a.inhrelid
+              where a.inhparent = i.indexrelid and x.indrelid = p.oid))
   from invalid i join described d using (indexrelid)
  where not exists (select from pg_catalog.pg_inherits join busy on relation = inhrelid
                     where i.relkind = 'I' and inhparent = i.indrelid)

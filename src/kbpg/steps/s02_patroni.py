@@ -49,8 +49,10 @@ from kbpg.resources.rolling import RestartOrder
 from kbpg.resources.shrinking_pools import ShrunkPools
 from kbpg.resources.versions import RecordedVersions, VersionsRecordedBeforeUpdate
 from kbpg.services.layout import OWNER, PATRONI, REPLICATION_USER, REWIND_USER, host_paths
+from kbpg.services.machine import smallest_disk_size
 from kbpg.services.patroni import NodeFact
 from kbpg.services.standby_site import first_site_config
+from kbpg.services.temp_files import initial_temp_file_limit
 from kbpg.services.templates import render
 from kbpg.steps import access, consensus
 from kbpg.steps.hooks import InstallHooks
@@ -210,10 +212,12 @@ def _bootstrap_file(context: Context) -> File:
         if is_disaster_recovery(context, facts):
             for hooks in context.capabilities.hooks(InstallHooks):
                 dynamic |= hooks.recovery_config(context.inventory)
+        disk_size = smallest_disk_size(facts, context.db_names, context.inventory.cluster.base_dir)
         values = {
             "inventory": context.inventory,
             "dynamic": dynamic,
             "restores": restore_source_identifier(context, facts),
+            "temp_file_limit": initial_temp_file_limit(disk_size) if disk_size else None,
         }
         return render("patroni/bootstrap.yml.j2", **values).encode()
 

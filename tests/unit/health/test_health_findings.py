@@ -1321,7 +1321,9 @@ def test_index_needs_a_rebuild_only_if_built_before_the_update(
     assert bool(rest) is found
     if found:
         assert rest[0].evidence == ("public.items_idx",)
-        assert rest[0].remedy == 'kbpg psql -c "reindex index concurrently public.items_idx" -- -d keybuzz'
+        assert rest[0].remedy.endswith(
+            '"reindex index concurrently public.items_idx" -- -v ON_ERROR_STOP=1 -d keybuzz'
+        )
 
 
 def test_version_history_of_another_cluster_is_ignored() -> None:
@@ -1574,6 +1576,8 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "replica-isolated",  # in test_replica_only.py
         "replica-timeline",  # in test_agreement.py
         "patroni-outdated",  # in test_patroni_findings.py
+        "checksum-failure", "checksum-failure-past",  # in test_checksum_findings.py
+        "index-invalid", "path-mtu", "temp-files",  # in test_daily_findings.py
         "host-slow",  # in test_slow_hosts.py
         "replica-rejoining",  # in test_rejoin_findings.py
         "upgrade-protection-missing",

@@ -131,14 +131,8 @@ def test_resetting_a_parameter_that_needs_a_restart_mentions_the_restart(host: s
     assert finding.remedy.endswith(f"docker exec patroni patronictl restart test {host} --force'")
 
 
-@pytest.mark.parametrize(
-    "row",
-    [("work_mem_of_mine", "1", "user"), ("max_connections", "999", "postmaster")],
-    ids=lambda row: row[0],
-)
-def test_override_of_an_unmanaged_or_patroni_enforced_parameter_is_not_reported(
-    row: tuple[str, str, str],
-) -> None:
+def test_override_of_a_parameter_that_patroni_enforces_is_not_reported() -> None:
+    row = ("max_connections", "999", "postmaster")
     scenario = Scenario()
     scenario.say("db-2", scenario.ask.views.overridden, (row,))
     assert scenario.diagnose().healthy

@@ -29,7 +29,7 @@ from kbpg.credentials import file
 from kbpg.engine import lock
 from kbpg.engine.facts import ShellFact
 from kbpg.engine.model import CLUSTER
-from kbpg.health.checks import postgres, remedies, replication
+from kbpg.health.checks import postgres, replication
 from kbpg.health.queries import LogsFact, UsageFact
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.command import Sudo, command_line_with_markers, wrap_with_timeout
@@ -40,6 +40,7 @@ from kbpg.operations.config import LibrariesFact, TrialFact
 from kbpg.resources.files import DataDirectoryFact, DirectoryFact, ListingFact
 from kbpg.resources.system import SysctlFact
 from kbpg.secret import Secret
+from kbpg.services.alter_system import quote_parameter_name
 from kbpg.services.data_directory import DataFact
 from kbpg.services.docker import ContainersFact, ImagesFact
 from kbpg.services.files import FileFact
@@ -302,7 +303,7 @@ def test_a_slot_with_any_name_is_dropped_by_that_name(place: Path, name: str) ->
 @settings(max_examples=100)
 @given(hostile.anything)
 def test_a_parameter_with_any_name_is_reset_by_that_name(place: Path, name: str) -> None:
-    query = f"alter system reset {remedies._quote_parameter_name(name)}"
+    query = f"alter system reset {quote_parameter_name(name)}"
     words = pasted(replication.format_psql_command(snapshot(), "db-1", query, "select 1"), place)
     assert (words[-4], words[-2:]) == ("-c", ["-c", "select 1"])
     kinds = hostile.sql(words[-3])

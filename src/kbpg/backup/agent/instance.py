@@ -20,7 +20,7 @@ from kbpg.wait import Poll
 SOCKET = Path("/run/postgresql")
 SESSION_ENVIRONMENT = {
     "PGOPTIONS": "-c session_replication_role=replica -c default_transaction_read_only=off -c role=none "
-    "-c statement_timeout=0 -c kbpg.allow_ddl=on",
+    "-c statement_timeout=0 -c temp_file_limit=-1 -c kbpg.allow_ddl=on",
     "PGCLIENTENCODING": "UTF8",
 }
 """For psql, whatever a database is set to. Event triggers do not fire: they might write elsewhere, or refuse."""

@@ -20,6 +20,8 @@ from kbpg.services.virtual_ip import AddressesFact
 
 LOCK_WAIT_SECONDS = 5
 """A longer wait for a lock counts as queueing. Advisory locks, and waits of CONCURRENTLY commands, do not."""
+CHECKSUM_FAILURE_DAYS = 30
+"""For how long a checksum failure is mentioned. PostgreSQL keeps its count after the repair."""
 PORT_CONNECT_TIMEOUT = 1.5
 """Seconds for a proxy port to accept a connection; must be less than the deadline for all queries."""
 
@@ -65,6 +67,9 @@ class PostgresStatus:
     connections: tuple[int, int] = (0, 0)
     """Those in use, and how many PostgreSQL accepts from roles other than superusers."""
     lock_waiters: int = 0
+    blocked_sessions: int = 0
+    """Those that wait for a lock of any kind, in a statement that is over a second old."""
+    last_checksum_failure: str | None = None
 
 
 @dataclass(frozen=True)
@@ -83,23 +88,37 @@ select recovering, current_setting('server_version'), current_setting('synchrono
        case when recovering then greatest(pg_last_wal_replay_lsn() - replay_lsn, 0)
             else pg_wal_lsn_diff(pg_current_wal_lsn(), replay_lsn) end::bigint,
        extract(epoch from replay_lag)::float8, clients,
-       current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int, waiters
+       current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int, waiters,
+       blocked,
+       (select max(failed)::timestamptz(0)::text
+          from (select oid from pg_catalog.pg_database union all select 0) as databases,
+               pg_stat_get_db_checksum_last_failure(oid) as failed
+         where failed > now() - interval '{CHECKSUM_FAILURE_DAYS} days')
   from pg_is_in_recovery() as recovering
   cross join (
     select count(*) as clients,
            count(*) filter (where wait_event_type = 'Lock' and wait_event not in ('advisory', 'virtualxid')
-                              and query_start < now() - interval '{LOCK_WAIT_SECONDS} s') as waiters
+                              and query_start < now() - interval '{LOCK_WAIT_SECONDS} s') as waiters,
+           count(*) filter (where wait_event_type = 'Lock' and query_start < now() - interval '1 s') as blocked
       from pg_catalog.pg_stat_activity where backend_type = 'client backend') as sessions
   left join pg_catalog.pg_stat_replication on usename is distinct from '{STREAM_ROLE}'"""  # noqa: S608 (a constant)
 
     def parse(self, rows: Sequence[tuple[Any, ...]]) -> PostgresStatus:
         read_only, version, names, commit, paused = rows[0][:5]
-        used, most, waiters = rows[0][10:]
+        used, most, waiters, blocked, checksum_failure = rows[0][10:]
         # A commit is only guaranteed to be on a standby if it waits for one (PostgreSQL manual, 20.6.2 and 20.5.1)
         waits = bool(names) and commit not in ("off", "local")
         followers = tuple(ReplicationConnection(*row[5:10]) for row in rows if row[5] is not None)
         return PostgresStatus(
-            read_only, str(version).split()[0], waits, bool(paused), followers, (used, most), waiters
+            read_only,
+            str(version).split()[0],
+            waits,
+            bool(paused),
+            followers,
+            (used, most),
+            waiters,
+            blocked,
+            checksum_failure,
         )
 
 

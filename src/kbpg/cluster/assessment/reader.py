@@ -22,6 +22,7 @@ from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.hosts import DbHost, Host
 from kbpg.inventory.load import UNKNOWN_SITE
 from kbpg.services.consensus import consensus_store
+from kbpg.services.damaged_pages import damaged_pages
 from kbpg.services.haproxy import Server
 from kbpg.services.patroni import (
     LEADER_ROLES,
@@ -89,6 +90,9 @@ class StateReader:
             without_reads=self._nodes_without_reads(),
             source_nodes=self._source_nodes(),
             lock_waiters=self._postgres[leader].lock_waiters if leader in self._postgres else 0,
+            blocked_sessions=self._postgres[leader].blocked_sessions if leader in self._postgres else 0,
+            pool_size=inventory.pgbouncer.pool_size,
+            damaged_nodes=tuple(name for name in self._context.db_names if damaged_pages(self._facts, name)),
         )
 
     # --- db hosts ---

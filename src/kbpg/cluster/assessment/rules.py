@@ -24,6 +24,7 @@ from kbpg.services.patroni import ProbeReport
 def find_problems(state: ClusterState) -> Iterable[Problem]:
     yield from _primary_problems(state)
     yield from _stall_problems(state)
+    yield from _data_problems(state)
     yield from _session_problems(state)
     for member in state.members:
         yield from _node_problems(member)
@@ -75,6 +76,18 @@ def _patroni_problems(state: ClusterState) -> Iterable[Problem]:
             yield Problem(PRIMARY_DISPUTED, name, f"{name} reports {seen or 'no node'} as the primary")
 
 
+# --- Data ---
+
+
+PAGES_DAMAGED = ProblemKind(("checksum-failure",))
+"""It blocks no restart, because the repair may need a switchover."""
+
+
+def _data_problems(state: ClusterState) -> Iterable[Problem]:
+    for name in state.damaged_nodes:
+        yield Problem(PAGES_DAMAGED, name, f"{name} has damaged data pages")
+
+
 # --- Stalls and queues ---
 
 
@@ -102,9 +115,19 @@ def _stall_problems(state: ClusterState) -> Iterable[Problem]:
             )
 
 
+def locks_fill_a_pool(state: ClusterState) -> bool:
+    """Return whether the next client would wait. Then advisory locks count too, and so do shorter waits."""
+    pools = [pool for proxy in state.proxies for pool in proxy.pools or ()]
+    is_full = any(pool.servers_active >= state.pool_size and not pool.servers_idle for pool in pools)
+    return is_full and state.blocked_sessions >= max(
+        state.pool_size - 1, MIN_LOCK_QUEUE
+    )  # one may hold the lock
+
+
 def _session_problems(state: ClusterState) -> Iterable[Problem]:
-    if state.leader and state.lock_waiters >= MIN_LOCK_QUEUE:
-        yield Problem(LOCK_QUEUE, state.leader, f"{state.lock_waiters} sessions are queued behind locks")
+    queued = state.blocked_sessions if locks_fill_a_pool(state) else state.lock_waiters
+    if state.leader and queued >= MIN_LOCK_QUEUE:
+        yield Problem(LOCK_QUEUE, state.leader, f"{queued} sessions are queued behind locks")
     for name, (used, most) in state.connections.items():
         if used > CONNECTION_WARNING_FRACTION * most:
             detail = f"{used} connections are in use, and applications are refused at {most}"

@@ -155,6 +155,10 @@ class ClusterState:
     direct: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     """By proxy: the result of `DirectUsageFact`."""
     lock_waiters: int = 0
+    blocked_sessions: int = 0
+    pool_size: int = 1
+    damaged_nodes: tuple[str, ...] = ()
+    """Those with a data page that is known to be invalid."""
     source_nodes: tuple[str, ...] = ()
     """At a standby site, where `leader` is the standby leader: the db hosts of the source."""
     without_reads: frozenset[str] = frozenset()

@@ -8,7 +8,7 @@ from typing import Any
 from kbpg.cluster.unlogged import describe_unlogged_relations
 from kbpg.engine.model import CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, Check, Observation
-from kbpg.health.checks.remedies import kbpg_psql_command
+from kbpg.health.checks.remedies import index_build_command
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources.collations import Collation, parse_collations
@@ -76,7 +76,7 @@ def _reindex_command(database: str, changed: Iterable[Collation]) -> str:
         else f"alter database {sql_identifier(database)} refresh collation version"
         for each in changed
     ]
-    return kbpg_psql_command("reindex database", *statements, database=database)
+    return index_build_command(["reindex database", *statements], database)
 
 
 CONTENT_CHECKS = (

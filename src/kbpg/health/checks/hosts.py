@@ -16,11 +16,10 @@ from kbpg.health.check import HOST_FAULT, NO_SINGLE_PRIMARY, Check, Observation
 from kbpg.health.checks.access import expiring_client_certificates
 from kbpg.health.checks.containers import build_preflight_subject, last_log_lines
 from kbpg.health.checks.disk import check_disk_space
+from kbpg.health.checks.overrides import alter_system_settings, reset_parameter_remedy
 from kbpg.health.checks.remedies import (
-    alter_system_settings,
     is_rejoining,
     reinit_replica_repair,
-    reset_parameter_remedy,
 )
 from kbpg.health.finding import Action, Repair, Severity, step_repair
 from kbpg.health.queries import SwappedFact

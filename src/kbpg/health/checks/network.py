@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kbpg.engine.model import CLUSTER
 from kbpg.health.check import CONTAINER_FAULT, Check, Observation
 from kbpg.health.checks.containers import build_preflight_subject
 from kbpg.health.finding import Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.resources import preflight
+from kbpg.services.path_mtu import MTU_ADVICE, find_mtu_problem
 
 
 def check_blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:
@@ -17,6 +19,21 @@ def check_blocked_ports(snapshot: Snapshot) -> Iterable[Observation]:
             yield Observation(host.name, problem.text, problem.detail, problem.hint)
 
 
+def check_path_mtu(snapshot: Snapshot) -> Iterable[Observation]:
+    if problem := find_mtu_problem(snapshot.inventory, snapshot.facts):
+        evidence = (*map(str, problem.paths), MTU_ADVICE)
+        yield Observation(CLUSTER, problem.summary, evidence, problem.remedy(snapshot.inventory))
+
+
+MTU_CHECK = Check(
+    "path-mtu",
+    "the hosts' MTU is too large for the network",
+    Severity.CRITICAL,
+    "health checks may pass while replication, commits and SSH hang; this may cause the other findings",
+    "ip link set INTERFACE mtu SIZE",
+    check_path_mtu,
+    explained_by=(),
+)
 CHECKS = (
     Check(
         "port-blocked",

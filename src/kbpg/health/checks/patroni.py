@@ -18,13 +18,19 @@ from kbpg.health.check import (
     observe_problems,
 )
 from kbpg.health.checks.containers import last_log_lines, observe_unresponsive
-from kbpg.health.checks.remedies import alter_system_settings, is_rejoining, reset_parameter_remedy
+from kbpg.health.checks.overrides import (
+    alter_system_settings,
+    check_alter_system_overrides,
+    reset_parameter_remedy,
+)
+from kbpg.health.checks.remedies import is_rejoining
 from kbpg.health.checks.startup import observe_start_failure
 from kbpg.health.finding import Action, Repair, Severity
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
 from kbpg.inventory.document import version_tuple
 from kbpg.resources.patroni import DynamicConfig
+from kbpg.services.alter_system import SAFE_SETTINGS
 from kbpg.services.data_directory import DataFact
 from kbpg.services.divergence import BranchFact, describe_divergence, most_written
 from kbpg.services.layout import PATRONI, host_paths
@@ -296,9 +302,6 @@ PATRONI_CHECKS = (
 # --- Maintenance mode and settings ---
 
 
-SAFE_SETTINGS = {"fsync": "on", "full_page_writes": "on", "password_encryption": "scram-sha-256"}
-
-
 def check_maintenance_mode(snapshot: Snapshot) -> Iterable[Observation]:
     """Report that automatic failover is off. With two primaries, no automatic repair is offered."""
     if not snapshot.health.of_kind(rules.PATRONI_PAUSED):
@@ -360,20 +363,6 @@ def check_unsafe_settings(snapshot: Snapshot) -> Iterable[Observation]:
                 more = reset_parameter_remedy(snapshot, host, name) if name in own else {}
                 lines = ("set with ALTER SYSTEM, in postgresql.auto.conf",) if more else ()
                 yield Observation(host, f"{name} is {value}, not {wanted}", lines, subject=name, **more)
-
-
-def check_alter_system_overrides(snapshot: Snapshot) -> Iterable[Observation]:
-    """Yield the parameters that kbpg sets through Patroni and that ALTER SYSTEM overrides on a node."""
-    for host, config in snapshot.on_nodes(snapshot.ask.config).items():
-        ours = config.get("postgresql", {}).get("parameters", {})
-        for name, (value, _) in alter_system_settings(snapshot, host).items():
-            if name in ours and str(ours[name]) != value:
-                yield Observation(
-                    host,
-                    f"{name} is set to {value} by ALTER SYSTEM, which overrides Patroni's value {ours[name]}",
-                    subject=name,
-                    **reset_parameter_remedy(snapshot, host, name),
-                )
 
 
 SETTINGS_CHECKS = (

@@ -10,7 +10,8 @@ from functools import partial
 
 from kbpg.engine.model import ABSENT, CLUSTER
 from kbpg.health.check import NO_SINGLE_PRIMARY, NODE_FAULT, Check, Observation
-from kbpg.health.checks.remedies import alter_system_settings, quote_for_shell, reset_parameter_remedy
+from kbpg.health.checks.overrides import alter_system_settings, reset_parameter_remedy
+from kbpg.health.checks.remedies import index_build_command
 from kbpg.health.finding import Severity, step_repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.sql import AUTHENTICATION_FAILED
@@ -358,10 +359,8 @@ def _report_affected_indexes(
         for schema, name, _ in old
     ]
     what = f"{fault.indexes} in {database}, built before {fault.program} {fault.fixed}: {len(old)}"
-    again = " ".join(
-        f"-c {quote_for_shell(f'reindex index concurrently {name}')}" for name in names[:MAX_LISTED_INDEXES]
-    )
-    remedy = f"{{kbpg}} psql {again} -- -d {database}"
+    statements = [f"reindex index concurrently {name}" for name in names[:MAX_LISTED_INDEXES]]
+    remedy = index_build_command(statements, database)
     more = (f"… and {len(names) - MAX_LISTED_INDEXES} more",) if len(names) > MAX_LISTED_INDEXES else ()
     return Observation(
         CLUSTER,

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Any
 
 from kbpg.health.checks import rejoin
 from kbpg.health.finding import Action, Repair
 from kbpg.health.snapshot import Snapshot
 from kbpg.inventory.cdc import member_slot_name
+from kbpg.services.invalid_indexes import BUILD_SETTINGS
 from kbpg.services.layout import CONTAINER_UID, PATRONI
-from kbpg.services.templates import sql_identifier
 
 EVIDENCE_LINES = 6
 
@@ -222,6 +222,11 @@ def kbpg_psql_command(*statements: str, database: str = "", host: str = "") -> s
     return " ".join(words)
 
 
+def index_build_command(statements: Iterable[str], database: str) -> str:
+    """Return a command that runs the statements on the primary, without limits that a large index would reach."""
+    return kbpg_psql_command("; ".join(BUILD_SETTINGS), *statements, database=database)
+
+
 def quote_for_shell(text: str) -> str:
     """Quote text as one shell word, using double quotes unless it contains characters that are special in them."""
     return shlex.quote(text) if re.search(r'[$`"\\!\n]', text) else f'"{text}"'
@@ -234,69 +239,4 @@ def reinit_replica_repair(host: str, leader: str) -> Repair:
         f"reinitialize {host} from the primary {leader}, which has the same system identifier",
         f"the data on {host} is deleted first; commits that exist only on {host} are lost",
         {"leader": leader},
-    )
-
-
-# --- Parameters set with ALTER SYSTEM, which silently override kbpg and Patroni on one node ---
-
-
-COMMAND_LINE_PARAMETERS = frozenset(
-    {
-        "cluster_name",
-        "hot_standby",
-        "listen_addresses",
-        "max_connections",
-        "max_locks_per_transaction",
-        "max_prepared_transactions",
-        "max_replication_slots",
-        "max_wal_senders",
-        "max_worker_processes",
-        "port",
-        "track_commit_timestamp",
-        "wal_level",
-        "wal_log_hints",
-    }
-)
-"""Parameters that Patroni passes on PostgreSQL's command line, which overrides all files (CMDLINE_OPTIONS in
-patroni/postgresql/config.py)."""
-
-
-def alter_system_settings(snapshot: Snapshot, host: str) -> dict[str, tuple[str, bool]]:
-    """Return the effective settings in the node's postgresql.auto.conf: value, and whether it needs a restart."""
-    rows = snapshot.facts.get_or_none(snapshot.ask.views.overridden, host) or ()
-    return {
-        str(name): (str(value), context == "postmaster")
-        for name, value, context in rows
-        if name not in COMMAND_LINE_PARAMETERS
-    }
-
-
-def reset_parameter_remedy(snapshot: Snapshot, host: str, name: str) -> dict[str, Any]:
-    """Return the remedy and repair that reset an ALTER SYSTEM setting on the node to Patroni's value."""
-    _, restart = alter_system_settings(snapshot, host)[name]
-    again = ", and restart PostgreSQL there through Patroni" if restart else ""
-    leads = "causes a switchover: clients of the primary reconnect" if host == snapshot.primary else ""
-    return {
-        "remedy": format_psql_command(
-            snapshot, host, f"alter system reset {_quote_parameter_name(name)}", "select pg_reload_conf()"
-        )
-        + (f", then {_format_restart_command(snapshot, host)}" if restart else ""),
-        "repair": Repair(
-            Action.RESET_PARAMETER,
-            host,
-            f"reset {name} on {host} to the value that Patroni sets{again}",
-            (leads or "this replica is unavailable for a few seconds") if restart else "none",
-            {"name": name, "restart": "yes"} if restart else {"name": name},
-        ),
-    }
-
-
-def _quote_parameter_name(name: str) -> str:
-    return name if re.fullmatch(r"[a-z_][a-z0-9_]*(\.[a-z_][a-z0-9_]*)?", name) else sql_identifier(name)
-
-
-def _format_restart_command(snapshot: Snapshot, host: str) -> str:
-    name = snapshot.inventory.cluster.name
-    return snapshot.format_ssh_command(
-        host, f"docker exec {PATRONI} patronictl restart {name} {host} --force"
     )

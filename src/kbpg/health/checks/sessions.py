@@ -78,12 +78,12 @@ def check_lock_queues(snapshot: Snapshot) -> Iterable[Observation]:
         for each in (prepared_on(snapshot, host) if 0 in blockers else ())
         if each.blocks
     ]
+    is_pool_full = _pooled_clients_wait(snapshot) or rules.locks_fill_a_pool(snapshot.health.state)
     for pid, who, remedy, advice in heads:
         queue = _queue_behind(pid, sessions)
-        fills_pool = len(queue) >= min(10, snapshot.inventory.pgbouncer.pool_size) and _pooled_clients_wait(
-            snapshot
-        )
-        lasting = sum(each.waited > LOCK_WAIT_SECONDS for each in queue) >= rules.MIN_LOCK_QUEUE
+        fills_pool = is_pool_full and len(queue) >= min(10, snapshot.inventory.pgbouncer.pool_size)
+        waiters = [each for each in queue if each.is_client and each.waited > LOCK_WAIT_SECONDS]
+        lasting = len(waiters) >= rules.MIN_LOCK_QUEUE
         if fills_pool or lasting:
             first = [each for each in queue if pid in each.blocked_by][:LISTED]
             yield Observation(

@@ -121,7 +121,8 @@ def check_sequences(snapshot: Snapshot) -> Iterator[Observation]:
                 f"alter sequence {each.name} as bigint no {'max' if each.limit > 0 else 'min'}value"
             )
             widen = kbpg_psql_command(
-                "; ".join(["set lock_timeout = '5s'", *statements]), database=each.database
+                "; ".join(["set lock_timeout = '5s'", "set temp_file_limit = -1", *statements]),
+                database=each.database,
             )
             yield Observation(
                 CLUSTER,

@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from psycopg.conninfo import make_conninfo
 from psycopg.sql import Identifier
 
 from kbpg.agent.protocol import AgentError
@@ -80,7 +81,8 @@ def transfer(
     copy, extensions = target.database(database), dict(source.main.rows(_EXTENSIONS))
     dump = ["pg_dump", f"--dbname={source.conninfo(source.main.database)}", *_DUMP_OPTIONS]
     dump += [f"--snapshot={snapshot}", "--format=custom", f"--exclude-schema={IMPORT}"]
-    restore = ["pg_restore", f"--dbname={target.conninfo(database)}", *_RESTORE_OPTIONS]
+    unlimited = make_conninfo(target.conninfo(database), options="-c temp_file_limit=-1")  # for index builds
+    restore = ["pg_restore", f"--dbname={unlimited}", *_RESTORE_OPTIONS]
     restore += ["--no-owner", "--no-privileges"] if owner else []
     skipped = [*_NOT_RESTORED, *(["SCHEMA - "] if owner else [])]
     if extensions.pop("pg_cron", None):  # it can exist only in the database that cron.database_name names

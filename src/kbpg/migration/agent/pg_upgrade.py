@@ -65,6 +65,13 @@ def _options(settings: Sequence[str]) -> str:
     return " ".join(f"-c {each}" for each in settings)
 
 
+def _copy_temp_file_limit(old: Path, new: Path) -> None:
+    """Keep the limit that initdb has given the old cluster, if any."""
+    lines = old.read_bytes().splitlines() if old.exists() else []
+    with new.open("ab") as file:
+        file.writelines(line + b"\n" for line in lines if line.startswith(b"temp_file_limit"))
+
+
 @dataclass(frozen=True)
 class Conversion:
     settings: ConversionSettings
@@ -139,6 +146,7 @@ class Conversion:
             origins = self.settings.config["postgresql"]["parameters"].get("max_replication_slots", 10)
             with (NEW / "postgresql.conf").open("a", encoding="utf-8") as base:
                 base.write(f"max_active_replication_origins = {int(origins)}\n")
+        _copy_temp_file_limit(DATA / "postgresql.base.conf", NEW / "postgresql.conf")
         (NEW / "postgresql.conf").rename(NEW / "postgresql.base.conf")
         (NEW / "postgresql.conf").write_text("".join(kept), encoding="utf-8")
         for name in ("pg_hba.conf", "pg_ident.conf"):

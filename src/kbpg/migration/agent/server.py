@@ -45,6 +45,7 @@ SETTINGS = {
 SUPERUSER_SETTINGS = {
     "session_replication_role": "replica",  # the users' triggers do not fire
     ALLOW_DDL: "on",
+    "temp_file_limit": "-1",
     "log_statement": "none",  # ALTER ROLE contains a password verifier
     "log_min_error_statement": "panic",
     "log_min_duration_statement": "-1",

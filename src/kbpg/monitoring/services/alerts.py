@@ -27,7 +27,9 @@ SEGMENT = 16 << 20
 """Bytes of a WAL segment."""
 DISK_MATCHER = 'mountpoint!~"/boot.*"'
 """The file systems to watch. A full /boot does not affect the cluster."""
-FINDINGS_WITH_OWN_ALERT = "backup-late|certificate-expires|patroni-paused|freeze-overdue|sequence-limit"
+FINDINGS_WITH_OWN_ALERT = (
+    "backup-late|certificate-expires|patroni-paused|freeze-overdue|sequence-limit|checksum-failure"
+)
 """Findings that have a dedicated alert here."""
 OF_NEWEST_CHECK = """
 and on (host) kbpg_check_finished_seconds{$here} == on () group_left () max(kbpg_check_finished_seconds{$here})
@@ -102,6 +104,19 @@ COMMON_ALERTS = (
         "{{ $labels.host }} stalled as the primary, and fenced itself",
         "its disk hung or was full, or its postmaster hung",
         "kbpg diagnose; kbpg logs --host {{ $labels.host }} patroni has the reason",
+    ),
+    AlertRule(
+        "ChecksumFailure",
+        0,
+        CRITICAL,
+        f"""
+        max by (host) (
+        time() - (max_over_time(pg_checksum_last_failure_seconds{{$here}}[1h]) > 0) < {HOUR}
+        or label_replace(kbpg_finding{{$here, id="checksum-failure"}} {OF_NEWEST_CHECK}, "host", "$$1", "on", "(.*)"))
+        """,
+        "PostgreSQL on {{ $labels.host }} has read a damaged data page",
+        "its disk or memory is faulty; queries that read the page fail",
+        "kbpg diagnose names the table or index, and prints its repair",
     ),
     AlertRule(
         "LockQueue",

@@ -34,6 +34,7 @@ from kbpg.resources.files import Directory
 from kbpg.resources.probe import Probe
 from kbpg.services.docker import exporter_containers
 from kbpg.services.layout import HOST_METRICS, PGBOUNCER_EXPORTERS, POSTGRESQL_METRICS, host_paths
+from kbpg.services.templates import templates_directory
 from kbpg.steps.images import exporters_image
 from kbpg.steps.node import ConfigDirectory
 
@@ -42,6 +43,7 @@ HOST_USER, LOGIN_USER = "64200:64200", "64201:64201"
 host's whole file system, so its user must not own any file with a password."""
 CONTAINER_CONFIG_DIR = "/etc/exporter"
 WEB_CONFIG = "web.yml"
+QUERIES = "postgresql-queries.yaml"
 PROGRAM = "/usr/bin/prometheus-{}-exporter"
 MEMORY = 128 << 20
 """The memory limit of one exporter, in bytes."""
@@ -110,8 +112,16 @@ def host_exporters(context: Context, host: Host) -> list[Exporter]:
         "pg_up "
         if context.inventory.topology.delay_of(host.name)
         else "pg_up 1",  # the role arrives after the delay
-        ("--collector.database_wraparound", "--collector.stat_statements"),
-        files={"uri": uri.encode(), "password": password.encode()},
+        (
+            "--collector.database_wraparound",
+            "--collector.stat_statements",
+            f"--extend.query-path={CONTAINER_CONFIG_DIR}/{QUERIES}",
+        ),
+        files={
+            "uri": uri.encode(),
+            "password": password.encode(),
+            QUERIES: (templates_directory() / "monitoring" / QUERIES).read_bytes(),
+        },
     )
     processes = pooler_processes(context.inventory.pgbouncer.processes)
     pgbouncer = [_pgbouncer_exporter(context, host, process) for process in processes]

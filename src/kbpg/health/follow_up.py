@@ -1,0 +1,58 @@
+"""Queries that depend on the results of a first round. Most clusters need none."""
+
+from __future__ import annotations
+
+from kbpg.engine.context import Context
+from kbpg.engine.facts import Fact, Facts, FactsByHost, merge_facts
+from kbpg.health.queries import SqlQueries, connectable_databases_fact, without_extra_logins
+from kbpg.services.damaged_pages import (
+    Page,
+    RelationFact,
+    logged_pages,
+    page_queries,
+)
+from kbpg.services.invalid_indexes import INVALID_INDEXES_QUERY
+from kbpg.services.patroni import NodeFact
+from kbpg.services.sql_facts import RowsFact
+
+
+def follow_up_queries(context: Context, facts: Facts) -> FactsByHost:
+    """Return those of a diagnosis."""
+    on_primaries: dict[str, list[Fact[object]]] = {}
+    for name in context.db_names:
+        node = facts.get_or_none(NodeFact(context.inventory.ports.patroni), name)
+        if node and node.is_primary:
+            relations = [relation_query(context, facts, name, page) for page in logged_pages(context, facts)]
+            on_primaries[name] = [*filter(None, relations), *unlisted_index_queries(context, facts, name)]
+    merged = merge_facts(
+        on_primaries, page_queries(context, facts), _skipped_collation_queries(context, facts)
+    )
+    return {name: queries for name, queries in merged.items() if queries}
+
+
+def relation_query(context: Context, facts: Facts, primary: str, page: Page) -> RelationFact | None:
+    """Return None if the page's database is unknown."""
+    names = dict(facts.get_or_none(connectable_databases_fact(context), primary) or ())
+    database = names.get(page.database_oid) if page.database_oid else "postgres"
+    return RelationFact(context.superuser_login(database), page.path) if database else None
+
+
+def unlisted_index_queries(context: Context, facts: Facts, primary: str) -> list[RowsFact]:
+    """Return the queries for invalid indexes in the databases that are not in the inventory."""
+    listed = {"postgres", *context.inventory.database_names}
+    queries = [
+        RowsFact(context.superuser_login(name), "health invalid indexes", INVALID_INDEXES_QUERY)
+        for _, name in facts.get_or_none(connectable_databases_fact(context), primary) or ()
+        if name not in listed
+    ]
+    return [without_extra_logins(context, fact) for fact in queries]
+
+
+def _skipped_collation_queries(context: Context, facts: Facts) -> FactsByHost:
+    """A replica's own collation versions matter only in the databases where the primary has found some in use."""
+    wanted: dict[str, list[Fact[object]]] = {}
+    for fact in SqlQueries(context).collations:
+        if any(facts.get_or_none(fact, name) for name in context.db_names):
+            for name in (each for each in context.db_names if not facts.was_queried(fact, each)):
+                wanted.setdefault(name, []).append(fact)
+    return wanted
