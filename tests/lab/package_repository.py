@@ -1,11 +1,11 @@
-"""An apt repository on the loopback address, from which builds of the Patroni image get a newer package."""
+"""An apt repository on the loopback address, from which image builds get a newer package."""
 
 import hashlib
 import os
 import re
 import subprocess
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -29,8 +29,8 @@ chmod 755 "$server"
 
 
 class PackageRepository:
-    PACKAGE = "less"
-    """No other image has it."""
+    PACKAGE = "hostname"
+    """Every base image has it, and no service needs it."""
 
     def __init__(self, lab, directory):
         self._lab = lab
@@ -65,7 +65,8 @@ class PackageRepository:
         return self.publish_update(BREAK_POSTGRESQL)
 
     def installed_version(self, host):
-        return self._lab.sh(host, f"docker exec patroni dpkg-query --show {self.PACKAGE}").split()[1]
+        container = "patroni" if host in self._lab.db else "pgbouncer"
+        return self._lab.sh(host, f"docker exec {container} dpkg-query --show {self.PACKAGE}").split()[1]
 
 
 class QuietHandler(SimpleHTTPRequestHandler):
@@ -93,15 +94,16 @@ def added_apt_source(tag, port):
 
 
 @contextmanager
-def package_repository(lab):
-    """During the block, the base image on this machine has the repository among its sources."""
+def package_repository(lab, bases=("pgvector",)):
+    """During the block, these base images on this machine have the repository among their sources."""
     with (
         TemporaryDirectory() as directory,
         ThreadingHTTPServer(("127.0.0.1", 0), partial(QuietHandler, directory=directory)) as server,
+        ExitStack() as stack,
     ):
         threading.Thread(target=server.serve_forever, daemon=True).start()
-        try:
-            with added_apt_source(load(lab.inventory).images.pgvector, server.server_port):
-                yield PackageRepository(lab, Path(directory))
-        finally:
-            server.shutdown()
+        stack.callback(server.shutdown)
+        for base in bases:
+            tag = getattr(load(lab.inventory).images, base)
+            stack.enter_context(added_apt_source(tag, server.server_port))
+        yield PackageRepository(lab, Path(directory))
