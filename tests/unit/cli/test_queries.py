@@ -97,6 +97,9 @@ def test_comparison_names_each_change_and_its_time(queries, night, last_hour):
         (UPDATE.text, "slower", night.iso(LOCKED.start), night.iso(LOCKED.stop)),
         (MASKED_REPORT, "new", night.iso(FAILOVER), None),
     ]
+    assert "mean 0.050 ms → 30.0 ms, calls/s 100 → 100, blocks/call 4 → 8300" in queries(
+        "compare", *last_hour
+    )
 
 
 def test_jitter_and_a_short_baseline_are_no_change(queries, night):

@@ -32,8 +32,8 @@ def change(value: Change) -> Document:
     return {
         "change": value.kind,
         "added_seconds": value.added_seconds,
-        "began": _time(value.began),
-        "ended": _time(value.ended),
+        "began": _time(value.episode.range.start) if value.episode else None,
+        "ended": _time(value.episode.range.end) if value.episode and value.has_ended else None,
         **cost(value.cost),
         "baseline": _usage(value.baseline.usage),
     }
@@ -94,5 +94,5 @@ def _range(time_range: TimeRange) -> Document:
     return {"since": _time(time_range.start), "until": _time(time_range.end)}
 
 
-def _time(at: int | None) -> str | None:
-    return None if at is None else datetime.fromtimestamp(at, UTC).isoformat()
+def _time(at: int) -> str:
+    return datetime.fromtimestamp(at, UTC).isoformat()

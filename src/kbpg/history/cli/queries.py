@@ -225,7 +225,7 @@ def show_waits(
 
         screen = command.screen
         screen.add_heading("waits", excerpt)
-        screen.add_load(load, peak=max(load_over_time(points), key=lambda each: each.total_sessions))
+        screen.add_load(load, by_period=load_over_time(points))
         screen.add_wait_events(by_event, last)
         screen.add_waiting_statements(statements)
         screen.add_lock_queues(queues)

@@ -110,8 +110,9 @@ class Screen:
             advise = format_kbpg_command(self._inventory, "advise")
             self._add(f"more blocks per call can mean a missing index: {advise}", Style.HINT)
 
-    def add_load(self, load: Sequence[LoadInterval], peak: LoadInterval) -> None:
-        if not peak.total_sessions:
+    def add_load(self, load: Sequence[LoadInterval], by_period: Sequence[LoadInterval]) -> None:
+        peak = max(by_period, key=lambda interval: interval.total_sessions, default=None)
+        if peak is None or not peak.total_sessions:
             self._add("no session was active in any sample")
             return
         highest = max(interval.total_sessions for interval in load)
@@ -197,16 +198,19 @@ class Screen:
 
 
 def _episode(change: Change) -> str:
-    if change.began is None:
+    if change.episode is None:
         return ""
-    if change.ended is None:
-        return f" since {format_minute(change.began)} UTC"
-    return f" from {format_range(TimeRange(change.began, change.ended))}"
+    if change.has_ended:
+        return f" from {format_range(change.episode.range)}"
+    return f" since {format_minute(change.episode.range.start)} UTC"
 
 
 def _evidence(change: Change, recorded_seconds: int) -> str:
     before = change.baseline.usage
     after = change.cost.usage
+    if change.episode:  # the rest of the range would dilute it
+        after = change.episode.usage
+        recorded_seconds = change.episode.recorded_seconds
     if change.kind is ChangeKind.NEW:
         return f"mean {_duration(after.mean_seconds)}, calls {_count(after.calls)}"
     parts = [

@@ -59,14 +59,14 @@ class Baseline:
 
 @dataclass(frozen=True)
 class Change:
-    """`began` and `ended` delimit its worst episode. `ended` is None if the statement has not been normal since."""
+    """`episode` is the worst one. It `has_ended` if the statement was normal afterwards."""
 
     kind: ChangeKind
     cost: StatementCost
     baseline: Baseline
     added_seconds: float
-    began: int | None = None
-    ended: int | None = None
+    episode: UsageInterval | None = None
+    has_ended: bool = False
 
 
 def find_changes(before: Workload, current: Workload) -> list[Change]:
@@ -93,8 +93,10 @@ def find_changes(before: Workload, current: Workload) -> list[Change]:
 
 def with_episode(change: Change, course: Sequence[UsageInterval], time_range: TimeRange) -> Change:
     """Find the run of abnormal intervals that added most time within the range. It may have begun earlier."""
-    if change.kind is not ChangeKind.MORE_CALLS:
-        course = [interval for interval in course if interval.usage.calls]
+    # An interval without calls says nothing about the statement's speed
+    relevant = [
+        interval for interval in course if interval.usage.calls or change.kind is ChangeKind.MORE_CALLS
+    ]
 
     def added_in(interval: UsageInterval) -> float:
         return change.baseline.added_seconds(change.kind, interval.usage, interval.recorded_seconds)
@@ -106,9 +108,14 @@ def with_episode(change: Change, course: Sequence[UsageInterval], time_range: Ti
         added_per_call = change.added_seconds / change.cost.usage.calls
         return added_in(interval) > MIN_EPISODE_SHARE * added_per_call * interval.usage.calls
 
-    episodes = [list(run) for abnormal, run in groupby(course, is_abnormal) if abnormal]
+    episodes = [list(run) for abnormal, run in groupby(relevant, is_abnormal) if abnormal]
     if not episodes:
         return change
     worst = max(episodes, key=added_within_range)
-    ended = None if worst[-1] is course[-1] else worst[-1].range.end
-    return replace(change, began=worst[0].range.start, ended=ended)
+    span = TimeRange(worst[0].range.start, worst[-1].range.end)
+    episode = UsageInterval(
+        span,
+        sum(interval.recorded_seconds for interval in course if span.contains(interval.range)),
+        sum((interval.usage for interval in worst), Usage()),
+    )
+    return replace(change, episode=episode, has_ended=worst[-1] is not relevant[-1])
