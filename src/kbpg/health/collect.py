@@ -22,6 +22,7 @@ from kbpg.health.queries import (
 from kbpg.health.slowness import DIAGNOSIS_PATIENCE
 from kbpg.health.snapshot import Snapshot
 from kbpg.hosts.host import Reader
+from kbpg.records.applied import APPLIED_STATE, with_recorded_images
 from kbpg.services.serving import effective_context
 
 SECONDS_PER_DATABASE = 0.1
@@ -41,13 +42,17 @@ def take_snapshot(
     `more` are queried in addition to those of a diagnosis.
     """
     items = list_step_resources(context)
-    wanted = merge_facts(snapshot_queries(context, items), more or {})
+    records = dict.fromkeys(context.host_names, (APPLIED_STATE.fact(context),))
+    wanted = merge_facts(snapshot_queries(context, items), records, more or {})
     databases = len(context.inventory.other_databases)
     deadline = QUERY_TIMEOUT + SECONDS_PER_DATABASE * databases
     late = replace(DIAGNOSIS_PATIENCE, limit=DIAGNOSIS_PATIENCE.limit + LATE_SECONDS_PER_DATABASE * databases)
     facts = query_hosts(hosts, wanted, deadline=deadline, late=late)
     if (in_use := effective_context(context, facts)) is not context:
         return take_snapshot(in_use, hosts, unreachable, more=more)
+    if (updated := with_recorded_images(context, facts)) is not context:  # it needs the same facts
+        context = updated
+        items = list_step_resources(context)
     if further := follow_up_queries(context, facts):
         deadline += SECONDS_PER_DATABASE * max(map(len, further.values()))
         facts = facts.merged_with(query_hosts(hosts, further, deadline=deadline))
