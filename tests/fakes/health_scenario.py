@@ -430,6 +430,8 @@ class Scenario:
                 return answer
         if isinstance(fact, RowsFact):
             return self._rows(host, fact)
+        if isinstance(fact, CollectorStatusFact):
+            return {host: RecorderStatus(has_sampled=True)}
         return self._service(host, fact)
 
     def _address(self, host: str) -> set[str]:

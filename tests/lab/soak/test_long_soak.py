@@ -21,7 +21,7 @@ RUNS = [
 def test_restores_match_the_ledger(bare, seed):
     for major in (17, 18):
         ensure_base_images(print, major)
-    bare.edit(backup=BACKUP)
+    bare.edit(backup=BACKUP, query_history={})
     bare.set("postgresql", parameters={"wal_level": "logical"})
     if bare.db == bare.proxies:
         bare.set("ports", postgresql=5434)

@@ -39,7 +39,7 @@ def cut_over(cluster, *words):
 
 def test_stopped_replication_and_a_failover_on_each_side_then_undo(bare):
     cluster = BackupCluster(bare)
-    cluster.edit(monitoring={"server": PROXIES[0]})
+    cluster.edit(monitoring={"server": PROXIES[0]}, query_history={})
     cluster.set("postgresql", parameters={"wal_level": "logical"})
     cluster.apply()
     with cluster.connect(PROXY, 6432) as connection:

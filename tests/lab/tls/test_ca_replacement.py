@@ -29,7 +29,12 @@ pytestmark = pytest.mark.timeout(900)
 
 @pytest.mark.layout("etcd")
 def test_a_lost_ca_is_replaced_under_load_with_etcd_and_backups(bare, tmp_path):
-    bare.edit(failover="fast", backup=BACKUP | {"stream_wal": True}, monitoring={"server": PROXIES[0]})
+    bare.edit(
+        failover="fast",
+        backup=BACKUP | {"stream_wal": True},
+        monitoring={"server": PROXIES[0]},
+        query_history={},
+    )
     bare.edit(roles=[*bare.settings["roles"], CERTIFICATE_ROLE])
     run(bare, "apply-all")
     client = bare.json("access", "issue", "service", str(tmp_path / "service"))

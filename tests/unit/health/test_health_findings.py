@@ -1561,6 +1561,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "address-missing", "memory-promised", "data-foreign", "identity-differs",  # the preflight's, tested there
         "postgres-down", "raft-deprecated", "haproxy-silent", "haproxy-unusable", "haproxy-replica-down",
         "reads-on-leader", "unmanaged",
+        "history-container", "history-not-recorded",  # tests/unit/history
         "exporter-container", "prometheus-container",  # with `monitoring:`; tested on lab hosts
         "archive-conflict", "archive-discarded", "backup-failed", "backup-gap", "backup-page-errors",
         "backup-repository-space", "backup-test-failed",  # in test_backup_health.py

@@ -66,7 +66,12 @@ EXPORTERS = {
     "kbpg-postgresql-metrics": "monitoring/postgresql-metrics",
     "kbpg-pgbouncer-metrics": "monitoring/pgbouncer-metrics",
 }
-DIRECTORIES = {"pgbackrest": "backup", "kbpg-wal-stream": "wal-stream", **EXPORTERS}
+DIRECTORIES = {
+    "pgbackrest": "backup",
+    "kbpg-wal-stream": "wal-stream",
+    "kbpg-query-history": "query-history/etc",
+    **EXPORTERS,
+}
 """The directory that a container reads, where it differs from the container's name."""
 
 
@@ -163,11 +168,11 @@ def test_images_are_replaced_before_patroni_gets_timers_that_need_them(adopting:
     assert titles.index(s02_patroni.NODES) < titles.index(s02_patroni.CONFIGURATION)
 
 
-def test_the_steps_are_nine_in_order() -> None:
-    assert [step.number for step in ALL_STEPS] == list(range(9))
+def test_the_steps_are_in_order() -> None:
+    assert [step.number for step in ALL_STEPS] == list(range(len(ALL_STEPS)))
     assert [step.label for step in ALL_STEPS] == [
         *("00 credentials", "01 prepare", "02 patroni", "03 haproxy"),
-        *("04 pgbouncer", "05 pgvector", "06 diagnostics", "07 backup", "08 monitoring"),
+        *("04 pgbouncer", "05 pgvector", "06 diagnostics", "07 backup", "08 monitoring", "09 history"),
     ]
     assert all(step.summary and not step.summary.endswith(".") for step in ALL_STEPS)
 
@@ -259,6 +264,11 @@ def test_files_with_passwords_are_secret_and_mode_0600(cluster: Context) -> None
         *((name, f"{base}/patroni/secrets.yml") for name in cluster.db_names),
         *((name, f"{base}/pgbouncer/userlist.txt") for name in cluster.proxy_names),
         *(
+            (name, f"{base}/query-history/etc/password")
+            for name in cluster.db_names
+            if cluster.inventory.query_history
+        ),
+        *(
             (
                 host.name,
                 f"{base}/monitoring/{'postgresql' if host.role == 'db' else 'pgbouncer'}-metrics/{name}",
@@ -305,7 +315,8 @@ def test_no_command_that_starts_a_container_holds_a_password(cluster: Context) -
     backup = ["pgbackrest"] if cluster.inventory.backup else []
     backup += ["kbpg-wal-stream"] if cluster.inventory.backup and cluster.inventory.backup.stream_wal else []
     exporters = EXPORTERS if cluster.inventory.monitoring else ()
-    assert {spec.name for spec in specs} == {"patroni", "haproxy", "pgbouncer", *backup, *exporters}
+    history = ["kbpg-query-history"] if cluster.inventory.query_history else []
+    assert {spec.name for spec in specs} == {"patroni", "haproxy", "pgbouncer", *backup, *exporters, *history}
     for spec in specs:
         assert revealed(json.dumps(spec.docker_run_command())) == []
         assert not any(word.startswith(("--env", "-e")) for word in spec.docker_run_command())
