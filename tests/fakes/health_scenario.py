@@ -45,6 +45,8 @@ from kbpg.health.queries import (
     list_step_resources,
 )
 from kbpg.health.snapshot import Snapshot
+from kbpg.history.agent.settings import RecorderStatus
+from kbpg.history.services.collector import CollectorStatusFact
 from kbpg.inventory import load
 from kbpg.migration.services.progress import ImportProgress, ImportProgressFact
 from kbpg.monitoring.steps.exporter_containers import MetricsFact
