@@ -74,6 +74,7 @@ def main() -> None:
         extract_release(options.baseline, Path(baseline))
         for _ in range(options.rounds):
             lab = snapshots.empty_hosts(LAB, "monitored")
+            lab.unset("query_history")  # unknown to the baseline
             earlier = measure(Path(baseline), lab)
             current = measure(Path(__file__).parents[1], lab)
             print(f"current: {current}\n{options.baseline}: {earlier}", flush=True)

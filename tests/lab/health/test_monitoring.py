@@ -178,7 +178,7 @@ def substitute_variables(expression):
 
 
 def apply_all_restarts_them_and_removes_monitoring(cluster):
-    cluster.edit(monitoring=None)
+    cluster.edit(monitoring=None, query_history=None)
     cluster.apply()
     assert not [
         name for _, name in cluster.started() if name.endswith(("metrics", "prometheus", "alertmanager"))

@@ -241,8 +241,14 @@ def test_repair(cluster: Lab) -> None:
     assert kbpg(cluster, "plan")["changes"] == []
 
 
+def test_query_history_after_failover_and_restore(cluster: Lab) -> None:
+    history = kbpg(cluster, "queries", "--since", "2h")
+    assert history["statements"]
+    assert not [finding for finding in cluster.findings() if finding.startswith("history-")]
+
+
 def test_destroy(cluster: Lab) -> None:
     destroyed = kbpg(cluster, "destroy", "--with-data", "--confirm", "keybuzz", "--keep-images")
     assert destroyed["data"] == "removed"
     assert cluster.started() == {}
-    cluster.everywhere("test ! -e /opt/keybuzz/postgres", DB)
+    cluster.everywhere("test ! -e /opt/keybuzz/postgres && test ! -e /opt/keybuzz/query-history", DB)

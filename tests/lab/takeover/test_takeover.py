@@ -121,6 +121,7 @@ def test_format_3_is_taken_over_after_its_split_brain(bare, tmp_path):
 
 @pytest.mark.layout("monitored")
 def test_format_4_gets_supervised_proxies(bare, tmp_path):
+    bare.unset("query_history")  # unknown to that release
     extract_release(FORMAT_4, tmp_path)
     with running_with(tmp_path, bare, "apply-all") as process:
         assert process.wait(600) == 0

@@ -3,16 +3,19 @@
 from collections import Counter
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from tests.fakes.history_hosts import new_host, read  # noqa: F401 (a fixture)
 
 from kbpg.agent.protocol import AgentError
+from kbpg.errors import KbpgError
 from kbpg.history.agent import retention, store
 from kbpg.history.agent.messages import StatementFilter
 from kbpg.history.agent.minute import Counters, Minute, Wait
 from kbpg.history.agent.model import DAY, HOUR, MINUTE, OTHER_QUERYID, PrimaryChange, Statement, TimeRange
 from kbpg.history.agent.store import MB
+from kbpg.history.drills import hooks
 from kbpg.history.services.reader import HistoryUnavailable
 
 # ruff: noqa: F811
@@ -152,3 +155,16 @@ def test_only_another_node_is_a_change_of_primary(new_host):
         for start, node in [(0, "db-1"), (60, "db-1"), (120, "db-2")]:
             host.store.add(Minute(node, start, 60, became_primary_at=start + delay))
     assert read(*hosts).primary_changes(ALWAYS) == [PrimaryChange(120, "db-2", "db-1")]
+
+
+def test_soak_fails_unless_a_later_minute_is_recorded(new_host, monkeypatch, clock):
+    hosts = [new_host(), new_host("db-2")]
+    soak = Mock(server_time_after_commits=lambda: 90.5)
+    soak.ground.context.topology.current = ["db-1"]
+    monkeypatch.setattr(hooks, "open_history", lambda *_: read(*hosts))
+    for host in hosts:
+        record(host, [0, 1])
+    with pytest.raises(KbpgError, match="no longer recorded"):
+        hooks.HOOKS.after_soak(soak)
+    record(hosts[0], [2])
+    hooks.HOOKS.after_soak(soak)
