@@ -122,7 +122,9 @@ SYSTEM_ID = "7711359422993199136"
 NAMES = ("patroni", "haproxy", "pgbouncer", "pgbackrest", "kbpg-wal-stream")
 IDS = {
     name: f"{number}" * 64
-    for number, name in enumerate((*NAMES, *DB_EXPORTERS.names, PROXY_EXPORTERS.names[1]), 1)
+    for number, name in enumerate(
+        (*NAMES, *DB_EXPORTERS.names, PROXY_EXPORTERS.names[1], "kbpg-query-history"), 1
+    )
 }
 GB = 1 << 30
 DEBIAN = System(

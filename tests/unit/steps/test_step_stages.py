@@ -173,6 +173,7 @@ def test_the_steps_are_in_order() -> None:
     assert [step.label for step in ALL_STEPS] == [
         *("00 credentials", "01 prepare", "02 patroni", "03 haproxy"),
         *("04 pgbouncer", "05 pgvector", "06 diagnostics", "07 backup", "08 monitoring", "09 history"),
+        "10 logs",
     ]
     assert all(step.summary and not step.summary.endswith(".") for step in ALL_STEPS)
 
