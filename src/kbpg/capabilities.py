@@ -8,8 +8,11 @@ from kbpg.cdc.capability import CDC
 from kbpg.engine.capability import Capabilities
 from kbpg.history.capability import HISTORY
 from kbpg.log_shipping.capability import LOG_SHIPPING
+from kbpg.maintenance.capability import MAINTENANCE
 from kbpg.migration.capability import MIGRATION
 from kbpg.monitoring.capability import MONITORING
 from kbpg.sites.capability import SITES
 
-CAPABILITIES = Capabilities((BACKUP, MONITORING, MIGRATION, CDC, SITES, HISTORY, ADVICE, LOG_SHIPPING))
+CAPABILITIES = Capabilities(
+    (BACKUP, MONITORING, MIGRATION, CDC, SITES, HISTORY, ADVICE, LOG_SHIPPING, MAINTENANCE)
+)

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime
 from itertools import groupby
 
 import pytest
 from tests.fakes.small_cluster import DATABASES, PROXIES, context
 from tests.golden.containers import container, docker, server_image
 
+from kbpg.maintenance.services.state import MaintenanceState, RunRecord, render_metrics
 from kbpg.monitoring.services.alerts import alert_rules
 from kbpg.monitoring.services.prometheus import RULES, render_prometheus_files
 from kbpg.monitoring.services.scrape_targets import list_scrape_targets
 
 CONTEXT = context(
-    "backup: {repositories: [{type: host}]}\nmonitoring: {}\nconsensus: etcd\n",
+    "backup: {repositories: [{type: host}]}\nmonitoring: {}\nconsensus: etcd\n"
+    "maintenance: {days: [sun], start: '04:00'}\n",
     "name: kb, failsafe_mode: true",
 )
 LOOK, LOOKS = 30, 150
@@ -105,6 +109,21 @@ def disk(host: str, free: str | float, *, device: str = "/dev/sda1", mountpoint:
         **series("node_filesystem_size_bytes", host, 1e11, **where),
         **series("node_filesystem_avail_bytes", host, free, **where),
     }
+
+
+def maintenance(result: str | None, *, host: str = "db-1", updated: int = 0, deadline: int = DAY) -> Series:
+    """Return the metrics that kbpg writes for this state."""
+    at = datetime.fromtimestamp(updated, UTC)
+    state = MaintenanceState(
+        schedule=CONTEXT.inventory.maintenance,
+        updated=at,
+        deadline=datetime.fromtimestamp(deadline, UTC),
+        last_run=RunRecord(started=at, result=result) if result else None,
+    )
+    found: dict[str, str] = {}
+    for name, label, value in re.findall(r'(?m)^(\w+)(?:\{result="(\w+)"\})? (\S+)$', render_metrics(state)):
+        found |= series(name, host, float(value), **({"result": label} if label else {}))
+    return found
 
 
 def off(*names: str) -> Series:
@@ -248,6 +267,16 @@ FAULTS: Mapping[str, tuple[Series, tuple[str, ...]]] = {
     ),
     "the exporter cannot log in": (series("pg_up", "db-1", 0), ("ExporterCannotConnect db-1",)),
     "a finding": (finding(), ("KbpgFinding db-2",)),
+    "maintenance has failed": (
+        maintenance("failed") | maintenance("failed", host="db-2") | finding(id="maintenance-failed"),
+        ("MaintenanceFailed",),
+    ),
+    "maintenance was skipped, which one host has missed": (
+        maintenance("skipped", updated=60) | maintenance("done", host="db-2"),
+        ("MaintenanceSkipped",),
+    ),
+    "maintenance has never run": (maintenance(None, deadline=600), ("MaintenanceMissed",)),
+    "maintenance was killed": (maintenance("running", deadline=600), ("MaintenanceMissed",)),
     "the same finding from both proxies": (finding() | finding("px-2"), ("KbpgFinding db-2",)),
 }
 """By title: the differences from a healthy cluster, and the alerts that must fire."""
@@ -285,6 +314,15 @@ PEACE: Mapping[str, Series] = {
     "etcd elects a leader": {
         **series("patroni_failsafe_mode_is_active", "db-1", "0x99 1 0x50"),
         **series("patroni_dcs_last_seen", "db-1", f"0+{LOOK}x99 {99 * LOOK} {101 * LOOK}+{LOOK}x50"),
+    },
+    "maintenance is running": maintenance("running"),
+    "maintenance has succeeded, which one host has missed": {
+        **maintenance("done", updated=60),
+        **maintenance("failed", host="db-2", deadline=30),
+    },
+    "maintenance starts at the second attempt": {
+        **maintenance("done"),
+        **series("kbpg_maintenance_result", "db-1", "1x22 0x128", result="skipped"),
     },
     "the exporter reconnects": series("pg_up", "db-1", "1x99 0x2 1x50"),
     "nobody ever runs the check": {key: "_" for key in healthy() if key.startswith("kbpg_")},

@@ -6,7 +6,17 @@ from functools import cache
 from pathlib import Path
 
 SOURCE = Path(__file__).parents[3] / "src" / "kbpg"
-PACKAGES = ("backup", "cdc", "monitoring", "sites", "migration", "history", "advice", "log_shipping")
+PACKAGES = (
+    "backup",
+    "cdc",
+    "monitoring",
+    "sites",
+    "migration",
+    "history",
+    "advice",
+    "log_shipping",
+    "maintenance",
+)
 """The capabilities. Each imports only those before it. Their subpackages belong to the layer of the same name."""
 LAYERS = (
     {

@@ -28,7 +28,8 @@ SEGMENT = 16 << 20
 DISK_MATCHER = 'mountpoint!~"/boot.*"'
 """The file systems to watch. A full /boot does not affect the cluster."""
 FINDINGS_WITH_OWN_ALERT = (
-    "backup-late|certificate-expires|patroni-paused|freeze-overdue|sequence-limit|checksum-failure"
+    "backup-late|certificate-expires|maintenance-.*"
+    "|patroni-paused|freeze-overdue|sequence-limit|checksum-failure"
 )
 """Findings that have a dedicated alert here."""
 OF_NEWEST_CHECK = """
@@ -349,6 +350,7 @@ def alert_rules(inventory: Inventory) -> Iterator[AlertRule]:
             *_consensus_alerts(inventory),
             *_backup_alerts(inventory),
             *_site_alerts(inventory),
+            *_maintenance_alerts(inventory),
             _finding_alert(inventory),
         ],
         key=lambda alarm: alarm.severity != CRITICAL,
@@ -536,6 +538,40 @@ def _backup_alerts(inventory: Inventory) -> Iterator[AlertRule]:
             "kbpg backup list",
             {"oldest": backup.restore_test_every + DAY},
         )
+
+
+def _maintenance_alerts(inventory: Inventory) -> Iterator[AlertRule]:
+    """Only the newest copy of the metrics counts: a host may have been down during the last run."""
+    if inventory.maintenance is None:
+        return
+    newest = "and on (host) topk(1, kbpg_maintenance_updated_seconds{$here})"
+    yield AlertRule(
+        "MaintenanceFailed",
+        MINUTE,
+        WARNING,
+        f'max(kbpg_maintenance_result{{$here, result="failed"}} {newest}) == 1',
+        "The last maintenance run failed",
+        "an image could not be built or was rolled back, or a host could not be updated",
+        "kbpg maintenance status",
+    )
+    yield AlertRule(
+        "MaintenanceSkipped",
+        30 * MINUTE,  # the timer tries again meanwhile
+        WARNING,
+        f'max(kbpg_maintenance_result{{$here, result="skipped"}} {newest}) == 1',
+        "The last maintenance run skipped some or all of its work",
+        "the cluster was unhealthy or busy, it differs from the inventory, or the window is too short",
+        "kbpg maintenance status",
+    )
+    yield AlertRule(
+        "MaintenanceMissed",
+        5 * MINUTE,
+        WARNING,
+        f"max(kbpg_maintenance_deadline_seconds{{$here}} {newest}) < time()",
+        "A maintenance window ended without a result",
+        "the controller is down, its timer is not enabled or cannot log in, or the run was killed",
+        "kbpg maintenance status, and the log of the controller's kbpg-maintenance service",
+    )
 
 
 def _finding_alert(inventory: Inventory) -> AlertRule:

@@ -1,0 +1,1 @@
+"""Unattended maintenance in a weekly window: certificates, images, host packages and reboots."""

@@ -1,0 +1,1 @@
+"""The soak event for maintenance."""

@@ -1,0 +1,1 @@
+"""The maintenance state on the hosts, pending updates, and the controller's units."""

@@ -1,0 +1,1 @@
+"""The step that records the maintenance window on the hosts."""

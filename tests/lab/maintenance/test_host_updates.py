@@ -1,0 +1,71 @@
+"""A maintenance run upgrades host packages with apt, and reboots only where that is required."""
+
+import pytest
+from tests.lab.harness import DB
+from tests.lab.load import no_client_errors
+from tests.lab.watching import watching
+from tests.lab.windows import days_left, open_window_with_expiring_certificates, shared_files
+
+PACKAGE = "docker-kbpg-test"
+USE_LOCAL_SOURCE = """
+mkdir -p /var/tmp/debs && cd /var/tmp/debs && : > Packages
+echo 'deb [trusted=yes] file:/var/tmp/debs ./' > sources.list
+echo 'Dir::Etc::SourceList "/var/tmp/debs/sources.list";
+Dir::Etc::SourceParts "/dev/null";' > /etc/apt/apt.conf.d/99test
+"""
+OFFER_UPGRADE = rf"""
+set -e; umask 022; cd /var/tmp/debs; mkdir -p root/DEBIAN
+build() {{
+  printf 'Package: {PACKAGE}\nVersion: %s\nArchitecture: all\nMaintainer: x\nDescription: x\n' $1 >root/DEBIAN/control
+  dpkg-deb --build root test.deb
+}}
+build 1; dpkg -i test.deb
+printf '#!/bin/sh\n%s\n' "$POSTINST" > root/DEBIAN/postinst; chmod 755 root/DEBIAN/postinst
+build 2
+cp root/DEBIAN/control Packages
+printf 'Filename: ./test.deb\nSize: %s\nSHA256: %.64s\n' $(stat -c %s test.deb) "$(sha256sum test.deb)" >> Packages
+apt-get update
+"""
+CLEAN_UP = f"dpkg --purge {PACKAGE}; rm -rf /var/tmp/debs /etc/apt/apt.conf.d/99test /run/reboot-required"
+
+
+@pytest.fixture
+def local_apt_source(cluster):
+    cluster.everywhere(USE_LOCAL_SOURCE)
+    yield
+    cluster.everywhere(CLEAN_UP)
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.layout("monitored")
+def test_hosts_are_updated_one_at_a_time_once_the_cluster_is_resumed(cluster, local_apt_source):
+    open_window_with_expiring_certificates(cluster, ["certificates", "packages", "reboots"])
+    files = shared_files(cluster)
+    primary = cluster.leader()
+    replica = next(host for host in DB if host != primary)
+    cluster.sh(primary, f"POSTINST='docker restart patroni'; {OFFER_UPGRADE}")
+    cluster.sh(replica, f"POSTINST='docker restart patroni; touch /run/reboot-required'; {OFFER_UPGRADE}")
+    print(cluster.kbpg("maintenance", "status").output)
+
+    cluster.json("pause")
+    assert "paused" in str(cluster.json("maintenance", "run", code=3)["run"]["reason"])
+    cluster.json("resume")
+    assert "maintenance-skipped" in cluster.findings()
+    due = cluster.json("maintenance", "status")["due"]
+    assert {work["place"] for work in due if work["task"] != "certificates"} == {primary, replica}
+
+    started = cluster.started()
+    with no_client_errors(cluster), watching({host: [cluster.addresses[host]] for host in DB}) as watch:
+        changes = cluster.json("maintenance", "run")["run"]["changes"]
+    watch.assert_one_at_a_time()
+    assert changes[1:] == [
+        f"{replica}: upgraded {PACKAGE}",
+        f"{primary}: upgraded {PACKAGE}",
+        f"{replica}: rebooted, because /run/reboot-required exists",
+    ]
+    restarted = dict(cluster.started().items() - started.items())
+    assert {host for host, name in restarted if name in ("patroni", "pgbouncer")} == {primary, replica}
+    assert min(days_left(cluster)) > 800
+    assert cluster.json("maintenance", "run", "--now")["run"]["changes"] == []
+    assert shared_files(cluster) == files
+    cluster.assert_healthy()

@@ -1,0 +1,56 @@
+"""Prepare a cluster for a maintenance window."""
+
+import ssl
+from datetime import UTC, datetime, timedelta
+
+from cryptography import x509
+from tests.lab.harness import DB, HOSTS, REST, STATISTICS
+
+from kbpg.credentials import certificates
+
+
+def open_window_with_expiring_certificates(cluster, tasks):
+    """Only step 00 renews certificates, so the other steps install these as they are."""
+    cluster.edit(failover="fast")
+    for name in ("kbpg", *HOSTS):
+        shorten_certificate(cluster.ca.parent, name)
+    for step in ("02", "03", "04"):
+        cluster.json("step", step)
+    now = datetime.now(UTC)
+    cluster.edit(maintenance={"days": [f"{now:%a}".lower()], "start": f"{now:%H:%M}", "tasks": tasks})
+    for step in ("07", "08", "11"):
+        cluster.json("step", step)
+    assert max(days_left(cluster)) < 20
+
+
+def shorten_certificate(directory, name):
+    ca = certificates.load_user_leaf(directory, "ca")
+    leaf = certificates.load_user_leaf(directory, name)
+    old = x509.load_pem_x509_certificate(leaf.certificate)
+    purpose = certificates.CertificateRequirements(
+        certificates.subject_alt_names(old), tuple(certificates.extended_key_usages(old))
+    )
+    new = certificates.issue_leaf_certificate(
+        certificates.parse_private_key(leaf.key),
+        name,
+        purpose,
+        x509.load_pem_x509_certificate(ca.certificate),
+        certificates.parse_private_key(ca.key),
+        datetime.now(UTC),
+        timedelta(days=20),
+    )
+    (directory / f"{name}.crt").write_bytes(certificates.certificate_pem(new))
+
+
+def days_left(cluster):
+    """Yield them for the certificate that each host presents."""
+    for host in HOSTS:
+        address = (cluster.addresses[host], REST if host in DB else STATISTICS)
+        pem = ssl.get_server_certificate(address, ca_certs=str(cluster.ca), timeout=10)
+        yield (x509.load_pem_x509_certificate(pem.encode()).not_valid_after_utc - datetime.now(UTC)).days
+
+
+def shared_files(cluster):
+    """Return what a team keeps in git."""
+    files = [cluster.inventory, *(cluster.directory / "credentials").rglob("*.*")]
+    return {file: file.read_bytes() for file in files}

@@ -1,0 +1,226 @@
+"""`kbpg maintenance` with real sessions on fake hosts: when work starts, and what the hosts record."""
+
+import json
+import signal
+from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
+
+import pytest
+from tests.fakes.connected_hosts import connect_fake_hosts
+from tests.fakes.fake_host import FakeFile
+from tests.fakes.health_scenario import Scenario
+from tests.fakes.small_cluster import HOSTS
+from tests.fakes.steps import use_steps
+
+from kbpg.__main__ import run_command_line
+from kbpg.capabilities import CAPABILITIES
+from kbpg.credentials import certificate_store, file
+from kbpg.engine.gather import make_cluster_runtime
+from kbpg.engine.options import Options
+from kbpg.errors import HostError
+from kbpg.maintenance.cli import readiness, run, status, tasks, window_run
+from kbpg.maintenance.health.diagnosis import MAINTENANCE_CHECKS
+from kbpg.maintenance.operations import due
+from kbpg.maintenance.services.state import MAINTENANCE_STATE
+from kbpg.maintenance.steps import s11_maintenance
+from kbpg.session import read_context
+from kbpg.steps import all_steps
+
+SECTION = "maintenance: {days: [sun], start: '04:00', tasks: [reboots]}\n"
+START = datetime(2027, 1, 3, 4, tzinfo=UTC)
+HOUR = timedelta(hours=1)
+STATE = "/opt/keybuzz/kbpg/maintenance.json"
+METRICS = "/opt/keybuzz/monitoring/metrics/maintenance.prom"
+STEP = next(step for step in all_steps(CAPABILITIES) if step.name == "maintenance")
+
+
+class Cluster:
+    """db-1 is the primary. It needs a reboot, as do db-2 and px-1."""
+
+    def __init__(self, directory, monkeypatch, capsys):
+        self.capsys = capsys
+        self.inventory = directory / "inventory.yaml"
+        self.inventory.write_text(f"cluster: {{name: kb}}\nmonitoring: {{}}\n{SECTION}{HOSTS}")
+        self.context, _ = read_context(Options(chosen=self.inventory, capabilities=CAPABILITIES))
+        file.write(self.context.inventory.credentials_path, file.render(self.context.credentials, None))
+        certificate_store.write(self.context.pki, certificate_store.load(self.context.inventory.pki_path))
+        self.hosts = connect_fake_hosts(monkeypatch)
+        self.health = Scenario()
+        self.now = START - 24 * HOUR
+        self.rebooted = []
+        self.after_reboot = lambda: None
+        self.controller = None
+        self._replace_services(monkeypatch)
+        self.kbpg("apply-all")
+        self.now = START
+
+    def _replace_services(self, monkeypatch):
+        for module in (run, status, window_run, s11_maintenance):
+            monkeypatch.setattr(module, "datetime", SimpleNamespace(now=lambda _: self.now))
+        for module in (tasks, due):
+            monkeypatch.setattr(module, "reboot_reason", self._reboot_reason)
+        use_steps(monkeypatch, (STEP,))
+        monkeypatch.setattr("kbpg.cli.apply.read_unlisted_hosts", lambda _: [])
+        monkeypatch.setattr("kbpg.cli.step_preparation.StepPreparation.first_queries", lambda *_: {})
+        monkeypatch.setattr("kbpg.cli.apply.accept_both_tls_modes", lambda _: None)
+        monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
+        monkeypatch.setattr(readiness, "all_steps", lambda _: (STEP,))
+        monkeypatch.setattr(readiness, "collect_status", lambda *_: self.health.snapshot())
+        monkeypatch.setattr(status, "switchover_warning", lambda _: [])
+        monkeypatch.setattr(tasks, "runs_controller", lambda host, _: host.name == self.controller)
+        monkeypatch.setattr(tasks.reboot, "find_primary", lambda _: "db-1")
+        monkeypatch.setattr(tasks.reboot, "reboot", self._reboot)
+
+    def _reboot_reason(self, host):
+        return "new kernel" if host.name in {"db-1", "db-2", "px-1"} - {*self.rebooted} else None
+
+    def _reboot(self, runtime, *_, **__):
+        self.rebooted.append(runtime.place)
+        self.after_reboot()
+
+    def kbpg(self, line, code=0):
+        actual = run_command_line(["-i", str(self.inventory), *line.split()])
+        output = self.capsys.readouterr()
+        assert actual == code, output.out + output.err
+        return output.out
+
+    def edit(self, old, new):
+        self.inventory.write_text(self.inventory.read_text().replace(old, new))
+
+    def findings(self, at=START):
+        runtime = make_cluster_runtime(self.context, self.hosts, None)
+        snapshot = SimpleNamespace(
+            context=self.context,
+            inventory=self.context.inventory,
+            connected_hosts=self.hosts.values(),
+            facts=runtime.refresh_facts(dict.fromkeys(self.hosts, (MAINTENANCE_STATE.fact(self.context),))),
+            taken=at.timestamp(),
+        )
+        return [check.id for check in MAINTENANCE_CHECKS if list(check.examine(snapshot))]
+
+
+@pytest.fixture
+def cluster(tmp_path, monkeypatch, capsys, clock):
+    return Cluster(tmp_path, monkeypatch, capsys)
+
+
+def raising(error):
+    def fail():
+        raise error
+
+    return fail
+
+
+def test_a_window_does_what_status_announced_and_does_it_once(cluster):
+    assert "px-1: new kernel\n    impact on clients: clients of a" in cluster.kbpg("maintenance status")
+    cluster.kbpg("maintenance run")
+    assert cluster.rebooted == ["db-2", "db-1", "px-1"]
+    cluster.rebooted.clear()
+    assert json.loads(cluster.kbpg("maintenance run --json"))["ran"] is False
+    assert not cluster.rebooted
+    assert not cluster.findings(START + 170 * HOUR)
+    assert cluster.findings(START + 172 * HOUR) == ["maintenance-missed"]
+
+
+def test_outside_the_window_only_now_starts_work(cluster):
+    cluster.now = START - HOUR
+    assert "the next window starts Sun 2027-01-03 04:00 UTC" in cluster.kbpg("maintenance run")
+    assert not cluster.rebooted
+    cluster.kbpg("maintenance run --now")
+    assert len(cluster.rebooted) == 3
+
+
+def leave_file(name):
+    return lambda cluster: cluster.hosts["db-3"].files.update({f"/opt/keybuzz/kbpg/{name}": FakeFile(b"{}")})
+
+
+OBSTACLES = {
+    "too little time": lambda cluster: setattr(cluster, "now", START + 2.5 * HOUR),
+    "asked to stop": lambda _: signal.raise_signal(signal.SIGTERM),
+    "haproxy.drain_timeout": lambda cluster: cluster.edit(
+        SECTION, f"{SECTION}haproxy: {{drain_timeout: 7m}}\n"
+    ),
+    "do not match the inventory": lambda cluster: cluster.hosts["db-3"].files.pop(METRICS),
+    "px-2: timed out": lambda cluster: cluster.hosts.pop("px-2"),
+    "a restore": leave_file("restore.json"),
+    "an import": leave_file("import.json"),
+}
+
+
+@pytest.mark.parametrize("reason", OBSTACLES)
+def test_an_obstacle_stops_the_run_before_the_next_host(cluster, reason):
+    cluster.after_reboot = lambda: OBSTACLES[reason](cluster)
+    assert reason in cluster.kbpg("maintenance run", code=3)
+    assert cluster.rebooted == ["db-2"]
+    assert cluster.findings() == ["maintenance-skipped"]
+    assert b'result{result="skipped"} 1' in cluster.hosts["db-1"].files[METRICS].content
+
+
+def test_a_degraded_cluster_is_not_locked_and_is_tried_again(cluster):
+    cluster.health.off("db-3")
+    cluster.hosts["db-1"].held = None
+    assert "degraded" in cluster.kbpg("maintenance run", code=3)
+    assert cluster.hosts["db-1"].held is None
+    cluster.health = Scenario()
+    cluster.kbpg("maintenance run")
+    assert len(cluster.rebooted) == 3
+    assert not cluster.findings()
+
+
+@pytest.mark.parametrize("error", [HostError("db-2", "did not boot"), KeyError("bug"), None])
+def test_a_failure_or_an_unhealthy_result_ends_the_window(cluster, error):
+    cluster.after_reboot = raising(error) if error else lambda: cluster.health.off("db-2")
+    cluster.kbpg("maintenance run", code=1)
+    cluster.kbpg("maintenance run", code=1)
+    assert cluster.rebooted == ["db-2"]
+    assert cluster.findings() == ["maintenance-failed"]
+
+
+def test_an_interrupted_run_is_reported_unless_it_is_resumed(cluster):
+    cluster.after_reboot = raising(KeyboardInterrupt())
+    cluster.kbpg("maintenance run", code=130)
+    assert not cluster.findings(START + 3.5 * HOUR)
+    assert cluster.findings(START + 5 * HOUR) == ["maintenance-missed"]
+    cluster.after_reboot = lambda: None
+    cluster.kbpg("maintenance run")
+    assert cluster.rebooted == ["db-2", "db-1", "px-1"]
+    assert not cluster.findings(START + 5 * HOUR)
+
+
+def test_a_timer_that_never_ran_is_reported_even_after_a_host_was_replaced(cluster):
+    cluster.now = START + 4 * HOUR
+    del cluster.hosts["px-2"].files[STATE]
+    cluster.kbpg("apply-all")
+    assert cluster.findings(cluster.now) == ["maintenance-missed"]
+    assert json.loads(cluster.kbpg("maintenance status --json"))["missed"]
+    cluster.kbpg("maintenance run --now")
+    assert not cluster.findings(cluster.now)
+
+
+def test_images_are_not_rolled_out_if_their_build_has_used_up_the_window(cluster, monkeypatch):
+    answers = []
+
+    def update_images(*_, may_start, **__):
+        answers.append(may_start())
+        cluster.now += 3 * HOUR
+        answers.append(may_start())
+        return tasks.image_update.ImageUpdate(tasks.image_update.Outcome.POSTPONED)
+
+    monkeypatch.setattr(tasks.image_update, "update_images", update_images)
+    cluster.edit("[reboots]", "[images]")
+    cluster.kbpg("apply-all")
+    assert "images: too little time" in cluster.kbpg("maintenance run", code=3)
+    assert answers == [True, False]
+
+
+def test_the_controllers_own_host_is_not_rebooted(cluster):
+    cluster.controller = "db-2"
+    assert "kbpg reboot --host db-2" in cluster.kbpg("maintenance run", code=3)
+    assert cluster.rebooted == ["db-1", "px-1"]
+
+
+def test_removing_the_section_removes_the_state_and_the_metrics(cluster):
+    cluster.edit(SECTION, "")
+    cluster.kbpg("apply-all")
+    assert not any({STATE, METRICS} & host.files.keys() for host in cluster.hosts.values())
+    cluster.kbpg("maintenance run", code=2)
