@@ -40,6 +40,7 @@ nav:
       - sites.md
       - disaster-recovery.md
       - monitoring.md
+      - maintenance.md
       - query-history.md
       - drills.md
       - teams.md

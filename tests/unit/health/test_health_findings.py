@@ -1567,6 +1567,7 @@ def test_every_finding_is_covered_by_a_test() -> None:
         "backup-repository-space", "backup-test-failed",  # in test_backup_health.py
         "pgbouncer-vulnerable", "port-blocked", "volume-unmounted",  # in test_server_findings.py
         "slot-lost", "slot-lagging", "slot-not-replicated", "slot-unmanaged",  # in test_cdc_findings.py
+        "maintenance-failed", "maintenance-skipped", "maintenance-missed",  # in test_maintenance_run.py
         "no-failover", "backup-same-host", "keepalived-down", "virtual-ip",  # in the lab
         "primary-stalled", "primary-fenced", "node-stalled", "lock-queue", "direct-connections-full",
         "freeze-overdue", "sequence-limit",  # in test_incident_findings.py and test_agreement.py
