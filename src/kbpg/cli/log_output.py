@@ -6,6 +6,7 @@ import json
 import re
 import sys
 from collections.abc import Iterable, Sequence
+from datetime import datetime
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.engine.options import Options
@@ -13,6 +14,7 @@ from kbpg.inventory.document import escape_unprintable
 from kbpg.log_parsing.entries import POSTGRESQL
 from kbpg.log_parsing.formats import Level, without_time
 from kbpg.operations.logs.reader import SourcedEntry
+from kbpg.operations.logs.repeats import Repeats, Series
 from kbpg.operations.logs.sources import Source
 
 _STYLES = {
@@ -23,30 +25,59 @@ _STYLES = {
     Level.CRITICAL: Style.BAD,
 }
 _NOT_PLAIN_ASCII = re.compile(r"[^\t\n -~]+")
+_SUMMARY_LENGTH = 80
 _INDENT = "    "
 
 
 class LogPrinter:
-    def __init__(self, options: Options, sources: Sequence[Source], *, has_columns: bool) -> None:
+    def __init__(
+        self, options: Options, sources: Sequence[Source], *, has_columns: bool, shows_all: bool
+    ) -> None:
+        self._is_terminal = sys.stdout.isatty() and not options.json
+        self._folds_repeats = self._is_terminal and has_columns and not shows_all
+        self._repeats = Repeats()
         self._options = options
         self._has_columns = has_columns
         self._host_width = max(len(source.host) for source in sources)
         self._console = Console(mask=str, color=options.color)  # `Entry.masked_text` has masked the text
 
+    def __enter__(self) -> LogPrinter:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._print_summaries(self._repeats.take_finished())
+
     def print(self, entries: Iterable[SourcedEntry]) -> None:
         for each in entries:
-            text = each.entry.masked_text(self._options.mask).rstrip()
-            if self._options.json:
-                sys.stdout.write(f"{_format_json(each, text)}\n")
-                continue
-            text = _NOT_PLAIN_ASCII.sub(lambda found: escape_unprintable(found[0]), text)
-            if self._has_columns:
-                text = self._format_columns(each, text)
-            if sys.stdout.isatty():
-                self._console.print_result([Line(text, _STYLES[each.entry.heading.level])])
-            else:
-                sys.stdout.write(f"{text}\n")
+            if self._folds_repeats:
+                self._print_summaries(self._repeats.take_finished(before=each))
+                if self._repeats.hides(each):
+                    continue
+            self._write(self._format(each), _STYLES[each.entry.heading.level])
         sys.stdout.flush()
+
+    def _print_summaries(self, finished: list[Series]) -> None:
+        for series in finished:
+            entry = series.last.entry
+            message = entry.masked_text(self._options.mask)[entry.heading.message_start :]
+            beginning = message.partition("\n")[0][:_SUMMARY_LENGTH]
+            until = f"{datetime.fromisoformat(entry.time):%H:%M:%S}"
+            self._write(
+                f"… {series.hidden} more on {series.last.source.host} until {until}: {beginning}", Style.QUIET
+            )
+
+    def _write(self, text: str, style: Style) -> None:
+        printable = _NOT_PLAIN_ASCII.sub(lambda found: escape_unprintable(found[0]), text)
+        if self._is_terminal:
+            self._console.print_result([Line(printable, style)])
+        else:
+            sys.stdout.write(f"{printable}\n")
+
+    def _format(self, each: SourcedEntry) -> str:
+        text = each.entry.masked_text(self._options.mask).rstrip()
+        if self._options.json:
+            return _format_json(each, text)
+        return self._format_columns(each, text) if self._has_columns else text
 
     def _format_columns(self, each: SourcedEntry, text: str) -> str:
         time = each.entry.time[: len("2026-11-23T15:00:00.000")].replace("T", " ")

@@ -141,8 +141,8 @@ def logs(
     exclude: Annotated[
         str | None, typer.Option("--exclude", metavar="REGEX", help="Leave out entries that match.")
     ] = None,
-    show_probes: Annotated[
-        bool, typer.Option("--all", help="Include the routine checks of kbpg, Patroni and the exporters.")
+    shows_all: Annotated[
+        bool, typer.Option("--all", help="Include kbpg's own probes, and every repetition.")
     ] = False,
     count: Annotated[
         int | None,
@@ -178,16 +178,16 @@ def logs(
         services=services,
         include=_parse_pattern("--grep", grep),
         exclude=_parse_pattern("--exclude", exclude),
-        hidden=None if show_probes else Probes(context.inventory),
+        hidden=None if shows_all else Probes(context.inventory),
     )
     names_one_log = bool(hosts and services) and len(sources) == 1
-    printer = LogPrinter(options, sources, has_columns=not names_one_log)
 
     with (
         _until_interrupted(is_following=follow),
         until_pipe_closes(),
         Console.from_options(options) as console,
         _open_readers(options, console, sources, entry_filter) as readers,
+        LogPrinter(options, sources, has_columns=not names_one_log, shows_all=shows_all) as printer,
     ):
         if count is None:
             entries = merge.entries_in_range(readers, start, end)

@@ -61,8 +61,7 @@ class EntryAssembler:
         """Return the entries that are now complete."""
         text = line.text
         if text.startswith("\t"):
-            # PostgreSQL's indentation. Docker may have put a line of standard output in between.
-            self._extend(self._last_labelled or self._last, text)
+            self._extend(self._owner_of_indented_line(), text)
             return []
         if not text or text.startswith(" ") or self._continues_traceback(text):
             self._extend(self._last, text)
@@ -95,6 +94,12 @@ class EntryAssembler:
         entry.append(text)
         if entry not in self._pending:
             self._pending.insert(0, entry)
+
+    def _owner_of_indented_line(self) -> Entry | None:
+        """Docker may put a line of standard output inside PostgreSQL's message. A tool's error has its own lines."""
+        if self._last and self._last.heading.level >= Level.WARNING:
+            return self._last
+        return self._last_labelled or self._last
 
     def _continues_traceback(self, text: str) -> bool:
         last = self._last

@@ -95,3 +95,24 @@ def test_logs_are_followed_until_ctrl_c(cluster: Lab) -> None:
         assert following.stderr
         assert following.stderr.read() == ""
     cluster.until(lambda: int(cluster.sh(leader, follows)) == 0, 10, "nobody follows any more")
+
+
+def test_logs_follow_a_restarted_container_and_skip_a_hung_docker(cluster: Lab) -> None:
+    restarted, hung = PROXIES
+    cluster.sh(hung, "kill -STOP $(cat /run/docker.pid)")
+    try:
+        with killed_on_exit(cluster.start("logs", "-f", "-n", "1", "--grep", "process up")) as following:
+
+            def next_line() -> str:
+                assert select.select([following.stdout], [], [], 60)[0], "no output"
+                return following.stdout.readline()
+
+            before = next_line()
+            cluster.sh(restarted, "docker restart --time 1 pgbouncer")
+            after = next_line()
+            assert restarted in before
+            assert after > before
+            following.send_signal(signal.SIGINT)
+            assert f"{hung}: Docker has not responded" in following.communicate(timeout=30)[1]
+    finally:
+        cluster.sh(hung, "kill -CONT $(cat /run/docker.pid)")

@@ -73,6 +73,16 @@ def test_all_logs_are_merged(capsys):
     ]
 
 
+def test_repetitions_are_counted_only_on_a_terminal(tmp_path, capsys, monkeypatch):
+    lines = [f"10:00 2020-11-23 10:00:00.000 UTC [{pid}] FATAL:  refused" for pid in range(5)]
+    append_log(tmp_path / "db-3", "patroni", *lines)
+    assert run_command_line(["logs"]) == 0
+    assert capsys.readouterr().out.count("FATAL:  refused") == 5
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert run_command_line(["logs", "--no-color"]) == 0
+    assert capsys.readouterr().out.splitlines()[2] == "… 3 more on db-3 until 10:00:00: refused"
+
+
 def test_one_log_is_printed_as_it_was_written(capsys):
     assert run_command_line(["logs", "db-2", "patroni", "--level", "info"]) == 0
     assert capsys.readouterr().out == f"{PATRONI} promoted\n"

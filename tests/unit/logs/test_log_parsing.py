@@ -60,6 +60,11 @@ def test_an_entry_stays_together_around_a_line_of_another_program():
     assert other.text == "server signaled"
 
 
+def test_the_error_of_a_tool_keeps_its_own_lines():
+    _, error = entries(f"{PATRONI}INFO: Lock owner: db-1", "pg_rewind: error: refused", "\tIs it running?")
+    assert error.text.endswith("Is it running?")
+
+
 def test_a_traceback_belongs_to_its_error():
     lines = [
         f"{PATRONI}ERROR: Exception when working with leader",

@@ -23,7 +23,7 @@ class Probes:
     """Recognizes the routine entries that kbpg and its services cause by checking the cluster."""
 
     def __init__(self, inventory: Inventory) -> None:
-        addresses = ["[local]", "127.0.0.1", *(str(host.address) for host in inventory.db)]
+        addresses = ["[local]", "127.0.0.1", *(str(host.address) for host in inventory.hosts)]
         own_address = "|".join(map(re.escape, addresses))
         superuser = re.escape(inventory.cluster.superuser)
         messages = (
@@ -41,7 +41,7 @@ class Probes:
         self._message = re.compile("|".join(messages))
 
     def __contains__(self, entry: Entry) -> bool:
-        if entry.heading.level > Level.INFO:
+        if entry.heading.level > Level.INFO or "\n" in entry.text:
             return False
         is_routine = self._message.match(entry.text, entry.heading.message_start)
         return bool(is_routine or _OWN_DISCONNECTION.match(entry.text))
