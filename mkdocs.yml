@@ -40,6 +40,7 @@ nav:
       - sites.md
       - disaster-recovery.md
       - monitoring.md
+      - logs.md
       - maintenance.md
       - query-history.md
       - drills.md

@@ -31,7 +31,7 @@ from kbpg.operations.config import ConfigComparison
 from kbpg.services.quorum import Consensus, ConsensusMember
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "json.md"
-WITHOUT = {"psql", "logs", "lab up", "lab down", "lab ssh", "inventory schema"}
+WITHOUT = {"psql", "lab up", "lab down", "lab ssh", "inventory schema"}
 """The commands that ignore --json, as docs/json.md states."""
 REPAIR = Repair(Action.REINITIALIZE, "db-2", "clone db-2 anew from db-1")
 FINDING = Finding("replica-lag", Severity.WARNING, "db-2", "title", "seen", "why", "remedy", repair=REPAIR)

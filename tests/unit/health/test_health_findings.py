@@ -1540,6 +1540,9 @@ def test_every_finding_is_covered_by_a_test() -> None:
         ),  # test_etcd_findings.py
         "ca-key-missing",  # test_ca_findings.py
         "ca-replacement-unfinished",
+        "logs-not-arriving",  # tests/unit/logs/test_shipping_step.py
+        "log-shipping-certificate",
+        "log-shipper-container",
         "host-unreachable",
         "backup-none",
         "backup-first",
