@@ -4,6 +4,8 @@ import os
 import pty
 import select
 import signal
+import subprocess
+import sys
 import time
 
 import pytest
@@ -116,3 +118,11 @@ def test_logs_follow_a_restarted_container_and_skip_a_hung_docker(cluster: Lab) 
             assert f"{hung}: Docker has not responded" in following.communicate(timeout=30)[1]
     finally:
         cluster.sh(hung, "kill -CONT $(cat /run/docker.pid)")
+
+
+def test_more_logs_than_one_ssh_connection_can_carry(cluster: Lab) -> None:
+    code = "import kbpg.cli.logs, kbpg.__main__; kbpg.cli.logs.MAX_SESSIONS = 1; kbpg.__main__.main()"
+    words = ("-i", cluster.inventory, "logs", "--host", PROXIES[0], "--since", "1d")
+    output = subprocess.check_output([sys.executable, "-c", code, *words], text=True, timeout=120)
+    assert "Loading success" in output
+    assert "process up: PgBouncer" in output
