@@ -18,7 +18,7 @@ from kbpg.engine.model import CLUSTER, CONTROLLER, Step
 from kbpg.engine.run import Run
 from kbpg.errors import Refused
 from kbpg.hosts.host import Output
-from kbpg.operations import container_rollout, images
+from kbpg.operations import container_rollout, image_bundle, images
 from kbpg.operations.image_update import ImageUpdatePhase, Outcome, update_images
 from kbpg.records.applied import with_recorded_images
 from kbpg.records.keeper import Records, applied_facts
@@ -272,3 +272,24 @@ def test_a_new_host_gets_the_updated_image_of_the_others(cluster):
         stored.clear()
     cluster.apply()
     assert cluster.versions(DATABASES) == {"2"}
+
+
+def test_loading_a_file_keeps_the_images_of_an_unattended_update(cluster, tmp_path):
+    host = cluster.hosts[PROXIES[0]]
+    saved = cluster.hosts[DATABASES[1]].images | host.images
+    inputs = {name: found["Config"]["Labels"]["kbpg.inputs"] for name, found in saved.items()}
+    members = {
+        image_bundle.MANIFEST: {"architecture": "amd64", "images": inputs},
+        image_bundle.ARCHIVE: saved,
+    }
+    with tarfile.open(tmp_path / "images.tar", "w") as tar:
+        for name, content in members.items():
+            (tmp_path / name).write_text(json.dumps(content))
+            tar.add(tmp_path / name, name)
+    cluster.available[PATRONI] = "2"
+    cluster.update()
+    host.images = {PATRONI: cluster.hosts[DATABASES[1]].images[PATRONI]}
+
+    assert image_bundle.load(cluster.open(), tmp_path / "images.tar") == [host.name]
+    assert cluster.stored_images()[host.name, PATRONI] == "2"
+    assert cluster.stored_images()[host.name, HAPROXY] == "1"
