@@ -214,22 +214,6 @@ build_hypopg() (
         make --silent install PG_CONFIG="$1/bin/pg_config" CC=gcc CFLAGS=-fPIC LDFLAGS= with_llvm=no
 )
 
-# Compile Debian's source of hypopg for the PostgreSQL 16 of need_postgresql.
-need_hypopg() (
-    prefix=/var/tmp/kbpg-postgresql-$(id -u)/16
-    if [ ! -d "$prefix" ] || [ -f "$prefix/lib/hypopg.so" ]; then return 0; fi
-    say "installing hypopg"
-    version=$(.venv/bin/python -c 'import kbpg.lab.standin_postgresql as m; print(m.HYPOPG_VERSION)')
-    checksum=$(.venv/bin/python -c 'import kbpg.lab.standin_postgresql as m; print(m.HYPOPG_SHA256)')
-    # shellcheck disable=SC2016 # apt expands it
-    archive=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | head -n 1)
-    mkdir -p "$prefix/hypopg" && cd "$prefix/hypopg" &&
-        /usr/lib/apt/apt-helper -o "APT::Sandbox::User=$(id -un)" download-file \
-            "${archive}pool/main/h/hypopg/hypopg_$version.orig.tar.gz" source.tar.gz "SHA256:$checksum" &&
-        tar -xzf source.tar.gz --strip-components=1 &&
-        make --silent install "PG_CONFIG=$prefix/bin/pg_config" CC=gcc LDFLAGS= with_llvm=no
-)
-
 # Install MinIO, the S3 server that tests/lab/s3.py runs on a lab host.
 need_minio() {
     prefix=/var/tmp/kbpg-minio-$(id -u)

@@ -90,7 +90,7 @@ def check_advice(connection, reset_statistics, advise):
             connection.execute(f"drop index {name}")
             without = measure(connection, helped)
         print(name, len(helped), "calls:", without, "->", with_index)
-        if with_index.pages >= without.pages:
+        if with_index.pages > without.pages / 2:
             useless.append(name)
     first_keys = {(item["object"], item["details"]["keys"][0]) for item in proposals.values()}
     restored = [name for name, table, keys in dropped if any((table, key) in first_keys for key in keys)]

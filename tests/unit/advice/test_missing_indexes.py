@@ -131,9 +131,18 @@ def test_nothing_is_proposed_where_an_index_would_not_help(shop):
         "select * from orders order by created limit 20000",
         "select count(*) from orders o join customers c on c.id = o.customer",
         "select * from orders where id = 7",
+        "select count(*) from orders where created > '2000-01-01' and remark like 'x%'",
+        "select * from orders where state = 'done' and email like '%77' order by md5(email) limit 5",
     )
     run(shop, "select * from orders where state = 'new' and email = 'User1000'", times=300)
     run(shop, LOOKUP, times=1)
+    assert proposed(advise(find_missing_indexes, shop)) == []
+
+
+def test_a_prefix_search_that_uses_an_index_gets_no_other(shop):
+    shop.sql("create index on orders (email varchar_pattern_ops)")
+    names = "select (select name from customers where id = customer) from orders"
+    run(shop, f"{names} where email like 'User77%' and shop between 0 and 20")
     assert proposed(advise(find_missing_indexes, shop)) == []
 
 

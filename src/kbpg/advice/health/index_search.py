@@ -68,13 +68,16 @@ class IndexSearch:
         self, index: Candidate, others: Sequence[Candidate]
     ) -> list[Improvement] | None:
         substitutes = [each for each in others if index.has_expression or not each.has_expression]
+        is_covered = any(index.is_prefix_of(each) for each in substitutes)
         improvements = []
         for improvement in self.improvements:
             after = improvement.after
             if index in after.used:
                 kept = [each for each in after.used if each != index and each not in substitutes]
                 after = self._try(improvement.before, kept + substitutes)
-                if after.cost > _tolerated_cost(improvement.before, improvement.after):
+                still_helps = after.cost <= improvement.before.cost / MIN_GAIN
+                is_as_good = after.cost <= _tolerated_cost(improvement.before, improvement.after)
+                if not is_as_good and not (is_covered and still_helps):
                     return None
             improvements.append(replace(improvement, after=after))
         return improvements

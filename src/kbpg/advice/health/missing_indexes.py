@@ -77,7 +77,9 @@ def _examine(planned: PlannedStatement, tables: Tables, search: IndexSearch) -> 
         if (table := tables.scanned_by(node))
     ]
     wasteful = [scan for scan in scans if _is_wasteful(scan, statement)]
-    if search.improve(planned, wasteful):
+    # The pages of a statement with several scans do not show whether its pattern was looked up in an index
+    certain = [scan for scan in wasteful if len(scans) == 1 or not scan.matches_indexed_pattern]
+    if search.improve(planned, certain):
         return None
     for scan in scans:
         if scan.node["Node Type"] != "Seq Scan" or scan.node["Total Cost"] < MIN_COST:
@@ -98,6 +100,8 @@ def _is_wasteful(scan: Scan, statement: Statement) -> bool:
         return False
     if scan.node["Node Type"] != "Seq Scan":
         return statement.pages_per_call >= MIN_PAGES
+    if table.is_partitioned and statement.pages_per_call < MIN_PAGES:
+        return False  # a generic plan includes the partitions that are pruned at run time
     large_read = LARGE_SHARE * table.pages / len(table.leaves)
     if scan.filters_indexed_column:
         return statement.pages_per_call >= large_read

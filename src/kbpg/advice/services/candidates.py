@@ -40,6 +40,9 @@ class Candidate:
     def on(self, relation: str) -> str:
         return f"{relation} ({', '.join(self.keys)})"
 
+    def is_prefix_of(self, other: Candidate) -> bool:
+        return other.keys[: len(self.keys)] == self.keys
+
     @property
     def has_expression(self) -> bool:
         return any(key.endswith(")") for key in self.keys)
@@ -75,6 +78,12 @@ class Scan:
             for index in self.table.indexes
             if index.is_valid
         )
+
+    @property
+    def matches_indexed_pattern(self) -> bool:
+        """Whether it has `LIKE` on an indexed column. A generic plan never uses a B-tree for that."""
+        matched = self._compared_keys([self.node.get("Filter", "")], ["~~"])
+        return any(index.first_key in matched for index in self.table.indexes)
 
     def _key_lists(self) -> Iterator[list[str]]:
         own = [self.node.get(name, "") for name in _SCAN_CONDITIONS]

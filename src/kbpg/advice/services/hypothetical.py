@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from psycopg.sql import SQL, Composable
 
-from kbpg.advice.services.candidates import Candidate
+from kbpg.advice.services.candidates import COLUMN, Candidate
 from kbpg.advice.services.planner import Planner
-from kbpg.advice.services.plans import node_types, walk
+from kbpg.advice.services.plans import PlanNode, nodes_that_stop_early, walk
+from kbpg.advice.services.tables import Leaf
 from kbpg.advice.services.workload import Statement
 
 MAX_SHARE_OF_ROWS = 0.1
@@ -61,7 +64,7 @@ def try_indexes(planner: Planner, statement: Statement, candidates: Sequence[Can
     finally:
         _call_hypopg(planner, _RESET)  # a rollback does not remove them
 
-    stops_early = "Limit" in node_types(planned.plan)
+    limited = list(nodes_that_stop_early(planned.plan))
     index_scans = [node for node in walk(planned.plan) if "Index Name" in node]
     sizes = dict.fromkeys(candidates, 0)
     scanned = set()
@@ -71,11 +74,23 @@ def try_indexes(planner: Planner, statement: Statement, candidates: Sequence[Can
         for node in index_scans:
             if node["Index Name"].startswith(f"<{oid}>"):
                 scanned.add(candidate)
-                if stops_early or (
-                    "Index Cond" in node and node["Plan Rows"] <= MAX_SHARE_OF_ROWS * leaf.rows
-                ):
+                if node in limited or _is_selective(node, candidate, leaf):
                     selective.add(candidate)
 
     if unselective := scanned - selective:
         return try_indexes(planner, statement, [each for each in candidates if each not in unselective])
     return Trial(planned.cost, {each: size for each, size in sizes.items() if each in selective})
+
+
+def _is_selective(scan: PlanNode, index: Candidate, leaf: Leaf) -> bool:
+    condition = scan.get("Index Cond")
+    if condition is None or scan["Plan Rows"] > MAX_SHARE_OF_ROWS * leaf.rows:
+        return False
+    if "Filter" not in scan or "$" not in condition:
+        return True
+    # The estimate counts the rows after the filter, while the index may return most of the table
+    is_open_range = " = " not in condition and " AND " not in condition
+    names = {match["column"] for match in re.finditer(COLUMN, condition)}
+    columns = [column for name, column in index.table.columns.items() if name in names]
+    share = math.prod(1 / column.distinct_values if column.distinct_values else 0 for column in columns)
+    return not is_open_range and share <= MAX_SHARE_OF_ROWS

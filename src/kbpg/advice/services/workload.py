@@ -10,8 +10,6 @@ from kbpg.history.agent.scrub import ELLIPSIS, scrub
 
 EXCERPT_LENGTH = 240
 
-_COLUMN_LIST = re.compile(r"^(select) .*? (from )", re.IGNORECASE)
-
 
 @dataclass(frozen=True)
 class Statement:
@@ -48,7 +46,7 @@ class Statement:
         """The text on one line. A long one loses its list of columns first."""
         text = " ".join(self.text.split())
         if len(text) > EXCERPT_LENGTH:
-            text = _COLUMN_LIST.sub(rf"\1 {ELLIPSIS} \2", text)
+            text = _without_column_list(text)
         return text if len(text) <= EXCERPT_LENGTH else text[:EXCERPT_LENGTH] + ELLIPSIS
 
     def without_literals(self) -> Statement:
@@ -64,6 +62,15 @@ class Statement:
             pages=self.pages + other.pages,
             nodes=tuple(sorted({*self.nodes, *other.nodes})),
         )
+
+
+def _without_column_list(text: str) -> str:
+    verb = text.partition(" ")[0]
+    for match in re.finditer(" from ", text, re.IGNORECASE):
+        columns = text[: match.start()]
+        if verb.lower() == "select" and columns.count("(") == columns.count(")"):
+            return f"{verb} {ELLIPSIS}{text[match.start() :]}"
+    return text
 
 
 @dataclass(frozen=True)
