@@ -26,7 +26,8 @@ with defaults (settings) as (
   select jsonb_object_agg(name, setting) from pg_settings where name ~ '^(auto)?vacuum')
 select coalesce(main.oid, c.oid)::regclass::text, main.oid is not null, s.n_dead_tup, s.n_live_tup, threshold::bigint,
        coalesce((setting ->> 'autovacuum_enabled')::bool, true),
-       coalesce(nullif(setting ->> 'autovacuum_vacuum_cost_limit', '-1'), setting ->> 'vacuum_cost_limit')::float8::int,
+       coalesce(nullif(setting ->> 'autovacuum_vacuum_cost_limit', '-1'),
+                setting ->> 'vacuum_cost_limit')::float8::int,
        extract(epoch from now() - greatest(s.last_vacuum, s.last_autovacuum))::float8,
        (select max(extract(epoch from now() - a.xact_start))::float8
           from pg_stat_progress_vacuum v join pg_stat_activity a using (pid)

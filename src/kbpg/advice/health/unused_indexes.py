@@ -23,7 +23,7 @@ DAY = 86400
 
 
 class ClusterUsage:
-    """The index scans of one database on all nodes. `period` is the seconds for which an unused index has had none."""
+    """The index scans of one database on all nodes. An unused index has had none for `period` seconds."""
 
     def __init__(self, database: Database, observers: Observers, period: float) -> None:
         self._database = database

@@ -21,7 +21,8 @@ select case when current_setting('track_counts')::bool
  where d.datname = current_database()
 """
 _LAST_SCANS_QUERY = """
-select indexrelid::regclass::text, coalesce(extract(epoch from now() - last_idx_scan)::float8, 'infinity')
+select format('%I.%I', schemaname, indexrelname),
+       coalesce(extract(epoch from now() - last_idx_scan)::float8, 'infinity')
   from pg_stat_user_indexes
 """
 

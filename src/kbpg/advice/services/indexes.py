@@ -23,7 +23,8 @@ select i.indexrelid::regclass::text as name,
                ) order by attnum)
           from pg_attribute join pg_opclass o on o.oid = i.indclass[attnum - 1]
          where attrelid = c.oid) as keys,
-       array(select pg_get_indexdef(c.oid, n, false) from generate_series(i.indnkeyatts + 1, i.indnatts) n) as included,
+       array(select pg_get_indexdef(c.oid, n, false) from generate_series(i.indnkeyatts + 1, i.indnatts) n)
+         as included,
        pg_get_expr(i.indpred, i.indrelid) as predicate,
        array(select unnest(c.reloptions) order by 1) as options,
        (select quote_ident(spcname) from pg_tablespace where oid = c.reltablespace) as tablespace,
@@ -49,7 +50,7 @@ select i.indexrelid::regclass::text as name,
 
 @dataclass(frozen=True)
 class Key:
-    """`ordering` stands for the operator class with its options, the collation, the direction and the place of nulls."""
+    """`ordering` stands for the operator class with its options, the collation and the sort order."""
 
     expression: str
     is_column: bool

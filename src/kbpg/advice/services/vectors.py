@@ -105,7 +105,7 @@ def find_exact_searches(plan: PlanNode) -> Iterator[ExactSearch]:
 
 
 def _find_scan(node: PlanNode, alias: str) -> PlanNode | None:
-    """Return the scan with this alias, or one of its partitions, unless they return few rows or use a vector index."""
+    """Return the scan with this alias, or one of its partitions, unless they have few rows or a vector index."""
     scans = [each for each in table_scans(node) if each["Alias"] == alias]
     scans = scans or [each for each in table_scans(node) if re.sub(r"_\d+$", "", each["Alias"]) == alias]
     scans = [each for each in scans if "Order By" not in each]
