@@ -1,6 +1,7 @@
 """Extensions by name, on the one major version for which Debian has their packages."""
 
 import pytest
+from tests.lab.advice import assert_bloat_is_removed
 from tests.lab.commands import run
 
 from kbpg.inventory.extensions import extension_catalog
@@ -24,6 +25,7 @@ def test_listed_extensions_work_and_cannot_lose_their_libraries(bare):
         connection.execute("create table ticks ()")
         connection.execute("select cron.schedule('1 second', 'insert into public.ticks default values')")
     bare.until(lambda: bare.one(host, 6432, "select count(*) from ticks"), 30, "a job has run")
+    assert_bloat_is_removed(bare, host)
 
     started = bare.started()
     list_extensions(bare, "pgaudit")

@@ -9,10 +9,15 @@ from tests.unit.advice.servers import SERVER_OPTIONS
 
 
 @pytest.fixture(scope="module")
-def running_server():
+def installation():
+    return 16
+
+
+@pytest.fixture(scope="module")
+def running_server(installation):
     with tempfile.TemporaryDirectory(prefix="kbpg-") as name:
         give_to_server(name)
-        node = Node(Path(name, "primary"), 16)
+        node = Node(Path(name, "primary"), installation)
         node.initialize()
         node.start(SERVER_OPTIONS)
         try:

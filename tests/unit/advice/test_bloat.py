@@ -1,5 +1,7 @@
 """Bloat and dead rows, against a real PostgreSQL."""
 
+# ruff: noqa: S608
+
 import pytest
 from tests.unit.advice.remedies import follow, run_statements, summarize
 from tests.unit.advice.servers import advise

@@ -1,5 +1,7 @@
 """Unused, duplicate, redundant and invalid indexes, on a real primary and replica."""
 
+# ruff: noqa: S608
+
 import shutil
 import subprocess
 from functools import partial
@@ -8,11 +10,13 @@ import psycopg
 import pytest
 from tests.migration.servers import Node
 from tests.unit.advice.remedies import follow, run_statements, summarize
-from tests.unit.advice.servers import SERVER_OPTIONS, advise
+from tests.unit.advice.servers import SERVER_OPTIONS, advise, cluster_of
 
 from kbpg.advice.health.invalid_indexes import find_invalid_indexes
 from kbpg.advice.health.needless_indexes import find_needless_indexes
 from kbpg.advice.health.observers import Observers
+from kbpg.advice.health.sources import list_sources
+from kbpg.advice.health.survey import survey
 from kbpg.advice.services.index_usage import FileAges, NodeUsage, read_usage
 
 pytestmark = pytest.mark.external
@@ -154,6 +158,13 @@ def test_every_node_must_be_read_and_have_no_scan(server, replica, old_statistic
     for report in (examine(server, replica), examine(server, other_nodes=elsewhere)):
         assert summarize(report) == []
         assert "not known yet whether 2 indexes are unused: could not read db-2" in report.notes[-1].text
+
+
+def test_a_standby_site_notes_what_only_the_source_can_check(replica):
+    report = survey(cluster_of(replica), list_sources(Observers(old_files), DAY), ["app"])
+    assert summarize(report) == []
+    skipped = {each.text.partition(":")[0] for each in report.notes if "at the source" in each.text}
+    assert skipped >= {"invalid indexes", "autovacuum", "bloat"}
 
 
 def test_young_statistics_are_no_evidence(server, replica):

@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from kbpg.advice.cli.output import format_report, report_to_json
+from kbpg.advice.cli.recall import recall
 from kbpg.advice.health.nodes import locate_cluster
 from kbpg.advice.health.observers import locate_observers
 from kbpg.advice.health.sources import list_sources
@@ -17,7 +18,7 @@ from kbpg.advice.health.survey import survey
 from kbpg.cli.all_sites import Target, connect_site
 from kbpg.cli.console import Console
 from kbpg.cli.declarations import declares
-from kbpg.cli.options import command_group
+from kbpg.cli.options import command_with_subcommands, defers_to_subcommand
 from kbpg.cli.session_setup import open_session_with_spinner, peer_options, runtime_for_session
 from kbpg.engine.model import Runtime
 from kbpg.engine.options import Options
@@ -26,10 +27,11 @@ from kbpg.inventory.types import parse_duration
 from kbpg.needs import READ_REACHABLE_HOSTS
 from kbpg.time_range import TIME_HELP, parse_time_range
 
-app = command_group()
+app = command_with_subcommands()
+app.command()(recall)
 
 
-@app.command("advise")
+@app.callback()
 @declares(READ_REACHABLE_HOSTS)
 def advise(
     ctx: typer.Context,
@@ -55,6 +57,8 @@ def advise(
     ] = "35d",
 ) -> None:
     """List missing and needless indexes, bloat and vacuum problems, with evidence and SQL. Changes nothing."""
+    if defers_to_subcommand(ctx):
+        return
     options: Options = ctx.obj
     time_range = parse_time_range(since, until, datetime.now(UTC), DEFAULT_RANGE)
     unused_seconds = parse_duration(unused_for, plain="d")

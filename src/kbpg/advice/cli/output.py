@@ -43,15 +43,15 @@ def format_report(report: Report, inventory: Path, *, whole: bool) -> list[Line]
     for items in groups.values():
         shown = items if whole else items[:ITEMS_PER_KIND]
         for item in shown:
-            lines += [*_format_item(item, inventory), Line()]
+            lines += [*format_item(item, inventory), Line()]
         if hidden := len(items) - len(shown):
             lines += [Line(f"and {hidden} more of this kind; -v shows all", Style.QUIET), Line()]
     if report.notes:
-        lines += [Line("Not checked", Style.TITLE), *_format_notes(report.notes), Line()]
+        lines += [Line("Not checked", Style.TITLE), *format_notes(report.notes), Line()]
     return [*lines, _format_summary(report)]
 
 
-def _format_item(item: Item, inventory: Path) -> Iterator[Line]:
+def format_item(item: Item, inventory: Path) -> Iterator[Line]:
     yield Line(escape_unprintable(f"{item.kind}: {item.object} in {item.database}"), Style.TITLE)
     yield from _wrap(f"  {item.summary}")
     for text in item.evidence:
@@ -61,7 +61,7 @@ def _format_item(item: Item, inventory: Path) -> Iterator[Line]:
         yield from (Line(text, Style.HINT) for text in command.split("\n"))
 
 
-def _format_notes(notes: Sequence[Note]) -> Iterator[Line]:
+def format_notes(notes: Sequence[Note]) -> Iterator[Line]:
     """Print a note that several databases share only once."""
     databases: dict[Note, list[str]] = {}
     for note in notes:

@@ -35,9 +35,12 @@ _VECTOR = re.compile(r"\[[-+.,\deE ]+\]|\{[-+.,:\deE ]*\}/\d+|[01]+")
 @declares(READ_REACHABLE_HOSTS)
 def recall(
     ctx: typer.Context,
-    index: Annotated[str | None, typer.Argument(help="The vector index, unless the database has only one.")] = None,
+    index: Annotated[
+        str | None, typer.Argument(help="The vector index, unless the database has only one.")
+    ] = None,
     database: Annotated[
-        str | None, typer.Option("--database", metavar="NAME", help="Its database; default: the application's.")
+        str | None,
+        typer.Option("--database", metavar="NAME", help="Its database; default: the application's."),
     ] = None,
     target: Annotated[
         float, typer.Option("--target", metavar="SHARE", help="The recall to reach.")
@@ -47,13 +50,18 @@ def recall(
     ] = RecallRequest.neighbors,
     current: Annotated[
         int | None,
-        typer.Option("--current", metavar="N", min=1, help="The ef_search or probes that the application sets itself."),
+        typer.Option(
+            "--current", metavar="N", min=1, help="The ef_search or probes that the application sets itself."
+        ),
     ] = None,
     queries: Annotated[
         Path | None, typer.Option("--queries", metavar="FILE", help="Search for these vectors, one per line.")
     ] = None,
     time_limit: Annotated[
-        str, typer.Option("--time-limit", metavar="DURATION", help="Use one core of the primary for at most this long.")
+        str,
+        typer.Option(
+            "--time-limit", metavar="DURATION", help="Use one core of the primary for at most this long."
+        ),
     ] = "5m",
 ) -> None:
     """Measure the recall of a vector index, and find the ef_search or probes that reach a target."""

@@ -18,7 +18,7 @@ from kbpg.services.layout import PATRONI
 class Observers:
     """`read_file_ages` takes the primary's data directory and paths in it, and raises `HostError`.
 
-    Each of `other_nodes` connects to a database. `unread` has the reason for a site whose nodes are not known.
+    Each of `other_nodes` connects to a database. `unread` has the reason for each node or site not to try.
     `longest_delay` is the seconds after which a new index has reached all of them.
     """
 
@@ -26,7 +26,7 @@ class Observers:
     other_nodes: Mapping[str, Callable[[str], AbstractContextManager[Connection]]] = field(
         default_factory=dict
     )
-    unread: Mapping[str, str] = field(default_factory=dict)
+    unread: dict[str, str] = field(default_factory=dict)
     longest_delay: int = 0
 
 

@@ -39,7 +39,9 @@ def measure_recall(database: Database, request: RecallRequest) -> Iterator[Item 
     schema = vectors.read_pgvector_schema(database.primary)
     indexes = vectors.read_vector_indexes(database.primary)
     if schema is None or not indexes:
-        raise UsageError(f"database {database.name} has no vector index", hint="select another with --database")
+        raise UsageError(
+            f"database {database.name} has no vector index", hint="select another with --database"
+        )
     trial = _Trial(database, _select_index(indexes, request.index), schema, request)
     try:
         trial.measure_current_values()
@@ -71,7 +73,9 @@ class _Trial:
         self._request = request
         self._started = time.monotonic()
         deadline = self._started + request.time_limit
-        self._searcher = IndexSearcher(database.planner.transaction, index, schema, request.neighbors, deadline)
+        self._searcher = IndexSearcher(
+            database.planner.transaction, index, schema, request.neighbors, deadline
+        )
         self._effort = read_search_effort(database.primary, index)
         self._roles = {} if request.current else self._effort.roles
         self._current = request.current or min(self._roles)
@@ -83,12 +87,16 @@ class _Trial:
     def measure_current_values(self) -> None:
         settings = self._effort.at(self._current)
         if not self._searcher.uses_index(settings, forced=True):
-            raise KbpgError(f"cannot measure {self._index.name}: the planner prefers another index for its searches")
+            raise KbpgError(
+                f"cannot measure {self._index.name}: the planner prefers another index for its searches"
+            )
         solved = self._solve_queries()
         stored = [each for each in solved if each.query.row_id]
         self._queries = [each for each in solved if not each.query.row_id] or stored
         if len(self._queries) < MIN_SAMPLES:
-            raise KbpgError(f"cannot measure {self._index.name}: fewer than {MIN_SAMPLES} queries have a result")
+            raise KbpgError(
+                f"cannot measure {self._index.name}: fewer than {MIN_SAMPLES} queries have a result"
+            )
         for value in (self._current, *self._roles):
             self._measure(value)
         if self._mirrors_queries:
@@ -127,13 +135,15 @@ class _Trial:
                 "sufficient": sufficient,
                 "queries": len(self._queries),
                 "stored_vector_recall": self._stored_recall,
-                "measurements": [{"value": value, **asdict(each)} for value, each in sorted(self._measurements.items())],
+                "measurements": [
+                    {"value": value, **asdict(each)} for value, each in sorted(self._measurements.items())
+                ],
             },
         )
 
     @property
     def _mirrors_queries(self) -> bool:
-        """HNSW links a stored vector to its neighbors, so searching for one overstates recall, even without itself."""
+        """HNSW links a stored vector to its neighbors, so searching for one overstates recall."""
         is_dense = self._index.keys[0].operator_class.startswith(("vector", "halfvec"))
         return self._index.method == "hnsw" and is_dense and not self._request.queries
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
@@ -13,7 +14,7 @@ from kbpg.advice.health.observers import Observers
 from kbpg.advice.services.index_usage import NodeUsage, read_usage
 from kbpg.advice.services.indexes import Index
 from kbpg.errors import HostError
-from kbpg.hosts.sql import short_error_message
+from kbpg.hosts.sql import is_timeout, short_error_message
 from kbpg.meter import format_estimate
 
 MIN_SIZE = 100 * 1024
@@ -33,10 +34,8 @@ class ClusterUsage:
         self._unread = {**database.unread_nodes, **observers.unread}
         self._undecided: dict[str, list[Index]] = defaultdict(list)
         for node in (*database.nodes, *observers.other_nodes):
-            try:
-                self._nodes[node] = self._read_node(node)
-            except (psycopg.Error, OSError, HostError) as error:
-                self._unread[node] = short_error_message(error)
+            if node not in self._unread:
+                self._add_node(node)
 
     def last_scan(self, index: Index) -> float:
         """Return the seconds since the last recorded scan on any node."""
@@ -72,6 +71,15 @@ class ClusterUsage:
         for doubt, indexes in self._undecided.items():
             count = "1 index is" if len(indexes) == 1 else f"{len(indexes)} indexes are"
             yield Note(self._database.name, f"not known yet whether {count} unused: {doubt}")
+
+    def _add_node(self, node: str) -> None:
+        started = time.monotonic()
+        try:
+            self._nodes[node] = self._read_node(node)
+        except (psycopg.Error, OSError, HostError) as error:
+            self._unread[node] = short_error_message(error)
+            if is_timeout(error, time.monotonic() - started):  # do not wait again in each further database
+                self._observers.unread[node] = self._unread[node]
 
     def _read_node(self, node: str) -> NodeUsage:
         if node in self._database.nodes:

@@ -23,7 +23,12 @@ MIRRORED_NEIGHBORS = 10
 
 _PREFER_INDEX = {"enable_indexscan": "on", "enable_seqscan": "off", "enable_sort": "off"}
 _THOROUGH = {**_PREFER_INDEX, "hnsw.ef_search": "200", "ivfflat.probes": "10"}
-_FIXED = {"max_parallel_workers_per_gather": "0", "jit": "off", "row_security": "off", "extra_float_digits": "1"}
+_FIXED = {
+    "max_parallel_workers_per_gather": "0",
+    "jit": "off",
+    "row_security": "off",
+    "extra_float_digits": "1",
+}
 
 _CATALOG_QUERY = SQL("""
 select relowner::regrole::text,
@@ -49,10 +54,11 @@ _NEAREST = """
 select i.value, i.value {operator} q.value as distance from indexed i
  where i.row_id is distinct from q.row_id order by 2 limit {limit}
 """
-# A zero vector has no cosine distance
+# An unchanged table gives the same sample, so that runs can be compared. A zero vector has no cosine distance.
 _SAMPLE = """
 select json_build_array(value::text, row_id)
-  from (select * from indexed where (value {operator} value) <> 'NaN' order by random() limit {count}) sampled
+  from (select * from indexed where (value {operator} value) <> 'NaN'
+         order by hashtid(row_id) limit {count}) sampled
 """
 _MIRROR = """
 select to_json((center operator({schema}.+) center operator({schema}.-) {normalize}(q.value))::text)
@@ -114,12 +120,14 @@ class Measurement:
 
 
 class IndexSearcher:
-    """Runs read-only queries as the table's owner. Methods raise `psycopg.Error`, as after the monotonic `deadline`.
+    """Runs read-only queries as the table's owner. Methods raise `psycopg.Error`, also after the `deadline`.
 
     `schema` is pgvector's, and `limit` the number of neighbors that a search returns.
     """
 
-    def __init__(self, transaction: ScratchTransaction, index: Index, schema: str, limit: int, deadline: float) -> None:
+    def __init__(
+        self, transaction: ScratchTransaction, index: Index, schema: str, limit: int, deadline: float
+    ) -> None:
         self._transaction = transaction
         self._index = index
         self._schema = schema
@@ -131,20 +139,24 @@ class IndexSearcher:
 
     def uses_index(self, settings: Mapping[str, str], *, forced: bool) -> bool:
         search = self._with_common_tables(_SEARCH.format(nearest=self._nearest(self._limit)))
-        [[document]] = self._run(f"explain (format json) {search}", [], {**settings, **(_PREFER_INDEX if forced else {})})
+        [[document]] = self._run(
+            f"explain (format json) {search}", [], {**settings, **(_PREFER_INDEX if forced else {})}
+        )
         scans = [node for node in walk(document["Plan"]) if "Order By" in node]
         return bool(scans) and all(node["Index Name"] in self._index_names for node in scans)
 
     def sample(self, count: int) -> list[Query]:
         percent = min(100 * count * ROWS_PER_SAMPLE / self._rows, 100)
         select = _SAMPLE.format(operator=self._operator, count=count)
-        statement = self._with_common_tables(select, sample=f"tablesample system ({percent})")
+        statement = self._with_common_tables(select, sample=f"tablesample system ({percent}) repeatable (0)")
         return [Query(*row) for row in self._run(statement, [], {})]
 
     def mirror(self, queries: Sequence[Query]) -> list[Query]:
-        """Return each stored vector's reflection through the center of its neighbors, which resembles a new vector."""
+        """Reflect each stored vector through the center of its neighbors. The result resembles a new vector."""
         normalize = f"{self._schema}.l2_normalize" if operator_of(self._index) == "<=>" else ""
-        select = _MIRROR.format(schema=self._schema, normalize=normalize, nearest=self._nearest(MIRRORED_NEIGHBORS))
+        select = _MIRROR.format(
+            schema=self._schema, normalize=normalize, nearest=self._nearest(MIRRORED_NEIGHBORS)
+        )
         return [Query(vector) for vector in self._run(self._with_common_tables(select), queries, _THOROUGH)]
 
     def solve(self, queries: Sequence[Query]) -> list[SolvedQuery]:

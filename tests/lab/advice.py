@@ -1,0 +1,27 @@
+"""Read the items of `kbpg advise`, and run their commands."""
+
+from tests.lab.faults import psql
+from tests.lab.stalls import run_as_printed
+
+
+def items_of(lab, kind, *options):
+    report = lab.json("advise", "--database", "keybuzz", *options)
+    print(report)
+    assert not [each for each in report["notes"] if each["text"].startswith("could not")]
+    return [each for each in report["items"] if each["kind"] == kind]
+
+
+def follow(item):
+    run_as_printed({"remedy": item["command"]})
+
+
+def assert_bloat_is_removed(lab, primary):
+    script = """create table "Bloated" (n int primary key, c text);
+                insert into "Bloated" select n, repeat('x', 400) from generate_series(1, 25000) n;
+                delete from "Bloated" where n % 5 > 0"""
+    psql(lab, primary, script, "keybuzz")
+    dead_rows = """vacuum "Bloated"; select n_dead_tup from pg_stat_user_tables where relname = 'Bloated'"""
+    lab.until(lambda: psql(lab, primary, dead_rows, "keybuzz") == "0", 30, "no dead rows")
+    [item] = items_of(lab, "table-bloat")
+    follow(item)
+    assert items_of(lab, "table-bloat") == []
