@@ -23,7 +23,7 @@ def open_window_with_expiring_certificates(cluster, tasks):
     assert max(days_left(cluster)) < 20
 
 
-def shorten_certificate(directory, name):
+def shorten_certificate(directory, name, life=timedelta(days=20)):
     ca = certificates.load_user_leaf(directory, "ca")
     leaf = certificates.load_user_leaf(directory, name)
     old = x509.load_pem_x509_certificate(leaf.certificate)
@@ -37,7 +37,7 @@ def shorten_certificate(directory, name):
         x509.load_pem_x509_certificate(ca.certificate),
         certificates.parse_private_key(ca.key),
         datetime.now(UTC),
-        timedelta(days=20),
+        life,
     )
     (directory / f"{name}.crt").write_bytes(certificates.certificate_pem(new))
 

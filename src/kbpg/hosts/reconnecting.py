@@ -48,6 +48,7 @@ class ReconnectingHosts(AbstractContextManager["ReconnectingHosts"]):
         lost: Mapping[str, HostError] | None = None,
     ) -> None:
         self._connect, self._hosts, self._lost = connect, dict(hosts), dict(lost or {})
+        self._trust = next((host.trust for host in hosts.values()), None)
         self._locks: dict[str, threading.Lock] = {}
         self._stack, self._closing, self._closed = ExitStack(), threading.Lock(), False
 
@@ -111,6 +112,8 @@ class ReconnectingHosts(AbstractContextManager["ReconnectingHosts"]):
 
     def _reconnect(self, name: str) -> Writer:
         host = self._connect(name)
+        if self._trust and host.trust:
+            host.trust.renewed_client = self._trust.renewed_client
         with self._closing:
             if self._closed:
                 host.close()

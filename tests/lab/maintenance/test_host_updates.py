@@ -1,10 +1,17 @@
 """A maintenance run upgrades host packages with apt, and reboots only where that is required."""
 
+from datetime import timedelta
+
 import pytest
 from tests.lab.harness import DB
 from tests.lab.load import no_client_errors
 from tests.lab.watching import watching
-from tests.lab.windows import days_left, open_window_with_expiring_certificates, shared_files
+from tests.lab.windows import (
+    days_left,
+    open_window_with_expiring_certificates,
+    shared_files,
+    shorten_certificate,
+)
 
 PACKAGE = "docker-kbpg-test"
 USE_LOCAL_SOURCE = """
@@ -68,4 +75,6 @@ def test_hosts_are_updated_one_at_a_time_once_the_cluster_is_resumed(cluster, lo
     assert min(days_left(cluster)) > 800
     assert cluster.json("maintenance", "run", "--now")["run"]["changes"] == []
     assert shared_files(cluster) == files
+
+    shorten_certificate(cluster.ca.parent, "kbpg", timedelta(seconds=1))  # in time, the old files expire
     cluster.assert_healthy()

@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from datetime import UTC, datetime
+from types import SimpleNamespace
 
 import pytest
 from tests.fakes.connected_hosts import connect_fake_hosts
@@ -15,6 +16,8 @@ from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import load
 from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
 from kbpg.engine.options import Options
+from kbpg.hosts.reconnecting import ReconnectingHosts
+from kbpg.hosts.trust import Trust
 from kbpg.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, Situation
 from kbpg.session import open_session
 
@@ -70,6 +73,15 @@ def test_the_renewed_client_certificate_is_presented_until_its_key_is_replaced(c
     replaced = checkout.store.run(NOW, renew=True)
     assert checkout.hosts["db-1"].trust.ssl_context_with_client_cert
     assert presented == [renewed.client, replaced.client]
+
+
+def test_the_renewed_client_certificate_is_kept_after_a_reboot(checkout):
+    renewed = checkout.record_renewal(checkout.old)
+    checkout.pki()
+    rebooted = SimpleNamespace(trust=Trust(checkout.store.directory, "require"), close=lambda: None)
+    with ReconnectingHosts(lambda _: rebooted, checkout.hosts) as links:
+        links.discard_connection("db-1")
+        assert links.call_on_host("db-1", lambda host: host.trust.renewed_client) == renewed.client
 
 
 def test_a_renewal_that_is_due_again_is_reissued_by_apply_all(checkout):
