@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import psycopg
 import pytest
-from tests.unit.advice.servers import advise, cluster_of
+from tests.unit.advice.servers import SERVER_OPTIONS, advise, cluster_of
 
 from kbpg.advice.health.model import Source
 from kbpg.advice.health.survey import survey
@@ -140,6 +140,18 @@ def test_a_database_whose_connection_is_lost_does_not_count_as_examined(server):
     )
     assert report.databases == []
     assert report.failed_databases == ["app"]
+
+
+def test_a_standby_site_plans_nothing_and_says_so(server):
+    server.stop("fast")
+    server.run("touch", server.data / "standby.signal")
+    server.start(SERVER_OPTIONS)
+    try:
+        server.sql("select 1")
+        [note] = advise(no_advice, server).notes
+    finally:
+        server.admin("select pg_promote()")
+    assert note.text.endswith("run kbpg advise at the source")
 
 
 def test_an_unknown_database_is_refused(server):
