@@ -82,13 +82,13 @@
   const peakOf = (bars) => bars.reduce((peak, bar) => (bar.sessions > peak.sessions ? bar : peak));
 
   const breakdownOf = (range) => {
-    const sums = { statements: new Totals(), events: new Totals(), blockers: new Totals(), typesByStatement: {} };
+    const sums = { statements: new Totals(), events: new Totals(), blockers: new Totals(), eventsByStatement: {} };
     for (const { waits, blockers, weight } of periodsIn(range)) {
       for (const [statement, event, seconds] of waits) {
         sums.statements.add(statement, weight * seconds);
         sums.events.add(event, weight * seconds);
-        sums.typesByStatement[statement] ??= new Totals();
-        sums.typesByStatement[statement].add(waitType(event), weight * seconds);
+        sums.eventsByStatement[statement] ??= new Totals();
+        sums.eventsByStatement[statement].add(event, weight * seconds);
       }
       for (const [blocker, seconds] of blockers) sums.blockers.add(blocker, weight * seconds);
     }
@@ -225,18 +225,18 @@
   const caption = (text) => html("p", { class: "caption" }, text);
   const row = (left, ...right) => html("li", {}, html("div", {}, left), html("div", {}, ...right));
   const list = (title, rows) => (rows.length ? html("div", {}, html("h3", {}, title), html("ul", {}, ...rows)) : "");
-  const meter = (byType, total) => {
-    const pieces = byType.largest().map(([type, seconds]) => (
-      html("i", { title: type, style: `width: ${100 * seconds / total}%; background: var(--${type})` })
+  const meter = (byEvent, total) => {
+    const pieces = byEvent.largest().map(([event, seconds]) => (
+      html("i", { title: event, style: `width: ${100 * seconds / total}%; background: var(--${waitType(event)})` })
     ));
-    return html("div", {}, percent(byType.sum() / total), html("div", { class: "meter" }, ...pieces));
+    return html("div", {}, percent(byEvent.sum() / total), html("div", { class: "meter" }, ...pieces));
   };
 
-  const statementRow = (statement, byType, total) => {
-    const [[mainType]] = byType.largest();
-    const details = [`mostly ${mainType}`, statement.origin, statement.queryid && `queryid ${statement.queryid}`];
+  const statementRow = (statement, byEvent, total) => {
+    const [[mainEvent]] = byEvent.largest();
+    const details = [`mostly ${mainEvent}`, statement.origin, statement.queryid && `queryid ${statement.queryid}`];
     const text = html("code", {}, statement.text || "(no text was recorded)");
-    return row(meter(byType, total), text, caption(details.filter(Boolean).join(" · ")));
+    return row(meter(byEvent, total), text, caption(details.filter(Boolean).join(" · ")));
   };
 
   const drawBreakdown = () => {
@@ -245,10 +245,10 @@
     const total = load.byType.sum();
     const sums = breakdownOf(range);
     const largest = sums.statements.largest();
-    const statements = largest.map(([id]) => statementRow(data.statements[id], sums.typesByStatement[id], total));
+    const statements = largest.map(([id]) => statementRow(data.statements[id], sums.eventsByStatement[id], total));
     const rest = 1 - new Totals(largest).sum() / total;
     if (rest >= 0.01) statements.push(row(percent(rest), caption("not itemized")));
-    const waits = sums.events.largest().map(([event, seconds]) => row(meter(new Totals([[waitType(event), seconds]]), total), event));
+    const waits = sums.events.largest().map(([event, seconds]) => row(meter(new Totals([[event, seconds]]), total), event));
     const blockers = sums.blockers.largest().map(([id, seconds]) => {
       const { session, text } = data.blockers[id];
       const lastStatement = text ? [caption("its last statement:"), html("code", {}, text)] : [];

@@ -1,6 +1,5 @@
 """Drive headless Chromium with real mouse and keyboard events, through its DevTools pipe."""
 
-import base64
 import itertools
 import json
 import shutil
@@ -78,10 +77,6 @@ class Browser:
 
     def press(self, key, modifiers=0):
         self.call("Input.dispatchKeyEvent", type="keyDown", key=key, modifiers=modifiers)
-
-    def screenshot(self, selector, path):
-        image = self.call("Page.captureScreenshot", clip={**self.box(selector), "scale": 1})
-        path.write_bytes(base64.b64decode(image["data"]))
 
     def _receive(self):
         while b"\0" not in self._received:
