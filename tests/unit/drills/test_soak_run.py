@@ -67,6 +67,8 @@ class Cluster:
                 case ("--inventory", path, "apply-all"):
                     inventory = load(path)
                     self.applied.append((inventory.consensus, len(inventory.db)))
+                case ("--inventory", _, "maintenance", *_):
+                    return {"run": {"changes": [f"{name}: rebooted" for name in self.context.db_names]}}
                 case ("apply-all",):
                     self.applied.append("original")
                 case ("restore", "discard"):

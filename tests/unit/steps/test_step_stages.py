@@ -173,7 +173,7 @@ def test_the_steps_are_in_order() -> None:
     assert [step.label for step in ALL_STEPS] == [
         *("00 credentials", "01 prepare", "02 patroni", "03 haproxy"),
         *("04 pgbouncer", "05 pgvector", "06 diagnostics", "07 backup", "08 monitoring", "09 history"),
-        "10 logs",
+        *("10 logs", "11 maintenance"),
     ]
     assert all(step.summary and not step.summary.endswith(".") for step in ALL_STEPS)
 
@@ -590,7 +590,8 @@ def test_the_plan_of_a_first_installation_has_one_line_per_step() -> None:
     report = plan(cluster, bare).report
     assert output.is_first_installation(report, cluster)
     lines = [line.text for line in output.format_first_installation_plan(report)]
-    assert [line[:2] for line in lines if line[:2].isdigit()] == [f"{step.number:02}" for step in ALL_STEPS]
+    enabled = [step for step in ALL_STEPS if step.name not in ("logs", "maintenance")]
+    assert [line[:2] for line in lines if line[:2].isdigit()] == [f"{step.number:02}" for step in enabled]
     assert len(lines) < 20
 
     [own, *_] = (each for each in report.outcomes if each.resource == "directory:/opt/keybuzz/kbpg")
