@@ -9,7 +9,7 @@
   };
   const PLOT = { left: 36, top: 30, bottom: 208, height: 240 };
   const DAY = 86400;
-  const TICK_STEPS = [600, 1200, 1800, 3600, 7200, 10800, 21600, 43200, DAY, 2 * DAY, 5 * DAY, 10 * DAY];
+  const TICK_STEPS = [120, 300, 600, 1200, 1800, 3600, 7200, 10800, 21600, 43200, DAY, 2 * DAY, 5 * DAY, 10 * DAY];
   const TICK_WIDTH = 64;
   const MAX_ROWS = 8;
 
@@ -21,7 +21,7 @@
 
   const saved = new URLSearchParams(location.hash.slice(1));
   const state = {
-    range: saved.get("range"),
+    range: saved.get("range") ?? "1h",
     node: data.nodes.find((node) => node === saved.get("node")) ?? null,
     from: Number(saved.get("from")) || null,
     to: Number(saved.get("to")) || null,
@@ -234,7 +234,7 @@
 
   const statementRow = (statement, byEvent, total) => {
     const [[mainEvent]] = byEvent.largest();
-    const details = [`mostly ${mainEvent}`, statement.origin, statement.queryid && `queryid ${statement.queryid}`];
+    const details = [`mostly ${mainEvent}`, statement.origin, statement.queryid && `queryid\u00a0${statement.queryid}`];
     const text = html("code", {}, statement.text || "(no text was recorded)");
     return row(meter(byEvent, total), text, caption(details.filter(Boolean).join(" · ")));
   };
@@ -267,8 +267,9 @@
       html("div", {}, list("Statements, by share of the load", statements), list("Blockers, by the time that others waited", blockers)),
       html("div", {}, list("Wait events", waits), list(eventsTitle, events)),
     );
-    const times = `--since ${iso(range.start).slice(0, 16)} --until ${iso(range.end).slice(0, 16)}`;
-    part("command").textContent = `kbpg queries waits ${times}${state.node ? ` --host ${state.node}` : ""}`;
+    const options = ["--since", iso(range.start).slice(0, 16), "--until", iso(range.end).slice(0, 16)];
+    if (state.node) options.push("--host", state.node);
+    part("command").textContent = [`kbpg queries waits`, ...options].join(" ");
   };
 
   // --- Interaction ---

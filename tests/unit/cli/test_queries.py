@@ -192,3 +192,22 @@ def test_terminal_escapes_are_shown_as_text(queries, last_hour, command):
 )
 def test_refusal(queries, words, code, message):
     assert message in queries(*words.split(), code=code)
+
+
+def test_without_a_range_the_primary_is_read_as_in_earlier_releases(queries, monkeypatch):
+    rows = {"db-2": [("kb_app", "shop", -7, "SELECT $1", 4, 2.0, 5, 0, 0, 8192)]}
+    monkeypatch.setattr("kbpg.history.health.statements.query_node", lambda runtime, node, query: rows[node])
+    monkeypatch.setattr("kbpg.history.cli.queries.find_primary", lambda runtime: "db-2")
+    released = {
+        "role": "kb_app",
+        "database": "shop",
+        "calls": 4,
+        "total_seconds": 2.0,
+        "mean_seconds": 0.5,
+        "rows": 5,
+        "temporary_bytes": 8192,
+        "text": "SELECT $1",
+    }
+    document = queries("--json")
+    assert document["by"] == "total"
+    assert document["statements"][0].items() >= released.items()

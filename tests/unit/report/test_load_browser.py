@@ -70,7 +70,7 @@ def test_click_on_a_spike_shows_its_cause_and_survives_the_refresh(browser, rend
     browser.open(addresses.get(timeout=HANG_TIMEOUT))
     whole_hour = browser.text("#load-breakdown")
     assert MARKUP in whole_hour
-    assert f"queryid {LOOKUP.queryid}" in whole_hour
+    assert str(LOOKUP.queryid) in whole_hour
     assert "db-2 replaced db-1" in whole_hour
     assert browser.value("document.images.length === 0")
 

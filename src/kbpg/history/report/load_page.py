@@ -38,6 +38,7 @@ class Window:
 
 
 WINDOWS = (
+    Window("15m", 15 * MINUTE, MINUTE),
     Window("1h", HOUR, MINUTE),
     Window("3h", 3 * HOUR, MINUTE),
     Window("24h", DAY, 10 * MINUTE),
