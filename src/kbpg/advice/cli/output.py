@@ -107,8 +107,8 @@ def _command_parts(item: Item, inventory: Path) -> list[str]:
     if item.program:
         commands.append(f"\\! {shlex.join(item.program)}")
     stop_on_error = " -v ON_ERROR_STOP=1" if len(commands) > 1 else ""
-    start = f"{psql} -d {_quote(database)}{stop_on_error} -c {_quote(_NO_LIMITS)}"
-    return [start, *(f"-c {_quote(command)}" for command in commands)]
+    start = f"{psql} -d {_quote(database)}{stop_on_error}"
+    return [start, *(f"-c {_quote(command)}" for command in (_NO_LIMITS, *commands))]
 
 
 def _quote(word: str) -> str:
