@@ -119,7 +119,7 @@ def logs(
     service: Annotated[
         str | None,
         typer.Argument(
-            metavar="[SERVICE[,SERVICE]]",
+            metavar="SERVICE[,SERVICE]",
             help="Such as postgresql, patroni (PostgreSQL too), haproxy, pgbouncer or pgbackrest; all by default.",
         ),
     ] = None,
