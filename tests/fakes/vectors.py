@@ -9,7 +9,7 @@ DIMENSIONS = 48
 ROWS = 4000
 QUERIES = 600
 NEIGHBORS = 10
-OPTIONS = {"hnsw": "m = 8", "ivfflat": "lists = 10"}
+OPTIONS = {"hnsw": "m = 6", "ivfflat": "lists = 10"}
 
 
 class HeldOutQueries:

@@ -36,7 +36,8 @@ _VECTOR = re.compile(r"\[[-+.,\deE ]+\]|\{[-+.,:\deE ]*\}/\d+|[01]+")
 def recall(
     ctx: typer.Context,
     index: Annotated[
-        str | None, typer.Argument(help="The vector index, unless the database has only one.")
+        str | None,
+        typer.Argument(metavar="[INDEX]", help="The vector index, unless the database has only one."),
     ] = None,
     database: Annotated[
         str | None,

@@ -81,7 +81,6 @@ class _Trial:
         self._current = request.current or min(self._roles)
         self._queries: list[SolvedQuery] = []
         self._measurements: dict[int, Measurement] = {}
-        self._stored_recall: float | None = None
         self._planner_avoids_index = False
 
     def measure_current_values(self) -> None:
@@ -90,17 +89,13 @@ class _Trial:
             raise KbpgError(
                 f"cannot measure {self._index.name}: the planner prefers another index for its searches"
             )
-        solved = self._solve_queries()
-        stored = [each for each in solved if each.query.row_id]
-        self._queries = [each for each in solved if not each.query.row_id] or stored
+        self._queries = self._solve_queries()
         if len(self._queries) < MIN_SAMPLES:
             raise KbpgError(
                 f"cannot measure {self._index.name}: fewer than {MIN_SAMPLES} queries have a result"
             )
         for value in (self._current, *self._roles):
             self._measure(value)
-        if self._mirrors_queries:
-            self._stored_recall = self._searcher.measure(stored, settings).recall
 
     def find_smallest_value(self) -> None:
         """High values are slow, so this doubles the current one before it bisects."""
@@ -134,27 +129,21 @@ class _Trial:
                 "current": self._current,
                 "sufficient": sufficient,
                 "queries": len(self._queries),
-                "stored_vector_recall": self._stored_recall,
                 "measurements": [
                     {"value": value, **asdict(each)} for value, each in sorted(self._measurements.items())
                 ],
             },
         )
 
-    @property
-    def _mirrors_queries(self) -> bool:
-        """HNSW links a stored vector to its neighbors, so searching for one overstates recall."""
-        is_dense = self._index.keys[0].operator_class.startswith(("vector", "halfvec"))
-        return self._index.method == "hnsw" and is_dense and not self._request.queries
-
     def _solve_queries(self) -> list[SolvedQuery]:
         """On a large table this stops early, to leave about half of the time for the index."""
         samples = [Query(each) for each in self._request.queries] or self._searcher.sample(SAMPLES)
+        reflector = None if self._request.queries else self._searcher.reflector_for(samples)
         solved = []
         for scans, start in enumerate(range(0, len(samples), SAMPLES_PER_SCAN), 1):
             batch = samples[start : start + SAMPLES_PER_SCAN]
-            if self._mirrors_queries:
-                batch += self._searcher.mirror(batch)
+            if reflector:
+                batch += self._searcher.reflect(batch, reflector)
             solved += self._searcher.solve(batch)
             seconds_per_scan = (time.monotonic() - self._started) / scans
             if (scans + 1) * seconds_per_scan > self._request.time_limit / 2:
@@ -187,11 +176,12 @@ class _Trial:
             users = f" (now used by {', '.join(self._roles[value])})" if value in self._roles else ""
             yield f"{name} = {value}: {found.recall:.3f} ± {found.margin:.3f}, {found.milliseconds:.2f} ms{users}"
         yield f"{len(self._queries)} queries, compared with an exact search; 95 % confidence, median time"
-        if self._stored_recall is not None:
-            yield "the queries imitate new vectors that resemble the table's; --queries measures your actual ones"
-            yield f"searches for the neighbors of a stored vector now have a recall of {self._stored_recall:.2f}"
-        elif self._index.method == "hnsw" and not self._request.queries:
+        if all(each.query.row_id for each in self._queries):
             yield "the queries are stored vectors; recall can be much lower for new ones, which --queries measures"
+        elif not self._request.queries:
+            stored_recall = self._measurements[self._current].stored_vector_recall
+            yield "this is an estimate for new vectors that resemble the table's; --queries measures your actual ones"
+            yield f"searches for the neighbors of a stored vector now have a recall of {stored_recall:.2f}"
         if self._planner_avoids_index:
             yield f"with {name} = {sufficient}, the planner may prefer an exact search of this table"
         if sufficient is None and max(self._measurements) >= self._effort.maximum:

@@ -14,12 +14,13 @@ from psycopg.sql import SQL
 
 from kbpg.advice.services.indexes import Index
 from kbpg.advice.services.plans import walk
+from kbpg.advice.services.reflection import Reflector
 from kbpg.advice.services.scratch import ScratchTransaction
 from kbpg.advice.services.vectors import operator_of
 
 ROWS_PER_SAMPLE = 50
 """Pages with this many times the requested rows are read, because the rows of one page are often alike."""
-MIRRORED_NEIGHBORS = 10
+AVERAGED_NEIGHBORS = 10
 
 _PREFER_INDEX = {"enable_indexscan": "on", "enable_seqscan": "off", "enable_sort": "off"}
 _THOROUGH = {**_PREFER_INDEX, "hnsw.ef_search": "200", "ivfflat.probes": "10"}
@@ -60,8 +61,8 @@ select json_build_array(value::text, row_id)
   from (select * from indexed where (value {operator} value) <> 'NaN'
          order by hashtid(row_id) limit {count}) sampled
 """
-_MIRROR = """
-select to_json((center operator({schema}.+) center operator({schema}.-) {normalize}(q.value))::text)
+_CENTERS = """
+select json_build_array(q.value::real[], center::real[])
   from queries q, lateral (select {schema}.avg({normalize}(value)) as center from ({nearest}) nearest) averaged
  where center is not null
 """
@@ -117,6 +118,7 @@ class Measurement:
     recall: float
     margin: float
     milliseconds: float
+    stored_vector_recall: float | None
 
 
 class IndexSearcher:
@@ -134,6 +136,7 @@ class IndexSearcher:
         self._limit = limit
         self._deadline = deadline
         self._operator = f"operator({schema}.{operator_of(index)})"
+        self._is_cosine = operator_of(index) == "<=>"
         [row] = transaction.query(_CATALOG_QUERY.format([each.name for each in index.tree]))
         self._owner, self._type, self._index_names, self._rows = row
 
@@ -151,13 +154,19 @@ class IndexSearcher:
         statement = self._with_common_tables(select, sample=f"tablesample system ({percent}) repeatable (0)")
         return [Query(*row) for row in self._run(statement, [], {})]
 
-    def mirror(self, queries: Sequence[Query]) -> list[Query]:
-        """Reflect each stored vector through the center of its neighbors. The result resembles a new vector."""
-        normalize = f"{self._schema}.l2_normalize" if operator_of(self._index) == "<=>" else ""
-        select = _MIRROR.format(
-            schema=self._schema, normalize=normalize, nearest=self._nearest(MIRRORED_NEIGHBORS)
+    def reflector_for(self, sample: Sequence[Query]) -> Reflector | None:
+        """Return None for a type that cannot be averaged."""
+        if not self._index.keys[0].operator_class.startswith(("vector", "halfvec")):
+            return None
+        return Reflector([json.loads(each.vector) for each in sample], ignores_length=self._is_cosine)
+
+    def reflect(self, queries: Sequence[Query], reflector: Reflector) -> list[Query]:
+        normalize = f"{self._schema}.l2_normalize" if self._is_cosine else ""
+        select = _CENTERS.format(
+            schema=self._schema, normalize=normalize, nearest=self._nearest(AVERAGED_NEIGHBORS)
         )
-        return [Query(vector) for vector in self._run(self._with_common_tables(select), queries, _THOROUGH)]
+        rows = self._run(self._with_common_tables(select), queries, _THOROUGH)
+        return [Query(json.dumps(reflector.reflect(stored, center))) for stored, center in rows]
 
     def solve(self, queries: Sequence[Query]) -> list[SolvedQuery]:
         """Compare the queries with every row. Those without any neighbor are left out."""
@@ -180,12 +189,21 @@ class IndexSearcher:
         return solved
 
     def measure(self, solved: Sequence[SolvedQuery], settings: Mapping[str, str]) -> Measurement:
+        """Stored and reflected vectors are each too easy to find in some data, so the lower recall counts."""
         results = self._search([each.query for each in solved], {**settings, **_PREFER_INDEX})
-        recalls = [each.recall(result) for each, result in zip(solved, results, strict=True)]
+        stored = []
+        new = []
+        for each, result in zip(solved, results, strict=True):
+            if each.query.row_id:
+                stored.append(each.recall(result))
+            else:
+                new.append(each.recall(result))
+        recalls = min(filter(None, (stored, new)), key=statistics.fmean)
         return Measurement(
             recall=statistics.fmean(recalls),
             margin=1.96 * statistics.pstdev(recalls) / math.sqrt(len(recalls)),
             milliseconds=1000 * statistics.median(each.seconds for each in results),
+            stored_vector_recall=statistics.fmean(stored) if stored else None,
         )
 
     def _search(self, queries: Sequence[Query], settings: Mapping[str, str]) -> list[Result]:
