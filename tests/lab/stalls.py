@@ -69,12 +69,18 @@ def await_no_findings(cluster):
     cluster.until(lambda: cluster.kbpg("diagnose").code == 0, 90, Diagnosis(cluster))
 
 
-def run_as_printed(finding):
+def run_as_printed(finding, confirmations=1):
     """It runs on a terminal, where the operator confirms it."""
     environment = {**ENVIRONMENT, "TERM": "dumb", "PATH": f"{Path(KBPG[0]).parent}:{ENVIRONMENT['PATH']}"}
     argv = ["script", "-qec", finding["remedy"], "/dev/null"]
     done = subprocess.run(
-        argv, env=environment, input="y\n", capture_output=True, text=True, timeout=180, check=False
+        argv,
+        env=environment,
+        input="y\n" * confirmations,
+        capture_output=True,
+        text=True,
+        timeout=180,
+        check=False,
     )
     print(finding["remedy"], done.stdout, done.stderr, sep="\n")
     assert done.returncode == 0

@@ -73,6 +73,6 @@ def test_a_node_with_a_damaged_table_is_replaced(cluster):
     sql(cluster, primary, "vacuum full items")
     damage(cluster, primary, "items")
     assert_fails(cluster, primary, SCAN)
-    run_as_printed(diagnosed(cluster, primary, "table public.items"))
+    run_as_printed(diagnosed(cluster, primary, "table public.items"), confirmations=2)
     await_no_findings(cluster)
     assert [sql(cluster, host, SCAN) for host in cluster.db] == ["9999"] * 3

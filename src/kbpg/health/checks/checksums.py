@@ -100,12 +100,15 @@ def _intact_source(snapshot: Snapshot, host: str) -> str | None:
 
 def _read_all_tables_command(snapshot: Snapshot, host: str) -> str:
     """Unlike pg_amcheck, this needs no extension in the databases."""
-    return snapshot.format_ssh_command(
+    command = snapshot.format_ssh_command(
         host,
         f"docker exec --user {OWNER} {PATRONI} pg_dumpall --host=/var/run/postgresql --no-sync --file=/dev/null",
         f"--port={snapshot.inventory.ports.postgresql}",
         f"--username={snapshot.inventory.cluster.superuser}",
     )
+    return command.replace(
+        "ssh", "ssh -n", 1
+    )  # leave the input to the next command, which asks for confirmation
 
 
 def check_past_failures(snapshot: Snapshot) -> Iterable[Observation]:
