@@ -88,6 +88,7 @@ def test_forms_that_cannot_use_an_index_are_explained(server):
         [item] = advise_on(server, f"select n from t {clause}").items
         assert reason in item.summary
         assert_uses_an_index(server, rewritten(item, [1, 2, 3]))
+    assert_uses_an_index(server, SEARCH.replace(" limit", ", n limit"))
     assert_uses_an_index(
         server, "select n from t where v <=> '[1,2,3]' < 0.5 order by v <=> '[1,2,3]' limit 5"
     )
@@ -140,7 +141,6 @@ def test_recall_matches_an_exact_search_with_held_out_queries(server, method):
     supplied = measure(server, queries=[str(each) for each in held_out.queries], target=0.1)
     assert supplied.details["recall"] == pytest.approx(actual, abs=0.002)
     item = measure(server, target=0.9)
-    print("SEEN", actual, item.details["recall"], item.details["margin"])
     assert item.details["recall"] == pytest.approx(actual, abs=0.05)
     run_statements(server, item.sql)
     with server.connect() as connection:

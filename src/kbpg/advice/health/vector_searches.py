@@ -67,7 +67,7 @@ def _group_statements(database: Database, schema: str) -> dict[_Search, dict[Sta
     tables = Tables(database.primary)
     searches: dict[_Search, dict[Statement, str | None]] = defaultdict(dict)
     for planned in database.workload:
-        for found in vectors.find_exact_searches(planned.plan):
+        for found in vectors.find_exact_searches(planned.plan, database.primary.info.server_version):
             table = tables.scanned_by(found.scan)
             if table is None:
                 continue

@@ -1,7 +1,7 @@
 """Derive a vector that resembles the stored ones, but is not in the index.
 
-HNSW links each stored vector to its neighbors. A search for one therefore overstates recall, even if the vector itself
-does not count as a result.
+HNSW links each stored vector to its neighbors. A search for one therefore overstates recall, even if the vector
+itself does not count as a result.
 """
 
 from __future__ import annotations

@@ -19,6 +19,8 @@ MAX_DIMENSIONS = {"vector": 2000, "halfvec": 4000, "bit": 64_000, "sparsevec": 1
 """What an HNSW index accepts."""
 MIN_ROWS = 2000
 """With fewer rows to compare, an exact search is fast enough."""
+SECOND_SORT_KEY_VERSION = 170000
+"""From this version on, an incremental sort can follow a vector index."""
 
 _FUNCTIONS = {"l2_distance": "<->", "inner_product": "<#>", "cosine_distance": "<=>", "l1_distance": "<+>"}
 _OPERATOR = rf"(?:OPERATOR\({NAME}\.)?(?P<operator>{'|'.join(map(re.escape, METRICS))})\)?"
@@ -84,7 +86,7 @@ def operator_of(index: Index) -> str | None:
     return next((each for each, metric in METRICS.items() if operator_class.endswith(f"_{metric}_ops")), None)
 
 
-def find_exact_searches(plan: PlanNode) -> Iterator[ExactSearch]:
+def find_exact_searches(plan: PlanNode, server_version: int) -> Iterator[ExactSearch]:
     for node in walk(plan):
         is_sort = node["Node Type"] == "Sort"
         if node["Plan Rows"] < MIN_ROWS or not (is_sort or node["Node Type"] == "Seq Scan"):
@@ -100,7 +102,7 @@ def find_exact_searches(plan: PlanNode) -> Iterator[ExactSearch]:
                 match["column"],
                 cast=VectorType(match["type"], dimensions) if match["type"] else None,
                 operator=_FUNCTIONS.get(match["operator"], match["operator"]),
-                obstacle=_obstacle(plan, node, match),
+                obstacle=_obstacle(plan, node, match, server_version),
             )
 
 
@@ -112,7 +114,7 @@ def _find_scan(node: PlanNode, alias: str) -> PlanNode | None:
     return scans[0] if sum(each["Plan Rows"] for each in scans) >= MIN_ROWS else None
 
 
-def _obstacle(plan: PlanNode, node: PlanNode, distance: re.Match[str]) -> str | None:
+def _obstacle(plan: PlanNode, node: PlanNode, distance: re.Match[str], server_version: int) -> str | None:
     if "Sort Key" not in node:
         return "filters by the distance without sorting by it"
     if distance["operator"] in _FUNCTIONS:
@@ -121,7 +123,7 @@ def _obstacle(plan: PlanNode, node: PlanNode, distance: re.Match[str]) -> str | 
         return "sorts by an expression around the distance"
     if not distance.string.endswith(")"):
         return "sorts in descending order, or with nulls first"
-    if len(node["Sort Key"]) > 1:
+    if len(node["Sort Key"]) > 1 and server_version < SECOND_SORT_KEY_VERSION:
         return "sorts by more than the distance"
     if "Limit" not in node_types(plan):
         return "has no LIMIT"
