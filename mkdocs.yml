@@ -22,6 +22,7 @@ nav:
       - operations.md
       - incidents.md
       - advice.md
+      - vector-search.md
       - configuration.md
       - extensions.md
       - cdc.md

@@ -214,6 +214,15 @@ build_hypopg() (
         make --silent install PG_CONFIG="$1/bin/pg_config" CC=gcc CFLAGS=-fPIC LDFLAGS= with_llvm=no
 )
 
+# Install a PostgreSQL with pgvector for tests/unit/advice. conda-forge has no current pgvector for version 16.
+need_pgvector() {
+    prefix=/var/tmp/kbpg-postgresql-$(id -u)/pgvector
+    [ ! -f "$prefix/lib/vector.so" ] || return 0
+    say "installing PostgreSQL with pgvector"
+    micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" \
+        postgresql=18 'pgvector>=0.8'
+}
+
 # Install MinIO, the S3 server that tests/lab/s3.py runs on a lab host.
 need_minio() {
     prefix=/var/tmp/kbpg-minio-$(id -u)
