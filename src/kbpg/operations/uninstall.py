@@ -259,6 +259,8 @@ def _check_container_ownership(context: Context, container: Mapping[str, Any]) -
     elsewhere = [
         bind for bind in container["HostConfig"].get("Binds") or [] if not bind.startswith(tuple(ours))
     ]
+    if name == LOG_SHIPPER:  # it reads the logs in Docker's directory, wherever that is
+        elsewhere = [bind for bind in elsewhere if not bind.endswith("/containers:ro")]
     if elsewhere:
         return f"the container {name} mounts {', '.join(elsewhere)}, outside {ours[0]}"
     return None

@@ -12,6 +12,7 @@ from tests.fakes.small_cluster import context
 
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.hosts.host import Output
+from kbpg.log_shipping.agent.settings import CONTAINERS_DIR
 from kbpg.operations.uninstall import HostFootprint, find_ownership_problems, read_host_footprints
 from kbpg.services.data_directory import DataState, Ownership
 from kbpg.services.docker import ContainersFact, ImagesFact
@@ -43,6 +44,13 @@ def found(name: str, **change: Any) -> list[str]:
 
 def test_own_installation_has_no_ownership_problems() -> None:
     assert find_ownership_problems(CONTEXT, stock()) == []
+
+
+@pytest.mark.parametrize(("base", "problems"), [("/opt/keybuzz", 0), ("/opt/other", 1)])
+def test_log_shipper_may_mount_dockers_directory(base: str, problems: int) -> None:
+    mounts = (f"{base}/log-shipper:/etc/log-shipper:ro", f"/srv/docker/containers:{CONTAINERS_DIR}:ro")
+    shipper = container("kbpg-log-shipper", *mounts)
+    assert len(found("db-1", containers={"kbpg-log-shipper": shipper})) == problems
 
 
 def test_leftovers_of_a_killed_run_have_no_ownership_problems() -> None:
