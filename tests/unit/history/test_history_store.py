@@ -80,6 +80,14 @@ def test_range_is_widened_where_minutes_have_expired(new_host, monkeypatch):
     assert calls(read(host), TimeRange(600, 660)) == {1: 60}
 
 
+def test_range_is_not_widened_because_earlier_parts_of_its_day_have_expired(new_host):
+    host = new_host(keep=DAY)
+    record(host, range(0, 33 * 60, 60))
+    last_night = TimeRange(22 * HOUR, 23 * HOUR)
+    assert calls(read(host), last_night) == {1: 60}
+    assert calls(read(host), TimeRange(0, HOUR)) == {1: 24 * 60}
+
+
 def test_days_expire_with_their_texts_but_not_by_a_clock_jump(new_host):
     host = new_host(keep=2 * DAY)
     for day in (1, 2, 3, 5000):

@@ -26,7 +26,8 @@ class PeriodTree:
         self.range = time_range
         whole = [copy for copy in copies if copy.period.length == time_range.seconds]
         self.best = max(whole, key=_preference, default=None)
-        self.parts = build_trees([copy for copy in copies if copy.period.length < time_range.seconds])
+        self._shorter = [copy for copy in copies if copy.period.length < time_range.seconds]
+        self.parts = build_trees(self._shorter)
         self.seconds_in_best = self.best.period.recorded_seconds if self.best else 0
         self.seconds_in_parts: int = sum(
             max(part.seconds_in_best, part.seconds_in_parts) for part in self.parts
@@ -38,11 +39,17 @@ class PeriodTree:
             return
         fits = time_range.contains(self.range) and self.range.seconds <= max_length
         advantage = self.seconds_in_best - self.seconds_in_parts
-        if self.best and (advantage > 0 or (advantage == 0 and fits)):
+        lacks_parts = advantage > 0 and not self._has_parts_from(time_range.start)
+        if self.best and (lacks_parts or (advantage >= 0 and fits)):
             yield self.best
             return
         for part in self.parts:
             yield from part.choose(time_range, max_length)
+
+    def _has_parts_from(self, start: int) -> bool:
+        """Return whether the best copy's host still has its parts from this time on. The oldest expire first."""
+        host = self.best.host if self.best else None
+        return any(copy.host == host and copy.period.start <= start for copy in self._shorter)
 
 
 def _preference(copy: StoredPeriod) -> tuple[int, bool]:
