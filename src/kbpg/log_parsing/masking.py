@@ -17,6 +17,7 @@ _LITERAL = r"""
       | \$ (?P<tag>\w*) \$ .*? \$ (?P=tag) \$
       | (?: (?:E|N|U&)? \\* ' | \$\w*\$ ) .*                            # any other form
     )"""
+_FUNCTION_CALL = r"[\w.]*+ \("
 _AFTER_KEYWORD = re.compile(
     rf"""(?P<before> (?<!') \b (?:ssl)? password (?:"\s)? \s*+ )
          (?: {_LITERAL} | (?: --|/\*|%L ) .* )""",
@@ -29,10 +30,13 @@ _MISQUOTED = re.compile(
 )
 _ASSIGNMENT = re.compile(
     rf"""(?P<before> password (?: "? \s*+ (?:=>|:?=) | ["']: ) \s*+ )
-         (?: {_LITERAL} | " (?:[^"\\]|\\.)*+ "? | (?!\$\d+\b) (?:\\.|''|'(?=\w)|[^\s'])++ )""",
+         (?: {_LITERAL} | {_FUNCTION_CALL} .*
+           | " (?:[^"\\]|\\.)*+ "? | (?!\$\d+\b) (?:\\.|''|'(?=\w)|[^\s'])++ )""",
     _FLAGS,
 )
 """In connection strings, URI parameters, the environment, JSON and SQL."""
+_BOUND_PASSWORD = re.compile(rf'password "? \s*+ =>? \s*+ (?: {_FUNCTION_CALL} \s*+ )* \$\d', _FLAGS)
+_PARAMETERS = re.compile(r"(?P<before> [Pp]arameters: )\$1 = .*(?:\n\t.*)*")
 _URI = re.compile(r"(?P<before>://[^\s:/]{0,200}:)\S{1,1024}(?=@)")
 _SYNTAX_ERROR = re.compile(r'(?P<before> at or near ").*(?:\n\t.*)*')
 """Repeats a part of the statement, without its context."""
@@ -41,6 +45,8 @@ _SYNTAX_ERROR = re.compile(r'(?P<before> at or near ").*(?:\n\t.*)*')
 def mask_passwords(text: str) -> str:
     masked = text
     if "password" in text.lower():
+        if _BOUND_PASSWORD.search(text):
+            masked = _PARAMETERS.sub(rf"\g<before>{MASK}", masked)
         masked = _AFTER_KEYWORD.sub(rf"\g<before>'{MASK}'", masked)
         masked = _MISQUOTED.sub(rf"\g<before>{MASK}", masked)
         masked = _ASSIGNMENT.sub(rf"\g<before>{MASK}", masked)

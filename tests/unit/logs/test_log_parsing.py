@@ -151,6 +151,10 @@ def test_probes(line, is_probe):
         "create user mapping for a server s options (\"password\" 'hunter2')",
         "create subscription s connection 'host=a password=hunter2' publication p",
         "create subscription s connection 'host=a password = ''a hunter2''' publication p",
+        "update a set password = crypt('!a hunter2', gen_salt('bf'))",
+        "update a set password = public.digest( 'hunter2', 'sha1' )",
+        "LOG:  execute s: update a set password = $2 where b = $1\nDETAIL:  Parameters: $1 = '1', $2 = 'hunter2'",
+        "CONTEXT:  portal with parameters: $1 = 'a\n\thunter2'\nSTATEMENT:  update a set password = md5($1)",
         "host=a sslpassword='a \\' hunter2'",
         "host=a password=a\\ hunter2",
         'PGPASSWORD="a hunter2" psql',
@@ -185,6 +189,7 @@ def test_any_password_is_masked_at_any_depth_of_quoting(before, after, depth):
         "alter role a password null login",
         "connection 'host=a password=*** port=5' publication p",
         "update a set password = $1 where b = 'password'",
+        "LOG:  execute s: select password from a where b = $1\nDETAIL:  parameters: $1 = '7'",
         "GET https://192.0.2.1:8008/patroni as a@b",
     ],
 )
