@@ -19,7 +19,7 @@ _EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 @dataclass(frozen=True)
-class TimeRange:
+class RequestedRange:
     """From `since` up to `until`, both in UTC."""
 
     since: datetime
@@ -56,7 +56,9 @@ def parse_time_option(option: str, text: str, now: datetime) -> datetime:
     return max(parsed, _EPOCH)
 
 
-def parse_time_range(since: str | None, until: str | None, now: datetime, default: timedelta) -> TimeRange:
+def parse_time_range(
+    since: str | None, until: str | None, now: datetime, default: timedelta
+) -> RequestedRange:
     """Parse `--since` and `--until`. The range ends now at the latest, and lasts `default` without `since`.
 
     Raises `UsageError`.
@@ -65,8 +67,8 @@ def parse_time_range(since: str | None, until: str | None, now: datetime, defaul
     start = end - default if since is None else parse_time_option("--since", since, now)
     if start >= end:
         limit = "the current time" if end == now else "--until"
-        raise UsageError(f"--since must be before {limit}, but the range is {TimeRange(start, end)}")
-    return TimeRange(start, end)
+        raise UsageError(f"--since must be before {limit}, but the range is {RequestedRange(start, end)}")
+    return RequestedRange(start, end)
 
 
 def _last_time_of_day(text: str, now: datetime) -> datetime | None:

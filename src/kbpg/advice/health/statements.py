@@ -14,7 +14,7 @@ from kbpg.history.agent import model
 from kbpg.history.agent.scrub import MAX_LENGTH
 from kbpg.history.health.statements import is_internal
 from kbpg.history.services.reader import HistoryUnavailable, open_history
-from kbpg.time_range import TimeRange
+from kbpg.time_range import RequestedRange
 
 DEFAULT_RANGE = timedelta(days=7)
 
@@ -31,7 +31,9 @@ _READS_ROWS = re.compile(
 )
 
 
-def read_recorded_workload(runtime: Runtime, time_range: TimeRange, *, exclusive: bool) -> RecordedWorkload:
+def read_recorded_workload(
+    runtime: Runtime, time_range: RequestedRange, *, exclusive: bool
+) -> RecordedWorkload:
     """Raises `HistoryUnavailable` or `HostError` only if the history is to be the `exclusive` source."""
     context = runtime.context
     if context.inventory.query_history is None and not exclusive:
