@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
+from typing import Any, Self
+
+import psycopg
 
 from kbpg.advice.health.model import Connection
 from kbpg.advice.health.survey import Cluster
@@ -13,7 +17,7 @@ from kbpg.errors import Unreachable
 from kbpg.hosts import sql
 
 SECONDS_PER_DATABASE = 600
-"""After this time the connections to a database are closed, because a frozen server enforces no timeout."""
+"""After this time the connections to a database are closed, unless a single query may take longer."""
 
 
 def locate_cluster(runtime: Runtime) -> Cluster:
@@ -21,10 +25,24 @@ def locate_cluster(runtime: Runtime) -> Cluster:
     return Cluster(find_primary(runtime), runtime.context.topology.current, partial(connect_to_node, runtime))
 
 
+@contextmanager
 def connect_to_node(
-    runtime: Runtime, node: str, database: str, seconds: float = SECONDS_PER_DATABASE
-) -> AbstractContextManager[Connection]:
+    runtime: Runtime, node: str, database: str, seconds: float = sql.SESSION_DEADLINE
+) -> Iterator[Connection]:
+    """The connection is closed if a query takes `seconds`, because a frozen server enforces no timeout."""
     if node not in runtime.hosts:
         raise Unreachable(node, "the host is unreachable")
     login = runtime.context.superuser_login(database)
-    return sql.connect(runtime.hosts[node], login, catalog=True, seconds=seconds)
+    session_seconds = max(seconds, SECONDS_PER_DATABASE)
+    with sql.connect(runtime.hosts[node], login, catalog=True, seconds=session_seconds) as connection:
+        connection.cursor_factory = _cursor_with_deadline(seconds)
+        yield connection
+
+
+def _cursor_with_deadline(seconds: float) -> type[psycopg.Cursor[Any]]:
+    class Cursor(psycopg.Cursor[Any]):
+        def execute(self, *arguments: Any, **options: Any) -> Self:
+            with sql.disconnect_after(self.connection, seconds):
+                return super().execute(*arguments, **options)
+
+    return Cursor

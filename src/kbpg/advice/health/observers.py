@@ -39,6 +39,8 @@ def locate_observers(runtime: Runtime, primary: str, other_site: Runtime | None)
     hosts = list(context.db_hosts)
     nodes = {name: partial(connect_to_node, runtime, name) for name in context.topology.delayed}
     unread = {}
+    if context.sibling:
+        unread = dict.fromkeys(sorted(context.sibling.hosts), "a major upgrade is in progress")
     if other_site:
         hosts += other_site.context.db_hosts
         for name in other_site.context.db_names:
