@@ -33,6 +33,8 @@ def test_backups_are_turned_on_and_a_restore_is_undone(cluster):
 
 def test_undone_upgrade_keeps_the_data_of_both_versions(cluster):
     ensure_base_images(print, 18)
+    cluster.edit(query_history={})
+    cluster.apply()
     insert(cluster, 1)
     assert "add --in-place" in run(cluster, "upgrade", "--to", "18", "--yes", code=1).err
     cluster.json("upgrade", "--to", "18", "--in-place")

@@ -120,7 +120,18 @@ def assert_the_old_versions_backups_expire(cluster):
     assert cluster.json("backup", "list")["former"] == {}
 
 
+def assert_the_query_history_is_still_recorded(cluster):
+    def is_recorded():
+        cluster.one(PROXY, 6432, "select count(*) as after_upgrade from fixed where g < 0")
+        statements = cluster.json("queries", "--since", "1h", "--last", "1000")["statements"]
+        return "after_upgrade" in str(statements)
+
+    cluster.until(is_recorded, 120, "a statement of the new version is in the history", 5)
+
+
 def test_a_live_upgrade_ends_with_a_working_postgresql_18(cluster, clients):
+    cluster.edit(query_history={})
+    cluster.apply()
     table = cluster.create_table(1)
     cluster.interrupt("upgrade.clone", *UPGRADE)
     assert_serves(cluster, clients, 18)
@@ -142,6 +153,7 @@ def test_a_live_upgrade_ends_with_a_working_postgresql_18(cluster, clients):
     cluster.insert(table, 2)
     assert_the_old_versions_backups_expire(cluster)
     assert cluster.restored_rows(table, "latest") == [1, 2]
+    assert_the_query_history_is_still_recorded(cluster)
     with cluster.powered_off(cluster.leader()):
         clients.await_writes()
         assert_serves(cluster, clients, 18)
