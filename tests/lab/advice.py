@@ -25,3 +25,13 @@ def assert_bloat_is_removed(lab, primary):
     [item] = items_of(lab, "table-bloat")
     follow(item)
     assert items_of(lab, "table-bloat") == []
+
+
+def assert_both_sites_are_read(source, standby):
+    script = "create table idle as select generate_series(1, 20000) n; create index on idle (n)"
+    psql(source, source.db[0], script, "keybuzz")
+    source.until(lambda: items_of(source, "unused-index", "--unused-for", "1s"), 60, "an unused index")
+    [item] = items_of(source, "unused-index", "--unused-for", "1s")
+    for host in standby.db:
+        assert f"{host} (other site): no scan" in " ".join(item["evidence"])
+    psql(source, source.db[0], "drop table idle", "keybuzz")

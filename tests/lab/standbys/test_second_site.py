@@ -3,6 +3,7 @@
 import psycopg
 import pytest
 from tests.lab import site_loss
+from tests.lab.advice import assert_both_sites_are_read
 from tests.lab.backups import PROXY, REPOSITORY_HOST
 from tests.lab.harness import DB
 from tests.lab.load import no_client_errors
@@ -30,6 +31,7 @@ def sites(bare):
 
 def test_switchovers_lose_nothing_and_a_promotion_only_what_it_announces(sites):
     first, second = sites
+    assert_both_sites_are_read(first, second)
     result = first.json(*soak_command(first, {"site-switchover", "site-promotion"}, 2))
     assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok"] * 3
 

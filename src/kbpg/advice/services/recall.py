@@ -166,7 +166,7 @@ class IndexSearcher:
             schema=self._schema, normalize=normalize, nearest=self._nearest(AVERAGED_NEIGHBORS)
         )
         rows = self._run(self._with_common_tables(select), queries, _THOROUGH)
-        return [Query(json.dumps(reflector.reflect(stored, center))) for stored, center in rows]
+        return [Query(_format_vector(reflector.reflect(stored, center))) for stored, center in rows]
 
     def solve(self, queries: Sequence[Query]) -> list[SolvedQuery]:
         """Compare the queries with every row. Those without any neighbor are left out."""
@@ -235,3 +235,7 @@ class IndexSearcher:
         call = SQL("select pg_temp.kbpg_as_owner({})").format(statement)
         rows = self._transaction.query(call, {**settings, **_FIXED, "statement_timeout": str(timeout)})
         return [value for (value,) in rows]
+
+
+def _format_vector(values: Sequence[float]) -> str:
+    return "[" + ",".join(f"{each:.7g}" for each in values) + "]"
