@@ -23,6 +23,7 @@ from kbpg.credentials.certificates import (
     certificate_pem,
     is_issued_by,
     issue_leaf_certificate,
+    load_user_leaf,
     lost_ca_key_error,
     parse_certificates,
     parse_private_key,
@@ -89,6 +90,25 @@ def adopt_renewals(
         if latest != old and not (was_reissued and _is_due(pki, latest, now)):
             adopted[name] = latest
     return _with_certificates(pki, adopted)
+
+
+def renewed_client(
+    pki: Pki, directory: Path, candidates: Sequence[x509.Certificate], now: datetime
+) -> LeafCertificate | None:
+    """Return the latest valid renewal of the client certificate's file.
+
+    A command that reissues the certificate needs it too, until it has saved the new one.
+    """
+    try:
+        leaf = load_user_leaf(directory, CLIENT)
+    except OSError:
+        return None
+    stored = parse_certificates(leaf.certificate)[0]
+    renewals = [each for each in candidates if _is_equivalent(pki, each, stored)]
+    latest = max([stored, *renewals], key=lambda each: each.not_valid_after_utc)
+    if latest == stored or latest.not_valid_after_utc <= now:
+        return None
+    return replace(leaf, certificate=certificate_pem(latest))
 
 
 def _is_equivalent(pki: Pki, candidate: x509.Certificate, desired: x509.Certificate) -> bool:

@@ -9,16 +9,14 @@ from datetime import UTC, datetime
 
 from cryptography import x509
 
-from kbpg.credentials.certificate_store import certificate_file_name
 from kbpg.credentials.certificates import UnusablePemError, parse_certificates
-from kbpg.credentials.renewal import adopt_renewals, due_files
+from kbpg.credentials.renewal import adopt_renewals, due_files, renewed_client
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts, FactStore
 from kbpg.engine.gather import gather
 from kbpg.engine.model import CONTROLLER
 from kbpg.hosts.host import Writer
 from kbpg.hosts.trust import CERTIFICATE
-from kbpg.inventory.types import CLIENT
 from kbpg.needs import Access, Needs
 from kbpg.services.installed_certificates import RENEWED_STATE, installed_tls_fact
 from kbpg.session.outdated_files import BACKGROUND_READ_TIMEOUT
@@ -30,13 +28,13 @@ def with_renewed_certificates(context: Context, hosts: Mapping[str, Writer], nee
     stored = due_files(context.pki, context.inventory.pki_path, now)
     if not stored or needs.access is Access.SALVAGE:
         return context
-    pki = adopt_renewals(context.pki, stored, _read_candidates(context, hosts, needs), now)
-    if not pki.renewed:
-        return context
+    candidates = _read_candidates(context, hosts, needs)
+    client = renewed_client(context.pki, context.inventory.pki_path, candidates, now)
     for host in hosts.values():
-        if host.trust and certificate_file_name(CLIENT) in pki.renewed:
-            host.trust.renewed_client = pki.client
-    return replace(context, pki=pki)
+        if host.trust:
+            host.trust.renewed_client = client
+    pki = adopt_renewals(context.pki, stored, candidates, now)
+    return replace(context, pki=pki) if pki.renewed else context
 
 
 def _read_candidates(context: Context, hosts: Mapping[str, Writer], needs: Needs) -> list[x509.Certificate]:
