@@ -65,9 +65,10 @@ def update_images(
     may_start: Callable[[], bool] = lambda: True,
     listener: ProgressListener | None = None,
 ) -> ImageUpdate:
-    """Never raises `KbpgError`. Afterwards, `records.with_image_updates` brings a context up to date.
+    """Never raises `KbpgError`.
 
-    `may_start` is asked before each image's rollout. A rollout that has failed since `window_start` is not repeated.
+    `may_start` is asked before each build and rollout, so that the lock is soon released in an outage.
+    A rollout that has failed since `window_start` is not repeated.
     """
     updater = _Updater(runtime, records, ContainerRollout(runtime, listener))
     try:
@@ -101,11 +102,11 @@ class _Updater:
         revision = f"{UPDATE_PREFIX}{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{secrets.token_hex(2)}"
         self._record(unfinished=revision)
         try:
-            self._build(revision)
+            is_built = self._build(revision, may_start)
         except KbpgError:
             self._clean_up(revision)
             raise
-        result = self._roll_out(revision, may_start)
+        result = self._roll_out(revision, may_start) if is_built else self.result(Outcome.POSTPONED)
         if result.outcome is not Outcome.ROLLBACK_FAILED:
             self._clean_up(revision)
         return result
@@ -127,14 +128,16 @@ class _Updater:
                 hint="check kbpg plan, then run kbpg apply-all",
             )
 
-    def _build(self, revision: str) -> None:
+    def _build(self, revision: str, may_start: Callable[[], bool]) -> bool:
         """Build under tags of their own, which leaves the builder's current and previous images alone.
 
-        The rollout gets the same images from Docker's cache.
+        The rollout gets the same images from Docker's cache. Return whether all were built.
         """
         self._progress.begin(ImageUpdatePhase.BUILD)
         installed = images.installed_packages(replace(self._runtime, context=self._current))
         for spec, _ in images.cluster_images(self._with_revision(self._images, revision)).values():
+            if not may_start():
+                return False
             candidate = replace(spec, name=image.with_tag(spec.name, revision))
             if warnings := image.build_image(self._builder, candidate, self._runtime.say):
                 # Its packages may even be older than those in use
@@ -145,19 +148,21 @@ class _Updater:
                 )
             built = images.package_versions(self._builder, candidate.name)
             self._changes += images.diff_package_versions(spec.name, installed[spec.name], built)
+        return True
 
     def _roll_out(self, revision: str, may_start: Callable[[], bool]) -> ImageUpdate:
         """One group at a time, so that a broken exporter does not take PostgreSQL's update back."""
         changed = {each.image for each in self._changes}
         if not changed:
             return self.result(Outcome.UP_TO_DATE)
-        self._rollout.apply(self._current)  # a check that already fails is no fault of a new image
         before = self._state.current
         for names in images.image_groups(self._current):
             if changed.isdisjoint(names):
                 continue
             if not may_start():
                 return self.result(Outcome.POSTPONED)
+            if not self._updated:
+                self._rollout.apply(self._current)  # a check that already fails is no fault of a new image
             self._progress.begin(ImageUpdatePhase.ROLL_OUT, names=", ".join(names))
             updated = self._with_revision(names, revision)
             try:

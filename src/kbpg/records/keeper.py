@@ -99,9 +99,6 @@ class Records:
     def snapshot(self) -> Snapshot:
         return snapshot_of_contents(self._source, self._inventory.sources.shared, self.record.fingerprint)
 
-    def with_image_updates(self, context: Context) -> Context:
-        return self.record.images.applied_to(context)
-
     def _command(self, *words: str) -> str:
         return format_kbpg_command(self._inventory.path, *words)
 

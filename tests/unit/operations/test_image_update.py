@@ -293,3 +293,22 @@ def test_loading_a_file_keeps_the_images_of_an_unattended_update(cluster, tmp_pa
     assert image_bundle.load(cluster.open(), tmp_path / "images.tar") == [host.name]
     assert cluster.stored_images()[host.name, PATRONI] == "2"
     assert cluster.stored_images()[host.name, HAPROXY] == "1"
+
+
+@pytest.mark.parametrize("builds", [1, 2])
+def test_an_outage_during_a_build_ends_the_update_without_touching_a_container(cluster, builds):
+    cluster.available = {PATRONI: "2", HAPROXY: "2"}
+    containers = cluster.hosts[DATABASES[1]].containers
+    built = []
+
+    def build(host, argv, stdin):
+        built.append(argv)
+        if len(built) == builds:
+            containers.clear()
+        return cluster._build(host, argv, stdin)
+
+    for host in cluster.machines.values():
+        host.programs["env"] = build
+    assert cluster.update(may_start=lambda: bool(containers)).outcome is Outcome.POSTPONED
+    assert len(built) == builds
+    assert not containers
