@@ -29,6 +29,10 @@ app = command_group(
     "Update the container images, roll them back, or move them to a site without internet access."
 )
 ROLLOUT_NOTICE = "containers restart one at a time, the primary's after a switchover"
+NEXT_WINDOW_WARNING = (
+    "warning: the next maintenance window installs the newer packages again; "
+    "to prevent that, remove images from maintenance.tasks and run kbpg apply-all"
+)
 File = Annotated[Path, typer.Argument(metavar="FILE", dir_okay=False)]
 
 SET_REVISION_NEEDS = Needs(
@@ -108,6 +112,9 @@ def _select_previous_images(options: Options, console: Console, session: Session
     assert session.records is not None  # noqa: S101 (the session holds the lock)
     updates = session.records.record.images
     previous = images.previous_images(runtime_for_session(session, console), updates)
+    maintenance = session.context.inventory.maintenance
+    if maintenance and "images" in maintenance.tasks:
+        console.log_line(NEXT_WINDOW_WARNING, Style.WARNING)
     revision = previous.inventory.build.revision
     if revision == session.context.inventory.build.revision:
         require_confirmation(options, console, f"roll back to the previous images? {ROLLOUT_NOTICE}")

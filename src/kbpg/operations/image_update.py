@@ -83,8 +83,9 @@ class _Updater:
         self._records = records
         self._rollout = rollout
         self._progress = Progress(runtime.say)
-        self._state = records.record.images.for_revision(runtime.context.inventory.build.revision)
         self._images = images.cluster_images(runtime.context)
+        declared = runtime.context.inventory.build.revision
+        self._state = records.record.images.carried_over(declared, self._images)
         self._changes: list[PackageChange] = []
         self._updated: list[str] = []
 

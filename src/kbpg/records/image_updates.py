@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import replace
 
 from pydantic import BaseModel
@@ -28,6 +29,13 @@ class ImageUpdates(BaseModel):
         if build_revision == self.build_revision:
             return self
         return ImageUpdates(build_revision=build_revision)
+
+    def carried_over(self, build_revision: str, names: Iterable[str]) -> ImageUpdates:
+        """Like `for_revision`, but a rollback still finds these images from before `build.revision` changed."""
+        if build_revision == self.build_revision or not self.current:
+            return self.for_revision(build_revision)
+        previous = {name: self.current.get(name, self.build_revision) for name in names}
+        return ImageUpdates(build_revision=build_revision, previous=previous)
 
     def swapped(self) -> ImageUpdates:
         return self.model_copy(update={"current": self.previous or {}, "previous": self.current})

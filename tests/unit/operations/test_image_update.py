@@ -13,6 +13,7 @@ from tests.fakes.fake_docker import docker, image, shell, with_docker
 from tests.fakes.fake_host import FakeHost
 from tests.fakes.small_cluster import DATABASES, PROXIES, context, stage
 
+from kbpg.cli import images as images_cli
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import CLUSTER, CONTROLLER, Step
 from kbpg.engine.run import Run
@@ -312,3 +313,21 @@ def test_an_outage_during_a_build_ends_the_update_without_touching_a_container(c
     assert cluster.update(may_start=lambda: bool(containers)).outcome is Outcome.POSTPONED
     assert len(built) == builds
     assert not containers
+
+
+def test_a_manual_update_can_be_rolled_back_after_an_idle_window(cluster, monkeypatch):
+    cluster.available[PATRONI] = "2"
+    cluster.update()
+    cluster.available = {PATRONI: "3", HAPROXY: "3"}
+    cluster.settings = "build: {revision: edited}\nmaintenance: {days: [sun], start: '04:00'}\n"
+    cluster.apply()
+    assert cluster.update().outcome is Outcome.UP_TO_DATE
+
+    runtime = cluster.open()
+    console = Mock()
+    session = Mock(context=runtime.context, records=cluster.records)
+    monkeypatch.setattr(images_cli, "runtime_for_session", lambda *_: runtime)
+    images_cli._select_previous_images(Mock(yes=True), console, session)
+    cluster.apply()
+    assert (cluster.versions(DATABASES), cluster.versions(PROXIES)) == ({"2"}, {"1"})
+    assert "next maintenance window" in console.log_line.call_args.args[0]
