@@ -23,6 +23,7 @@ from kbpg.maintenance.health.diagnosis import MAINTENANCE_CHECKS
 from kbpg.maintenance.operations import due
 from kbpg.maintenance.services.state import MAINTENANCE_STATE
 from kbpg.maintenance.steps import s11_maintenance
+from kbpg.records.image_updates import ImageUpdates
 from kbpg.session import read_context
 from kbpg.steps import all_steps
 
@@ -224,3 +225,21 @@ def test_removing_the_section_removes_the_state_and_the_metrics(cluster):
     cluster.kbpg("apply-all")
     assert not any({STATE, METRICS} & host.files.keys() for host in cluster.hosts.values())
     cluster.kbpg("maintenance run", code=2)
+
+
+def test_an_interrupted_image_update_does_not_let_the_next_one_ignore_drift(cluster, monkeypatch):
+    def interrupted(_, records, **__):
+        records.record_image_updates(ImageUpdates(unfinished="unattended-1"))
+        raise KeyboardInterrupt
+
+    def resumed(*_, may_start, **__):
+        may_start()
+        return tasks.image_update.ImageUpdate(tasks.image_update.Outcome.POSTPONED)
+
+    cluster.edit("[reboots]", "[images]")
+    cluster.kbpg("apply-all")
+    monkeypatch.setattr(tasks.image_update, "update_images", interrupted)
+    cluster.kbpg("maintenance run", code=130)
+    monkeypatch.setattr(tasks.image_update, "update_images", resumed)
+    monkeypatch.setattr(s11_maintenance.RecordedWindow, "have", lambda *_: {"window": "edited"})
+    assert "do not match the inventory" in cluster.kbpg("maintenance run", code=3)

@@ -41,20 +41,25 @@ def renew_certificates(run: WindowRun) -> None:
 
 def update_images(run: WindowRun) -> None:
     obstacle: Postponed | None = None
+    is_plan_unchecked: bool
 
     def may_start() -> bool:
-        nonlocal obstacle
+        nonlocal obstacle, is_plan_unchecked
         try:
             with postponing_on_error():
                 run.require_ready(session)
+            if is_plan_unchecked:
+                run.begin_change(session)
+                is_plan_unchecked = False
         except Postponed as error:
             obstacle = error
         return obstacle is None
 
     with run.locked_session() as session:
         assert session.records is not None  # noqa: S101 (every session with the lock has them)
-        if session.records.record.images.unfinished:
-            # The plan shows its containers until the update cleans up
+        # The plan shows the containers of an interrupted update until they have been rolled back
+        is_plan_unchecked = session.records.record.images.unfinished is not None
+        if is_plan_unchecked:
             run.save(session)
         else:
             run.begin_change(session)
