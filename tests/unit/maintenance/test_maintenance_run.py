@@ -131,8 +131,13 @@ def test_outside_the_window_only_now_starts_work(cluster):
     assert len(cluster.rebooted) == 3
 
 
-def leave_file(name):
-    return lambda cluster: cluster.hosts["db-3"].files.update({f"/opt/keybuzz/kbpg/{name}": FakeFile(b"{}")})
+def leave_file(name, /, **state):
+    files = {f"/opt/keybuzz/kbpg/{name}": FakeFile(json.dumps(state).encode())}
+    return lambda cluster: cluster.hosts["db-3"].files.update(files)
+
+
+def leave_restore(to):
+    return leave_file("restore.json", leaving="db-1", to=to, name="restored", stamp="20270101T000000Z")
 
 
 OBSTACLES = {
@@ -143,7 +148,7 @@ OBSTACLES = {
     ),
     "do not match the inventory": lambda cluster: cluster.hosts["db-3"].files.pop(METRICS),
     "px-2: timed out": lambda cluster: cluster.hosts.pop("px-2"),
-    "a restore": leave_file("restore.json"),
+    "a restore": leave_restore(to="db-3"),
     "an import": leave_file("import.json"),
 }
 
@@ -243,3 +248,9 @@ def test_an_interrupted_image_update_does_not_let_the_next_one_ignore_drift(clus
     monkeypatch.setattr(tasks.image_update, "update_images", resumed)
     monkeypatch.setattr(s11_maintenance.RecordedWindow, "have", lambda *_: {"window": "edited"})
     assert "do not match the inventory" in cluster.kbpg("maintenance run", code=3)
+
+
+def test_a_restore_that_finished_while_a_host_was_down_is_no_obstacle(cluster):
+    leave_restore(to="db-2")(cluster)
+    cluster.kbpg("maintenance run")
+    assert len(cluster.rebooted) == 3

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kbpg.backup.services.restore_state import pending_restore
 from kbpg.cluster.assessment.verdict import ClusterVerdict
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Status
@@ -13,7 +14,7 @@ from kbpg.local import format_kbpg_command
 from kbpg.records.snapshot import changed_keys
 from kbpg.services.site_changes import read_pending_changes
 from kbpg.services.sql_facts import RowsFact
-from kbpg.services.state_file import IMPORT_STATE, RAFT_REBUILD_STATE, RESTORE_STATE, UPGRADE_STATE
+from kbpg.services.state_file import IMPORT_STATE, RAFT_REBUILD_STATE, UPGRADE_STATE
 from kbpg.session import Session
 from kbpg.session.unfinished import find_unfinished_on_controller
 from kbpg.steps import all_steps
@@ -24,7 +25,6 @@ MAX_LISTED_DIFFERENCES = 10
 OPERATION_FILES = {
     "a major version upgrade": UPGRADE_STATE,
     "an import": IMPORT_STATE,
-    "a restore": RESTORE_STATE,
     "a rebuild of Raft": RAFT_REBUILD_STATE,
 }
 RUNNING_BACKUPS = "select pid from pg_stat_activity where application_name = 'pgBackRest [backup]'"
@@ -42,6 +42,8 @@ def require_no_other_operation(session: Session, options: Options) -> None:
     found += [
         name for name, file in OPERATION_FILES.items() if file.hosts_having(context, file.read_all(runtime))
     ]
+    if pending_restore(runtime):
+        found.append("a restore")
     if context.inventory.site:
         found += [f"at the other site: {change.description}" for change in read_pending_changes(runtime)]
     if context.pki.replacement:
