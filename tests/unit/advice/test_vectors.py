@@ -144,7 +144,10 @@ def test_recall_matches_an_exact_search_with_held_out_queries(server, method):
     assert item.details["recall"] == pytest.approx(actual, abs=0.05)
     run_statements(server, item.sql)
     with server.connect() as connection:
-        assert held_out.recall(connection) == pytest.approx(0.9, abs=0.05)
+        assert held_out.recall(connection) > 0.85
+    tried = {each["value"]: each for each in item.details["measurements"]}
+    one_less = tried[item.details["sufficient"] - 1]
+    assert one_less["recall"] - one_less["margin"] < 0.9
 
 
 def test_any_of_several_equally_near_rows_is_correct(server):

@@ -46,5 +46,5 @@ def locate_observers(runtime: Runtime, primary: str, other_site: Runtime | None)
         for name in other_site.context.db_names:
             nodes[f"{name} (other site)"] = partial(connect_to_node, other_site, name)
     elif context.inventory.peer:
-        unread["the other site"] = "see kbpg site status"
+        unread["the other site"] = "its inventory or credentials are unusable"
     return Observers(read_file_ages, nodes, unread, longest_delay=max(host.delay or 0 for host in hosts))
