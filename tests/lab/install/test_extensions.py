@@ -25,7 +25,7 @@ def test_listed_extensions_work_and_cannot_lose_their_libraries(bare):
         connection.execute("create table ticks ()")
         connection.execute("select cron.schedule('1 second', 'insert into public.ticks default values')")
     bare.until(lambda: bare.one(host, 6432, "select count(*) from ticks"), 30, "a job has run")
-    assert_bloat_is_removed(bare, host)
+    assert_bloat_is_removed(bare)
 
     started = bare.started()
     list_extensions(bare, "pgaudit")
