@@ -144,7 +144,7 @@ class Check:
             severity=self.severity if seen.severity is None else seen.severity,
             host=seen.host,
             title=self.title,
-            seen=str(seen.seen),
+            seen=str(seen.seen) or self.title,
             why=seen.why or self.why,
             remedy=remedy.replace("{kbpg}", snapshot.kbpg_command),
             # Hosts can return anything; converting it here makes an error count as this check's failure

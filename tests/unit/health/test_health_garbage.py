@@ -78,6 +78,7 @@ def test_every_answer_is_garbage(healthy: Scenario, garbage: Any) -> None:
 @given(seed=st.integers(0, 1 << 32), share=st.floats(0.01, 0.6))
 @example(seed=210459, share=0.5)  # a Raft member's partners are not strings
 @example(seed=5677, share=0.34375)  # the last backup's error is not a string
+@example(seed=341, share=0.08203125)  # the reason for a failed query is empty
 def test_some_answers_are_garbage(healthy: Scenario, seed: int, share: float) -> None:
     """Each fact is kept, lost, replaced by garbage, or has one field replaced by garbage."""
     chance = random.Random(seed)  # noqa: S311 (reproducible, no secret)
