@@ -207,7 +207,7 @@ def test_a_mistake_in_a_page_is_found(text):
     [
         'f"create it with kbpg app add {name}"',
         '"{kbpg} reinit {host}"',
-        '"{kbpg} logs {host} patroni"',
+        '"{kbpg} logs --node {host} patroni"',
         '"kbpg status or kbpg site demote shows it"',
         'Refused("no", hint="kbpg attach")',
         'format_kbpg_command(path, "restore", "--undo")',

@@ -33,6 +33,7 @@ VALUES: dict[str, tuple[Any, ...]] = {
     "tuple[str, ...]": (*((text,) for text in TEXTS), *itertools.permutations(TEXTS, 2)),
     "tuple[int, ...]": ((1,), (2,), (12,), (1, 2)),
     "tuple[Endpoint, ...]": ((("127.0.0.1", 1),),),
+    "tuple[Page, ...]": ((),),
     "ExtraSecrets": (ExtraSecrets(), ExtraSecrets(("a",))),
     "Condition | None": (None,),
     "ExternalEtcd": (None,),
@@ -62,6 +63,7 @@ LEFT_OUT = {
     "RoomFact": {"mount"},
     "RowsFact": {"sql", "pooled", "live", "only_if"},
     "TrialFact": {"major"},
+    "ValidPagesFact": {"pgdata", "pages"},
 }
 """The fields that are left out of a fact's name, because they follow from other fields or the inventory, or only
 control how it is queried.

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 
 import pytest
-from tests.unit.advice.conftest import running_server  # noqa: F401 - a fixture
+from tests.unit.advice.conftest import installation, running_server  # noqa: F401 - fixtures
 
 from kbpg.history.health import statements
 from kbpg.history.health.statements import SORT_ORDERS, find_live_statement, is_internal, read_live_statements

@@ -25,6 +25,7 @@ def test_every_alert_is_in_the_table_with_its_severity() -> None:
     told = re.findall(r"^\| `([A-Z]\w+)`(, critical)?", TEXT, re.MULTILINE)
     slots = "databases: [{name: shop, slots: [{name: orders}]}]\n"
     sections = "monitoring: {}\nbackup: {repositories: [{type: host}]}\nconsensus: etcd\n"
+    sections += "maintenance: {days: [sun], start: '04:00'}\n"
     wanted = alert_rules(context(sections + slots, cluster="name: kb, failsafe_mode: true").inventory)
     assert sorted(told) == sorted((a.name, ", critical" * (a.severity == CRITICAL)) for a in wanted)
 
