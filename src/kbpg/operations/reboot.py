@@ -5,16 +5,15 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from kbpg.cluster.pooler_route import await_local_routes
 from kbpg.cluster.replicas import find_primary
 from kbpg.cluster.shutdown import WAIT_FACTOR, try_checkpoint
 from kbpg.engine.gather import make_cluster_runtime
 from kbpg.engine.model import Impact, Runtime
 from kbpg.errors import HostError, NotConverged, Refused
 from kbpg.hosts.reconnecting import ReconnectingHosts
-from kbpg.inventory.types import LOOPBACK
 from kbpg.resources import system
 from kbpg.resources.rolling import OneNodeAtATime
-from kbpg.services import pgbouncer
 from kbpg.services.layout import PGBOUNCER
 from kbpg.services.machine import read_system_info
 from kbpg.services.patroni import NodeFact
@@ -78,11 +77,8 @@ def _shorten_shutdown(runtime: Runtime) -> float:
 
 
 def _reconnect_pgbouncer_to_local_haproxy(runtime: Runtime) -> None:
-    """Restart a PgBouncer that started before its HAProxy: it would stay with the proxy that reboots next."""
-    if any(
-        row["addr"] != LOOPBACK
-        for row in pgbouncer.run_show_command(runtime.context, runtime.host, "SERVERS")
-    ):
+    """Restart a PgBouncer that has started before its HAProxy, if it stays with the proxy that reboots next."""
+    if await_local_routes(runtime, [runtime.place]):
         runtime.host.run(["docker", "restart", PGBOUNCER], timeout=s04_pgbouncer.STOP_TIMEOUT + 60)
         _await_proxies(runtime)
 

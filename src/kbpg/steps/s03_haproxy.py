@@ -9,6 +9,7 @@ from functools import partial
 
 from kbpg.cluster import pooler_reconnect
 from kbpg.cluster.pooler_pause import PoolerPause
+from kbpg.cluster.pooler_route import await_local_routes
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
 from kbpg.engine.model import CONTROLLER, Change, Impact, Placed, Runtime, Stage, StartFailed, State
@@ -140,9 +141,9 @@ def _routing_map(context: Context) -> dict[str, bytes]:
 
 
 class HaproxyContainer(Container):
-    """HAProxy's container. The local PgBouncer is paused while it is replaced.
+    """HAProxy's container. The PgBouncers that use it are paused while it is replaced.
 
-    Otherwise its clients would get errors.
+    Otherwise their clients would get errors.
     """
 
     def fix(self, runtime: Runtime, change: Change) -> None:
@@ -152,7 +153,9 @@ class HaproxyContainer(Container):
         ):
             super().fix(runtime, change)
             return
-        with PoolerPause(runtime, [runtime.place], "a restart of HAProxy", lenient=True) as clients:
+        others = [name for name in runtime.context.proxy_names if name != runtime.place]
+        dependents = [runtime.place, *await_local_routes(runtime, others)]
+        with PoolerPause(runtime, dependents, "a restart of HAProxy", lenient=True) as clients:
             clients.pause()
             super().fix(runtime, change)
             runtime.wait_for(HEALTH_CHECKS_DONE, runtime.place, PAUSED_CHECK_TIMEOUT)

@@ -54,6 +54,15 @@ def test_pgbouncer_bypasses_an_haproxy_whose_container_is_frozen(cluster):
     await_route(cluster, PROXY)
 
 
+@pytest.mark.keeps_cluster
+def test_replacing_both_haproxies_fails_no_pooled_client(cluster):
+    """The first PgBouncer moves to the second HAProxy, which is replaced next."""
+    cluster.everywhere("docker update --restart=no haproxy", PROXIES)
+    with no_client_errors(cluster, PROXIES, clients=4):
+        changes = cluster.changed(cluster.kbpg("step", "03", "--yes", "--json"))
+    assert {place for place, resource in changes if resource == "container:haproxy"} == set(PROXIES)
+
+
 def test_pgbouncer_leaves_an_haproxy_that_reaches_no_db_host(cluster):
     rules = cut(*(f"OUTPUT -d {cluster.addresses[host]}" for host in DB))
     with undone(cluster, PROXY, rules, "iptables -F"):
