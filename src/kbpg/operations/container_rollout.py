@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from kbpg.cluster.unlogged import switchover_warning
+from kbpg.cluster.switchover_warnings import switchover_warnings
 from kbpg.engine.compare import ProgressListener, Report
 from kbpg.engine.context import Context
 from kbpg.engine.model import Resource, Runtime, Stage, Status, Step
@@ -37,7 +37,7 @@ class ContainerRollout:
             self.runtime.hosts,
             self.runtime.controller,
             self.listener,
-            before_switchover=_warn_about_unlogged_data,
+            before_switchover=_warn_before_switchover,
         )
         _raise_first_failure(run.apply(steps))
 
@@ -61,8 +61,8 @@ def _steps_with_only(context: Context, *kinds: type[Resource], requirements: boo
     return [step for step in map(reduce_step, all_steps(context.capabilities)) if step.stages(context)]
 
 
-def _warn_about_unlogged_data(runtime: Runtime) -> None:
-    for line in switchover_warning(runtime):
+def _warn_before_switchover(runtime: Runtime) -> None:
+    for line in switchover_warnings(runtime):
         runtime.say(line)
 
 

@@ -67,7 +67,7 @@ class Cluster:
         monkeypatch.setattr("kbpg.engine.canary.WriteCanary.start", lambda _: None)
         monkeypatch.setattr(readiness, "all_steps", lambda _: (STEP,))
         monkeypatch.setattr(readiness, "collect_status", lambda *_: self.health.snapshot())
-        monkeypatch.setattr(status, "switchover_warning", lambda _: [])
+        monkeypatch.setattr(status, "switchover_warnings", lambda _: [])
         monkeypatch.setattr(tasks, "runs_controller", lambda host, _: host.name == self.controller)
         monkeypatch.setattr(tasks.reboot, "find_primary", lambda _: "db-1")
         monkeypatch.setattr(tasks.reboot, "reboot", self._reboot)

@@ -10,7 +10,7 @@ from typing import Any
 
 from kbpg.cli.console import Console, Line, Style
 from kbpg.cli.session_setup import open_session_with_spinner, runtime_for_session
-from kbpg.cluster.unlogged import switchover_warning
+from kbpg.cluster.switchover_warnings import switchover_warnings
 from kbpg.engine.options import Options
 from kbpg.errors import Refused
 from kbpg.inventory.maintenance import Maintenance, Window
@@ -87,7 +87,7 @@ def show_status(options: Options, console: Console) -> None:
         due = [work for task in state.schedule.ordered_tasks for work in find_due_work(runtime, task)]
         status = MaintenanceStatus(datetime.now(UTC), state, due, _find_obstacle(session, options))
         if status.obstacle is None:
-            console.log([Line(text, Style.WARNING) for text in switchover_warning(runtime)])
+            console.log([Line(text, Style.WARNING) for text in switchover_warnings(runtime)])
     console.report(status.to_json(), status.to_lines())
 
 
