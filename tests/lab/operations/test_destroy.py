@@ -37,13 +37,14 @@ def test_destroy_keeps_the_data_unless_it_is_told_otherwise(cluster):
     cluster.everywhere(f"find {BASE}/postgres/etcd -name '*.wal' | grep .", DB)
     assert remains(cluster) == {host: ["kbpg", "postgres"] for host in DB}
 
-    unused_receiver = {"receiver": cluster.addresses[DB[0]], "ca": "credentials/pki/ca.crt"}
-    cluster.edit(query_history={}, log_shipping=unused_receiver)
-    cluster.set("maintenance", days=["sun"], start="04:00")
     run(cluster, "apply-all", "--yes")
     assert cluster.one(DB[0], 6432, "table kept") == 42
     assert passwords(cluster) == before
 
+    unused_receiver = {"receiver": cluster.addresses[DB[0]], "ca": "credentials/pki/ca.crt"}
+    cluster.edit(query_history={}, log_shipping=unused_receiver)
+    cluster.set("maintenance", days=["sun"], start="04:00")
+    run(cluster, "apply-all", "--yes")
     run(cluster, *WITH_DATA)
     assert remains(cluster) == {}
 

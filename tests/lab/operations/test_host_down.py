@@ -12,7 +12,7 @@ def test_while_a_node_is_down_certificates_are_renewed_but_no_other_node_is_rest
     primary = cluster.leader()
     down, standby = (host for host in DB if host != primary)
     others = [host for host in HOSTS if host != down]
-    limit = ("--limit", ",".join(others))
+    limit = ("--host", ",".join(others))
 
     def start_times():
         return [cluster.rest(host)["postmaster_start_time"] for host in (primary, standby)]
