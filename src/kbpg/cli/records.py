@@ -16,7 +16,6 @@ from kbpg.engine.compare import Report, ResourceOutcome
 from kbpg.engine.model import CLUSTER, Status, Step
 from kbpg.engine.options import Options
 from kbpg.errors import Exit, KbpgError, UsageError
-from kbpg.inventory.document import escape_unprintable
 from kbpg.inventory.edit import FileChange, write_all_or_none
 from kbpg.inventory.load import load
 from kbpg.inventory.model import Inventory
@@ -30,6 +29,7 @@ from kbpg.records.keeper import Records
 from kbpg.records.pull import pulled_files, pulled_peer_files
 from kbpg.records.snapshot import Settings, Snapshot, changed_keys, snapshot_of_contents
 from kbpg.session import Session
+from kbpg.text import escape_unprintable
 
 ROLES_STEP = 5
 """The step that sets passwords in PostgreSQL."""

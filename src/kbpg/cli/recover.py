@@ -25,7 +25,7 @@ from kbpg.errors import Exit, HostError, KbpgError, Refused, UsageError
 from kbpg.hosts import ssh
 from kbpg.hosts.connect import connect_all
 from kbpg.hosts.host import Writer
-from kbpg.inventory.document import escape_unprintable, split_jump_host, validate_base_dir, validate_jump_host
+from kbpg.inventory.document import split_jump_host, validate_base_dir, validate_jump_host
 from kbpg.inventory.hosts import Ssh, SshSettings
 from kbpg.inventory.load import load, parse_site, read_inventory_bytes
 from kbpg.inventory.model import Inventory
@@ -44,6 +44,7 @@ from kbpg.records.applied import APPLIED_STATE, AppliedRecord, SiteFiles, parse_
 from kbpg.records.checkout import Checkout
 from kbpg.secret import Secret
 from kbpg.services.layout import Layout
+from kbpg.text import escape_unprintable
 
 DEFAULT_BASE_DIR = Cluster.model_fields["base_dir"].default
 _OPTIONAL_HINT = "kbpg recover also works without --ask-app-password"

@@ -18,6 +18,7 @@ from typing import Any
 import yaml
 
 from kbpg.local import EncodingError, decode_text
+from kbpg.text import escape_unprintable
 
 MAX_BYTES = 1_000_000
 """Size limit of an inventory file; five hosts need about 1 kB."""
@@ -311,11 +312,6 @@ def format_value(value: object) -> str:
         return "a list"
     text = str(value)
     return f'"{escape_unprintable(text[:60])}"' + ("…" if len(text) > 60 else "")
-
-
-def escape_unprintable(text: str) -> str:
-    r"""Return `text` with unprintable characters escaped as `\xNN` or `\uNNNN`, so it is safe for a terminal."""
-    return "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def format_exact_size(size: int) -> str:

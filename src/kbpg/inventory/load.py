@@ -23,7 +23,6 @@ from kbpg.inventory.document import (
     Node,
     Yaml11Boolean,
     ZeroPaddedNumber,
-    escape_unprintable,
     format_exact_size,
     format_value,
 )
@@ -32,6 +31,7 @@ from kbpg.inventory.site import SiteSettings
 from kbpg.inventory.sources import SHARED_KEY, Sources, merge_shared
 from kbpg.inventory.types import LocalPath, Section, digit_separator_hint, section_model_of
 from kbpg.local import DEFAULT_INVENTORY, expand_tilde, format_kbpg_command
+from kbpg.text import escape_unprintable
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails

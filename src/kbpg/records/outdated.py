@@ -12,13 +12,14 @@ from kbpg.credentials.model import BACKUP_KEY, USERS, Credentials
 from kbpg.credentials.scram import is_verifier
 from kbpg.engine.context import Context
 from kbpg.engine.facts import Facts
-from kbpg.inventory.document import DocumentError, escape_unprintable
+from kbpg.inventory.document import DocumentError
 from kbpg.inventory.model import Inventory
 from kbpg.records.applied import AppliedRecord, Revision
 from kbpg.records.checkout import Checkout
 from kbpg.records.snapshot import Settings, changed_keys, snapshot_of_contents
 from kbpg.services.files import FileFact
 from kbpg.services.layout import host_paths
+from kbpg.text import escape_unprintable
 
 # --- Secrets ---
 

@@ -16,9 +16,9 @@ from psycopg.conninfo import make_conninfo
 from kbpg.advice.health.model import Item, Note, Report
 from kbpg.cli.console import WIDTH, Line, Style
 from kbpg.cli.output import format_count
-from kbpg.inventory.document import escape_unprintable
 from kbpg.local import format_kbpg_command
 from kbpg.services.invalid_indexes import BUILD_SETTINGS
+from kbpg.text import escape_unprintable
 
 ITEMS_PER_KIND = 10
 """Shown for each database without -v."""
