@@ -23,6 +23,7 @@ from kbpg.maintenance.health.diagnosis import MAINTENANCE_CHECKS
 from kbpg.maintenance.operations import due
 from kbpg.maintenance.services.state import MAINTENANCE_STATE
 from kbpg.maintenance.steps import s11_maintenance
+from kbpg.operations.image_update import ImageUpdate, Outcome
 from kbpg.records.image_updates import ImageUpdates
 from kbpg.session import read_context
 from kbpg.steps import all_steps
@@ -210,13 +211,44 @@ def test_images_are_not_rolled_out_if_their_build_has_used_up_the_window(cluster
         answers.append(may_start())
         cluster.now += 3 * HOUR
         answers.append(may_start())
-        return tasks.image_update.ImageUpdate(tasks.image_update.Outcome.POSTPONED)
+        return ImageUpdate(Outcome.POSTPONED)
 
     monkeypatch.setattr(tasks.image_update, "update_images", update_images)
     cluster.edit("[reboots]", "[images]")
     cluster.kbpg("apply-all")
     assert "images: too little time" in cluster.kbpg("maintenance run", code=3)
     assert answers == [True, False]
+
+
+def fail_image_updates(cluster, monkeypatch, outcome, unfinished=None):
+    def update_images(_, records, **__):
+        records.record_image_updates(ImageUpdates(unfinished=unfinished))
+        return ImageUpdate(outcome, error=HostError("db-2", "the image is broken"))
+
+    monkeypatch.setattr(tasks.image_update, "update_images", update_images)
+    cluster.edit("[reboots]", "[images, reboots]")
+    cluster.kbpg("apply-all")
+
+
+@pytest.mark.parametrize(
+    ("outcome", "unfinished", "reboots"),
+    [(Outcome.FAILED, None, 3), (Outcome.ROLLED_BACK, None, 3), (Outcome.ROLLBACK_FAILED, "unattended-1", 0)],
+)
+def test_a_broken_image_blocks_host_updates_only_if_it_remains(
+    cluster, monkeypatch, outcome, unfinished, reboots
+):
+    fail_image_updates(cluster, monkeypatch, outcome, unfinished)
+    assert "the image is broken" in cluster.kbpg("maintenance run", code=1)
+    assert len(cluster.rebooted) == reboots
+    assert cluster.findings() == ["maintenance-failed"]
+
+
+def test_a_skipped_task_does_not_hide_an_earlier_failure(cluster, monkeypatch):
+    fail_image_updates(cluster, monkeypatch, Outcome.ROLLED_BACK)
+    cluster.after_reboot = lambda: OBSTACLES["too little time"](cluster)
+    output = cluster.kbpg("maintenance run", code=1)
+    assert "the image is broken" in output
+    assert "reboots: too little time" in output
 
 
 def test_the_controllers_own_host_is_not_rebooted(cluster):
@@ -239,7 +271,7 @@ def test_an_interrupted_image_update_does_not_let_the_next_one_ignore_drift(clus
 
     def resumed(*_, may_start, **__):
         may_start()
-        return tasks.image_update.ImageUpdate(tasks.image_update.Outcome.POSTPONED)
+        return ImageUpdate(Outcome.POSTPONED)
 
     cluster.edit("[reboots]", "[images]")
     cluster.kbpg("apply-all")

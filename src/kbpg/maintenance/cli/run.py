@@ -15,7 +15,7 @@ from kbpg.errors import Exit
 from kbpg.inventory.maintenance import Maintenance, Window
 from kbpg.maintenance.cli.status import format_run
 from kbpg.maintenance.cli.tasks import TASK_FUNCTIONS
-from kbpg.maintenance.cli.window_run import COMMAND, Postponed, WindowRun, read_state
+from kbpg.maintenance.cli.window_run import COMMAND, ContainedFailure, Postponed, WindowRun, read_state
 from kbpg.maintenance.services.state import Result, RunRecord
 from kbpg.needs import READ_FOR_DIAGNOSIS
 
@@ -59,8 +59,9 @@ def run_maintenance(options: Options, console: Console, window: Window | None) -
 
 
 def _run_tasks(run: WindowRun) -> None:
-    """Stop at the first task that is postponed or fails, and put the result into the run's record."""
+    """Stop at the first error that is not contained, and put the result into the run's record."""
     record = run.record
+    errors: list[Exception] = []
     for task in run.schedule.ordered_tasks:
         if task in record.finished_tasks:
             continue
@@ -68,12 +69,17 @@ def _run_tasks(run: WindowRun) -> None:
         try:
             TASK_FUNCTIONS[task](run)
         except Exception as error:  # noqa: BLE001 (an unrecorded failure would be repeated, and raise no alert)
-            record.result = Result.SKIPPED if isinstance(error, Postponed) else Result.FAILED
+            errors.append(error)
             text = "\n".join(to_user_error(error).lines())
-            record.reason = run.options.mask_secrets(f"{task}: {text}").splitlines()
-            return
-        record.finished_tasks.append(task)
-    record.result = Result.DONE
+            record.reason += run.options.mask_secrets(f"{task}: {text}").splitlines()
+            if not isinstance(error, ContainedFailure):
+                break
+        else:
+            record.finished_tasks.append(task)
+    if errors:
+        record.result = Result.SKIPPED if isinstance(errors[0], Postponed) else Result.FAILED
+    else:
+        record.result = Result.DONE
 
 
 @contextmanager

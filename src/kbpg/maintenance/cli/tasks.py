@@ -14,7 +14,7 @@ from kbpg.errors import NotConverged
 from kbpg.hosts.reconnecting import ReconnectingHosts, connect_one
 from kbpg.inventory.maintenance import Task
 from kbpg.local import format_kbpg_command
-from kbpg.maintenance.cli.window_run import Postponed, WindowRun, postponing_on_error
+from kbpg.maintenance.cli.window_run import ContainedFailure, Postponed, WindowRun, postponing_on_error
 from kbpg.maintenance.operations import certificates, packages
 from kbpg.maintenance.services.host_updates import reboot_reason, runs_controller
 from kbpg.operations import image_update, reboot
@@ -75,6 +75,8 @@ def update_images(run: WindowRun) -> None:
             run.record.changes.append(
                 f"{each.image}: {each.package} {each.old or 'none'} → {each.new or 'none'}"
             )
+    if update.error and session.records.record.images.unfinished is None:
+        raise ContainedFailure(update.error.message, detail=update.error.detail, hint=update.error.hint)
     if problem := update.error or obstacle:
         raise problem
     if update.updated:

@@ -39,6 +39,10 @@ class Postponed(Refused):
     """Work was not started, so it is safe to try again."""
 
 
+class ContainedFailure(KbpgError):
+    """A task failed but left nothing half done, so the later tasks may run."""
+
+
 @contextmanager
 def postponing_on_error() -> Iterator[None]:
     try:

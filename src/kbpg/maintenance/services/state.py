@@ -31,7 +31,7 @@ class Result(StrEnum):
 
 
 class RunRecord(BaseModel):
-    """`reason` has the lines of the error that made it skip or fail."""
+    """`reason` has the lines of the errors that made it skip or fail."""
 
     started: AwareDatetime
     result: Result = Result.RUNNING
