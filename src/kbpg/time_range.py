@@ -56,6 +56,17 @@ def parse_time_option(option: str, text: str, now: datetime) -> datetime:
     return max(parsed, _EPOCH)
 
 
+def parse_until(text: str, start: datetime | None, now: datetime) -> datetime:
+    """Return now at the latest. A time of day that has not occurred since `start` is still to come.
+
+    So at midnight, 22:00 to 06:00 is the night so far. Raises `UsageError`.
+    """
+    end = parse_time_option("--until", text, now)
+    if start and end < start and _last_time_of_day(text, now):
+        return now
+    return min(now, end)
+
+
 def parse_time_range(
     since: str | None, until: str | None, now: datetime, default: timedelta
 ) -> RequestedRange:
@@ -63,8 +74,9 @@ def parse_time_range(
 
     Raises `UsageError`.
     """
-    end = now if until is None else min(now, parse_time_option("--until", until, now))
-    start = end - default if since is None else parse_time_option("--since", since, now)
+    start = None if since is None else parse_time_option("--since", since, now)
+    end = now if until is None else parse_until(until, start, now)
+    start = start or end - default
     if start >= end:
         limit = "the current time" if end == now else "--until"
         raise UsageError(f"--since must be before {limit}, but the range is {RequestedRange(start, end)}")

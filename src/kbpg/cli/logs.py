@@ -32,7 +32,7 @@ from kbpg.operations.logs.sources import Source, select_sources
 from kbpg.operations.logs.transfer import Transfer
 from kbpg.services.layout import host_paths
 from kbpg.session import Session, read_context
-from kbpg.time_range import TIME_HELP, parse_time_option
+from kbpg.time_range import TIME_HELP, parse_time_option, parse_until
 
 if TYPE_CHECKING:
     from kbpg.hosts.ssh import SshHost
@@ -159,8 +159,9 @@ def logs(
     """
     options: Options = ctx.obj
     now = datetime.now(UTC)
-    start = EPOCH if since is None else to_timestamp(parse_time_option("--since", since, now))
-    end = None if until is None else min(now, parse_time_option("--until", until, now))
+    since_time = None if since is None else parse_time_option("--since", since, now)
+    start = to_timestamp(since_time) if since_time else EPOCH
+    end = None if until is None else parse_until(until, since_time, now)
     if end and follow:
         raise UsageError("--until cannot be combined with --follow")
     if end and to_timestamp(end) <= start:
