@@ -21,6 +21,9 @@ from kbpg.needs import Access, Needs
 from kbpg.services.installed_certificates import RENEWED_STATE, installed_tls_fact
 from kbpg.session.outdated_files import BACKGROUND_READ_TIMEOUT
 
+SLOW_READ_TIMEOUT = 15.0
+"""Seconds. Over a slow link, giving up sooner would report the controller's expired files as a fault of the cluster."""
+
 
 def with_renewed_certificates(context: Context, hosts: Mapping[str, Writer], needs: Needs) -> Context:
     """The hosts are queried only if one of the controller's certificates is due for renewal."""
@@ -28,7 +31,10 @@ def with_renewed_certificates(context: Context, hosts: Mapping[str, Writer], nee
     stored = due_files(context.pki, context.inventory.pki_path, now)
     if not stored or needs.access is Access.SALVAGE:
         return context
-    candidates = _read_candidates(context, hosts, needs)
+    candidates = _read_candidates(context, hosts, BACKGROUND_READ_TIMEOUT if needs.diagnoses else None)
+    has_expired_files = any(each.not_valid_after_utc <= now for each in stored.values())
+    if needs.diagnoses and has_expired_files and not candidates:
+        candidates = _read_candidates(context, hosts, SLOW_READ_TIMEOUT)
     client = renewed_client(context.pki, context.inventory.pki_path, candidates, now)
     for host in hosts.values():
         if host.trust:
@@ -37,15 +43,17 @@ def with_renewed_certificates(context: Context, hosts: Mapping[str, Writer], nee
     return replace(context, pki=pki) if pki.renewed else context
 
 
-def _read_candidates(context: Context, hosts: Mapping[str, Writer], needs: Needs) -> list[x509.Certificate]:
+def _read_candidates(
+    context: Context, hosts: Mapping[str, Writer], timeout: float | None
+) -> list[x509.Certificate]:
     queries = {name: [RENEWED_STATE.fact(context)] for name in hosts}
     if context.inventory.maintenance:  # a colleague's apply-all may have renewed them before the window
         for name in hosts:
             queries[name].append(installed_tls_fact(context, name, CERTIFICATE))
-    if needs.diagnoses:
+    if timeout:
         from kbpg.health.batch import query_hosts  # gives up on a host that hangs
 
-        facts = query_hosts(hosts, queries, deadline=BACKGROUND_READ_TIMEOUT)
+        facts = query_hosts(hosts, queries, deadline=timeout)
     else:
         known = FactStore()
         gather(hosts, known, queries)

@@ -16,6 +16,7 @@ from kbpg.credentials import certificates
 from kbpg.credentials.certificate_store import load
 from kbpg.credentials.renewal import all_leaves, due_certificates, renew_due_certificates
 from kbpg.engine.options import Options
+from kbpg.health import batch
 from kbpg.hosts.reconnecting import ReconnectingHosts
 from kbpg.hosts.trust import Trust
 from kbpg.needs import READ_ALL_HOSTS, READ_FOR_DIAGNOSIS, Situation
@@ -123,3 +124,14 @@ def test_an_expired_renewal_does_not_hide_a_reissued_file(checkout):
     checkout.record_renewal(checkout.old, NOW - 850 * DAY)
     checkout.pki()
     assert checkout.hosts["db-1"].trust.renewed_client is None
+
+
+def test_a_diagnosis_with_expired_files_waits_for_slow_hosts(checkout, monkeypatch):
+    query_hosts = batch.query_hosts
+
+    def answer_after_five_seconds(hosts, queries, deadline):
+        return query_hosts(hosts if deadline > 5 else {}, queries)
+
+    renewed = checkout.record_renewal(checkout.old)
+    monkeypatch.setattr(batch, "query_hosts", answer_after_five_seconds)
+    assert all_leaves(checkout.pki(READ_FOR_DIAGNOSIS)) == all_leaves(renewed)
