@@ -85,3 +85,12 @@ def format_estimate(seconds: float) -> str:
     if seconds < 2 * 3600:
         return f"{seconds / 60:.0f} min"
     return f"{seconds / 3600:.1f} h"
+
+
+def format_duration(seconds: float) -> str:
+    """Format a measured time, from that of an index lookup to that of a forgotten transaction."""
+    if seconds < 0.001:
+        return f"{seconds * 1000:.3f} ms"
+    if seconds < 1:
+        return f"{seconds * 1000:.1f} ms"
+    return f"{seconds:.1f} s" if seconds < 120 else format_estimate(seconds)

@@ -19,6 +19,7 @@ from kbpg.health.activity import (
     find_blocking_sessions,
     list_active_sessions,
 )
+from kbpg.meter import format_duration
 from kbpg.needs import READ_REACHABLE_HOSTS
 from kbpg.text import escape_unprintable
 
@@ -56,7 +57,7 @@ def _format_sessions(found: Sequence[ActiveSession], *, whole: bool) -> list[Lin
             each.database,
             each.client,
             each.state,
-            _format_duration(each.open_seconds),
+            _format_age(each.open_seconds),
             f"pid {', '.join(map(str, each.blocked_by))}" if each.blocked_by else each.waits_for,
             _shorten_statement(each.statement, whole=whole),
         )
@@ -80,7 +81,7 @@ def _format_blocking_session(holder: ActiveSession, waiting: Sequence[ActiveSess
     return [
         Line(
             f"{len(waiting)} {blocked} blocked by pid {holder.pid}: {who}{idle}, transaction age "
-            f"{_format_duration(holder.open_seconds)}",
+            f"{_format_age(holder.open_seconds)}",
             Style.WARNING,
         ),
         Line(f"to terminate it: kbpg psql -- -c 'select pg_terminate_backend({holder.pid})'", Style.HINT),
@@ -92,9 +93,5 @@ def _shorten_statement(statement: str, *, whole: bool) -> str:
     return flat if whole else truncate(flat, MAX_STATEMENT_LENGTH)
 
 
-def _format_duration(seconds: float | None) -> str:
-    if seconds is None:
-        return "-"
-    if seconds < 1:
-        return f"{seconds * 1000:.1f} ms"
-    return f"{seconds:.1f} s" if seconds < 90 else f"{seconds / 60:.0f} min"
+def _format_age(seconds: float | None) -> str:
+    return "-" if seconds is None else format_duration(seconds)

@@ -18,7 +18,7 @@ from kbpg.history.health.statements import StatementCost, role_and_database
 from kbpg.history.health.timeline import LoadInterval, UsageInterval
 from kbpg.history.health.waits import LockQueue, StatementWaits, describe_blocker
 from kbpg.local import format_kbpg_command
-from kbpg.meter import format_bytes, format_estimate
+from kbpg.meter import format_bytes, format_duration, format_estimate
 from kbpg.text import escape_unprintable
 
 MAX_GAPS = 3
@@ -76,10 +76,10 @@ class Screen:
         rows = [
             (
                 format_minute(interval.range.start),
-                _duration(interval.usage.total_seconds),
+                format_duration(interval.usage.total_seconds),
                 _count(interval.usage.calls),
                 _count(_blocks_per_call(interval.usage)),
-                _duration(interval.usage.mean_seconds),
+                format_duration(interval.usage.mean_seconds),
                 _bar(interval.usage.mean_seconds, slowest),
             )
             for interval in course
@@ -93,7 +93,9 @@ class Screen:
             self._add("no statement added significant time by being slower, more frequent or new")
         for change in changes:
             self._add()
-            self._add(f"+{_duration(change.added_seconds)}  {change.kind}{_episode(change)}", Style.TITLE)
+            self._add(
+                f"+{format_duration(change.added_seconds)}  {change.kind}{_episode(change)}", Style.TITLE
+            )
             self._add_statement(change.cost.statement)
             self._add(f"  {_evidence(change, recorded_seconds)}")
             self._add(f"  queryid {change.cost.statement.queryid}, {_origin(change.cost)}", Style.QUIET)
@@ -212,9 +214,9 @@ def _evidence(change: Change, recorded_seconds: int) -> str:
         after = change.episode.usage
         recorded_seconds = change.episode.recorded_seconds
     if change.kind is ChangeKind.NEW:
-        return f"mean {_duration(after.mean_seconds)}, calls {_count(after.calls)}"
+        return f"mean {format_duration(after.mean_seconds)}, calls {_count(after.calls)}"
     parts = [
-        f"mean {_duration(before.mean_seconds)} → {_duration(after.mean_seconds)}",
+        f"mean {format_duration(before.mean_seconds)} → {format_duration(after.mean_seconds)}",
         f"calls/s {_count(change.baseline.calls_per_second)} → {_count(after.calls / recorded_seconds)}",
         f"blocks/call {_count(_blocks_per_call(before))} → {_count(_blocks_per_call(after))}",
     ]
@@ -232,9 +234,9 @@ def _blocks_per_call(usage: Usage) -> float:
 
 def _usage_cells(usage: Usage) -> tuple[str, ...]:
     return (
-        _duration(usage.total_seconds),
+        format_duration(usage.total_seconds),
         _count(usage.calls),
-        _duration(usage.mean_seconds),
+        format_duration(usage.mean_seconds),
         _count(usage.rows),
         format_bytes(usage.temporary_bytes) if usage.temporary_bytes else "-",
     )
@@ -260,11 +262,3 @@ def _count(value: float) -> str:
         if value >= size:
             return f"{value / size:.1f}{suffix}"
     return f"{value:.0f}" if value >= 10 else f"{value:.2g}"
-
-
-def _duration(seconds: float) -> str:
-    if seconds < 0.001:
-        return f"{seconds * 1000:.3f} ms"
-    if seconds < 1:
-        return f"{seconds * 1000:.1f} ms"
-    return f"{seconds:.1f} s" if seconds < 120 else format_estimate(seconds)
