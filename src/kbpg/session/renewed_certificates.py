@@ -22,7 +22,7 @@ from kbpg.services.installed_certificates import RENEWED_STATE, installed_tls_fa
 from kbpg.session.outdated_files import BACKGROUND_READ_TIMEOUT
 
 SLOW_READ_TIMEOUT = 15.0
-"""Seconds. Over a slow link, giving up sooner would report the controller's expired files as a fault of the cluster."""
+"""Seconds. Without an answer, the controller's expired files would be reported as a fault of the cluster."""
 
 
 def with_renewed_certificates(context: Context, hosts: Mapping[str, Writer], needs: Needs) -> Context:

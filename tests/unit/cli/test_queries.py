@@ -22,6 +22,7 @@ from tests.unit.cli.conftest import CREDENTIALS, INVENTORY, PASSWORD
 
 from kbpg.__main__ import run_command_line
 from kbpg.errors import Unreachable
+from kbpg.history.health.statements import EXTENSION_SCHEMA_SQL
 from kbpg.hosts.controller import LocalHost
 from kbpg.records.applied import AppliedRecord, Origin, Revision
 from kbpg.secret import mask_sql_passwords
@@ -29,6 +30,13 @@ from kbpg.secret import mask_sql_passwords
 pytestmark = pytest.mark.external
 
 MASKED_REPORT = mask_sql_passwords(REPORT.text)
+
+
+def use_live_statements(monkeypatch, rows):
+    def query_node(runtime, node, query):
+        return [("public",)] if query == EXTENSION_SCHEMA_SQL else rows[node]
+
+    monkeypatch.setattr("kbpg.history.health.statements.query_node", query_node)
 
 
 @pytest.fixture(scope="module")
@@ -167,7 +175,7 @@ def test_negative_queryid_has_its_text_and_course(queries):
 def test_queryid_is_searched_on_every_node_without_a_history(queries, monkeypatch):
     Path("inventory.yaml").write_text(INVENTORY)
     rows = {"db-2": [], "db-3": [("kb_app", "shop", -7, "SELECT $1", 1, 1.0, 1, 0, 0, 0)]}
-    monkeypatch.setattr("kbpg.history.health.statements.query_node", lambda runtime, node, query: rows[node])
+    use_live_statements(monkeypatch, rows)
     assert texts(queries("show", "-7", "--json")) == ["SELECT $1"]
     assert "query_history: {}" in queries("waits", code=1)
     rows["db-3"] = []
@@ -196,7 +204,7 @@ def test_refusal(queries, words, code, message):
 
 def test_without_a_range_the_primary_is_read_as_in_earlier_releases(queries, monkeypatch):
     rows = {"db-2": [("kb_app", "shop", -7, "SELECT $1", 4, 2.0, 5, 0, 0, 8192)]}
-    monkeypatch.setattr("kbpg.history.health.statements.query_node", lambda runtime, node, query: rows[node])
+    use_live_statements(monkeypatch, rows)
     monkeypatch.setattr("kbpg.history.cli.queries.find_primary", lambda runtime: "db-2")
     released = {
         "role": "kb_app",

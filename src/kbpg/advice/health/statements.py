@@ -12,16 +12,16 @@ from kbpg.engine.model import Runtime
 from kbpg.errors import HostError
 from kbpg.history.agent import model
 from kbpg.history.agent.scrub import MAX_LENGTH
-from kbpg.history.health.statements import is_internal
+from kbpg.history.health.statements import EXTENSION_SCHEMA_SQL, is_internal
 from kbpg.history.services.reader import HistoryUnavailable, open_history
 from kbpg.time_range import RequestedRange
 
 DEFAULT_RANGE = timedelta(days=7)
 
 _STATEMENTS_QUERY = """
-select r.rolname, d.datname, s.queryid, left(s.query, %s),
+select r.rolname, d.datname, s.queryid, left(s.query, {length}),
        s.calls, s.total_exec_time / 1000, s.rows, s.shared_blks_hit, s.shared_blks_read
-  from public.pg_stat_statements s
+  from {schema}.pg_stat_statements s
   join pg_roles r on r.oid = s.userid
   join pg_database d on d.oid = s.dbid
 """
@@ -56,11 +56,12 @@ def read_recorded_workload(
 
 def read_statements(connection: Connection, node: str) -> list[Statement]:
     """Return a node's statements of all databases. `connection` is to the database `postgres`."""
+    # Without the extension, the query fails with PostgreSQL's message
+    (schema,) = connection.execute(EXTENSION_SCHEMA_SQL).fetchone() or ("public",)
+    query = _STATEMENTS_QUERY.format(schema=schema, length=MAX_LENGTH + 1)
     totals = [
         model.StatementTotal(node, model.Statement(role, database, queryid, text), model.Usage(*counters))
-        for role, database, queryid, text, *counters in connection.execute(
-            _STATEMENTS_QUERY, [MAX_LENGTH + 1]
-        )
+        for role, database, queryid, text, *counters in connection.execute(query)
     ]
     return _select_statements(totals, superuser=connection.info.user)
 

@@ -91,10 +91,14 @@ def is_internal(statement: Statement, superuser: str) -> bool:
 # --- pg_stat_statements ---
 
 
+EXTENSION_SCHEMA_SQL = (
+    "select extnamespace::regnamespace::text from pg_extension where extname = 'pg_stat_statements'"
+)
+"""The name is quoted where necessary."""
 _STATEMENTS_SQL = """
 select coalesce(rolname, ''), coalesce(datname, ''), queryid, query,
        calls, total_exec_time / 1000, rows, shared_blks_hit, shared_blks_read, temp_blks_written * 8192
-  from pg_stat_statements s
+  from {schema}.pg_stat_statements s
   left join pg_roles r on r.oid = s.userid left join pg_database d on d.oid = s.dbid
  where query <> '<insufficient privilege>' and {selection}
 """
@@ -116,25 +120,31 @@ def find_live_statement(runtime: Runtime, node: str, queryid: int) -> list[State
 
 
 def reset_live_statements(runtime: Runtime, node: str) -> None:
-    """Raises `HostError`."""
+    """Raises `Refused`, `HostError`."""
     from psycopg.sql import SQL
 
     login = runtime.context.superuser_login()
-    sql.execute(runtime.hosts[node], login, SQL("select pg_stat_statements_reset()"))
+    schema = _find_schema(runtime, node)
+    sql.execute(runtime.hosts[node], login, SQL(f"select {schema}.pg_stat_statements_reset()"))
+
+
+def _find_schema(runtime: Runtime, node: str) -> str:
+    if node not in runtime.hosts:
+        raise HostError(node, "the host is unreachable")
+    for (schema,) in query_node(runtime, node, EXTENSION_SCHEMA_SQL):
+        return str(schema)
+    raise Refused("the pg_stat_statements extension is not installed yet", hint="kbpg step 05")
 
 
 def _read_live(runtime: Runtime, node: str, selection: str) -> list[StatementCost]:
-    if node not in runtime.hosts:
-        raise HostError(node, "the host is unreachable")
+    query = _STATEMENTS_SQL.format(schema=_find_schema(runtime, node), selection=selection)
     try:
-        rows = query_node(runtime, node, _STATEMENTS_SQL.format(selection=selection))
+        rows = query_node(runtime, node, query)
     except HostError as error:
         if "pg_stat_statements must be loaded" in error.reason:
             why = "pg_stat_statements is not in the inventory's shared_preload_libraries"
             raise Refused(f"statement statistics are not available: {why}") from error
-        if 'relation "pg_stat_statements" does not exist' not in error.reason:
-            raise
-        raise Refused("the pg_stat_statements extension is not installed yet", hint="kbpg step 05") from error
+        raise
     return [
         StatementCost(Statement(role, database, queryid, _without_passwords(text)), Usage(*counters), [node])
         for role, database, queryid, text, *counters in rows
