@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kbpg.engine.capability import Capability, CommandEntry
+from kbpg.engine.capability import Capability, CommandEntry, HookKind
 
 ADVICE = Capability(
     commands=(
@@ -10,4 +10,5 @@ ADVICE = Capability(
             "advise", "kbpg.advice.cli.advise", "find missing and unused indexes, and bloat", before="logs"
         ),
     ),
+    hooks={HookKind.DRILL: "kbpg.advice.drills.hooks:HOOKS"},
 )

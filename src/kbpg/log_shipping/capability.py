@@ -9,5 +9,6 @@ LOG_SHIPPING = Capability(
     hooks={
         HookKind.OPERATION: "kbpg.log_shipping.operations.hooks:HOOKS",
         HookKind.DIAGNOSIS: "kbpg.log_shipping.health.diagnosis:DIAGNOSIS",
+        HookKind.DRILL: "kbpg.log_shipping.drills.hooks:HOOKS",
     },
 )

@@ -1,64 +1,22 @@
 """Merged logs, and log shipping to a real rsyslog."""
 
 import json
-import subprocess
 from datetime import UTC, datetime
 
 import pytest
-from tests.fakes.syslog_certificates import create_certificates
 from tests.lab.commands import run
 from tests.lab.faults import psql
 from tests.lab.harness import HOSTS, PROXIES
 from tests.lab.load import no_client_errors
+from tests.lab.rsyslog import HOST, configure_shipping, received, start_rsyslog
 
-from kbpg.inventory.load import load
 from kbpg.services.layout import LOG_SHIPPER
 
 pytestmark = pytest.mark.layout("monitored")
 
-HOST = PROXIES[1]
-HOME = "/opt/keybuzz/rsyslog"
-IMAGE = "lab-cache:rsyslog"
-DOCKERFILE = """
-FROM debian:trixie-slim
-COPY build-ca.crt /
-RUN if [ -s /build-ca.crt ]; then trust="-o Acquire::https::CAInfo=/build-ca.crt"; fi; \
-    apt-get $trust update && apt-get $trust install -y --no-install-recommends rsyslog rsyslog-openssl
-"""
-CONFIG = r"""
-global(defaultNetstreamDriverCAFile="/r/ca.crt" defaultNetstreamDriverCertFile="/r/server.crt"
-       defaultNetstreamDriverKeyFile="/r/server.key" net.enableDNS="off")
-module(load="imtcp" streamDriver.name="ossl" streamDriver.mode="1" streamDriver.authMode="x509/certvalid")
-input(type="imtcp" port="6514")
-template(name="fields" type="string" string="%hostname% %app-name% %syslogseverity-text% %msg%\n")
-action(type="omfile" file="/r/received" template="fields")
-"""
 FLOOD_ENTRIES = 20_000
 FLOOD = f"do $$ begin for n in 1..{FLOOD_ENTRIES} loop raise log 'flood-% %', n, repeat('x', 999); end loop; end $$"
 """More than one of Docker's log files holds."""
-
-
-def start_rsyslog(cluster, directory):
-    inventory = load(cluster.inventory)
-    bundle = inventory.ca_bundle_path
-    (directory / "build-ca.crt").write_bytes(bundle.read_bytes() if bundle else b"")
-    (directory / "Dockerfile").write_text(DOCKERFILE)
-    (directory / "rsyslog.conf").write_text(CONFIG)
-    (directory / "received").touch()
-    create_certificates(directory, cluster.addresses[HOST])
-    arguments = [f"--build-arg={name}={value}" for name, value in inventory.build.args.items()]
-    subprocess.run(
-        ["docker", "build", "-q", "--network=host", *arguments, "-t", IMAGE, directory], check=True
-    )
-    subprocess.run(["sh", "-c", f"docker save {IMAGE} | docker exec -i kbpg-{HOST} docker load"], check=True)
-    subprocess.run(["docker", "cp", directory, f"kbpg-{HOST}:{HOME}"], check=True)
-    command = "rsyslogd -n -i NONE -f /r/rsyslog.conf"
-    cluster.sh(HOST, f"docker run -d --name rsyslog --network host -v {HOME}:/r {IMAGE} {command}")
-
-
-def received(cluster, pattern):
-    """Return the distinct matches."""
-    return set(cluster.sh(HOST, f'grep -aoE "{pattern}" {HOME}/received', check=False).splitlines())
 
 
 def test_logs(cluster, tmp_path):
@@ -76,13 +34,7 @@ def test_logs(cluster, tmp_path):
 
 def enabling_restarts_nothing(cluster, directory):
     started = cluster.started()
-    cluster.set(
-        "log_shipping",
-        receiver=cluster.addresses[HOST],
-        ca=str(directory / "ca.crt"),
-        certificate=str(directory / "client.crt"),
-        key=str(directory / "client.key"),
-    )
+    configure_shipping(cluster, directory)
     assert "not arriving" not in cluster.apply().output
     assert started.items() <= cluster.started().items()
     run(cluster, "plan")

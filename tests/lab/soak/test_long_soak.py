@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from tests.lab.rsyslog import configure_shipping, received, start_rsyslog
 from tests.lab.snapshots import BACKUP
 from tests.lab.soak_seeds import available_events, soak_command
 
@@ -52,3 +53,18 @@ def test_one_event(bare, name):
     print(result)
     assert result["events"][0]["name"] == name
     assert [each["outcome"] for each in (*result["events"], *result["restores"])] == ["ok", "ok"]
+
+
+@pytest.mark.layout("backup")
+def test_history_and_log_shipping_outlast_maintenance_and_a_power_loss(bare, tmp_path):
+    bare.edit(query_history={})
+    bare.apply(timeout=900)
+    start_rsyslog(bare, tmp_path)
+    configure_shipping(bare, tmp_path)
+    bare.apply(timeout=900)
+    bare.until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
+    ran = bare.kbpg(*soak_command(bare, {"maintenance", "power-loss"}, 2), "--json", timeout=1200)
+    print(ran.err)
+    assert ran.code == 0, ran.output
+    assert [each["outcome"] for each in json.loads(ran.out)["events"]] == ["ok", "ok"]
+    assert received(bare, "database system was interrupted")

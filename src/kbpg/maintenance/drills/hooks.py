@@ -1,4 +1,4 @@
-"""The soak event in which a maintenance run reboots a host that asks for it."""
+"""The soak event in which a maintenance run rebuilds the images, and reboots a host that asks for it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kbpg.drills.undo import BOOT_TIMEOUT
 from kbpg.errors import KbpgError
 from kbpg.inventory.model import Inventory
 
-SECTION = {"days": ["sun"], "start": "04:00", "tasks": ["certificates", "reboots"]}
+SECTION = {"days": ["sun"], "start": "04:00", "tasks": ["certificates", "images", "reboots"]}
 
 
 def run_maintenance(soak: Soak, random: Random) -> str:

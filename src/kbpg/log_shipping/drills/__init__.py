@@ -1,0 +1,1 @@
+"""Log shipping in the soak test."""

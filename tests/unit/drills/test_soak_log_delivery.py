@@ -1,0 +1,24 @@
+"""The soak test fails unless every shipper catches up."""
+
+from unittest.mock import Mock
+
+import pytest
+
+from kbpg.errors import KbpgError
+from kbpg.log_shipping.drills.hooks import check_logs_are_delivered
+from kbpg.log_shipping.services.shipper import Delivery
+
+
+def test_only_the_hosts_that_do_not_catch_up_are_named(clock):
+    deliveries = {"db-1": Delivery(15, None), "db-2": Delivery(600, "Connection refused"), "px-1": None}
+    soak = Mock()
+    soak.ground.runtime.context.host_names = list(deliveries)
+    soak.ground.runtime.read = lambda fact, host: deliveries[host]
+
+    with pytest.raises(KbpgError) as raised:
+        check_logs_are_delivered(soak)
+
+    assert raised.value.detail == (
+        "db-2: Connection refused",
+        "px-1: the log shipper does not report its status",
+    )
