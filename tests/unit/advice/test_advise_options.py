@@ -3,6 +3,7 @@
 import pytest
 from tests.fakes.command_line import invoke
 
+from kbpg.advice.cli.recall import _read_vectors
 from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.errors import UsageError
@@ -27,3 +28,11 @@ def test_an_invalid_option_is_a_usage_error(tmp_path, monkeypatch, words, messag
     (tmp_path / "few").write_text("[1, -2e-3]\n\n{1:0.5}/3\n")
     with pytest.raises(UsageError, match=message):
         invoke(f"advise {words}", Options(capabilities=CAPABILITIES))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("line", ["[1,-2]\n", " [1,-2] \r\n", '"[1,-2]"\r\n'])
+def test_query_vectors_are_read_as_editors_and_csv_exports_save_them(tmp_path, encoding, line):
+    path = tmp_path / "vectors"
+    path.write_bytes((line * 20).encode(encoding))
+    assert _read_vectors(path) == ["[1,-2]"] * 20

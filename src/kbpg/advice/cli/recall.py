@@ -23,7 +23,7 @@ from kbpg.engine.options import Options
 from kbpg.errors import KbpgError, UsageError
 from kbpg.hosts.sql import SESSION_DEADLINE
 from kbpg.inventory.types import parse_duration
-from kbpg.local import format_kbpg_command
+from kbpg.local import EncodingError, decode_text, format_kbpg_command
 from kbpg.needs import READ_REACHABLE_HOSTS
 
 MAX_QUERIES = 2000
@@ -99,9 +99,12 @@ def recall(
 
 def _read_vectors(path: Path) -> list[str]:
     try:
-        lines = [each.strip() for each in path.read_text(errors="replace").splitlines()]
+        text = decode_text(path.read_bytes(), errors="replace")
     except OSError as error:
         raise UsageError(f"--queries: could not read {path}: {error.strerror}") from error
+    except EncodingError as error:
+        raise UsageError(f"--queries: line {error.line} of {path}: {error}") from error
+    lines = [each.strip().strip('"') for each in text.splitlines()]  # CSV quotes a value with commas
     for number, line in enumerate(lines, 1):
         if line and not _VECTOR.fullmatch(line):
             raise UsageError(f"--queries: line {number} of {path} is not a vector such as [0.1,0.2,0.3]")
