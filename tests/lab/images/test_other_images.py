@@ -5,6 +5,7 @@ import shlex
 import pytest
 from tests.lab.harness import DB
 
+from tests.lab.backups import BackupCluster
 from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.session import read_context
@@ -38,6 +39,7 @@ def select_an_image_with_glibc_2_99(cluster):
 
 @pytest.mark.layout("backup")
 def test_changed_collations_stop_the_rollout(cluster):
+    cluster = BackupCluster(cluster)
     cluster.sql(f"create database sorted template template0 locale '{LOCALE}'")
     for name in ("used", "unused"):
         cluster.sql(f"create collation public.{name} (locale = '{LOCALE}')")
@@ -57,6 +59,7 @@ def test_changed_collations_stop_the_rollout(cluster):
 
 
 def test_the_oldest_patroni_installs_offline_and_fails_over_without_patches(bare, tmp_path):
+    bare = BackupCluster(bare)
     file = str(tmp_path / "images.tar")
     bare.set("versions", patroni="3.3.6")
     bare.set("build", patch_patroni=False)
