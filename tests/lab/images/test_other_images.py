@@ -3,9 +3,9 @@
 import shlex
 
 import pytest
+from tests.lab.backups import BackupCluster
 from tests.lab.harness import DB
 
-from tests.lab.backups import BackupCluster
 from kbpg.capabilities import CAPABILITIES
 from kbpg.engine.options import Options
 from kbpg.session import read_context
