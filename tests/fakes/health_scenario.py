@@ -15,6 +15,7 @@ from tests.fakes.fake_docker import listed
 
 from kbpg.backup.health.queries import RepositorySpaceFact
 from kbpg.backup.resources.repository import StanzasFact
+from kbpg.backup.resources.repository_order import Uploads, UploadsFact
 from kbpg.backup.services.archiver import Archiver, ArchiverFact
 from kbpg.backup.services.backup_state import BackupState, BackupStateFact
 from kbpg.backup.services.pgbackrest import SeenBackup, Stanza, repository_config_digest
@@ -411,6 +412,7 @@ class Scenario:
             UnitFact: UnitState(systemd=False),
             MetricsFact: True,
             StanzasFact: {},
+            UploadsFact: Uploads(),
             ImportProgressFact: ImportProgress(0, False, False, None),
             ForeignFileFact: "",
             AnyEntryFact: True,

@@ -64,6 +64,23 @@ def test_the_archive_on_s3_keeps_up_and_stays_complete(cluster, server):
     assert cluster.restored_rows(table, "latest") == [1, 2, 3]
 
 
+def test_a_repository_moves_only_after_it_has_caught_up(cluster, server):
+    repositories = cluster.settings["backup"]["repositories"]
+    server.stop()
+    segments = set(s3.write_segments(cluster, cluster.leader(), 3))
+    until(lambda: segments <= cluster.archived(), 60, "the other repository to get the WAL")
+
+    cluster.set("backup", repositories=repositories[::-1])
+    until(lambda: "keep the order" in cluster.kbpg("plan").output, 60, "plan to report the backlog")
+    assert "until the s3 repository has caught up" in cluster.fails("apply-all")
+
+    server.start()
+    until(lambda: "keep the order" not in cluster.kbpg("plan").output, 120, "S3 to catch up")
+    cluster.apply()
+    segments.add(cluster.archive(120))
+    assert segments <= server.archived() & cluster.archived()
+
+
 def test_a_repository_that_responds_after_seconds_is_usable(cluster, server):
     environment = f"-e PYTHONPATH=/etc/pgbackrest/agent.zip -e PGBACKREST_REPO2_STORAGE_PORT={s3.SLOW_PORT}"
     command = f"docker exec {environment} pgbackrest python3 -c {shlex.quote(QUERY_A_NEW_STANZA)}"

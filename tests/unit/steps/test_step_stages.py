@@ -230,8 +230,8 @@ def test_requirement_stages_of_each_step(cluster: Context) -> None:
     # The second is for the backup key, the third for the passwords of the inventory's own roles
     key = [(0, True)] if cluster.inventory.backup else []
     own = [(0, False)] if cluster.inventory.login_roles else []
-    # The last one checks the existing contents of a proxy's repository
-    former = [(7, False)] if cluster.inventory.repository_host else []
+    existing_backups = [(7, False)] if cluster.inventory.repository_host else []
+    repository_order = [(7, False)] if cluster.inventory.backup else []
     assert required == [
         (0, True),
         *key,
@@ -241,7 +241,8 @@ def test_requirement_stages_of_each_step(cluster: Context) -> None:
         (0, False),
         *[(1, False)] * 2,
         *[(2, False)] * (5 if cluster.inventory.backup else 4),  # the fifth: no interrupted restore
-        *former,
+        *existing_backups,
+        *repository_order,
     ]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from kbpg.backup.resources.initial_restore import InitialData, RestoredData, source_config_directory
+from kbpg.backup.resources.repository_order import LaggingRepositoriesStay
 from kbpg.backup.services import pgbackrest
 from kbpg.backup.steps import wal_stream
 from kbpg.backup.steps.backup_containers import (
@@ -46,8 +47,10 @@ def stages(context: Context) -> Sequence[Stage]:
         return (*wal_stream.stages(context), Stage("remove backup services", gone))
     keeper = inventory.repository_host
     names = list(dict.fromkeys([*context.db_names, *([keeper.name] if keeper else [])]))
+    order = LaggingRepositoriesStay(context, [each.type for each in inventory.backup.repositories])
     found = [
         *existing_backup_checks(context, keeper),
+        Stage("repository order", (Placed(CLUSTER, order),), requirement=True),
         Stage("image", (Placed(CONTROLLER, Images("backup", [patroni_image(context)], names)),)),
     ]
     if keeper:
