@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kbpg.backup.services.archiver import MAX_FAILING
 from kbpg.backup.services.pgbackrest import CONFIG_FILE
 from kbpg.engine.context import Context
-from kbpg.engine.facts import Fact, Facts, ShellFact
+from kbpg.engine.facts import Facts, ShellFact
 from kbpg.engine.model import Requirement
 from kbpg.hosts.host import Output
 from kbpg.local import load_host_script
@@ -58,9 +58,6 @@ class LaggingRepositoriesStay(Requirement):
         self._nodes = context.db_names
         self._uploads = UploadsFact(context.inventory.cluster.base_dir)
         self.facts = (self._uploads,)
-
-    def required_facts(self, place: str, context: Context) -> Iterable[tuple[str, Fact[object]]]:
-        return [(name, self._uploads) for name in self._nodes]
 
     def problem(self, facts: Facts) -> list[str]:
         """Unreachable hosts are ignored: their configuration does not change either."""
