@@ -49,6 +49,7 @@ from kbpg.operations.failover import (
     read_failover_state,
     why_not_fail_over,
 )
+from kbpg.operations.former_primary import await_former_primary
 from kbpg.operations.hooks import OperationHooks
 from kbpg.operations.reinit import reinitialize
 from kbpg.operations.restart import RestartResult, restart_nodes
@@ -83,11 +84,17 @@ MAINTENANCE_NEEDS = Needs(
 REINIT_NEEDS = SWITCHOVER_NEEDS.also_despite(Situation.PASSWORD_ROTATION)
 
 
-def _format_switchover_result(done: SwitchoverResult) -> list[Line]:
+def _format_switchover_result(done: SwitchoverResult, *, rejoined: bool) -> list[Line]:
     longest = max(done.waited.values(), default=0.0)
     waited = f"; clients waited up to {longest:.1f} s" if done.waited else "; no PgBouncer is running"
-    first = Line(f"{done.leader} is now the primary, {done.leaving} is a replica{waited}", Style.GOOD)
-    return [first, *_format_proxy_problems(done.problems)]
+    if rejoined:
+        lines = [Line(f"{done.leader} is now the primary, {done.leaving} is a replica{waited}", Style.GOOD)]
+    else:
+        lines = [
+            Line(f"{done.leader} is now the primary{waited}", Style.GOOD),
+            Line(f"warning: {done.leaving} is not streaming yet; check it with kbpg diagnose", Style.WARNING),
+        ]
+    return [*lines, *_format_proxy_problems(done.problems)]
 
 
 def restart_postgresql(
@@ -418,7 +425,10 @@ def switchover(
         done = hand_over(
             runtime, leaving=leaving, to=to, pause_options=PauseOptions(cut=cut_transactions, without=without)
         )
-        console.report(asdict(done), _format_switchover_result(done))
+        console.show_spinner(f"waiting for {leaving} to restart as a replica")
+        rejoined = await_former_primary(runtime, done)
+        document = {**asdict(done), "rejoined": rejoined}
+        console.report(document, _format_switchover_result(done, rejoined=rejoined))
     raise typer.Exit(int(Exit.FAILED if done.problems else Exit.OK))
 
 

@@ -170,7 +170,9 @@ def test_config_change(cluster: Lab) -> None:
 def test_switchover(cluster: Lab) -> None:
     candidate = next(host for host in DB if host != cluster.leader())
     with no_client_errors(cluster):
-        assert kbpg(cluster, "switchover", "--to", candidate)["leader"] == candidate
+        done = kbpg(cluster, "switchover", "--to", candidate)
+        assert psql(cluster, done["leaving"], "select pg_is_in_recovery()") == "t"
+    assert (done["leader"], done["rejoined"]) == (candidate, True)
     assert cluster.leader() == candidate
 
 
