@@ -15,6 +15,7 @@ from functools import cache
 from typing import Any, ClassVar, Generic, TypeVar, cast
 
 from kbpg.hosts.host import Output, Reader
+from kbpg.hosts.rest import REQUEST_TIMEOUT
 from kbpg.hosts.sql import Login
 
 T_co = TypeVar("T_co", covariant=True)
@@ -98,10 +99,11 @@ class ShellFact(Fact[T_co]):
 
 
 class RestFact(Fact[T_co]):
-    """A GET request to Patroni's REST API on the host."""
+    """A GET request to an HTTP service on the host, such as Patroni's REST API."""
 
     port: int
     path: str
+    timeout: ClassVar[float] = REQUEST_TIMEOUT
 
     @abstractmethod
     def parse(self, status: int, body: Any) -> T_co:

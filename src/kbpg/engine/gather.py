@@ -140,7 +140,7 @@ def _query_shell_facts(reader: Reader, facts: Sequence[ShellFact[object]]) -> Fa
 
 
 def _query_rest_fact(reader: Reader, fact: RestFact[object]) -> object:
-    timeout = max(rest.REQUEST_TIMEOUT, reader.min_timeout)
+    timeout = max(fact.timeout, reader.min_timeout)
     started = time.monotonic()
     try:
         answer = rest.request(reader, "GET", fact.port, fact.path, timeout=timeout)

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
+from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -264,6 +265,19 @@ def test_rest_facts_are_queried_through_the_host(web: tuple[str, int]) -> None:
     assert knowledge.get("db-1", pages["/down"].key) == (503, 2)
     assert reason(knowledge, "db-1", pages["/text"]).startswith("unexpected response (TypeError")
     assert reason(knowledge, "db-1", elsewhere).startswith("no response from port 8009 (")
+
+
+def test_a_rest_fact_has_its_own_timeout(monkeypatch):
+    class SlowPage(Page):
+        timeout = 20.0
+
+    def echo_timeout(*_, timeout):
+        return SimpleNamespace(status=200, body={"answer": timeout})
+
+    monkeypatch.setattr("kbpg.hosts.rest.request", echo_timeout)
+    pages = [Page(8008, "/good"), SlowPage(9187, "/good")]
+    knowledge = gathered(hosts(["db-1"]), {"db-1": pages})
+    assert [knowledge.get("db-1", page.key) for page in pages] == [(200, 5.0), (200, 20.0)]
 
 
 def test_non_http_response_is_unknown(raw: tuple[str, int]) -> None:

@@ -257,6 +257,16 @@ def test_exporters_image_uses_the_build_settings() -> None:
     assert "ca-bundle" not in render("monitoring/exporters.Dockerfile.j2", inventory=plain().inventory)
 
 
+def test_the_probe_of_the_postgresql_exporter_depends_on_a_new_login():
+    given = context()
+    _, exporter = exporter_containers.host_exporters(given, given.inventory.hosts[0])
+    fact = MetricsFact(exporter.port, exporter.metric)
+    after_a_restart = "\npg_replication_is_replica 1\npg_up 0\n"
+    with_an_outdated_password = "\npg_up 1\n"
+    assert fact.parse(200, after_a_restart)
+    assert not fact.parse(200, with_an_outdated_password)
+
+
 def test_metrics_fact_checks_for_the_expected_line() -> None:
     fact = MetricsFact(9187, "pg_up 1")
     assert fact.parse(200, "# TYPE pg_up gauge\npg_up 1\n")

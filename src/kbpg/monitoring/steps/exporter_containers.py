@@ -53,6 +53,10 @@ CPU_SHARES = 64
 """PostgreSQL's container has 1024 CPU shares."""
 METRICS_DEADLINE = 30.0
 """Seconds for a newly started exporter to reach its service."""
+SCRAPE_TIMEOUT = 20.0
+"""Seconds. A scrape adds up the file sizes of every database, and competes with kbpg's own queries."""
+LOGGED_IN_METRIC = "pg_replication_is_replica "
+"""Each scrape logs in for this. `pg_up` keeps its connection, so its first value after a PostgreSQL restart is 0."""
 COLLECTORS = (
     *("cpu", "diskstats", "filefd", "filesystem", "loadavg", "meminfo", "netdev", "pressure", "stat"),
     *("textfile", "timex", "uname", "vmstat"),
@@ -105,13 +109,12 @@ def host_exporters(context: Context, host: Host) -> list[Exporter]:
     )
     # pg_stat_statements is installed in this database, and covers all databases
     uri = f"{host.address}:{ports.postgresql}/postgres?{_connection_tls_options(context)}"
+    is_delayed = context.inventory.topology.delay_of(host.name)  # the role arrives after the delay
     postgresql = Exporter(
         POSTGRESQL_METRICS,
         "postgres",
         ports.postgresql_metrics,
-        "pg_up "
-        if context.inventory.topology.delay_of(host.name)
-        else "pg_up 1",  # the role arrives after the delay
+        "pg_up " if is_delayed else LOGGED_IN_METRIC,
         (
             "--collector.database_wraparound",
             "--collector.stat_statements",
@@ -231,6 +234,7 @@ class MetricsFact(RestFact[bool]):
     metric: str
     path: str = "/metrics"
     live = True
+    timeout = SCRAPE_TIMEOUT
 
     def parse(self, status: int, body: Any) -> bool:
         if status != 200 or not isinstance(body, str):
