@@ -93,7 +93,7 @@ def test_every_command_has_a_section() -> None:
         ("kbpg status --json", 1, names(MemberStatus)),
         ("kbpg status --json", 2, names(ProxyStatus)),
         ("kbpg config show --json", 0, set(ConfigComparison("db-1", ()).to_json())),
-        ("kbpg switchover --json", 0, names(SwitchoverResult)),
+        ("kbpg switchover --json", 0, {*names(SwitchoverResult), "rejoined"}),
     ],
 )
 def test_the_keys_are_the_documented_ones(title: str, index: int, found: set[str]) -> None:
