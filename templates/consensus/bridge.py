@@ -239,7 +239,11 @@ def vote(settings: dict[str, Any]) -> None:
 
     member = KVStoreTTL(None, None, None, **settings, data_dir="/var/lib/raft")
     while True:
-        member.doTick(0.02)
+        try:
+            member.doTick(0.02)
+        except Exception as error:  # noqa: BLE001 (while a node restarts, the majority depends on this member)
+            log(f"{type(error).__name__}: {error}")
+            time.sleep(POLL_INTERVAL)
 
 
 def log(text: str) -> None:

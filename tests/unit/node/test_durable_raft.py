@@ -169,6 +169,33 @@ def test_a_lock_that_is_being_released_is_not_extended(members):
         store.set("lock", "holder", **(LOCK | {"ttl": 30}))
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [2], indirect=True)
+def test_a_member_without_lease_extensions_survives_the_request(members):
+    """Such as a node of an earlier kbpg, or the voter of a consensus migration."""
+    members.start()
+    holder, plain = (members.stores[address] for address in members.leader_first())
+    commands = plain._SyncObj__transport._onUtilityMessageCallbacks
+    del commands[leases.EXTEND]
+    commands["members"] = plain.getMembers
+    assert holder.set("lock", "holder", ttl=60, timeout=30)
+
+    assert not leases.extend_on_all_members(holder, "lock", "holder", 60)
+    assert plain.set("key", "value", timeout=30)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("members", [1], indirect=True)
+def test_a_member_responds_to_patroni_and_to_earlier_kbpg_versions(members):
+    members.start()
+    [address] = members.leader_first()
+    assert members.stores[address].set("lock", "holder", ttl=60, timeout=30)
+    send = leases.utility("secret").executeCommand
+
+    assert [each["addr"] for each in send(address, ["members"])] == [address]
+    assert send(address, [leases.EXTEND, "lock", "holder", 60]) is True
+
+
 def test_a_renewal_counts_if_it_is_committed_during_a_failed_extension(monkeypatch):
     monkeypatch.setattr(leases, "EXTEND_AFTER", 0)
     renewal = Future()

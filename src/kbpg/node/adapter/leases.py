@@ -14,6 +14,7 @@ import functools
 import math
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from typing import Any
 
 from patroni.dcs.raft import KVStoreTTL
 from pysyncobj.node import Node
@@ -25,8 +26,10 @@ from kbpg.node.clock import seconds_since_boot
 from kbpg.node.leases import Leases
 
 HOOKS = HookSet()
+MEMBERS = "members"
+"""Patroni's command in pysyncobj's utility protocol. Patroni ignores its arguments."""
 EXTEND = "kbpg_extend_lease"
-"""A command of pysyncobj's utility protocol."""
+"""Sent as an argument of `MEMBERS`: an unknown command terminates Raft's thread in a member without these hooks."""
 EXTEND_AFTER = 1.0
 """Seconds for a renewal to be committed."""
 EXTEND_TIMEOUT = 0.5
@@ -44,9 +47,11 @@ def utility(password: str | None) -> TcpUtility:
 
 
 def extend_on_all_members(store: KVStoreTTL, key: str, holder: str, ttl: int) -> bool:
+    request = [MEMBERS, EXTEND, key, holder, ttl]
+
     def agrees(node: Node) -> bool:
         try:
-            return utility(store.conf.password).executeCommand(node, [EXTEND, key, holder, ttl]) is True
+            return utility(store.conf.password).executeCommand(node, request) is True
         except Exception:  # noqa: BLE001 (however it fails, that member has not agreed)
             return False
 
@@ -84,13 +89,20 @@ def create_leases(
 ) -> None:
     store.kbpg_leases = LeaseState()  # before pysyncobj's constructor, or it would be replicated
     original(on_ready, on_set, on_delete, **config)
-    store._SyncObj__transport.setOnUtilityMessageCallback(EXTEND, functools.partial(on_extend, store))
+    register = store._SyncObj__transport.setOnUtilityMessageCallback
+    register(MEMBERS, functools.partial(on_members, store))
+    register(EXTEND, functools.partial(on_extend, store))  # some earlier kbpg versions send it as a command
     utility(store.conf.password)  # now, because it is first needed when the host is short of time
 
 
-def on_extend(
-    store: KVStoreTTL, arguments: tuple[str, str, int], respond: Callable[[bool, None], None]
-) -> None:
+def on_members(store: KVStoreTTL, arguments: list[Any], respond: Callable[[object, None], None]) -> None:
+    if arguments[:1] == [EXTEND]:
+        on_extend(store, arguments[1:], respond)
+    else:
+        store.getMembers(arguments, respond)
+
+
+def on_extend(store: KVStoreTTL, arguments: list[Any], respond: Callable[[bool, None], None]) -> None:
     key, holder, ttl = arguments
     entry = store.get(key)
     if entry and entry["value"] == holder:
