@@ -81,14 +81,20 @@ def test_a_primary_in_failsafe_mode_keeps_its_role_in_a_new_etcd(cluster):
 
 @pytest.mark.layout("etcd")
 @pytest.mark.keeps_cluster
-def test_one_run_recovers_an_emptied_etcd_without_a_primary(cluster):
-    """The nodes keep running, and remember the former etcd's keys. Failsafe mode needs the stopped replica."""
+@pytest.mark.parametrize("restarted", [False, True])
+def test_one_run_recovers_an_emptied_etcd_without_a_primary(cluster, restarted):
+    """Running nodes remember the former etcd's keys. Failsafe mode needs the stopped replica.
+
+    The primary demotes itself. If etcd fails in the middle of its HA loop, the watchdog may restart it first.
+    """
     primary, behind, _ = primary_and_replicas(cluster)
     with writing_directly(cluster) as await_writes:
         cluster.sh(behind, "docker kill patroni")
         await_writes()
         cluster.everywhere(ERASE_ETCD, DB)
-        cluster.until(lambda: role(cluster, primary) == "replica", 60, "the primary has demoted itself")
+        cluster.until(lambda: role(cluster, primary) != "primary", 60, "the primary is demoted or fenced")
+        if restarted:
+            cluster.sh(primary, "docker kill patroni; docker start patroni")
         print(cluster.apply(timeout=100).seconds)
     assert cluster.leader() != behind
 
