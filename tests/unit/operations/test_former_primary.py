@@ -11,7 +11,7 @@ from kbpg.operations import former_primary
 from kbpg.services.patroni import NodeFact, NodeStatus, StreamingReplica
 
 DONE = SwitchoverResult(leaving="db-1", leader="db-2")
-SILENT = NotKnown("no response")
+UNRESPONSIVE = NotKnown("no response")
 
 
 def primary(*streaming):
@@ -27,8 +27,8 @@ NOT_YET = [
     (primary("db-3"), replica("stopped")),
     (primary("db-3"), replica("running")),
     (primary("db-1"), replica("starting")),
-    (primary("db-1"), SILENT),
-    (SILENT, replica("running")),
+    (primary("db-1"), UNRESPONSIVE),
+    (UNRESPONSIVE, replica("running")),
 ]
 
 
