@@ -30,6 +30,13 @@ FIRST = (1, (1, 0), [1, 1, 1])
 """A message: the leader's term, the index and term of the previous entry, and the terms of its entries."""
 
 
+def receive(message):
+    """Return the follower's log, the index that it asks for next, and whether it accepted the message."""
+    code, output = run(PATRONI_IMAGE, ("python3", "-c", FOLLOWER, json.dumps([FIRST, message])), {})
+    assert code == 0, output
+    return json.loads(output)
+
+
 @pytest.mark.parametrize(
     ("message", "terms"),
     [
@@ -41,6 +48,9 @@ FIRST = (1, (1, 0), [1, 1, 1])
     ids=["some entries again", "a late heartbeat", "old and new entries", "a new leader overwrites"],
 )
 def test_only_another_leader_removes_entries(message, terms):
-    code, output = run(PATRONI_IMAGE, ("python3", "-c", FOLLOWER, json.dumps([FIRST, message])), {})
-    assert code == 0, output
-    assert json.loads(output) == [[[n, term] for n, term in enumerate(terms, 2)], len(terms) + 2, True]
+    assert receive(message) == [[[n, term] for n, term in enumerate(terms, 2)], len(terms) + 2, True]
+
+
+def test_a_heartbeat_without_a_previous_entry_is_rejected():
+    """A leader sends one after a late reply has asked for an index beyond the end of its log."""
+    assert receive((1, (None, None), [])) == [[[2, 1], [3, 1], [4, 1]], 5, False]
