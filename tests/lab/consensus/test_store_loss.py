@@ -28,6 +28,11 @@ def follow_remedy(cluster):
     cluster.await_streaming(60)
 
 
+def is_demoted_or_fenced(cluster, host, since):
+    log = cluster.sh(host, f"docker logs --since {since} patroni 2>&1")
+    return role(cluster, host) == "replica" or "watchdog: Patroni has not renewed the leader lock" in log
+
+
 @pytest.mark.keeps_cluster
 def test_the_only_remaining_raft_log_is_that_of_an_outdated_replica(cluster):
     primary, behind, replica = primary_and_replicas(cluster)
@@ -91,8 +96,9 @@ def test_one_run_recovers_an_emptied_etcd_without_a_primary(cluster, restarted):
     with writing_directly(cluster) as await_writes:
         cluster.sh(behind, "docker kill patroni")
         await_writes()
+        erased_at = int(cluster.sh(primary, "date +%s"))
         cluster.everywhere(ERASE_ETCD, DB)
-        cluster.until(lambda: role(cluster, primary) != "primary", 60, "the primary is demoted or fenced")
+        cluster.until(lambda: is_demoted_or_fenced(cluster, primary, erased_at), 60, "demotion or fencing")
         if restarted:
             cluster.sh(primary, "docker kill patroni; docker start patroni")
         print(cluster.apply(timeout=100).seconds)
