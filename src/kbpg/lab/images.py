@@ -26,7 +26,7 @@ from kbpg.lab.standin import (
     run_command,
 )
 from kbpg.lab.standin import LABEL as STAND_IN
-from kbpg.lab.standin_postgresql import LAB_VERSIONS, PG16_14, build_pgvector_image
+from kbpg.lab.standin_postgresql import LAB_VERSIONS, PG16_14, RECIPE_LABEL, build_pgvector_image
 from kbpg.services.templates import templates_directory
 
 # --- Build settings for this machine ---
@@ -188,7 +188,7 @@ def inspect_base_images(major: int = DEFAULT_MAJOR) -> list[BaseImage]:
 
 
 def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR) -> None:
-    """Pull each missing base image, or build a stand-in for it if the pull fails."""
+    """Pull each missing base image, or build a stand-in for it if the pull fails. Rebuild an outdated stand-in."""
     registry = True
     for base in inspect_base_images(major):
         if base.present:
@@ -200,6 +200,15 @@ def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR) -> None:
                 continue
         report(f"no registry is reachable: building a stand-in for {base.tag} from packages")
         STAND_IN_BUILDERS[base.tag](base.tag)
+    _rebuild_outdated_stand_in(report, major)
+
+
+def _rebuild_outdated_stand_in(report: Report, major: int) -> None:
+    tag = PGVECTOR_IMAGES[major]
+    labels = inspect("image", tag)[0]["Config"].get("Labels") or {}
+    if STAND_IN in labels and labels.get(RECIPE_LABEL) != LAB_VERSIONS[major].digest:
+        report(f"rebuilding the outdated stand-in for {tag}")
+        STAND_IN_BUILDERS[tag](tag)
 
 
 def _try_pull_image(tag: str) -> bool:

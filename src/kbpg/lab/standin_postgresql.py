@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import shutil
 from dataclasses import dataclass, replace
@@ -17,24 +18,61 @@ DEBIAN_MAJOR = 17
 """The major version in Debian's archive. Only its stand-in can install packages of extensions."""
 HYPOPG_VERSION = "1.4.2"
 HYPOPG_SHA256 = "30596ca3d71b33af53326cdf27ed9fc794dc6db33864c531fde1e48c1bf7de7d"
+RECIPE_LABEL = "kbpg.stand-in-recipe"
 _OWN_PACKAGES = ("postgresql", "libpq")
 
 
 @dataclass(frozen=True)
 class ImageVersions:
-    """The versions in one image, and the SHA-256 of pgvector's source archive. Debian chooses its own minor."""
+    """The versions in one image. Debian chooses its own minor.
+
+    `pgvector_file` is a source archive or a binary package in Debian's archive.
+    """
 
     minor: str
     pgvector: str
-    source_sha256: str
+    pgvector_file: str
+    pgvector_sha256: str
 
     @property
     def major(self) -> int:
         return int(self.minor.partition(".")[0])
 
+    @property
+    def dockerfile(self) -> Path:
+        name = "pgvector-debian.Dockerfile" if self.major == DEBIAN_MAJOR else "pgvector.Dockerfile"
+        return lab_templates_directory() / "standin" / name
 
-PG16_11 = ImageVersions("16.11", "0.8.2", "69f4019389af05dc1c9548deb8628e62878e6e207c03907f2b8af2016472cdaa")
-PG16_14 = ImageVersions("16.14", "0.8.5", "66bbef55c85d41bab29e0bf2a94dcec17a8f54948eb3df2dab328d8ba8275463")
+    @property
+    def apt_source_script(self) -> Path:
+        return self.dockerfile.with_name("pgdg.sh")
+
+    @property
+    def build_arguments(self) -> dict[str, str]:
+        return {
+            "MAJOR": str(self.major),
+            "SERVER_VERSION": self.minor,
+            # As in the public images
+            "DATA_VOLUME": "/var/lib/postgresql" if self.major >= 18 else CONTAINER_DATA_PATH,
+            "PGVECTOR_FILE": self.pgvector_file,
+            "PGVECTOR_SHA256": self.pgvector_sha256,
+            "HYPOPG_VERSION": HYPOPG_VERSION,
+            "HYPOPG_SHA256": HYPOPG_SHA256,
+        }
+
+    @property
+    def digest(self) -> str:
+        """A stand-in with another digest in `RECIPE_LABEL` is outdated."""
+        texts = [file.read_text(encoding="utf-8") for file in (self.dockerfile, self.apt_source_script)]
+        return hashlib.sha256(json.dumps([texts, self.build_arguments]).encode()).hexdigest()
+
+
+PG16_14 = ImageVersions(
+    "16.14",
+    "0.8.6",
+    "pgvector_0.8.6.orig.tar.gz",
+    "25c9b78cfdaa43c66788d7490246ac24e4fe1c86f19c4b60c089b723f84a4a0d",
+)
 LAB_VERSIONS = {16: PG16_14, 17: replace(PG16_14, minor="17"), 18: replace(PG16_14, minor="18.6")}
 
 
@@ -55,22 +93,14 @@ def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
             create += ["--relocate-prefix", f"/usr/lib/postgresql/{major}"]
             run_command([*create, f"postgresql={recipe.minor}"], timeout=900)
             copy_postgresql(environment, context / "postgresql")
-        dockerfile = "pgvector-debian.Dockerfile" if major == DEBIAN_MAJOR else "pgvector.Dockerfile"
+        shutil.copy(recipe.apt_source_script, context)
+        labels = stand_in_labels({"postgresql": recipe.minor, "pgvector": recipe.pgvector})
         build_image(
             context,
-            lab_templates_directory() / "standin" / dockerfile,
+            recipe.dockerfile,
             tag,
-            args={
-                "MAJOR": str(major),
-                "SERVER_VERSION": recipe.minor,
-                # As in the public images
-                "DATA_VOLUME": "/var/lib/postgresql" if major >= 18 else CONTAINER_DATA_PATH,
-                "PGVECTOR_VERSION": recipe.pgvector,
-                "PGVECTOR_SHA256": recipe.source_sha256,
-                "HYPOPG_VERSION": HYPOPG_VERSION,
-                "HYPOPG_SHA256": HYPOPG_SHA256,
-            },
-            labels=stand_in_labels({"postgresql": recipe.minor, "pgvector": recipe.pgvector}),
+            args=recipe.build_arguments,
+            labels={**labels, RECIPE_LABEL: recipe.digest},
             network="host",
         )
 

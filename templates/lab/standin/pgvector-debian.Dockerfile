@@ -16,7 +16,7 @@ RUN apt-get update \
 
 FROM server AS build
 ARG MAJOR
-ARG PGVECTOR_VERSION
+ARG PGVECTOR_FILE
 ARG PGVECTOR_SHA256
 WORKDIR /tmp/pgvector
 # The headers are only unpacked, because their package depends on clang.
@@ -27,14 +27,17 @@ RUN set -e; \
     dpkg-deb --extract postgresql-server-dev-*.deb /; \
     archive=$(apt-get indextargets --format '$(REPO_URI)' 'Codename: trixie' | head -n 1); \
     /usr/lib/apt/apt-helper -o APT::Sandbox::User=root download-file \
-      "${archive}pool/main/p/pgvector/pgvector_${PGVECTOR_VERSION}.orig.tar.gz" source.tar.gz "SHA256:${PGVECTOR_SHA256}"; \
+      "${archive}pool/main/p/pgvector/${PGVECTOR_FILE}" source.tar.gz "SHA256:${PGVECTOR_SHA256}"; \
     tar -xzf source.tar.gz --strip-components=1; \
     make -j "$(nproc)" install DESTDIR=/pgvector PG_CONFIG=/usr/lib/postgresql/${MAJOR}/bin/pg_config OPTFLAGS= with_llvm=no
+COPY pgdg.sh /tmp/
+RUN sh /tmp/pgdg.sh /pgdg
 
 FROM server
 ARG MAJOR
 ARG DATA_VOLUME
 COPY --from=build /pgvector/ /
+COPY --from=build /pgdg/ /
 RUN apt-get purge -y ca-certificates && rm -rf /etc/ssl/certs /usr/local/share/ca-certificates
 ENV PG_MAJOR=${MAJOR} PGDATA=${DATA_VOLUME} LANG=en_US.utf8 \
     PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/postgresql/${MAJOR}/bin

@@ -6,16 +6,22 @@ RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev m
  && ln -s locale.h /usr/include/xlocale.h
 ARG MAJOR
 COPY postgresql/ /usr/lib/postgresql/${MAJOR}/
-ARG PGVECTOR_VERSION
+ARG PGVECTOR_FILE
 ARG PGVECTOR_SHA256
 WORKDIR /tmp/pgvector
 # Without OPTFLAGS, pgvector is compiled for this machine's processor only.
 RUN set -e; \
     archive=$(apt-get indextargets --format '$(REPO_URI)' 'Codename: trixie' | head -n 1); \
     /usr/lib/apt/apt-helper -o APT::Sandbox::User=root download-file \
-      "${archive}pool/main/p/pgvector/pgvector_${PGVECTOR_VERSION}.orig.tar.gz" source.tar.gz "SHA256:${PGVECTOR_SHA256}"; \
-    tar -xzf source.tar.gz --strip-components=1; \
-    make -j "$(nproc)" install PG_CONFIG=/usr/lib/postgresql/${MAJOR}/bin/pg_config CC=gcc OPTFLAGS= LDFLAGS= with_llvm=no
+      "${archive}pool/main/p/pgvector/${PGVECTOR_FILE}" download "SHA256:${PGVECTOR_SHA256}"; \
+    prefix=/usr/lib/postgresql/${MAJOR}; \
+    case ${PGVECTOR_FILE} in \
+      *.deb) dpkg-deb --extract download .; \
+        cp .$prefix/lib/vector.so $prefix/lib/; \
+        cp usr/share/postgresql/${MAJOR}/extension/* $prefix/share/extension/ ;; \
+      *) tar -xzf download --strip-components=1; \
+        make -j "$(nproc)" install PG_CONFIG=$prefix/bin/pg_config CC=gcc OPTFLAGS= LDFLAGS= with_llvm=no ;; \
+    esac
 ARG HYPOPG_VERSION
 ARG HYPOPG_SHA256
 WORKDIR /tmp/hypopg
@@ -36,6 +42,8 @@ RUN set -e; \
     find lib -xtype l -delete; \
     strip --strip-unneeded bin/* lib/*.so*; \
     ln -s /usr/share/zoneinfo share/zoneinfo
+COPY pgdg.sh /tmp/
+RUN sh /tmp/pgdg.sh /pgdg
 
 FROM debian:trixie-slim
 ARG MAJOR
@@ -54,6 +62,7 @@ RUN apt-get update \
  && apt-get purge -y --auto-remove ca-certificates \
  && rm -rf /var/lib/apt/lists/* /etc/ssl/certs /usr/local/share/ca-certificates
 COPY --from=build /usr/lib/postgresql/${MAJOR}/ /usr/lib/postgresql/${MAJOR}/
+COPY --from=build /pgdg/ /
 ENV PG_MAJOR=${MAJOR} PGDATA=${DATA_VOLUME} LANG=en_US.utf8 \
     PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/postgresql/${MAJOR}/bin
 ARG SERVER_VERSION

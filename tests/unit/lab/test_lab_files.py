@@ -34,7 +34,7 @@ def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
         "failover": "instant",
         "ssh": {"user": "root", "key": "id_ed25519", "known_hosts": "known_hosts"},
         "prepare": {"sysctls": "report", "clock": "report", "install_docker": False},
-        "versions": {"pgvector": "0.8.5"},
+        "versions": {"pgvector": "0.8.6"},
         "postgresql": {"memory": "1GB"},
         "build": {"network": "host"},
         "db": [

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kbpg.errors import KbpgError
+from kbpg.lab import images
 from kbpg.lab.images import DEBIAN, HOST_IMAGE, PGVECTOR, STAND_IN_BUILDERS
 from kbpg.lab.standin import (
     lab_templates_directory,
@@ -17,7 +18,7 @@ from kbpg.lab.standin import (
     stand_in_labels,
     write_extra_ca_certificates,
 )
-from kbpg.lab.standin_postgresql import PG16_14, copy_postgresql
+from kbpg.lab.standin_postgresql import PG16_14, RECIPE_LABEL, copy_postgresql
 
 ONE = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
 TWO = "-----BEGIN CERTIFICATE-----\nBBBB\n-----END CERTIFICATE-----\n"
@@ -72,6 +73,27 @@ def test_images_are_tagged_as_the_public_ones_and_built_in_order() -> None:
     assert next(iter(STAND_IN_BUILDERS)) == DEBIAN
     assert f":{PG16_14.pgvector}-pg16-trixie" in PGVECTOR
     assert HOST_IMAGE not in STAND_IN_BUILDERS
+
+
+@pytest.mark.parametrize(
+    ("labels", "is_rebuilt"),
+    [
+        ({"kbpg.stand-in": "1"}, True),
+        ({"kbpg.stand-in": "1", RECIPE_LABEL: "earlier"}, True),
+        ({"kbpg.stand-in": "1", RECIPE_LABEL: PG16_14.digest}, False),
+        (None, False),
+    ],
+    ids=["no recipe", "earlier recipe", "current", "public image"],
+)
+def test_only_an_outdated_stand_in_is_rebuilt(monkeypatch, labels, is_rebuilt) -> None:
+    def inspect(kind, *tags):
+        return [{"RepoTags": [tag], "Config": {"Labels": labels}} for tag in tags]
+
+    built = []
+    monkeypatch.setattr(images, "inspect", inspect)
+    monkeypatch.setattr(images, "STAND_IN_BUILDERS", dict.fromkeys(STAND_IN_BUILDERS, built.append))
+    images.ensure_base_images(print)
+    assert built == ([PGVECTOR] if is_rebuilt else [])
 
 
 def test_templates_are_found() -> None:
