@@ -61,10 +61,10 @@ def test_a_hook_that_does_not_fit_fails_the_build(build, changed):
 
 
 def test_a_safety_patch_that_does_not_fit_fails_the_build(build):
-    build.edit("postgresql/slots.py", "# Group logical slots", "# Sort logical slots")
+    build.edit("config.py", "(config, 'ttl', 20)", "(config, 'ttl', 21)")
     step = build.apply_patches()
     assert step.returncode == 1
-    assert "logical-slots.patch does not fit" in step.stderr
+    assert "short-ttl.patch does not fit" in step.stderr
 
 
 def test_a_patch_that_only_saves_time_is_skipped(build):

@@ -720,7 +720,7 @@ def check_publications(inventory: Inventory) -> Iterator[Violation]:
             yield from _find_duplicates((*place, position, "schemas"), each.schemas)
 
 
-@rule("databases", "db", "build.patch_patroni")
+@rule("databases", "db")
 def check_slots(inventory: Inventory) -> Iterator[Violation]:
     taken = {member_slot_name(host.name): f"the slot of db host {host.name}" for host in inventory.db}
     for index, database in enumerate(inventory.databases):
@@ -728,11 +728,6 @@ def check_slots(inventory: Inventory) -> Iterator[Violation]:
             if slot.name in taken:
                 yield ("databases", index, "slots", position, "name"), f'"{slot.name}" is {taken[slot.name]}'
             taken.setdefault(slot.name, f"already a slot of database {database.name}")
-    if inventory.slot_names and not inventory.build.patch_patroni:
-        yield (
-            ("build", "patch_patroni"),
-            "must be true with slots: unpatched Patroni recreates a lost slot, and its consumer misses changes",
-        )
 
 
 # --- Firewall ---
@@ -1044,7 +1039,7 @@ def check_unpatched_patroni_ttl(inventory: Inventory) -> Iterator[Violation]:
         yield (
             ("build", "patch_patroni"),
             f"unpatched Patroni needs a ttl of {UNPATCHED_MIN_TTL} s or more, got {inventory.timers.ttl}: "
-            "set failover: fast",
+            "set failover: fast, or build.patch_patroni: auto",
         )
 
 

@@ -150,6 +150,8 @@ class ProbeReport:
     apply_delay: int = 0
     replaying: bool = False
     later_timeline: str | None = None
+    features: Sequence[str] = ()
+    """Those whose hooks are installed (node/adapter/launch.py)."""
 
     @property
     def blocks_writes(self) -> bool:

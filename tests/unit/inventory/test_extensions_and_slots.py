@@ -83,10 +83,6 @@ def test_only_slots_turn_on_standby_feedback():
         ("databases: [{name: a, slots: [{name: s}]}, {name: b, slots: [{name: s}]}]", "already a slot of"),
         ("databases: [{name: a, slots: [{name: db_1}]}]", "the slot of db host db-1"),
         (
-            "databases: [{name: a, slots: [{name: s}]}]\nbuild: {patch_patroni: false}",
-            "must be true with slots",
-        ),
-        (
             "databases: [{name: a, slots: [{name: s}]}]\npostgresql: {parameters: {wal_level: replica}}",
             "need logical",
         ),

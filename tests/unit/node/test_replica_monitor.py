@@ -7,6 +7,7 @@ from tests.unit.node.test_monitor import Node
 
 from kbpg.node import probes, replica, rest
 from kbpg.node.adapter import hooks
+from kbpg.node.adapter.replica import resume_replay
 from kbpg.node.adapter import node as adapter
 from kbpg.node.adapter.settings import Settings
 from kbpg.node.extension import Extension
@@ -65,6 +66,6 @@ def test_patroni_ends_only_a_pause_for_a_higher_limit(node, monkeypatch, require
     postgres.is_starting.return_value = False
     postgres.query.return_value = [("max_connections", 100)]
     postgres.controldata.return_value = {"max_connections setting": required}
-    monkeypatch.setattr(hooks.process, "replica", node.monitor)
-    hooks.resume_replay.replacement(postgres, postgres.handle_parameter_change)
+    monkeypatch.setattr(hooks.process, "replica", node.monitor, raising=False)
+    resume_replay.replacement(postgres, postgres.handle_parameter_change)
     assert postgres.handle_parameter_change.called is resumed

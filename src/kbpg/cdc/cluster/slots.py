@@ -20,9 +20,11 @@ from kbpg.services.sql_facts import RowsFact
 
 SETTLE_MARGIN = 30.0
 """Seconds, on top of two HA loop cycles, for every Patroni to act on a change to a slot."""
+_FEATURE = "logical-slots"
 _IS_PATCHED_QUERY = (
     "select (pg_stat_file('/usr/local/share/kbpg/logical-slots.patch', true)).size is not null"
 )
+"""The images of earlier kbpg versions have a patch in place of the hook."""
 
 
 @dataclass(frozen=True)
@@ -72,16 +74,25 @@ def _settle_timeout(runtime: Runtime) -> float:
 
 def register_slot(runtime: Runtime, found: ClusterSlots, slot: PermanentSlot, timeline: int) -> None:
     """Write the slot's entry in Patroni's configuration. Raises `Refused` if a node would recreate the slot."""
-    fact = RowsFact(runtime.context.superuser_login(), "slots patch", _IS_PATCHED_QUERY)
     nodes = [found.primary, *found.on_replicas]
-    facts = runtime.refresh_facts(dict.fromkeys(nodes, (fact,)))
-    if unpatched := [name for name in nodes if facts.get_or_none(fact, name) != ((True,),)]:
+    if unprotected := _nodes_that_recreate_slots(runtime, nodes):
         raise Refused(
-            f"Patroni on {', '.join(unpatched)} lacks kbpg's patch for logical slots",
-            hint="run kbpg apply-all; if that does not help, choose another versions.patroni",
+            f"Patroni on {', '.join(unprotected)} would recreate a lost logical slot", hint="kbpg apply-all"
         )
     patch_dynamic_config(runtime, found.primary, slot.config_patch(timeline))
     _await_entry(runtime, nodes, slot.name, PermanentSlot(slot.name, slot.database, slot.plugin, timeline))
+
+
+def _nodes_that_recreate_slots(runtime: Runtime, nodes: Sequence[str]) -> list[str]:
+    node = NodeFact(runtime.context.inventory.ports.patroni)
+    patch = RowsFact(runtime.context.superuser_login(), "slots patch", _IS_PATCHED_QUERY)
+    facts = runtime.refresh_facts(dict.fromkeys(nodes, (node, patch)))
+
+    def has_hook(name: str) -> bool:
+        status = facts.get_or_none(node, name)
+        return status is not None and _FEATURE in status.progress.features
+
+    return [name for name in nodes if not has_hook(name) and facts.get_or_none(patch, name) != ((True,),)]
 
 
 def _await_entry(runtime: Runtime, nodes: Sequence[str], name: str, entry: PermanentSlot | None) -> None:

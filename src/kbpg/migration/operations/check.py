@@ -172,16 +172,6 @@ def upgrade_obstacles(runtime: Runtime, new: Runtime, builder: Writer, *, in_pla
         ]
     except NotKnown as error:
         raise HostError(primary, error.reason, hint="kbpg diagnose") from error
-    if not in_place and not inventory.build.patch_patroni:
-        problem = "replication slots survive a failover only with kbpg's patches to Patroni"
-        found.append(
-            Obstacle(
-                "patroni-unpatched",
-                problem,
-                "set build.patch_patroni: true, or use --in-place",
-                inventory="build:\n  patch_patroni: true\n",
-            )
-        )
     request = messages.CheckUpgrade(
         server=local_server(runtime.context),
         mode=IN_PLACE if in_place else LIVE,

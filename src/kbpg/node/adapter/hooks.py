@@ -1,4 +1,4 @@
-"""The methods of Patroni that kbpg replaces. docs/patroni.md explains why no setting or callback does the same."""
+"""The methods of Patroni that kbpg replaces on every node. docs/patroni.md explains why no setting does the same."""
 
 from __future__ import annotations
 
@@ -10,14 +10,11 @@ from collections.abc import Callable
 
 from patroni.__main__ import Patroni
 from patroni.api import RestApiHandler, RestApiServer, check_access
-from patroni.collections import CaseInsensitiveDict
 from patroni.dcs import Cluster, Leader, Member, RemoteMember
 from patroni.ha import Ha, _MemberStatus
-from patroni.postgresql import Postgresql
-from patroni.postgresql.config import ConfigHandler
-from patroni.postgresql.connection import get_connection_cursor
 
-from kbpg.node import rest, strict
+from kbpg.node import rest
+from kbpg.node.adapter.features import Features
 from kbpg.node.adapter.node import Document, Node
 from kbpg.node.adapter.patching import HookSet
 from kbpg.node.adapter.rewind import space_shortage
@@ -38,16 +35,19 @@ class Process:
     """What the hooks share. A process runs one Patroni, whose REST API starts after `Ha` has been created."""
 
     replica_only: bool
+    features: Features
     certificates: RestCertificates
     extension: Extension
-    replica: ReplicaMonitor | None = None
+    replica: ReplicaMonitor
+    """Only if `replica_only`."""
 
 
 process = Process()
 
 
-def install(*, replica_only: bool) -> None:
+def install(features: Features, *, replica_only: bool) -> None:
     process.replica_only = replica_only
+    process.features = features
     process.certificates = RestCertificates()
     HOOKS.install()
     for name, endpoint in ENDPOINTS.items():
@@ -65,12 +65,15 @@ def start_extension(ha: Ha, original: Callable[[Patroni], None], patroni: Patron
     node = Node(ha)
     if process.replica_only:
         process.replica = ReplicaMonitor(node, Clock())
-    process.extension = Extension(node, process.replica or Monitor(node, Clock()))
+        process.extension = Extension(node, process.replica)
+    else:
+        process.extension = Extension(node, Monitor(node, Clock()))
     process.extension.start()
 
 
 @HOOKS.replaces(Ha, Ha.run_cycle)
 def run_cycle(_: Ha, original: Callable[[], str]) -> str:
+    process.features.install_enabled(process.extension.node.settings)
     return process.extension.run_cycle(original)
 
 
@@ -110,100 +113,11 @@ def enforce_primary_role(
     return process.extension.promote(lambda: original(message, promote_message))
 
 
-# --- A second site ---
-
-
-@HOOKS.replaces(Ha, Ha.demote)
-def demote(_: Ha, original: Callable[[str], bool | None], mode: str) -> bool | None:
-    site = process.extension.site
-    if mode == "demote-cluster" and site.is_paired:
-        return site.demote()
-    return original(mode)
-
-
-@HOOKS.replaces(Ha, Ha.get_remote_member)
-def get_remote_member(
-    _: Ha, original: Callable[[Leader | Member | None], RemoteMember], member: Leader | Member | None = None
-) -> RemoteMember:
-    remote = original(member)
-    if member is None and (source := process.extension.site.wal_source()):
-        if source.host:
-            remote.data["conn_kwargs"] = {"host": source.host, "port": source.port}
-        else:
-            remote.data.pop("conn_kwargs", None)
-        if source.restore_command:
-            remote.data["restore_command"] = source.restore_command
-    return remote
-
-
 @HOOKS.replaces(Ha, Ha._handle_rewind_or_reinitialize)
 def handle_rewind(ha: Ha, original: Callable[[], str | None]) -> str | None:
     if not process.extension.site.may_rewind:
         return None
     return space_shortage.enforce(ha) or original()
-
-
-@HOOKS.replaces(Ha, Ha.bootstrap)
-def bootstrap(_: Ha, original: Callable[[], str]) -> str:
-    return process.extension.site.bootstrap(original)
-
-
-# --- synchronous: strict ---
-
-
-@HOOKS.replaces(Postgresql, Postgresql.synchronous_standby_names)
-def read_standby_names(_: Postgresql, original: Callable[[], str]) -> str:
-    return strict.with_wildcard(original())
-
-
-@HOOKS.replaces(ConfigHandler, ConfigHandler.set_synchronous_standby_names)
-def set_standby_names(
-    _: ConfigHandler, original: Callable[[str | None], bool | None], value: str | None
-) -> bool | None:
-    return original(strict.without_wildcard(value))
-
-
-@HOOKS.replaces(ConfigHandler, ConfigHandler.get_server_parameters)
-def get_server_parameters(
-    _: ConfigHandler, original: Callable[[Document], CaseInsensitiveDict], config: Document
-) -> CaseInsensitiveDict:
-    parameters = original(config)
-    if strict.PARAMETER in parameters:
-        parameters[strict.PARAMETER] = strict.without_wildcard(parameters[strict.PARAMETER])
-    return parameters
-
-
-# --- A replica-only host ---
-
-
-@HOOKS.replaces(Postgresql, Postgresql.get_replica_timeline)
-def get_replica_timeline(server: Postgresql, original: Callable[[], int | None]) -> int | None:
-    """Use the socket. Patroni would log in with the replication password, which a delayed replica gets late."""
-    if not process.replica:
-        return original()
-    try:
-        with get_connection_cursor(**server.connection_pool.conn_kwargs, replication="database") as cursor:
-            cursor.execute("IDENTIFY_SYSTEM")
-            row = cursor.fetchone()
-            return int(row[1]) if row else None
-    except Exception as error:  # noqa: BLE001 (Patroni expects None)
-        logger.warning("could not read the timeline: %s", error)
-        return None
-
-
-@HOOKS.replaces(Postgresql, Postgresql.replica_cached_timeline)
-def replica_cached_timeline(
-    _: Postgresql, original: Callable[[int | None], int | None], primary_timeline: int | None
-) -> int | None:
-    if not process.replica:
-        return original(primary_timeline)
-    return process.replica.recent_timeline(lambda: original(primary_timeline))
-
-
-@HOOKS.replaces(Postgresql, Postgresql.handle_parameter_change)
-def resume_replay(_: Postgresql, original: Callable[[], None]) -> None:
-    if not (process.replica and process.replica.is_paused_on_purpose()):
-        original()
 
 
 # --- The REST API ---
@@ -212,13 +126,13 @@ Socket = socket.socket | tuple[bytes, socket.socket]
 Headers = dict[str, str]
 
 
-def _connection(handler: RestApiHandler) -> rest.Connection:
+def connection_of(handler: RestApiHandler) -> rest.Connection:
     """Patroni creates one handler for each connection."""
     connection: rest.Connection = vars(handler).setdefault("kbpg", rest.Connection(process.extension))
     return connection
 
 
-def _request(handler: RestApiHandler) -> rest.Request:
+def request_of(handler: RestApiHandler) -> rest.Request:
     return rest.Request(
         handler.path, handler.path_query, is_health_check=rest.CHECK_HEADER in handler.headers
     )
@@ -228,7 +142,9 @@ def _request(handler: RestApiHandler) -> rest.Request:
 def get_status(
     handler: RestApiHandler, original: Callable[[bool], Document], retry: bool = False
 ) -> Document:
-    return _connection(handler).status(_request(handler), lambda: original(retry))
+    status = connection_of(handler).status(request_of(handler), lambda: original(retry))
+    status["kbpg"]["features"] = process.features.installed
+    return status
 
 
 @HOOKS.replaces(RestApiHandler, RestApiHandler.write_response)
@@ -240,8 +156,8 @@ def write_response(
     content_type: str = "text/html",
     headers: Headers | None = None,
 ) -> None:
-    connection = _connection(handler)
-    request = _request(handler)
+    connection = connection_of(handler)
+    request = request_of(handler)
     if request.path == "/metrics":
         body += rest.format_metrics(process.extension)
     headers = dict(headers or {})
@@ -250,11 +166,6 @@ def write_response(
         headers["Connection"] = "keep-alive"
         headers["Content-Length"] = str(len(body.encode()))
     original(connection.status_code(request, status_code), body, content_type, headers)
-
-
-@HOOKS.replaces(RestApiHandler, RestApiHandler._write_status_code_only)
-def write_status_code(handler: RestApiHandler, original: Callable[[int], None], status_code: int) -> None:
-    original(_connection(handler).status_code(_request(handler), status_code))
 
 
 @HOOKS.replaces(RestApiServer, RestApiServer.process_request_thread)

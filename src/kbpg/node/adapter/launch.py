@@ -1,4 +1,4 @@
-"""Check and install all hooks, and start Patroni."""
+"""Check all hooks, install those that the node needs, and start Patroni."""
 
 from __future__ import annotations
 
@@ -8,10 +8,21 @@ from contextlib import suppress
 
 from patroni.__main__ import main
 
-from kbpg.node.adapter import hooks, leases, raft, rewind
+from kbpg.node.adapter import hooks, leases, raft, replica, rewind, site, slots, strict
+from kbpg.node.adapter.features import Feature, Features
+from kbpg.node.adapter.settings import Settings
 from kbpg.node.clock import SteadyTime
 
-ALL_HOOKS = (*hooks.HOOKS, *raft.HOOKS, *leases.HOOKS, *rewind.HOOKS)
+DEFAULT_HOOKS = (*hooks.HOOKS, *rewind.HOOKS)
+ALL_HOOKS = (
+    *DEFAULT_HOOKS,
+    *raft.HOOKS,
+    *leases.HOOKS,
+    *site.HOOKS,
+    *strict.HOOKS,
+    *slots.HOOKS,
+    *replica.HOOKS,
+)
 TIMED_MODULES = (
     "patroni.__main__",
     "patroni.api",
@@ -37,11 +48,28 @@ def _use_steady_clock() -> None:
             vars(importlib.import_module(name))["time"] = steady
 
 
-def run(command: list[str], *, replica_only: bool) -> None:
-    _use_steady_clock()
+def _install_raft_hooks() -> None:
     raft.install()
     leases.HOOKS.install()
+
+
+def install_hooks(settings: Settings, *, replica_only: bool) -> None:
+    features = Features(
+        [
+            Feature("raft", lambda each: each.uses_raft, _install_raft_hooks),
+            Feature("site", lambda each: each.other_site is not None, site.HOOKS.install),
+            Feature("strict", lambda each: each.is_strict, strict.HOOKS.install),
+            Feature("logical-slots", lambda each: each.allows_logical_slots, slots.HOOKS.install),
+            Feature("replica-only", lambda _: replica_only, replica.HOOKS.install),
+        ]
+    )
+    features.install_enabled(settings)
     rewind.HOOKS.install()
-    hooks.install(replica_only=replica_only)
+    hooks.install(features, replica_only=replica_only)
+
+
+def run(command: list[str], *, replica_only: bool) -> None:
+    _use_steady_clock()
+    install_hooks(Settings.read(command[-1]), replica_only=replica_only)
     sys.argv = command
     main()

@@ -80,6 +80,22 @@ class Settings:
         return float(self._config.dynamic_configuration.get("stall_timeout") or 0)
 
     @property
+    def is_strict(self) -> bool:
+        """The file comes first, because Patroni acts on the dynamic configuration in the cycle that reads it."""
+        in_file = self._config.get("kbpg", {}).get("strict")
+        return bool(in_file or self._config.dynamic_configuration.get("synchronous_mode_strict"))
+
+    @property
+    def allows_logical_slots(self) -> bool:
+        """This is true before any slot can be created, because a new `wal_level` needs a restart."""
+        parameters = self._config["postgresql"].get("parameters", {})
+        return str(parameters.get("wal_level")).lower() == "logical"
+
+    @property
+    def uses_raft(self) -> bool:
+        return bool(self._config.get("raft"))
+
+    @property
     def raft_partners(self) -> list[str]:
         """Empty with another consensus store."""
         raft = self._config.get("raft")
