@@ -62,7 +62,7 @@ versions:
   #python: "3.12"
 
 # Where Patroni keeps the leader lock: raft, inside Patroni; etcd, in a container on each db host; or external-etcd, in
-# an existing etcd. apply-all migrates a running cluster (docs/etcd.md).
+# an existing etcd. Without this key: raft. apply-all migrates a running cluster (docs/etcd.md).
 #consensus: raft
 
 # For consensus: external-etcd. See docs/etcd.md for all keys. For example:
@@ -343,7 +343,10 @@ build:
   #wheels: null
   # Additional Debian packages for the Patroni image, such as [pgbackrest]; pin a version with =.
   #packages: []
-  # false leaves out kbpg's patches, but not its hooks (docs/patroni.md). It needs a ttl of 20 s or more.
+  # Which of kbpg's patches Patroni gets (docs/patroni.md):
+  #   auto   only those that this inventory needs: none with consensus: etcd and failover: fast
+  #   true   all of them, which saves about a second in a failover; the default if this key is omitted
+  #   false  none, which is unsafe with Raft, and needs a ttl of 20 s or more
   #patch_patroni: true
   # Any text; a change rebuilds the images. `kbpg images update` and `kbpg images rollback` set it.
   #revision: ""

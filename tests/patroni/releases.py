@@ -11,8 +11,8 @@ import pysyncobj
 
 from kbpg.inventory.load import parse
 from kbpg.services.node_package import NODE_ZIP, node_zip
-from kbpg.services.patroni_patches import patches_for
 from kbpg.services.templates import render
+from kbpg.steps.images import patch_files
 
 RELEASES = [
     *(f"3.3.{number}" for number in range(6, 12)),
@@ -38,7 +38,8 @@ class Build:
         shutil.copytree(Path(pysyncobj.__file__).parent, self.packages / "pysyncobj")
         self.zip.write_bytes(node_zip())
         (directory / "patches").mkdir()
-        for name, content in patches_for(release).items():
+        versions = INVENTORY.versions.model_copy(update={"patroni": release})
+        for name, content in patch_files(INVENTORY.model_copy(update={"versions": versions})).items():
             (directory / name).write_bytes(content)
 
     def edit(self, name, old, new):

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from enum import StrEnum
 
 from kbpg.inventory.external_etcd import EXTERNAL_ETCD
 
 ETCD_ELECTION_SECONDS = 3.5
 """Up to two election timeouts to notice and elect, one that etcd adds to every lease, and its expiry interval."""
+RAFT_PATCHES = ("raft-reconnect.patch", "raft-resent-entries.patch")
+EARLY_FAILSAFE = ("etcd-failsafe.patch",)
 ETCD_CLIENT = ("python-etcd==0.4.5", "dnspython==2.9.2")
+
+
+class NewConsensus(StrEnum):
+    """The stores that a generated inventory can have."""
+
+    ETCD = "etcd"
+    RAFT = "raft"
 
 
 @dataclass(frozen=True)
@@ -24,10 +34,15 @@ class StoreProfile:
     alerts: tuple[str, ...] = ()
     drills: tuple[str, ...] = ()
     """The alerts, and the drills and soak events, that apply to this store but not to every one."""
+    patches: tuple[str, ...] = ()
+    failsafe_patches: tuple[str, ...] = ()
+    """The patches to Patroni that it always needs, and those for `failsafe_mode` with a short `ttl` (patches.py)."""
 
 
 STORE_PROFILES: Mapping[str, StoreProfile] = {
-    "raft": StoreProfile("Raft", {"raft": "Raft"}, drills=("raft-member-loss", "store-loss")),
+    "raft": StoreProfile(
+        "Raft", {"raft": "Raft"}, drills=("raft-member-loss", "store-loss"), patches=RAFT_PATCHES
+    ),
     "etcd": StoreProfile(
         "etcd",
         {"etcd": "etcd", "etcd_peer": "etcd's peers"},
@@ -35,6 +50,9 @@ STORE_PROFILES: Mapping[str, StoreProfile] = {
         ETCD_ELECTION_SECONDS,
         alerts=("EtcdUnreachable",),
         drills=("store-loss",),
+        failsafe_patches=EARLY_FAILSAFE,
     ),
-    EXTERNAL_ETCD: StoreProfile("etcd", {}, ETCD_CLIENT, alerts=("EtcdUnreachable",)),
+    EXTERNAL_ETCD: StoreProfile(
+        "etcd", {}, ETCD_CLIENT, alerts=("EtcdUnreachable",), failsafe_patches=EARLY_FAILSAFE
+    ),
 }

@@ -19,8 +19,8 @@ detection
       standby, and picks another only when the lost member's key expires, `ttl` after it was last written.
     - A lost proxy: predicted only for clients with `kbpg uri --fast-detection`, as in the fault drills.
 election
-    The replicas query every member's WAL position, with a connection timeout of 1.2 s (patroni/ha.py,
-    `Ha.fetch_node_status`; ADR 0025).
+    The replicas query every member's WAL position, with a connection timeout of 2 s, or 1.2 s if patched
+    (patroni/ha.py, `Ha.fetch_node_status`; ADR 0025).
 promotion
     PostgreSQL exits recovery: `PROMOTION_SECONDS`.
 routing
@@ -41,6 +41,7 @@ from typing import TYPE_CHECKING, Any
 
 from kbpg.inventory.client_timeouts import FAST_DETECTION_SECONDS
 from kbpg.inventory.document import is_patroni_4_or_newer
+from kbpg.inventory.patches import CONNECT_TIMEOUT, POLL_INTERVAL, needed_patches
 
 if TYPE_CHECKING:
     from kbpg.inventory.model import Inventory
@@ -48,8 +49,11 @@ if TYPE_CHECKING:
 
 ELECTION_SECONDS = (0.1, 0.5)
 """Seconds until a replica acquires the lock if all other members respond: two Raft and REST round trips."""
-MEMBER_CONNECT_TIMEOUT = 1.2
-"""Seconds a replica waits to connect to an unreachable member: templates/patroni/Dockerfile.j2."""
+MEMBER_CONNECT_TIMEOUT = 2.0
+PATCHED_CONNECT_TIMEOUT = 1.2
+"""Seconds a replica waits to connect to an unreachable member, without and with connect-timeout.patch."""
+UNPATCHED_STOP_SECONDS = 1.0
+"""Seconds after which Patroni notices a finished shutdown without poll-interval.patch."""
 PROMOTION_SECONDS = (0.2, 1.0)
 """Seconds `pg_promote` takes; measured on the 2-core test machine."""
 CRASH_DETECTION_SECONDS = 0.1
@@ -185,9 +189,11 @@ def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase
     ttl, loop_wait = float(timers.ttl), float(timers.loop_wait)
     latest = ttl + inventory.store_profile.lock_extension
     lock = RecoveryPhase("leader lock expiry", (ttl - loop_wait, latest), ttl - loop_wait / 2)
+    patches = needed_patches(inventory)
+    connect = PATCHED_CONNECT_TIMEOUT if CONNECT_TIMEOUT in patches else MEMBER_CONNECT_TIMEOUT
     slow = RecoveryPhase(
         "election with one member unreachable",
-        (ELECTION_SECONDS[0] + MEMBER_CONNECT_TIMEOUT, ELECTION_SECONDS[1] + MEMBER_CONNECT_TIMEOUT),
+        (ELECTION_SECONDS[0] + connect, ELECTION_SECONDS[1] + connect),
     )
     stall = RecoveryPhase("next probe and stall_timeout", (timers.stall_timeout, timers.stall_timeout + 6.0))
     quick = RecoveryPhase("election", ELECTION_SECONDS)
@@ -197,7 +203,8 @@ def _phases_by_fault(inventory: Inventory) -> Mapping[Fault, tuple[RecoveryPhase
     restart = float(timers.primary_start_timeout)
     # The primary first tries to restart; if that succeeds, there is no election
     retry = (RecoveryPhase("restart attempt on the same host", (0.0, restart)),) if restart else ()
-    stop = RecoveryPhase("checkpoint and clean shutdown", SHUTDOWN_SECONDS, SHUTDOWN_SECONDS[0])
+    usual_stop = SHUTDOWN_SECONDS[0] if POLL_INTERVAL in patches else UNPATCHED_STOP_SECONDS
+    stop = RecoveryPhase("checkpoint and clean shutdown", SHUTDOWN_SECONDS, usual_stop)
     turn = RecoveryPhase("the candidate's next HA loop", (0.0, loop_wait), 0.0)
     keepalive = RecoveryPhase(
         "detection by a client with --fast-detection", (0.0, FAST_DETECTION_SECONDS + 0.3)

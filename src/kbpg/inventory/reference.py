@@ -220,6 +220,8 @@ def _is_seconds(field: FieldInfo) -> bool:
 
 def _format_type(field: FieldInfo) -> str:
     annotation: Any = field.annotation
+    if annotation == bool | Literal["auto"]:
+        return "`auto`, `true`, `false`"
     optional = type(None) in get_args(annotation)
     inner = (
         next((a for a in get_args(annotation) if a is not type(None)), annotation) if optional else annotation

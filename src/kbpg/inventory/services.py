@@ -24,6 +24,7 @@ from kbpg.inventory.types import (
     MAX_SESSION_TIMEOUT,
     Address,
     BaseDir,
+    BooleanOrAuto,
     ClusterName,
     Duration,
     EmptyList,
@@ -131,9 +132,10 @@ class Build(Section):
         (),
         description="additional Debian packages for the Patroni image, such as [pgbackrest]; pin a version with =",
     )
-    patch_patroni: bool = Field(
+    patch_patroni: BooleanOrAuto = Field(
         True,
-        description="apply kbpg's patches to Patroni and its Raft library; false needs a ttl of 20 s or more",
+        description="which of kbpg's [patches](patroni.md) Patroni gets. auto, which kbpg init writes: only those "
+        "that this inventory needs; true: all; false: none, which needs a ttl of 20 s or more",
     )
     revision: FreeText = Field(
         "", description="any text; a change rebuilds the images. kbpg images update sets it"

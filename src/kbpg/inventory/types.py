@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from fractions import Fraction
 from functools import cache
 from types import UnionType
-from typing import Annotated, Any, ClassVar, Union, get_args, get_origin
+from typing import Annotated, Any, ClassVar, Literal, Union, get_args, get_origin
 
 from pydantic import (
     AfterValidator,
@@ -198,6 +198,16 @@ def _coerce_milliseconds(value: Any) -> Any:
 def yaml_boolean_to_str(value: Any) -> Any:
     """Convert an unquoted yes, no, on or off to a plain string, for keys that have it among their choices."""
     return str(value) if isinstance(value, Yaml11Boolean) else value
+
+
+def _require_boolean_or_auto(value: Any) -> Any:
+    """Give one error, where the union would give one for each of its types."""
+    if isinstance(value, bool) or value == "auto":
+        return value
+    raise ValueError("expected auto, true or false")
+
+
+BooleanOrAuto = Annotated[bool | Literal["auto"], BeforeValidator(_require_boolean_or_auto)]
 
 
 def none_to_empty_tuple(value: Any) -> Any:

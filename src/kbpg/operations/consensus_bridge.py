@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from kbpg.engine.context import Context
 from kbpg.engine.model import ABSENT, Change, Runtime
@@ -12,9 +12,10 @@ from kbpg.resources.container import (
     ContainerConfiguration,
     ContainerSpec,
 )
+from kbpg.resources.image import ImageSpec
 from kbpg.services import external_etcd
 from kbpg.services.consensus import consensus_store
-from kbpg.services.docker import BRIDGE_CONTAINERS
+from kbpg.services.docker import BRIDGE_CONTAINERS, inspect_images
 from kbpg.services.files import make_directory
 from kbpg.services.layout import BRIDGE, OWNER, RAFT_VOTER, host_paths
 from kbpg.services.templates import templates_directory
@@ -51,18 +52,28 @@ class Bridge:
     def start(self, runtime: Runtime) -> None:
         tls = f"{host_paths(self.old).patroni_dir}/tls:/etc/patroni/tls:ro"
         mounts = (*consensus_store(self.old).bridge_mounts, *consensus_store(self.new).bridge_mounts)
-        self._start_container(runtime, BRIDGE, "run", tls, *mounts)
+        self._start_container(runtime, BRIDGE, patroni_image(self.new), "run", tls, *mounts)
 
     def start_raft_voter(self, runtime: Runtime) -> None:
-        self._start_container(
-            runtime, RAFT_VOTER, "vote", f"{host_paths(self.old).raft_dir}:/var/lib/raft:rw"
-        )
+        """`runtime` has the context with Raft."""
+        raft_directory = f"{host_paths(self.old).raft_dir}:/var/lib/raft:rw"
+        self._start_container(runtime, RAFT_VOTER, self._raft_image(runtime), "vote", raft_directory)
+
+    def _raft_image(self, runtime: Runtime) -> ImageSpec:
+        """The image for etcd may lack Raft's patches. The one that it has replaced on the host has them."""
+        image = patroni_image(runtime.context)
+        previous = inspect_images(runtime.host, [image.previous_tag]).get(image.previous_tag)
+        if image.matches(previous, architecture=""):
+            return replace(image, name=image.previous_tag)
+        return patroni_image(self.new)
 
     def execute(self, runtime: Runtime, command: str) -> None:
         runtime.host.run(["docker", "exec", BRIDGE, "python3", SCRIPT, command], timeout=COMMAND_TIMEOUT)
 
-    def _start_container(self, runtime: Runtime, name: str, command: str, *mounts: str) -> None:
-        paths, image = host_paths(self.old), patroni_image(self.new)
+    def _start_container(
+        self, runtime: Runtime, name: str, image: ImageSpec, command: str, *mounts: str
+    ) -> None:
+        paths = host_paths(self.old)
         spec = ContainerSpec(
             name=name,
             image=image.name,

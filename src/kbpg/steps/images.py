@@ -13,12 +13,12 @@ from kbpg.engine.context import Context
 from kbpg.errors import CredentialsError
 from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.model import Inventory
+from kbpg.inventory.patches import needed_patches
 from kbpg.local import EncodingError
 from kbpg.resources.image import ImageSpec
 from kbpg.services.layout import patroni_image_name
 from kbpg.services.node_package import NODE_ZIP, node_zip
-from kbpg.services.patroni_patches import patches_for
-from kbpg.services.templates import render
+from kbpg.services.templates import render, templates_directory
 
 HAPROXY_IMAGE = "kbpg-haproxy:latest"
 PGBOUNCER_IMAGE = "kbpg-pgbouncer:latest"
@@ -90,8 +90,14 @@ def _image_spec(context: Context, name: str, template: str) -> ImageSpec:
     )
 
 
+def patch_files(inventory: Inventory) -> Mapping[str, bytes]:
+    """Return the patches to Patroni by their path in the build context."""
+    paths = (f"patches/{name}" for name in sorted(needed_patches(inventory)))
+    return {path: (templates_directory() / "patroni" / path).read_bytes() for path in paths}
+
+
 def _patches_used_by(inventory: Inventory, dockerfile: str) -> Mapping[str, bytes]:
-    return patches_for(inventory.versions.patroni) if "COPY patches/" in dockerfile else {}
+    return patch_files(inventory) if "COPY patches/" in dockerfile else {}
 
 
 def image_inputs_digest(inventory: Inventory, template: str) -> str:

@@ -20,7 +20,7 @@ def test_versions_are_read_from_dpkg_records():
 
 def test_patches_are_part_of_the_image_but_their_explanations_are_not(monkeypatch):
     def digest(patch):
-        monkeypatch.setattr(specs, "patches_for", lambda _: {"patches/a.patch": patch})
+        monkeypatch.setattr(specs, "patch_files", lambda _: {"patches/a.patch": patch})
         return specs.patroni_image(context()).inputs
 
     assert digest(b"why\n\n--- a\n+x") == digest(b"reworded\n\n--- a\n+x") != digest(b"why\n\n--- a\n+y")

@@ -1,0 +1,58 @@
+"""Which of the files in templates/patroni/patches an inventory needs. docs/patroni.md has their reasons."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from kbpg.inventory.consensus import EARLY_FAILSAFE, RAFT_PATCHES
+from kbpg.inventory.document import version_tuple
+from kbpg.inventory.services import UNPATCHED_MIN_TTL
+
+if TYPE_CHECKING:
+    from kbpg.inventory.model import Inventory
+
+CONNECT_TIMEOUT = "connect-timeout.patch"
+POLL_INTERVAL = "poll-interval.patch"
+FOR_INSTANT = ("short-ttl.patch", CONNECT_TIMEOUT, POLL_INTERVAL, "shutdown-wait.patch")
+ALL_FEATURES = (*FOR_INSTANT, *RAFT_PATCHES, *EARLY_FAILSAFE)
+
+THREAD_POOL_SINCE = {(3, 3): (3, 3, 9), (4, 0): (4, 0, 8), (4, 1): (4, 1, 1)}
+"""By branch: the first release whose REST API waits for its connections at shutdown."""
+REST_FIXED_IN = (4, 1, 6)
+"""It closes idle connections after 5 s, and no longer waits for them."""
+
+
+def needed_patches(inventory: Inventory) -> frozenset[str]:
+    setting = inventory.build.patch_patroni
+    if setting is False:
+        return frozenset()
+    for_features = _feature_patches(inventory) if setting == "auto" else ALL_FEATURES
+    return frozenset({*for_features, *_release_patches(inventory.versions.patroni)})
+
+
+def _feature_patches(inventory: Inventory) -> Iterator[str]:
+    store = inventory.store_profile
+    yield from store.patches
+    if inventory.timers.ttl < UNPATCHED_MIN_TTL:
+        yield from FOR_INSTANT
+    if _watchdog_precedes_failsafe_mode(inventory):
+        yield from store.failsafe_patches
+
+
+def _release_patches(version: str) -> list[str]:
+    release = version_tuple(version)
+    if release >= REST_FIXED_IN:
+        return []
+    if release >= THREAD_POOL_SINCE.get((release[0], release[1]), REST_FIXED_IN):
+        return ["rest-idle-timeout.patch", "rest-shutdown.patch"]
+    return ["rest-idle-timeout.patch"]
+
+
+def _watchdog_precedes_failsafe_mode(inventory: Inventory) -> bool:
+    """If etcd hangs, Patroni spends one `retry_timeout` on its request, and one more on the list of members."""
+    timers = inventory.timers
+    failsafe_mode_begins = timers.loop_wait + 2 * timers.retry_timeout
+    watchdog_fences = timers.ttl - timers.retry_timeout - 1  # `Timers.limit` in node/watchdog.py
+    has_both = inventory.cluster.failsafe_mode and inventory.has_failover
+    return has_both and watchdog_fences <= failsafe_mode_begins
