@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
 from tests.lab import snapshots
 from tests.lab.harness import Lab
 
+LAB_CONSENSUS = os.environ.get("KBPG_LAB_CONSENSUS", "etcd")
 REUSABLE = pytest.StashKey[str | None]()
 """The layout of the running cluster, if the previous test left it intact."""
 
 
 def layout_of(item):
+    """`etcd` differs from `default` only in a lab that was started with Raft."""
     marker = item.get_closest_marker("layout")
-    return marker.args[0] if marker else "default"
+    layout = marker.args[0] if marker else "default"
+    return "default" if layout == "etcd" == LAB_CONSENSUS else layout
 
 
 def pytest_itemcollected(item):

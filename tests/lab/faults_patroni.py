@@ -10,7 +10,7 @@ from tests.lab.harness import DB, REST, Lab
 
 PAUSED = {"pause": True}
 _SECRETS = "/opt/keybuzz/patroni/secrets.yml"
-REST_PASSWORD = f"p=$(sed -n '/^restapi:/,/^raft:/s/^ *password: \"\\(.*\\)\"$/\\1/p' {_SECRETS})"
+REST_PASSWORD = f"p=$(sed -n '/^restapi:/,/^$/s/^ *password: \"\\(.*\\)\"$/\\1/p' {_SECRETS})"
 
 
 def ask(lab: Lab, host: str, method: str, path: str, body: dict[str, Any]) -> str:

@@ -23,7 +23,7 @@ def extract_release(commit, source):
 
 def install_release(cluster, commit, source):
     def remove_newer_keys(settings):
-        del settings["cluster"]["protect"], settings["roles"]
+        del settings["cluster"]["protect"], settings["roles"], settings["haproxy"]
 
     extract_release(commit, source)
     cluster.edited(cluster.inventory, remove_newer_keys)

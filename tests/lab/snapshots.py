@@ -26,12 +26,15 @@ BACKUP = {"repositories": [{"type": "host"}], "restore_test_every": 0}
 TABLESPACES = "/srv/tablespaces"
 
 
-def with_backups(lab):
-    """Little WAL is kept, so that tests reach its limits quickly, and a logical slot needs no restart.
+def without_optional_services(settings):
+    """A layout adds those that its tests need."""
+    for section in ("backup", "monitoring", "query_history"):
+        del settings[section]
 
-    Restores and upgrades run a second cluster. Patroni can then wait for a CPU for longer than `instant` allows.
-    """
-    lab.edit(backup=BACKUP, failover="fast")
+
+def with_backups(lab):
+    """Little WAL is kept, so that tests reach its limits quickly, and a logical slot needs no restart."""
+    lab.edit(backup=BACKUP)
     sizes = {
         "min_wal_size": "32MB",
         "max_wal_size": "64MB",
@@ -51,7 +54,17 @@ def with_direct_access(lab):
 def with_etcd(lab):
     with_direct_access(lab)
     lab.edit(consensus="etcd")
-    lab.set("cluster", failsafe_mode=True)
+
+
+def as_earlier_releases_wrote(settings):
+    """Raft, with all patches and `instant`."""
+    del settings["consensus"], settings["build"]["patch_patroni"], settings["cluster"]["failsafe_mode"]
+    settings["failover"] = "instant"
+
+
+def with_raft(lab):
+    with_direct_access(lab)
+    lab.edited(lab.inventory, as_earlier_releases_wrote)
 
 
 def with_monitoring(lab):
@@ -63,10 +76,9 @@ def with_both_roles(lab, hosts):
     lab.set("ports", postgresql=5434)
 
 
-def combined_with_default_timers(lab):
+def combined(lab):
     with_both_roles(lab, DB)
     with_etcd(lab)
-    lab.unset("failover")
 
 
 LAYOUTS = {
@@ -74,7 +86,8 @@ LAYOUTS = {
     "backup": with_backups,
     "monitored": with_monitoring,
     "etcd": with_etcd,
-    "combined": combined_with_default_timers,
+    "raft": with_raft,
+    "combined": combined,
     "single": lambda lab: with_both_roles(lab, DB[:1]),
 }
 """Each function edits the inventory that `kbpg lab up` wrote."""
@@ -155,6 +168,7 @@ def empty_hosts(directory, layout="default", reset=reboot):
     lab.wipe()
     subprocess.run(["sh", "-c", KEEP_IMAGES], check=True)
     lab.everywhere(f"rm -rf /srv/*; install -d -o 999 -g 999 -m 700 {TABLESPACES}")
+    lab.edited(lab.inventory, without_optional_services)
     LAYOUTS[layout](lab)
     return lab
 

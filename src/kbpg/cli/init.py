@@ -19,6 +19,7 @@ from kbpg.cli.inventory import print_inventory_summary
 from kbpg.cli.options import command_group
 from kbpg.engine.options import Options
 from kbpg.errors import UsageError, describe_os_error
+from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.edit import raise_if_problems
 from kbpg.inventory.load import parse
 from kbpg.inventory.template import Answers, NamedAddress, parse_hosts, render_inventory, validate_answers
@@ -72,6 +73,9 @@ def init(
             "--virtual-ip", metavar="ADDRESS", help="An unused address that moves between the proxies."
         ),
     ] = None,
+    consensus: Annotated[
+        NewConsensus, typer.Option("--consensus", help="Where Patroni keeps the leader lock.")
+    ] = NewConsensus.ETCD,
 ) -> None:
     """Write an inventory with your hosts and a comment on every setting.
 
@@ -85,6 +89,7 @@ def init(
         user,
         _parse_optional_address(load_balancer),
         _parse_optional_address(virtual_ip),
+        consensus,
     )
     if combined:
         if proxy or not db:

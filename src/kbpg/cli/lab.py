@@ -10,6 +10,7 @@ import typer
 from kbpg.cli.declarations import declares
 from kbpg.cli.options import command_group
 from kbpg.errors import KbpgError
+from kbpg.inventory.consensus import NewConsensus
 from kbpg.needs import NO_SESSION
 
 app = command_group("Disposable hosts in containers on this machine, for trying kbpg.")
@@ -32,6 +33,9 @@ def up(
     postgresql: Annotated[
         int | None, typer.Option(help="PostgreSQL version: 16 (the default), 17 or 18.", metavar="MAJOR")
     ] = None,
+    consensus: Annotated[
+        NewConsensus | None, typer.Option(help="Where Patroni keeps the leader lock; etcd for a new lab.")
+    ] = None,
     standby: Annotated[
         bool, typer.Option("--standby", help="Add four hosts for a standby site to the installed lab.")
     ] = False,
@@ -47,7 +51,9 @@ def up(
         _print_progress(f"the second site is up; try: {' && '.join(commands)}")
         return
     wanted = parse_subnet(subnet) if subnet else None
-    inventory = lab.up(directory, subnet=wanted, major=postgresql, report=_print_progress)
+    inventory = lab.up(
+        directory, subnet=wanted, major=postgresql, consensus=consensus, report=_print_progress
+    )
     _print_progress(f"the lab is up; try: kbpg -i {inventory} apply-all")
 
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from kbpg.errors import KbpgError, UsageError, describe_os_error
 from kbpg.inventory import document
+from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.document import InventoryProblem, Loc
 from kbpg.inventory.edit import remove_key, set_string_value, set_value, to_yaml_string
 from kbpg.inventory.load import parse_and_validate
@@ -40,6 +41,7 @@ class Answers:
     user: str | None = None
     load_balancer: str | None = None
     virtual_ip: str | None = None
+    consensus: NewConsensus = NewConsensus.ETCD
 
     @property
     def implied_settings(self) -> dict[tuple[str, str], str | int]:
@@ -178,6 +180,8 @@ def render_inventory(answers: Answers) -> str:
             if value
             else remove_key(text, _ANSWER_PATHS[name])
         )
+    text = set_value(text, ("consensus",), answers.consensus.value)
+    text = set_value(text, ("build", "patch_patroni"), "auto")
     for place, setting in answers.implied_settings.items():
         text = set_value(text, place, str(setting))
     for key, hosts in (("db", answers.db), ("proxies", answers.proxies)):

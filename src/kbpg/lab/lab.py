@@ -16,6 +16,7 @@ from jinja2 import Environment, FileSystemLoader, StrictUndefined
 
 from kbpg.errors import KbpgError, Refused, UsageError
 from kbpg.hosts.host import quote_ssh_option_path
+from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.document import DocumentError, parse_yaml
 from kbpg.inventory.edit import prepare_edit, set_value
 from kbpg.lab.docker import (
@@ -89,7 +90,12 @@ def render_known_hosts(keys: Mapping[str, str]) -> str:
     return "".join(f"{address} {' '.join(keys[address].split()[:2])}\n" for address in keys)
 
 
-def render_inventory(hosts: Iterable[LabHost], build: BuildSettings, major: int = DEFAULT_MAJOR) -> str:
+def render_inventory(
+    hosts: Iterable[LabHost],
+    build: BuildSettings,
+    major: int = DEFAULT_MAJOR,
+    consensus: NewConsensus = NewConsensus.ETCD,
+) -> str:
     """Return the lab's inventory: hosts of role `extra` are not in it."""
     placed = list(hosts)
     environment = Environment(
@@ -103,6 +109,7 @@ def render_inventory(hosts: Iterable[LabHost], build: BuildSettings, major: int 
         db=[host for host in placed if host.role == "db"],
         proxies=[host for host in placed if host.role == "proxy"],
         build=build,
+        consensus=consensus,
         pgvector=PGVECTOR_VERSION,
         major=None if major == DEFAULT_MAJOR else major,
     )
@@ -185,14 +192,16 @@ def up(
     subnet: IPv4Network | None = None,
     extra: Iterable[str] = (),
     major: int | None = None,
+    consensus: NewConsensus | None = None,
     report: Report = _ignore_progress,
 ) -> Path:
     """Bring up the lab of `directory` and return the path of its inventory, which an existing lab keeps.
 
     Running hosts are kept, stopped ones started and missing ones created. Each name in `extra` adds a plain host
     that is not in the inventory. `subnet` is a free private /24 and applies only to a new lab. `major` is
-    PostgreSQL's version, by default that of the existing lab. Raises DockerError if there is no daemon or a host does
-    not start, Refused if another lab is running, and UsageError if the subnet or the version is not available.
+    PostgreSQL's version; it and `consensus` default to those of the existing lab. Raises DockerError if there is no
+    daemon or a host does not start, Refused if another lab is running, and UsageError if the subnet or the version is
+    not available.
     """
     major = major or _major_version_of_existing_lab(directory)
     if major not in PGVECTOR_IMAGES:
@@ -220,11 +229,15 @@ def up(
         )
     write_file_atomically(directory / KNOWN_HOSTS, render_known_hosts(keys), mode=0o600)
     if not keeps_inventory:
-        write_file_atomically(
-            directory / INVENTORY, render_inventory(placed, settings.result(), major), mode=0o644
-        )
-    elif major != _major_version_of_existing_lab(directory):
+        text = render_inventory(placed, settings.result(), major, consensus or NewConsensus.ETCD)
+        write_file_atomically(directory / INVENTORY, text, mode=0o644)
+        return directory / INVENTORY
+    if major != _major_version_of_existing_lab(directory):
         prepare_edit(directory / INVENTORY, lambda text: set_value(text, _MAJOR_KEY, str(major))).write()
+    if consensus:
+        prepare_edit(
+            directory / INVENTORY, lambda text: set_value(text, ("consensus",), consensus.value)
+        ).write()
     return directory / INVENTORY
 
 

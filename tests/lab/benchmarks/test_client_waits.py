@@ -49,6 +49,7 @@ def test_virtual_ip(cluster, fault):
     assert median(seconds) < 2.0
 
 
+@pytest.mark.layout("raft")
 def test_consensus_migration(cluster):
     waits = {"etcd": [], "raft": []}
     for store in [*waits] * RUNS:

@@ -25,7 +25,10 @@ from tests.lab.stalls import (
 pytestmark = [pytest.mark.benchmark, pytest.mark.timeout(1200), pytest.mark.keeps_cluster]
 
 RUNS = 5
-STORES = [pytest.param("raft"), pytest.param("etcd", marks=pytest.mark.layout("etcd"))]
+STORES = [
+    pytest.param("raft", marks=pytest.mark.layout("raft")),
+    pytest.param("etcd", marks=pytest.mark.layout("etcd")),
+]
 
 
 @pytest.mark.parametrize("fault", [hung_disk, hung_postmaster])

@@ -2,12 +2,14 @@
 
 import re
 
+import pytest
 from tests.lab.faults import await_promotion, primary_and_replicas
 from tests.lab.harness import DB
 from tests.lab.layouts import power
 from tests.lab.load import writing
 
 
+@pytest.mark.layout("raft")
 def test_interrupted_migrations(cluster):
     with writing(cluster) as load:
         interrupt_migration(cluster, "etcd", "start-node:2")

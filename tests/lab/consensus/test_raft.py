@@ -1,9 +1,12 @@
 """Raft: a rebuild after the permanent loss of the quorum, and a removed member that returns."""
 
+import pytest
 from tests.lab.every_node import writing_directly
 from tests.lab.faults import add_stale_raft_member, await_log, primary_and_replicas
 from tests.lab.harness import PROXIES
 from tests.lab.layouts import power
+
+pytestmark = pytest.mark.layout("raft")
 
 
 def test_a_killed_rebuild_is_finished_by_the_next_run(cluster):

@@ -33,6 +33,7 @@ def is_demoted_or_fenced(cluster, host, since):
     return role(cluster, host) == "replica" or "watchdog: Patroni has not renewed the leader lock" in log
 
 
+@pytest.mark.layout("raft")
 @pytest.mark.keeps_cluster
 def test_the_only_remaining_raft_log_is_that_of_an_outdated_replica(cluster):
     primary, behind, replica = primary_and_replicas(cluster)
@@ -46,6 +47,7 @@ def test_the_only_remaining_raft_log_is_that_of_an_outdated_replica(cluster):
     assert cluster.leader() == primary
 
 
+@pytest.mark.layout("raft")
 def test_an_unreachable_or_unlisted_node_may_be_ahead(cluster):
     primary, behind, replica = primary_and_replicas(cluster)
     with writing_directly(cluster) as await_writes:

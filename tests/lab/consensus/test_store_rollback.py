@@ -45,7 +45,11 @@ ETCD = Store("etcd patroni", "etcd", "/opt/keybuzz/postgres/etcd/data")
 
 @pytest.mark.parametrize("last", ["new primary", "replica", "old primary"])
 @pytest.mark.parametrize(
-    "store", [pytest.param(RAFT, id="raft"), pytest.param(ETCD, id="etcd", marks=pytest.mark.layout("etcd"))]
+    "store",
+    [
+        pytest.param(RAFT, id="raft", marks=pytest.mark.layout("raft")),
+        pytest.param(ETCD, id="etcd", marks=pytest.mark.layout("etcd")),
+    ],
 )
 def test_the_old_primary_does_not_win(cluster, store, last):
     old, *others = primary_and_replicas(cluster)
@@ -71,6 +75,7 @@ def test_the_old_primary_does_not_win(cluster, store, last):
         assert cluster.leader() != old
 
 
+@pytest.mark.layout("raft")
 def test_a_majority_has_synced_a_write_before_raft_confirms_it(cluster, tmp_path):
     """Each sync is delayed, so that one that Raft did not wait for would end after the response."""
     primary = cluster.leader()
@@ -101,6 +106,7 @@ def test_a_majority_has_synced_a_write_before_raft_confirms_it(cluster, tmp_path
     assert times[1] < confirmed
 
 
+@pytest.mark.layout("raft")
 @pytest.mark.parametrize("seconds", [2, 100])
 def test_slow_disks_on_all_hosts_cause_no_failover(cluster, seconds):
     def identity():

@@ -11,8 +11,8 @@ from tests.lab.harness import DB, PROXIES, REST, killed_on_exit
 from tests.lab.load import writing
 from tests.lab.silent import KINDS, silent
 
-TTL = 10
-"""Seconds until the leader lock expires, with `failover: instant`."""
+TTL = 20
+"""Seconds until the leader lock expires, with `failover: fast`."""
 
 # Stops only Patroni's main thread, which renews the lock; the REST API's threads keep running. After PTRACE_SEIZE
 # and PTRACE_INTERRUPT it stays stopped until it is killed.

@@ -11,7 +11,6 @@ from tests.lab.virtual_ip import await_ready, move_address, seconds_until_new_co
 
 def test_virtual_ip(cluster):
     cluster.use_virtual_ip()
-    cluster.edit(failover="fast")  # with `instant`, the CPU load of this test can cause a failover
     cluster.set("prepare", firewall="managed")
     cluster.allow_connections()
     an_address_in_use_is_refused(cluster)

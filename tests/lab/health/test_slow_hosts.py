@@ -77,8 +77,6 @@ def test_a_starved_proxy_is_a_warning(cluster):
 
 
 def test_concurrent_diagnoses_of_a_starved_cluster_report_nothing_critical(cluster):
-    cluster.unset("failover")  # the default preset; the lab's `instant` does not tolerate starved CPUs
-    cluster.apply()
     primary = cluster.leader()
     with cpu_limit(HOSTS, 0.2):
         runs = [cluster.start("diagnose", "--json") for _ in range(3)]

@@ -41,6 +41,7 @@ def test_killed_rotation_of_role_passwords_is_resumed(cluster):
     cluster.await_streaming(30)
 
 
+@pytest.mark.layout("raft")
 def test_killed_rotation_of_the_raft_password_never_allows_two_primaries(cluster):
     old = passwords(cluster)
     with writing_directly(cluster):

@@ -33,9 +33,7 @@ ORDERS = [1, 2, 3]
 @pytest.fixture(scope="module")
 def cluster(lab: Lab) -> Lab:
     """Bare hosts and an inventory with backups and monitoring, which the steps may edit."""
-    empty = snapshots.empty_hosts(lab.directory, "monitored")
-    empty.edit(failover="fast")
-    return empty
+    return snapshots.empty_hosts(lab.directory, "monitored")
 
 
 def kbpg(lab: Lab, *args: str, code: int = 0) -> Any:

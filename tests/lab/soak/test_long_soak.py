@@ -13,7 +13,7 @@ pytestmark = pytest.mark.timeout(3600)
 
 RUNS = [
     pytest.param(seed, marks=pytest.mark.layout(layout), id=f"{layout}-{seed}")
-    for layout in ("default", "etcd", "combined")
+    for layout in ("default", "raft", "combined")
     for seed in (1, 2, 3)
 ]
 

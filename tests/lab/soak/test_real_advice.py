@@ -100,7 +100,7 @@ def check_advice(connection, reset_statistics, advise):
 
 
 @pytest.mark.skipif("KBPG_APPLICATIONS" not in os.environ, reason="needs KBPG_APPLICATIONS")
-@pytest.mark.layout("backup")  # for `failover: fast`
+@pytest.mark.layout("backup")
 def test_dropped_indexes_are_proposed_again_and_every_proposal_helps(cluster):
     proxy = cluster.proxies[0]
 

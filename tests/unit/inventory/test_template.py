@@ -114,11 +114,13 @@ def test_only_the_answers_differ_from_the_shipped_inventory() -> None:
     after = render_inventory(Answers("shop", NAMED, PROXIES, "ops", "db.example.org")).splitlines()
     added = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("+ ")]
     removed = [line[2:] for line in difflib.ndiff(before, after) if line.startswith("- ")]
-    assert added[:4] == [
+    assert added[:6] == [
         "  name: shop",
         "  load_balancer: db.example.org",
+        "consensus: etcd",
         "      host: px1",
         "  user: ops",
+        "  patch_patroni: auto",
     ]
     assert not [line for line in removed if line.lstrip().startswith("# ")]
     assert len(after) == len(before) - 2

@@ -6,9 +6,13 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 import paramiko
+import pytest
 import yaml
 
-from kbpg.inventory.load import load
+from kbpg.inventory import template
+from kbpg.inventory.consensus import NewConsensus
+from kbpg.inventory.load import load, parse
+from kbpg.inventory.template import Answers, NamedAddress
 from kbpg.lab.docker import assign_host_addresses
 from kbpg.lab.images import BuildSettings
 from kbpg.lab.lab import (
@@ -29,14 +33,19 @@ FULL = BuildSettings(
 
 def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
     assert yaml.safe_load(render_inventory(HOSTS, PLAIN)) == {
-        "cluster": {"name": "keybuzz", "database": "keybuzz", "protect": True},
+        "cluster": {"name": "keybuzz", "database": "keybuzz", "protect": True, "failsafe_mode": True},
         "credentials": "credentials/postgres.env",
-        "failover": "instant",
+        "consensus": "etcd",
+        "failover": "fast",
+        "haproxy": {"balance": "source"},
+        "backup": {"repositories": [{"type": "host"}]},
+        "monitoring": {},
+        "query_history": {},
         "ssh": {"user": "root", "key": "id_ed25519", "known_hosts": "known_hosts"},
         "prepare": {"sysctls": "report", "clock": "report", "install_docker": False},
         "versions": {"pgvector": "0.8.6"},
         "postgresql": {"memory": "1GB"},
-        "build": {"network": "host"},
+        "build": {"patch_patroni": "auto", "network": "host"},
         "db": [
             {"name": "db-master-01", "address": "172.29.77.120"},
             {"name": "db-slave-01", "address": "172.29.77.121"},
@@ -49,8 +58,30 @@ def test_inventory_has_five_hosts_and_settings_for_a_shared_machine() -> None:
     }
 
 
+@pytest.mark.parametrize("consensus", NewConsensus)
+def test_the_lab_differs_from_a_new_inventory_only_where_a_shared_machine_requires_it(consensus):
+    lab = parse(render_inventory(HOSTS, PLAIN, consensus=consensus), "inventory.yaml")
+    db, proxies = (
+        tuple(NamedAddress(each.name, each.address) for each in hosts) for hosts in (lab.db, lab.proxies)
+    )
+    new = parse(
+        template.render_inventory(Answers("keybuzz", db, proxies, consensus=consensus)), "inventory.yaml"
+    )
+    differences = {
+        "ssh": True,
+        "prepare": {"sysctls", "clock", "install_docker"},
+        "postgresql": {"memory"},
+        "versions": {"pgvector"},
+        "build": {"network"},
+        "backup": {"repositories": {0: {"host"}}},
+    }
+    assert lab.model_dump(exclude=differences) == new.model_dump(exclude=differences)
+    assert (lab.consensus, lab.repository_host) == (consensus, new.repository_host)
+
+
 def test_build_settings_round_trip_through_yaml() -> None:
     assert yaml.safe_load(render_inventory(HOSTS, FULL))["build"] == {
+        "patch_patroni": "auto",
         "network": "host",
         "ca_bundle": "/etc/ssl/own: #1.pem",
         "args": {"PIP_CERT": "/etc/ssl/own.pem", "A": "it's"},

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.load import load
 from kbpg.lab import lab
 from kbpg.lab.images import BuildSettings
@@ -27,7 +28,7 @@ def edited(tmp_path, monkeypatch):
     for name, result in results.items():
         monkeypatch.setattr(lab, name, Mock(return_value=result))
     path = lab.up(tmp_path)
-    path.write_text(path.read_text() + "consensus: etcd\n")
+    path.write_text(path.read_text().replace("consensus: etcd", "consensus: raft"))
     return path
 
 
@@ -40,9 +41,14 @@ def test_running_lab_keeps_its_inventory(edited, more):
 
 def test_another_major_version_changes_only_that_key(edited):
     inventory = load(lab.up(edited.parent, major=17))
-    assert (inventory.versions.postgresql, inventory.consensus) == (17, "etcd")
+    assert (inventory.versions.postgresql, inventory.consensus) == (17, "raft")
 
 
 def test_new_lab_replaces_a_leftover_inventory(edited):
     lab.find_network_of_lab.return_value = None
-    assert load(lab.up(edited.parent)).consensus == "raft"
+    assert load(lab.up(edited.parent)).consensus == "etcd"
+
+
+def test_another_consensus_store_changes_only_that_key(edited):
+    expected = edited.read_text().replace("consensus: raft", "consensus: etcd")
+    assert lab.up(edited.parent, consensus=NewConsensus.ETCD).read_text() == expected

@@ -383,7 +383,7 @@ def test_the_lab_s_inventory_is_read_back(bundle: str, args: dict[str, str], net
     build = BuildSettings(network=network, ca_bundle=bundle, args=args, wheels=bundle)
     found = yaml.safe_load(render_inventory(placed, build))
     wanted = {"network": network, "ca_bundle": bundle, **({"args": args} if args else {}), "wheels": bundle}
-    assert found["build"] == wanted
+    assert found["build"] == {"patch_patroni": "auto", **wanted}
     assert found["db"] == [{"name": "db-1", "address": "10.0.0.1"}]
 
 
