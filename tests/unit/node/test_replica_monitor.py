@@ -7,8 +7,8 @@ from tests.unit.node.test_monitor import Node
 
 from kbpg.node import probes, replica, rest
 from kbpg.node.adapter import hooks
-from kbpg.node.adapter.replica import resume_replay
 from kbpg.node.adapter import node as adapter
+from kbpg.node.adapter.replica import resume_replay
 from kbpg.node.adapter.settings import Settings
 from kbpg.node.extension import Extension
 
