@@ -14,6 +14,7 @@ from kbpg.records.image_updates import UPDATE_PREFIX, ImageUpdates
 from kbpg.resources import image
 from kbpg.resources.image import Images, ImageSpec
 from kbpg.services.docker import inspect_images
+from kbpg.services.registry import rate_limit_hint
 from kbpg.steps import all_steps
 from kbpg.steps.images import with_build_revision
 
@@ -84,7 +85,11 @@ def build_revision(runtime: Runtime, revision: str, *, pull: bool) -> list[Packa
         try:
             builder.run(["docker", "pull", "--quiet", base], timeout=image.BUILD_TIMEOUT)
         except CommandFailed as error:
-            error.hint = "--no-pull uses the base images that the builder already has"
+            hints = (
+                rate_limit_hint(error.output),
+                "--no-pull uses the base images that the builder already has",
+            )
+            error.hint = "; ".join(filter(None, hints))
             raise
     specs = [spec for spec, _ in cluster_images(with_revision(runtime.context, revision)).values()]
     try:

@@ -24,6 +24,7 @@ from kbpg.local import parallel_map
 from kbpg.services.build_access import export_command, unreachable_sources
 from kbpg.services.docker import LABEL_INPUTS, Image, ImagesFact, inspect_images
 from kbpg.services.machine import SystemFact, cpu_architecture
+from kbpg.services.registry import rate_limit_hint
 
 BUILD_TIMEOUT = 1800.0
 """Seconds for one build, which downloads packages."""
@@ -151,7 +152,8 @@ class Images(Resource):
         except KbpgError as error:
             return [f"warning: {error.message}"]
         lines = [f"warning: the build on {source.name} cannot fetch {each}" for each in missing]
-        return [*lines, f"hint: {_NEEDS_INTERNET_HINT}"] if lines else []
+        hint = rate_limit_hint("\n".join(missing)) or _NEEDS_INTERNET_HINT
+        return [*lines, f"hint: {hint}"] if lines else []
 
     def fix(self, runtime: Runtime, change: Change) -> None:
         """Reuse a matching previous image, build if no host has one, and send it to the hosts that lack it."""
@@ -225,7 +227,7 @@ def build_image(host: Writer, spec: ImageSpec, say: Callable[[str], None]) -> li
     try:
         output = host.run(spec.build_command(), stdin=spec.build_input(), timeout=BUILD_TIMEOUT)
     except CommandFailed as error:
-        error.hint = _NEEDS_INTERNET_HINT
+        error.hint = rate_limit_hint(error.output) or _NEEDS_INTERNET_HINT
         raise
     return _BUILD_WARNING.findall(output.stdout)
 

@@ -12,6 +12,7 @@ from kbpg.hosts.host import Output, Reader
 from kbpg.inventory.build_args import secret_args
 from kbpg.inventory.model import Inventory
 from kbpg.services.files import content_digest
+from kbpg.services.registry import manifest_url
 from kbpg.services.templates import templates_directory
 
 TIMEOUT = 90.0
@@ -64,7 +65,8 @@ def unreachable_sources(builder: Reader, inventory: Inventory) -> list[str]:
     options += [
         f"--env={name}" if name in secret else f"--env={name}={value}" for name, value in build.args.items()
     ]
-    arguments = (images.python, f"{images.debian} {images.pgvector}", requirement, *options)
+    bases = [f"{name}={manifest_url(name)}" for name in (images.python, images.debian, images.pgvector)]
+    arguments = (images.python, " ".join(bases), requirement, *options)
     fact = BuildAccessFact(arguments, export_command(secret))
     known = _results.setdefault(builder, {})
     if fact not in known:

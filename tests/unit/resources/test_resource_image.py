@@ -395,6 +395,14 @@ def test_plan_warns_about_sources_the_builder_cannot_fetch(monkeypatch, on, name
     assert warnings == [f"warning: the build on {name} cannot fetch debian: no such host"]
 
 
+def test_plan_names_a_rate_limit(monkeypatch):
+    monkeypatch.setattr("kbpg.resources.image.unreachable_sources", lambda *_: ["debian: toomanyrequests"])
+    scenario = Scenario()
+    run = Run(scenario.context, scenario.hosts, scenario.controller)
+    (outcome,) = run.plan([step(stage((CONTROLLER, Images("all", (ONE, TWO), DATABASES))))]).outcomes
+    assert outcome.lines[-1].startswith("hint: the registry's rate limit")
+
+
 @pytest.mark.parametrize("holder", [CONTROLLER, DATABASES[1]])
 def test_plan_does_not_check_the_builder_if_nothing_will_be_built(monkeypatch, holder):
     scenario = Scenario()

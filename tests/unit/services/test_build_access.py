@@ -1,4 +1,4 @@
-"""templates/docker/build-access.sh, run by a real shell with a fake Docker and apt."""
+"""templates/docker/build-access.sh, run by a real shell with a fake Docker, curl and apt."""
 
 import pytest
 from tests.fakes.small_cluster import context
@@ -15,7 +15,7 @@ def check(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
 
     def run(failing, settings="", builder=None):
-        for name in ("docker", "apt-get"):
+        for name in ("docker", "apt-get", "curl"):
             script = f'#!/bin/sh\ncase "{name} $*" in {failing}) echo no route >&2; exit 1 ;; esac\n'
             (tmp_path / name).write_text(script)
             (tmp_path / name).chmod(0o755)
