@@ -36,6 +36,14 @@ def up(
     consensus: Annotated[
         NewConsensus | None, typer.Option(help="Where Patroni keeps the leader lock; etcd for a new lab.")
     ] = None,
+    profile: Annotated[
+        str | None,
+        typer.Option(
+            help="The hosts of a new lab: stable (Debian 13), or testing (Debian's testing suite with Rust "
+            "coreutils, and a login through sudo-rs).",
+            metavar="NAME",
+        ),
+    ] = None,
     standby: Annotated[
         bool, typer.Option("--standby", help="Add four hosts for a standby site to the installed lab.")
     ] = False,
@@ -43,6 +51,7 @@ def up(
     """Start five hosts as containers and write an inventory for them."""
     from kbpg.lab import lab
     from kbpg.lab.docker import parse_subnet
+    from kbpg.lab.profiles import profile_named
 
     if standby:
         from kbpg.lab.standby import add_standby_site
@@ -51,8 +60,14 @@ def up(
         _print_progress(f"the second site is up; try: {' && '.join(commands)}")
         return
     wanted = parse_subnet(subnet) if subnet else None
+    chosen = profile_named(profile) if profile else None
     inventory = lab.up(
-        directory, subnet=wanted, major=postgresql, consensus=consensus, report=_print_progress
+        directory,
+        subnet=wanted,
+        major=postgresql,
+        consensus=consensus,
+        profile=chosen,
+        report=_print_progress,
     )
     _print_progress(f"the lab is up; try: kbpg -i {inventory} apply-all")
 

@@ -1,8 +1,7 @@
-"""The images that a lab needs: three public base images or their stand-ins, and the image of the lab hosts."""
+"""The base images that a lab needs: three public images or their stand-ins."""
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
 import re
@@ -16,13 +15,12 @@ from functools import partial
 from pathlib import Path
 from typing import IO, cast
 
-from kbpg.lab.docker import DockerError, build_image, docker, inspect
+from kbpg.lab.docker import DockerError, docker, inspect
 from kbpg.lab.standin import (
     DEFAULT_BUNDLE,
     build_debian_image,
     build_python_image,
     find_python,
-    lab_templates_directory,
     run_command,
 )
 from kbpg.lab.standin import LABEL as STAND_IN
@@ -134,7 +132,7 @@ def collect_wheels(directory: Path, report: Callable[[str], None]) -> None:
     fresh.rename(directory)
 
 
-# --- Base images and the lab host image ---
+# --- Base images ---
 
 
 Report = Callable[[str], None]
@@ -155,8 +153,6 @@ STAND_IN_BUILDERS: dict[str, Callable[[str], None]] = {
         for major, tag in PGVECTOR_IMAGES.items()
     },
 }
-HOST_IMAGE = "kbpg-lab-host"
-INPUTS_LABEL = "kbpg.inputs"
 # Seconds until a pull must print its first output; after that, PULL_SECONDS applies.
 REGISTRY_SECONDS = 20.0
 PULL_SECONDS = 900.0
@@ -226,18 +222,3 @@ def _try_pull_image(tag: str) -> bool:
         finally:
             pull.kill()
     return pull.returncode == 0
-
-
-def ensure_host_image(report: Report) -> None:
-    """Build the lab host image unless it exists and matches the current templates."""
-    context = lab_templates_directory() / "host"
-    digest = hashlib.sha256()
-    for file in sorted(context.iterdir()):
-        digest.update(file.name.encode() + b"\0" + file.read_bytes() + b"\0")
-    digest.update(inspect("image", DEBIAN)[0]["Id"].encode())
-    inputs = digest.hexdigest()
-    found = inspect("image", HOST_IMAGE)
-    if found and (found[0]["Config"].get("Labels") or {}).get(INPUTS_LABEL) == inputs:
-        return
-    report("building the lab host image")
-    build_image(context, context / "Dockerfile", HOST_IMAGE, labels={INPUTS_LABEL: inputs}, network="host")

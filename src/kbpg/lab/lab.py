@@ -40,7 +40,6 @@ from kbpg.lab.docker import (
 )
 from kbpg.lab.images import (
     DEFAULT_MAJOR,
-    HOST_IMAGE,
     PGVECTOR_IMAGES,
     PGVECTOR_VERSION,
     PYTHON,
@@ -48,9 +47,9 @@ from kbpg.lab.images import (
     BuildSettings,
     detect_build_settings,
     ensure_base_images,
-    ensure_host_image,
     inspect_base_images,
 )
+from kbpg.lab.profiles import PROFILES, STABLE, Profile, ensure_host_image
 from kbpg.lab.standin import lab_templates_directory
 from kbpg.services.templates import yaml
 from kbpg.wait import Poll
@@ -95,6 +94,7 @@ def render_inventory(
     build: BuildSettings,
     major: int = DEFAULT_MAJOR,
     consensus: NewConsensus = NewConsensus.ETCD,
+    profile: Profile = STABLE,
 ) -> str:
     """Return the lab's inventory: hosts of role `extra` are not in it."""
     placed = list(hosts)
@@ -110,6 +110,7 @@ def render_inventory(
         proxies=[host for host in placed if host.role == "proxy"],
         build=build,
         consensus=consensus,
+        ssh_user=profile.ssh_user,
         pgvector=PGVECTOR_VERSION,
         major=None if major == DEFAULT_MAJOR else major,
     )
@@ -193,15 +194,16 @@ def up(
     extra: Iterable[str] = (),
     major: int | None = None,
     consensus: NewConsensus | None = None,
+    profile: Profile | None = None,
     report: Report = _ignore_progress,
 ) -> Path:
     """Bring up the lab of `directory` and return the path of its inventory, which an existing lab keeps.
 
     Running hosts are kept, stopped ones started and missing ones created. Each name in `extra` adds a plain host
     that is not in the inventory. `subnet` is a free private /24 and applies only to a new lab. `major` is
-    PostgreSQL's version; it and `consensus` default to those of the existing lab. Raises DockerError if there is no
-    daemon or a host does not start, Refused if another lab is running, and UsageError if the subnet or the version is
-    not available.
+    PostgreSQL's version; it, `consensus` and `profile` default to those of the existing lab. Raises DockerError if
+    there is no daemon or a host does not start, Refused if another lab is running, and UsageError if the subnet, the
+    version or the profile is not available.
     """
     major = major or _major_version_of_existing_lab(directory)
     if major not in PGVECTOR_IMAGES:
@@ -213,14 +215,15 @@ def up(
         raise UsageError(
             f"the lab is already running on subnet {network.subnet}", hint=f"kbpg lab down --dir {directory}"
         )
+    profile = _choose_profile(directory, profile)
     keeps_inventory = network is not None and (directory / INVENTORY).exists()
     ensure_base_images(report, major)
-    ensure_host_image(report)
+    ensure_host_image(profile, report)
     directory.mkdir(parents=True, exist_ok=True)
     public_key = ensure_ssh_key(directory)
     where = network.subnet if network else create_network(lab, str(directory.resolve()), subnet)
     placed = _plan_lab_hosts(lab, where, extra)
-    _start_host_containers(lab, directory, placed, public_key, report)
+    _start_host_containers(lab, directory, placed, profile.image, public_key, report)
     report("waiting for the hosts' Docker daemons and sshd")
     with ThreadPoolExecutor(len(placed) + 1) as pool:
         settings = pool.submit(detect_build_settings, directory, PYTHON, report)
@@ -229,7 +232,7 @@ def up(
         )
     write_file_atomically(directory / KNOWN_HOSTS, render_known_hosts(keys), mode=0o600)
     if not keeps_inventory:
-        text = render_inventory(placed, settings.result(), major, consensus or NewConsensus.ETCD)
+        text = render_inventory(placed, settings.result(), major, consensus or NewConsensus.ETCD, profile)
         write_file_atomically(directory / INVENTORY, text, mode=0o644)
         return directory / INVENTORY
     if major != _major_version_of_existing_lab(directory):
@@ -239,6 +242,16 @@ def up(
             directory / INVENTORY, lambda text: set_value(text, ("consensus",), consensus.value)
         ).write()
     return directory / INVENTORY
+
+
+def _choose_profile(directory: Path, desired: Profile | None) -> Profile:
+    images = {info["Config"]["Image"] for info in _inspect_lab_containers(lab_id(directory))}
+    existing = next((profile for profile in PROFILES.values() if profile.image in images), None)
+    if existing and desired and existing != desired:
+        raise UsageError(
+            f"the lab's hosts have the profile {existing.name}", hint=f"kbpg lab down --dir {directory}"
+        )
+    return existing or desired or STABLE
 
 
 def _major_version_of_existing_lab(directory: Path) -> int:
@@ -256,7 +269,7 @@ def _plan_lab_hosts(lab: str, subnet: IPv4Network, extra: Iterable[str]) -> list
 
 
 def _start_host_containers(
-    lab: str, directory: Path, placed: list[LabHost], public_key: str, report: Report
+    lab: str, directory: Path, placed: list[LabHost], image: str, public_key: str, report: Report
 ) -> None:
     found = {info["Name"].lstrip("/"): info for info in inspect("container", *(h.container for h in placed))}
     for name, info in found.items():
@@ -266,10 +279,9 @@ def _start_host_containers(
     stopped = [name for name, info in found.items() if not info["State"]["Running"]]
     if missing:
         report(f"starting {', '.join(host.name for host in missing)}")
-        granted = detect_privilege_arguments(HOST_IMAGE)
+        granted = detect_privilege_arguments(image)
         commands = [
-            run_arguments(host, HOST_IMAGE, lab, str(directory.resolve()), public_key, granted)
-            for host in missing
+            run_arguments(host, image, lab, str(directory.resolve()), public_key, granted) for host in missing
         ]
         with ThreadPoolExecutor(len(missing)) as pool:
             list(pool.map(lambda command: docker(*command), commands))

@@ -9,7 +9,7 @@ import pytest
 
 from kbpg.errors import KbpgError
 from kbpg.lab import images
-from kbpg.lab.images import DEBIAN, HOST_IMAGE, PGVECTOR, STAND_IN_BUILDERS
+from kbpg.lab.images import DEBIAN, PGVECTOR, STAND_IN_BUILDERS
 from kbpg.lab.standin import (
     lab_templates_directory,
     mmdebstrap_arguments,
@@ -72,7 +72,6 @@ def test_other_conda_packages_contribute_only_shared_libraries(tmp_path: Path) -
 def test_images_are_tagged_as_the_public_ones_and_built_in_order() -> None:
     assert next(iter(STAND_IN_BUILDERS)) == DEBIAN
     assert f":{PG16_14.pgvector}-pg16-trixie" in PGVECTOR
-    assert HOST_IMAGE not in STAND_IN_BUILDERS
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from kbpg.errors import UsageError
 from kbpg.inventory.consensus import NewConsensus
 from kbpg.inventory.load import load
 from kbpg.lab import lab
 from kbpg.lab.images import BuildSettings
+from kbpg.lab.profiles import STABLE, TESTING
 
 SUBNET = IPv4Network("172.29.77.0/24")
 
@@ -22,6 +24,7 @@ def edited(tmp_path, monkeypatch):
         "find_network_of_lab": Mock(subnet=SUBNET),
         "create_network": SUBNET,
         "_existing_hosts_by_container": {},
+        "_inspect_lab_containers": [],
         "detect_build_settings": BuildSettings(),
         "_wait_for_ssh_host_key": "ssh-ed25519 AAAA",
     }
@@ -52,3 +55,17 @@ def test_new_lab_replaces_a_leftover_inventory(edited):
 def test_another_consensus_store_changes_only_that_key(edited):
     expected = edited.read_text().replace("consensus: raft", "consensus: etcd")
     assert lab.up(edited.parent, consensus=NewConsensus.ETCD).read_text() == expected
+
+
+def test_testing_profile_logs_in_through_sudo(edited):
+    assert load(edited).ssh.user == "root"
+    lab.find_network_of_lab.return_value = None
+    assert load(lab.up(edited.parent, profile=TESTING)).ssh.user == "kbpg"
+
+
+def test_existing_lab_keeps_its_profile(edited):
+    lab._inspect_lab_containers.return_value = [{"Config": {"Image": TESTING.image}}]
+    lab.up(edited.parent, extra=["more"])
+    assert TESTING.image in lab._start_host_containers.call_args.args
+    with pytest.raises(UsageError, match="have the profile testing"):
+        lab.up(edited.parent, profile=STABLE)
