@@ -13,7 +13,7 @@ case $convert in *' --replica') wait ;; esac
 result=$(sh -c "$convert" 2>&1 </dev/null)
 wait
 if [ -e "$data.upgraded" ] && [ -e "$data" ]; then
-  mv "$config$staged" "$config" && mv "$record$staged" "$record" && sync "${config%/*}" "${record%/*}" &&
+  mv "$config$staged" "$config" && mv "$record$staged" "$record" && sync -d "${config%/*}" "${record%/*}" &&
     docker update --restart=no patroni >/dev/null &&
     docker rename patroni "kbpg-former-patroni-$(date -u +%Y%m%dT%H%M%S.%3NZ)" &&
     "$@" >/dev/null &&
@@ -21,7 +21,7 @@ if [ -e "$data.upgraded" ] && [ -e "$data" ]; then
     docker exec patroni sh -c 'pg_ctl start --no-wait --silent >/proc/1/fd/1 2>&1'
 else
   [ ! -e "$data/global/pg_control.old" ] || mv "$data/global/pg_control.old" "$data/global/pg_control"
-  sync "$data/global"
+  sync -d "$data/global"
   docker start patroni >/dev/null
 fi
 echo "$result"

@@ -7,7 +7,7 @@ trap '' HUP PIPE
   read -r _ || exit 0
   echo "$3"
   echo "$2" >"$1.new" && chown --reference="$1" "$1.new" && chmod --reference="$1" "$1.new" &&
-    sync "$1.new" && mv "$1.new" "$1" && sync "${1%/*}"
+    dd if=/dev/null of="$1.new" conv=notrunc,fsync status=none && mv "$1.new" "$1" && sync -d "${1%/*}"
 } | docker exec --interactive haproxy sh -c '
   echo kbpg-routes:armed
   read -r commands && echo "$commands" | socat -t 2 - /run/haproxy/admin.sock && echo kbpg-routes:switched'

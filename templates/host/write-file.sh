@@ -1,7 +1,7 @@
 #!/bin/sh
 # Replaces a file atomically with standard input. Arguments: PATH SIZE OWNER MODE.
 # The size is checked because a lost connection looks like the end of the input.
-# `sync FILE` is fsync(2) since coreutils 8.24. Syncing the directory makes the rename durable.
+# Syncing the directory makes the rename durable. hosts/durability.py explains the two ways to sync.
 set -eu
 umask 077
 t=$(mktemp "$1.XXXXXXXX")
@@ -11,6 +11,6 @@ cat >"$t"
 if [ "$(stat -c %s "$t")" != "$2" ]; then echo "file content was truncated in transfer" >&2; exit 1; fi
 chown "$3" "$t"
 chmod "$4" "$t"
-sync "$t"
+dd if=/dev/null of="$t" conv=notrunc,fsync status=none
 mv -fT "$t" "$1"
-sync "${1%/*}/"
+sync -d "${1%/*}/"

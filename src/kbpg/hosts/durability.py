@@ -1,6 +1,10 @@
 """Make the commands that remove or rename files durable, as `Writer.write` is.
 
 After a power loss, a removed marker could otherwise be back, or data that was set aside be the live data again.
+
+Without an option, `sync PATH` of Rust coreutils syncs all file systems and reports no error. On a host, sync a
+directory with `sync -d`. That is fdatasync(2), which omits a file's owner and mode, so sync a file with
+`dd conv=fsync`.
 """
 
 from __future__ import annotations
@@ -21,5 +25,5 @@ def with_directory_sync(argv: Sequence[str]) -> Sequence[str]:
     if "-t" in argv:
         directories.append(argv[argv.index("-t") + 1])
     listed = shlex.join(dict.fromkeys(directories))
-    script = f'"$@" || exit; for d in {listed}; do [ ! -d "$d" ] || sync "$d" || exit; done'
+    script = f'"$@" || exit; for d in {listed}; do [ ! -d "$d" ] || sync -d "$d" || exit; done'
     return ["sh", "-c", script, "sh", *argv]

@@ -33,7 +33,7 @@ TIMEOUT = 60.0
 # This fences one primary after another, so it does not wait for a slow checkpoint
 _STOP_AND_RENAME = (
     f'trap "" HUP PIPE; docker stop --time {PATRONI_STOP_TIMEOUT} {PATRONI} >/dev/null'
-    ' && mkdir -p "$0" && mv -T "$0" "$1" && sync "${1%/*}"'
+    ' && mkdir -p "$0" && mv -T "$0" "$1" && sync -d "${1%/*}"'
 )
 
 

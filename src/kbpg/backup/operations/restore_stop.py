@@ -67,7 +67,7 @@ if [ -e "$1/postmaster.pid" ] && [ "$(docker inspect -f '{{{{.State.Running}}}}'
     said=$(docker exec {PATRONI} sh -c {shlex.quote(_POSTGRES_STATE_COMMAND)}) || exit
     [ "$said" = stopped ] || {{ echo "PostgreSQL is still running" >&2; exit 1; }}
 fi
-mv -T "$1" "$2" && sync "${{2%/*}}"
+mv -T "$1" "$2" && sync -d "${{2%/*}}"
 """
 
 

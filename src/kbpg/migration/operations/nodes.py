@@ -57,7 +57,7 @@ if [ -e "$1.upgraded" ]; then [ -e "$1" ] || mv -T "$1.upgrading" "$1" || exit
   if [ -e "$1.upgraded/global/pg_control" ]; then mv -T "$1.upgraded" "$1.previous"; else rm -rf "$1.upgraded"; fi
 elif [ -e "$1/global/pg_control.old" ]; then mv "$1/global/pg_control.old" "$1/global/pg_control"; fi
 data=$1; shift
-rm -rf "$data.upgrading" "$@" && { [ ! -d "${data%/*}" ] || sync "${data%/*}"; }
+rm -rf "$data.upgrading" "$@" && { [ ! -d "${data%/*}" ] || sync -d "${data%/*}"; }
 """
 
 
@@ -171,8 +171,8 @@ def end_conversion(runtime: Runtime, name: str) -> int:
     return int(fact.parse(host.read([fact])[fact.key]).version or 0)
 
 
-_PUT_BACK_PREVIOUS = '{ [ ! -e "$1" ] || mv -T "$1" "$2"; } && mv -T "$1.previous" "$1" && sync "${1%/*}"'
-_SET_ASIDE = '[ ! -e "$1" ] || { mv -T "$1" "$2" && sync "${1%/*}"; }'
+_PUT_BACK_PREVIOUS = '{ [ ! -e "$1" ] || mv -T "$1" "$2"; } && mv -T "$1.previous" "$1" && sync -d "${1%/*}"'
+_SET_ASIDE = '[ ! -e "$1" ] || { mv -T "$1" "$2" && sync -d "${1%/*}"; }'
 
 
 def return_to_previous_data(runtime: Runtime, name: str, stamp: str) -> None:

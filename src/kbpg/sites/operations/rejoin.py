@@ -23,7 +23,7 @@ from kbpg.sites.services.state import site_fact
 from kbpg.steps import PATRONI as PATRONI_STEP
 from kbpg.steps.settings import select_stages
 
-_MOVE = '[ ! -e "$0" ] || { mv -T "$0" "$1" && sync "${1%/*}"; }'
+_MOVE = '[ ! -e "$0" ] || { mv -T "$0" "$1" && sync -d "${1%/*}"; }'
 
 
 class SiteRejoinPhase(Phase):
