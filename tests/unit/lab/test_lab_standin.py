@@ -98,6 +98,7 @@ def test_only_an_outdated_stand_in_is_rebuilt(monkeypatch, labels, is_rebuilt) -
 def test_templates_are_found() -> None:
     assert {path.name for path in lab_templates_directory().iterdir()} == {
         "host",
+        "host-testing",
         "inventory.yaml.j2",
         "standin",
     }
