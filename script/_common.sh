@@ -231,3 +231,12 @@ need_minio() {
     micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" minio-server ||
         die "could not install MinIO" "install micromamba, or copy a static build of minio to $prefix/bin"
 }
+
+# Install etcd for tests/patroni.
+need_etcd() {
+    prefix=/var/tmp/kbpg-etcd-$(id -u)
+    [ ! -x "$prefix/bin/etcd" ] || return 0
+    say "installing etcd"
+    micromamba create --yes --quiet --override-channels --channel conda-forge --prefix "$prefix" etcd ||
+        die "could not install etcd" "install micromamba, or copy etcd to $prefix/bin"
+}

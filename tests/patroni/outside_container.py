@@ -1,6 +1,8 @@
 """Run node.zip in the current directory, which takes the place of the container's paths and its PID namespace."""
 
-import sys
+import json
+import os
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -33,14 +35,40 @@ def read_everything(handler):
     handler.write_response(200, fencing.why_not_fence(node))
 
 
-if __name__ == "__main__":
-    sys.path.insert(0, str(HERE / "node.zip"))
-    from kbpg.node import fencing, main, startup
-    from kbpg.node.adapter import hooks
+def list_replaced_methods(handler):
+    names = [
+        hook.name for hook in launch.ALL_HOOKS if getattr(hook.owner, hook.attribute) is not hook.original
+    ]
+    handler.write_response(200, json.dumps(names))
 
+
+def step_clock_back(handler):
+    system_time = time.time
+    time.time = lambda: system_time() - 3600
+    handler.write_response(200, "stepped")
+
+
+def leave_out(name):
+    install = Hook.install
+    Hook.install = lambda hook: hook.name == name or install(hook)
+    if name == "clock":
+        launch.TIMED_MODULES = ()
+
+
+if __name__ == "__main__":
+    from kbpg.node import fencing, main, rewind, startup, tls
+    from kbpg.node.adapter import hooks, launch
+    from kbpg.node.adapter.patching import Hook
+
+    assert ".zip/" in main.__file__
     fencing.postgres_processes = own_postgres_processes
     fencing.HISTORY = HERE / "fencings"
+    rewind.LOG = HERE / "pg_rewind.log"
     startup.STATE = HERE / "raft"
     startup.WAITING = HERE / "waiting"
+    tls.DIRECTORY = HERE
     hooks.ENDPOINTS["do_GET_everything"] = read_everything
+    hooks.ENDPOINTS["do_GET_replaced_methods"] = list_replaced_methods
+    hooks.ENDPOINTS["do_GET_step_clock_back"] = step_clock_back
+    leave_out(os.environ["WITHOUT_HOOK"])
     main.main()

@@ -28,13 +28,15 @@ INVENTORY = parse(
 class Build:
     """A release below `directory`. The other dependencies are those of the tests."""
 
-    def __init__(self, release, directory):
+    def __init__(self, release, directory, *more_packages):
         self.directory = directory
         self.packages = directory / "packages"
         self.zip = directory / NODE_ZIP
         self.environment = {**os.environ, "PYTHONPATH": str(self.packages)}
         install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile"]
-        subprocess.run([*install, "--target", self.packages, f"patroni=={release}"], check=True)
+        subprocess.run(
+            [*install, "--target", self.packages, f"patroni=={release}", *more_packages], check=True
+        )
         shutil.copytree(Path(pysyncobj.__file__).parent, self.packages / "pysyncobj")
         self.zip.write_bytes(node_zip())
         (directory / "patches").mkdir()
