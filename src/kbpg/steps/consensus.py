@@ -58,7 +58,8 @@ class StoreStages:
 
     def for_adoption(self) -> Sequence[Stage]:
         raise UsageError(
-            "only a cluster that uses Raft can be adopted", hint="set consensus: etcd afterwards"
+            "only a cluster that uses Raft can be adopted",
+            hint="set consensus: raft in the inventory; you can migrate to etcd afterwards",
         )
 
     def access(self) -> Sequence[Stage]:
