@@ -7,6 +7,7 @@ from pathlib import Path
 from tests.lab.harness import DB, ENVIRONMENT, killed_on_exit
 
 FORMAT_1, FORMAT_2, FORMAT_3, FORMAT_4 = "76ffc42", "1d8b9d5", "60160ab", "98a6183b"
+FORMAT_5 = "bced4ff0"
 """The release that each format is tested with."""
 
 
@@ -24,6 +25,7 @@ def extract_release(commit, source):
 def install_release(cluster, commit, source):
     def remove_newer_keys(settings):
         del settings["cluster"]["protect"], settings["roles"], settings["haproxy"]
+        settings["build"].pop("patch_patroni", None)
 
     extract_release(commit, source)
     cluster.edited(cluster.inventory, remove_newer_keys)

@@ -67,7 +67,7 @@ def describe_first_site(first, db, proxy):
     repository = {"type": "sftp", "address": first.addresses[REPOSITORY_HOST], "path": "/srv/repository"}
     repository |= {"user": "root", "key": "id_ed25519", "fingerprint": fingerprint}
     first.list_hosts(db, [proxy])
-    first.edit(failover="fast", backup={"repositories": [repository], "restore_test_every": 0})
+    first.edit(backup={"repositories": [repository], "restore_test_every": 0})
     first.set("haproxy", check_interval=1000, check_fast_interval=500)
     sizes = {
         "min_wal_size": "32MB",

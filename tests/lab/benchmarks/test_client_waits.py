@@ -22,7 +22,7 @@ def test_failover(cluster, name):
     drills = cluster.json("drill", name, "--times", str(RUNS))["drills"]
     waits = [drill["figures"]["pooled"]["rto"] for drill in drills]
     report(name, waits)
-    assert median(waits) <= 12.5
+    assert median(waits) <= 23.5
     assert median(waits) == pytest.approx(drills[0]["predicted"]["usual"], abs=1.0)
 
 

@@ -8,11 +8,19 @@ from tests.lab.harness import DB
 from tests.lab.layouts import power
 from tests.lab.load import writing
 
+from kbpg.services.layout import RAFT_VOTER
+
 
 @pytest.mark.layout("raft")
 def test_interrupted_migrations(cluster):
+    """The image for etcd has none of Raft's patches, but the voter that stands in for a node needs them."""
+    cluster.set("build", patch_patroni="auto")
+    cluster.edit(failover="fast")
+    cluster.apply(timeout=900)
     with writing(cluster) as load:
         interrupt_migration(cluster, "etcd", "start-node:2")
+        patches = cluster.everywhere(f"docker exec {RAFT_VOTER} ls /usr/local/share/kbpg; true", DB)
+        assert sum("raft-resent-entries.patch" in each for each in patches.values()) == 2
         assert "consensus-migration" in cluster.findings()
         finish_migration(cluster, "etcd")
         assert load.seen().errors == ()

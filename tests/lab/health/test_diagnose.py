@@ -43,6 +43,7 @@ def repair(cluster):
     return {(each["host"], each["finding"]) for each in document["repairs"] if each["verdict"] == "mended"}
 
 
+@pytest.mark.layout("raft")
 @pytest.mark.keeps_cluster
 def test_manual_changes_are_reverted_by_one_repair(cluster):
     primary = cluster.leader()

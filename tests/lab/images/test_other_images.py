@@ -58,6 +58,7 @@ def test_changed_collations_stop_the_rollout(cluster):
     assert "database sorted" in cluster.findings()["collation-version"]["seen"]
 
 
+@pytest.mark.layout("raft")
 def test_the_oldest_patroni_installs_offline_and_fails_over_without_patches(bare, tmp_path):
     bare = BackupCluster(bare)
     file = str(tmp_path / "images.tar")

@@ -1,5 +1,6 @@
 """Adoption of a cluster that kbpg did not create."""
 
+import pytest
 from tests.lab import by_hand
 from tests.lab.commands import assert_no_secrets, credentials_file, passwords, run
 from tests.lab.harness import DB, killed_on_exit
@@ -7,6 +8,7 @@ from tests.lab.load import writing
 from tests.lab.watching import watching
 
 
+@pytest.mark.layout("raft")
 def test_killed_adoption_is_finished_without_losing_a_row(cluster):
     cluster.wipe()  # the images stay
     by_hand.build(cluster)

@@ -28,6 +28,15 @@ TIMEOUT = 180
 """Seconds to wait for a condition before the cluster counts as stuck."""
 POOLED, DIRECT, READ_ONLY = 6432, 5432, 5433
 ORDERS = [1, 2, 3]
+VERIFY_RELEASE = """
+import base64, hashlib, importlib.metadata
+files = [each for each in importlib.metadata.files("patroni") if each.suffix == ".py"]
+for each in files:
+    digest = base64.urlsafe_b64encode(hashlib.sha256(each.read_binary()).digest())
+    assert digest.decode().rstrip("=") == each.hash.value, each
+print(len(files))
+"""
+"""Compares Patroni's source with the hashes that its wheel records."""
 
 
 @pytest.fixture(scope="module")
@@ -94,6 +103,12 @@ def test_install(cluster: Lab) -> None:
     cluster.until(lambda: kbpg(cluster, "backup", "list")["backups"], TIMEOUT, "the first backup")
 
 
+def test_patroni_is_unpatched(cluster: Lab) -> None:
+    verified = cluster.sh(DB[0], f"docker exec -i patroni python3 - <<'END'\n{VERIFY_RELEASE}\nEND")
+    assert int(verified) > 50
+    assert cluster.rest(DB[0])["kbpg"]["features"] == []
+
+
 def test_second_apply_changes_nothing(cluster: Lab) -> None:
     before = cluster.started()
     assert set(kbpg(cluster, "apply-all")["counts"]) == {"ok"}
@@ -121,7 +136,8 @@ def test_status_diagnose_and_validate(cluster: Lab, tmp_path: Path) -> None:
     status = kbpg(cluster, "status")
     assert (status["serves"], status["leader"]) == (True, cluster.leader())
     assert kbpg(cluster, "raft", "status")["quorum"]
-    assert kbpg(cluster, "diagnose")["healthy"]
+    diagnosis = kbpg(cluster, "diagnose")
+    assert (diagnosis["healthy"], diagnosis["findings"]) == (True, [])
     checks = kbpg(cluster, "validate", "--report", str(tmp_path))["checks"]
     assert {check["outcome"] for check in checks} == {"passed"}
     assert json.loads((tmp_path / "report.json").read_text())["passed"]

@@ -29,7 +29,7 @@ def test_manual_failover_promotes_only_a_node_with_every_acknowledged_write(clus
 
 
 def stop_replication(lab, host):
-    """Raft stays connected. The port stays blocked, or the primary's host would deliver its queued data."""
+    """Only replication stops. The port stays blocked, or the primary's host would deliver its queued data."""
     lab.sh(host, cut("INPUT -i eth0 -p tcp --sport 5432"))
     receiver = psql(lab, host, "select pid from pg_stat_wal_receiver")
     lab.sh(host, f"docker exec patroni sh -c 'kill {receiver}'")

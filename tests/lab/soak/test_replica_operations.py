@@ -78,6 +78,7 @@ def test_roles_change_while_clients_write(bare, store):
     assert "patroni" not in lab.containers(DB[0])
 
 
+@pytest.mark.layout("raft")
 def test_a_replica_takes_over_only_from_a_voter_that_is_given_up(bare):
     lab, (lost, heir) = bare, DB[:2]
     lab.set("ports", postgresql=replicas.PORT)
@@ -102,6 +103,7 @@ def test_a_replica_takes_over_only_from_a_voter_that_is_given_up(bare):
     assert query(lab, heir, "table kept") == "42"
 
 
+@pytest.mark.layout("raft")
 def test_replicas_are_removed_for_a_new_store_and_for_an_upgrade(bare):
     """Follow the hint of each refusal."""
     lab, (voter, replica) = bare, DB[:2]
@@ -139,4 +141,4 @@ def test_plan_warns_about_a_zone_with_two_voters(cluster):
         for key in ("db", "proxies"):
             cluster.edit(**{key: [each | {"zone": zone[each["name"]]} for each in cluster.settings[key]]})
         output = run(cluster, "plan").output
-        assert output.count("without zone") == output.count("zone a, Raft would have no quorum") == warned
+        assert output.count("without zone") == output.count("zone a, etcd would have no quorum") == warned

@@ -1,4 +1,4 @@
-"""Two small sites on etcd. Sites of three nodes on Raft are in tests/lab/soak."""
+"""Two small sites on etcd. Sites of three nodes are in tests/lab/soak."""
 
 import psycopg
 import pytest

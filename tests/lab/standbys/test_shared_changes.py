@@ -15,7 +15,7 @@ pytestmark = pytest.mark.timeout(900)
 def sites(bare):
     """One node each, on Raft. The standby also has a replica-only host."""
     bare.list_hosts(DB[:1], PROXIES[:1])
-    bare.edit(failover="fast", roles=[changes.CERTIFICATE_ROLE])
+    bare.edit(consensus="raft", roles=[changes.CERTIFICATE_ROLE])
     bare.set("haproxy", check_interval=1000, check_fast_interval=500)
     bare.apply(timeout=900)
     describe_second_site(bare, DB[1:], PROXIES[1])

@@ -7,7 +7,7 @@ from tests.lab.releases import FORMAT_4, extract_release, running_with
 from tests.lab.site_loss import commits_only_in_the_archive
 from tests.lab.sites import describe_first_site, describe_second_site, open_sites
 
-pytestmark = pytest.mark.timeout(1200)
+pytestmark = [pytest.mark.layout("raft"), pytest.mark.timeout(1200)]
 
 
 def apply_with(release, site):
@@ -17,6 +17,7 @@ def apply_with(release, site):
 
 def test_a_standby_of_format_4_replays_the_archive_before_its_promotion(bare, tmp_path):
     extract_release(FORMAT_4, tmp_path)
+    bare.edit(failover="fast")
     describe_first_site(bare, DB[:1], DB[2])
     apply_with(tmp_path, bare)
     until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")

@@ -14,10 +14,12 @@ from tests.lab.releases import (
     FORMAT_2,
     FORMAT_3,
     FORMAT_4,
+    FORMAT_5,
     extract_release,
     install_release,
     running_with,
 )
+from tests.lab.snapshots import as_earlier_releases_wrote
 from tests.lab.watching import watching
 
 pytestmark = pytest.mark.timeout(900)
@@ -54,6 +56,7 @@ def assert_only_pgbouncers_restart_was_noticed(seen):
     assert [error for error in seen.errors if not restart.search(error)] == []
 
 
+@pytest.mark.layout("raft")
 def test_format_1_keeps_its_tables_and_privileges(bare, tmp_path):
     """The application did not own its database then."""
     bare.edit(failover="fast")
@@ -73,6 +76,7 @@ def test_format_1_keeps_its_tables_and_privileges(bare, tmp_path):
     assert psql(bare, bare.leader(), "set role reader; table kb_app.orders", "keybuzz") == "7"
 
 
+@pytest.mark.layout("raft")
 def test_format_2_keeps_its_backups(bare, tmp_path):
     bare.edit(backup={"repositories": [{"type": "host"}], "prove_every": 0})
     install_release(bare, FORMAT_2, tmp_path)
@@ -122,6 +126,7 @@ def test_format_3_is_taken_over_after_its_split_brain(bare, tmp_path):
 @pytest.mark.layout("monitored")
 def test_format_4_gets_supervised_proxies(bare, tmp_path):
     bare.unset("query_history")  # unknown to that release
+    bare.edited(bare.inventory, as_earlier_releases_wrote)
     extract_release(FORMAT_4, tmp_path)
     with running_with(tmp_path, bare, "apply-all") as process:
         assert process.wait(600) == 0
@@ -131,3 +136,34 @@ def test_format_4_gets_supervised_proxies(bare, tmp_path):
     assert_only_pgbouncers_restart_was_noticed(take_over(bare))
 
     assert bare.exists(PROXY, "/opt/keybuzz/haproxy/supervise.sh")
+
+
+@pytest.mark.layout("monitored")
+@pytest.mark.timeout(1800)
+def test_format_5_stays_on_raft_keeps_its_backups_and_migrates_to_etcd(bare, tmp_path):
+    bare.edited(bare.inventory, as_earlier_releases_wrote)
+    bare.edit(failover="fast")
+    bare.set("cluster", failsafe_mode=True)
+    extract_release(FORMAT_5, tmp_path)
+    with running_with(tmp_path, bare, "apply-all") as process:
+        assert process.wait(900) == 0
+    assert bare.sh(DB[0], "docker exec patroni pgbackrest version").split()[1] == "2.55.1"
+    until(lambda: bare.json("backup", "list")["backups"], 120, "the first backup")
+    bare.sql("select pg_sleep(1)")  # pgBackRest records whole seconds
+    table = bare.create_table(1)
+    target = bare.now()
+    bare.insert(table, 2)
+
+    print(take_over(bare))
+
+    assert bare.json("consensus", "status")["store"] == "raft"
+    assert "raft-resent-entries.patch" in bare.sh(DB[0], "docker exec patroni ls /usr/local/share/kbpg")
+    assert bare.restored_rows(table, target) == [1]
+
+    bare.edit(consensus="etcd")
+    with writing(bare) as load:
+        bare.apply(timeout=900)
+    print(load.seen())
+    assert (load.seen().errors, bare.json("consensus", "status")["store"]) == ((), "etcd")
+    assert bare.json("backup", "list")["gaps"] == []
+    bare.assert_healthy()
