@@ -48,6 +48,7 @@ def a_fenced_node_stays_down(cluster):
 
 def the_loop_outlasts_a_clock_step(cluster):
     node = cluster.primary()
+    until(lambda: node.log.count("no action") >= 3)  # until then, other threads wake the loop
     node.request("/step_clock_back")
     time.sleep(2 * DYNAMIC["loop_wait"])  # for the cycle that has begun
     logged = len(node.log)
@@ -169,13 +170,13 @@ def a_restart_does_not_start_partly_rewound_data(cluster):
 # --- The REST API ---
 
 
-def a_lock_does_not_fail_the_health_check(cluster):
+def a_lock_does_not_delay_the_health_check(cluster):
     node = cluster.primary()
-    until(lambda: node.read("/cluster")["members"][0]["state"] == "running")
-    time.sleep(3)  # for the monitor's first sample
+    until(lambda: node.log.count("no action") >= 5)  # for the monitor's first sample
     with node.connect() as connection, connection.transaction():
         connection.execute("lock table pg_authid")
-        return node.request("/primary", headers=HEALTH_CHECK).status == 200
+        status = node.request("/primary", headers=HEALTH_CHECK)
+    return status.status == 200 and json.loads(status.text)["state"] == "running"
 
 
 def metrics_are_added_and_connections_kept(cluster):
@@ -215,7 +216,7 @@ SCENARIOS = {
     "Ha._handle_rewind_or_reinitialize": a_rewind_waits_for_disk_space,
     "Ha.recover": a_partly_rewound_replica_is_cloned,
     "Postgresql.start": a_restart_does_not_start_partly_rewound_data,
-    "RestApiHandler.get_postgresql_status": a_lock_does_not_fail_the_health_check,
+    "RestApiHandler.get_postgresql_status": a_lock_does_not_delay_the_health_check,
     "RestApiHandler.write_response": metrics_are_added_and_connections_kept,
     "RestApiServer.process_request_thread": a_new_ca_is_trusted_without_a_new_certificate,
 }
