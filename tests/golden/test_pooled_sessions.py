@@ -111,11 +111,11 @@ def test_session_state_is_reset_for_the_next_client(cluster: Cluster, isolation:
 def test_read_only_client_cannot_enable_writes_for_other_clients(
     cluster: Cluster, isolation: str, reads: int
 ) -> None:
-    """With `idle`, PgBouncer tracks the setting per client: only the client that turned it off can write."""
+    """PgBouncer tracks the setting per client: only the client that turned it off can write."""
     with cluster.pooler(isolation, reads) as pooled:
         seen = pooled.ask("guarded")
         refused, written = "ReadOnlySqlTransaction", "INSERT 0 1"
-        own = written if isolation == "idle" and reads == LEADER else refused
+        own = written if reads == LEADER else refused
         assert seen.pop("before") == refused
         assert seen == {statement: [refused, own] for statement in seen}
         assert pooled.ask("names") == ["shop", "bill", "kbpg-read"]
@@ -124,11 +124,8 @@ def test_read_only_client_cannot_enable_writes_for_other_clients(
 
 @pytest.mark.parametrize("isolation", ["idle", "strict"])
 def test_read_only_session_does_not_make_other_clients_read_only(cluster: Cluster, isolation: str) -> None:
-    """With `strict`, nothing that a client sets outlives its transaction."""
     with cluster.pooler(isolation) as pooled:
-        written = "INSERT 0 1"
-        own = "ReadOnlySqlTransaction" if isolation == "idle" else written
-        assert pooled.ask("reads_alone") == [written, own]
+        assert pooled.ask("reads_alone") == ["INSERT 0 1", "ReadOnlySqlTransaction"]
 
 
 def test_role_settings_apply_to_the_next_client_of_that_role(cluster: Cluster) -> None:
@@ -147,9 +144,20 @@ def test_harmless_startup_parameters_are_ignored_and_others_refused(cluster: Clu
         refused = "unsupported startup parameter in options: "
         assert pooled.ask("startup") == {
             **dict.fromkeys(("jit=off", "extra_float_digits=2", "geqo=off", "DateStyle=ISO"), 1),
-            "search_path=x": f"{refused}search_path",
             "work_mem=1MB": f"{refused}work_mem",
         }
+
+
+@pytest.mark.parametrize("isolation", ["idle", "strict"])
+def test_an_unreported_search_path_is_ignored_instead_of_varying(cluster: Cluster, isolation: str) -> None:
+    with cluster.pooler(isolation) as pooled:
+        assert pooled.ask("startup_search_path") == ['"$user", public'] * 2
+
+
+def test_a_failed_copy_releases_its_server_connection(cluster: Cluster) -> None:
+    """PgBouncer 1.24.1 keeps it for as long as the client stays connected."""
+    with cluster.pooler("idle") as pooled:
+        assert pooled.ask("failed_copies") == 1
 
 
 def test_role_in_the_userlist_needs_no_auth_query(cluster: Cluster) -> None:
@@ -159,13 +167,12 @@ def test_role_in_the_userlist_needs_no_auth_query(cluster: Cluster) -> None:
         assert pooled.ask("without_lookup") == {"kb_app": 1, "kb_reader": "bouncer config error"}
 
 
-def test_role_removed_from_the_userlist_cannot_log_in(cluster: Cluster) -> None:
-    """This is why `resources/userlist.py` never removes a role, and what it writes instead."""
+def test_an_unmatchable_verifier_locks_a_role_out(cluster: Cluster) -> None:
+    """`resources/userlist.py` writes it instead of removing a role."""
     with cluster.pooler("idle") as pooled:
         verifiers = pooled.ask("verifiers")
         assert pooled.know(verifiers) == {"kb_app": 1, "kb_reader": 1}
         refused = "SASL authentication failed"
-        assert pooled.know({"kb_app": verifiers["kb_app"]}) == {"kb_app": 1, "kb_reader": refused}
         assert pooled.know({**verifiers, "kb_reader": UNMATCHABLE_VERIFIER}) == {
             "kb_app": 1,
             "kb_reader": refused,

@@ -111,6 +111,8 @@ def image_inputs_digest(inventory: Inventory, template: str) -> str:
     text = render(template, inventory=inventory.model_copy(update={"build": neutral}))
     # Exclude comments and patch descriptions: rewording them must not restart a cluster
     code = [line for line in text.splitlines() if not line.startswith("#")]
+    # Exclude the image that only downloads PgBouncer: a new PostgreSQL or pgvector must not replace the proxies
+    code = [line for line in code if not line.endswith(" AS download")]
     diffs = [patch.decode().partition("\n--- ")[2] for patch in _patches_used_by(inventory, text).values()]
     return hashlib.sha256(json.dumps([template, code, diffs, dict(build.args)]).encode()).hexdigest()
 

@@ -211,7 +211,6 @@ def startup():
         "extra_float_digits=2",
         "geqo=off",
         "DateStyle=ISO",
-        "search_path=x",
         "work_mem=1MB",
     ):
         try:
@@ -220,6 +219,32 @@ def startup():
         except psycopg.OperationalError as error:
             found[words] = str(error).rpartition("FATAL: ")[2].strip()
     return found
+
+
+def startup_search_path():
+    """Return a client's search_path before and after a session reset, if it has one in its startup packet."""
+    client = connect("keybuzz", options="-c search_path=x")
+    before = ask(client, "show search_path")
+    ask(client, "set work_mem = '1MB'")
+    until(lambda: ask(client, "show work_mem"), "4MB")
+    return [before, ask(client, "show search_path")]
+
+
+def failed_copies():
+    """Return the result of one more client, after 60 had a large COPY fail, rolled back and stayed connected."""
+    server = connect("postgres", "kb_admin", "admin", LEADER)
+    aborted = "select count(*) from pg_stat_activity where state = 'idle in transaction (aborted)'"
+    clients = []
+    for _ in range(60):
+        clients.append(client := connect("keybuzz"))
+        try:
+            with client.transaction(), client.cursor().copy("copy public.writes from stdin") as copy:
+                copy.write(b"no number\n" + b"1\n" * 50_000)
+                until(lambda: ask(server, aborted), 1)  # the server fails before the client has finished
+        except psycopg.errors.InvalidTextRepresentation:
+            continue
+        return "the COPY did not fail"
+    return connect("keybuzz").execute("select 1").fetchone()[0]
 
 
 PASSWORDS = {"kb_app": "app", "kb_reader": "reader"}

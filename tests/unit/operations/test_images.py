@@ -26,6 +26,14 @@ def test_patches_are_part_of_the_image_but_their_explanations_are_not(monkeypatc
     assert digest(b"why\n\n--- a\n+x") == digest(b"reworded\n\n--- a\n+x") != digest(b"why\n\n--- a\n+y")
 
 
+def test_another_postgresql_image_keeps_the_proxies():
+    newer = context("versions: {postgresql: 18, pgvector: 0.8.7}\n")
+    for spec in (specs.haproxy_image, specs.pgbouncer_image, specs.keepalived_image):
+        assert spec(newer).inputs == spec(context()).inputs
+        assert b"FROM pgvector/pgvector:0.8.7-pg18-trixie" in spec(newer).files()["Dockerfile"]
+    assert specs.patroni_image(newer).inputs != specs.patroni_image(context()).inputs
+
+
 def test_an_edit_of_the_node_package_keeps_the_image(monkeypatch):
     before = specs.patroni_image(context()).inputs
     monkeypatch.setattr(specs, "node_zip", lambda: b"edited")

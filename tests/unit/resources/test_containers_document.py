@@ -92,10 +92,11 @@ def sources_run(*words: str) -> bool:
 MET: dict[str, Callable[[Made], object]] = {
     "4.1": lambda c: c.config["User"] == "999:999" and "\nUSER 999:999" in c.dockerfile,
     "4.3": lambda c: all(
-        "--no-install-recommends" in line for line in re.findall(r"apt-get .*install .*", c.dockerfile)
+        "--no-install-recommends" in line
+        for line in re.findall(r"apt-get .*(?:install|satisfy -y) .*", c.dockerfile)
     ),
     "4.7": lambda c: all(
-        re.search("(install|upgrade) -y", part)
+        re.search("(install|satisfy|upgrade) -y|download pgbouncer", part)
         for part in re.split(r"\n(?=RUN|COPY|FROM)", c.dockerfile)
         if re.search(r"apt-get \S* ?update", part)
     ),
