@@ -134,14 +134,15 @@ class LockLost(HostError):
 
 
 class CommandFailed(HostError):
-    """A command exited with a non-zero code."""
+    """A command exited with a non-zero code. `output` is its standard error, or else its standard output."""
 
-    def __init__(self, host: str, command: str, exit_code: int, output: str) -> None:
+    def __init__(self, host: str, command: str, exit_code: int, output: str, stdout: str = "") -> None:
         last = [line for line in output.strip().splitlines() if line.strip()][-8:]
         super().__init__(host, f"`{command}` failed with exit code {exit_code}", detail=last)
         self.command = command
         self.status = exit_code
         self.output = output
+        self.stdout = stdout
 
 
 class CommandTimeout(HostError):

@@ -64,7 +64,7 @@ class LocalHost(Writer):
         status, stdout, stderr, seconds = self._execute(argv, stdin, timeout, shown=argv)
         output = Output(status, _decode_output(stdout), _decode_output(stderr), seconds)
         if check and not output.ok:
-            raise self._command_failed_error(argv, status, output.stderr or output.stdout)
+            raise self._command_failed_error(argv, status, output.stderr or output.stdout, output.stdout)
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
@@ -153,9 +153,11 @@ class LocalHost(Writer):
                 self.name, f"could not run {argv[0]}: {(exc.strerror or str(exc)).lower()}"
             ) from exc
 
-    def _command_failed_error(self, argv: Sequence[str], status: int, output: str) -> CommandFailed:
-        command = self._journal.mask(shlex.join(argv))
-        return CommandFailed(self.name, command, status, self._journal.mask(output))
+    def _command_failed_error(
+        self, argv: Sequence[str], status: int, output: str, stdout: str = ""
+    ) -> CommandFailed:
+        mask = self._journal.mask
+        return CommandFailed(self.name, mask(shlex.join(argv)), status, mask(output), mask(stdout))
 
     def _command_timeout_error(self, argv: Sequence[str], timeout: float) -> CommandTimeout:
         command = self._journal.mask(shlex.join(argv))

@@ -205,7 +205,7 @@ class SshHost(Writer):
         stdout, stderr = (data.decode(errors="replace") for data in outputs.values())
         output = Output(session.wait_for_exit_status(), stdout, stderr, time.monotonic() - started)
         if check and not output.ok:
-            raise self._command_failed_error(shown, output.status, stderr or stdout)
+            raise self._command_failed_error(shown, output.status, stderr or stdout, stdout)
         return output
 
     def stream(self, argv: Sequence[str], *, timeout: float = DEFAULT_TIMEOUT) -> Iterator[bytes]:
@@ -239,9 +239,11 @@ class SshHost(Writer):
             record.status = 0
             return held
 
-    def _command_failed_error(self, argv: Sequence[str], status: int, output: str) -> CommandFailed:
+    def _command_failed_error(
+        self, argv: Sequence[str], status: int, output: str, stdout: str = ""
+    ) -> CommandFailed:
         mask = self._link.journal.mask
-        return CommandFailed(self.name, mask(shlex.join(argv)), status, mask(output))
+        return CommandFailed(self.name, mask(shlex.join(argv)), status, mask(output), mask(stdout))
 
     @contextmanager
     def _running(

@@ -143,8 +143,9 @@ class Build(Section):
     images: BuildImages = Field(BuildImages(), description="overrides for the default base images")
 
     @property
-    def pinned_packages(self) -> list[str]:
-        return [package.partition("=")[0] for package in self.packages if "=" in package]
+    def pinned_packages(self) -> dict[str, str]:
+        """The pinned versions, by package."""
+        return dict(package.split("=", 1) for package in self.packages if "=" in package)
 
     @property
     def public_args(self) -> list[str]:
@@ -716,7 +717,8 @@ class Pgbouncer(Section):
     ignored_parameters: Annotated[tuple[SettingName, ...], Field(strict=False)] = Field(
         ("extra_float_digits", "geqo", "jit"),
         description="startup parameters that are accepted but ignored, whether sent directly or in "
-        "`options=-c NAME=VALUE`; any other parameter that transaction pooling cannot preserve is rejected",
+        "`options=-c NAME=VALUE`; any other parameter that transaction pooling cannot preserve is rejected, "
+        "except that search_path is always ignored before PostgreSQL 18",
     )
 
     @property

@@ -28,6 +28,7 @@ from kbpg.services.registry import rate_limit_hint
 
 BUILD_TIMEOUT = 1800.0
 """Seconds for one build, which downloads packages."""
+BUILD_ERROR_LINES = 12
 SEND_TIMEOUT = 1800.0
 """Seconds for one host to receive its images: 200 MB over a slow link."""
 HAS_ZSTD_COMMAND = ["sh", "-c", "command -v zstd"]
@@ -40,6 +41,10 @@ _UNPACK_ERROR = "Error unpacking image"
 """With the containerd image store, `docker load` prints this, but tags the image and exits with 0."""
 _BUILD_WARNING = re.compile(r"^(?:\x1b\[0m)?kbpg-warning: (.+)$", re.MULTILINE)
 """templates/docker/upgrade.Dockerfile.j2 prints it. Docker may first end the colour of an earlier line."""
+_BUILD_HINT = "kbpg-hint: "
+"""An instruction that fails may print a line that begins with it."""
+_BUILDER_PROGRESS = ("Step ", " ---> ", "Removing intermediate container ")
+_COLOUR = re.compile(r"\x1b\[[0-9]*m")
 _EXPORT_FIRST_LINE_SCRIPT = 'IFS= read -r line && eval "$line" && exec "$@"'
 _NEEDS_INTERNET_HINT = (
     "a build needs a container registry, and Debian and Python packages; without internet access, use "
@@ -227,9 +232,18 @@ def build_image(host: Writer, spec: ImageSpec, say: Callable[[str], None]) -> li
     try:
         output = host.run(spec.build_command(), stdin=spec.build_input(), timeout=BUILD_TIMEOUT)
     except CommandFailed as error:
-        error.hint = rate_limit_hint(error.output) or _NEEDS_INTERNET_HINT
+        _explain_failed_build(error)
         raise
     return _BUILD_WARNING.findall(output.stdout)
+
+
+def _explain_failed_build(error: CommandFailed) -> None:
+    """Docker's error names only the instruction. What that instruction printed is in the standard output."""
+    lines = [line for line in _COLOUR.sub("", error.stdout).splitlines() if line.strip()]
+    hints = [line.removeprefix(_BUILD_HINT) for line in lines if line.startswith(_BUILD_HINT)]
+    printed = [line for line in lines if not line.startswith((_BUILD_HINT, *_BUILDER_PROGRESS))]
+    error.detail = (*printed[-BUILD_ERROR_LINES:], *error.detail[-1:])
+    error.hint = hints[-1] if hints else rate_limit_hint(error.output) or _NEEDS_INTERNET_HINT
 
 
 def load_images(

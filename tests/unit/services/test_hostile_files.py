@@ -225,21 +225,19 @@ def read_sql(superuser: str, tokens: list[tuple[str, str]]) -> None:
 def read_dockerfiles(inventory: Inventory, found: dict[str, str]) -> None:
     images = inventory.images
     bases = {"patroni": [f"{images.python} AS python", images.pgvector]}
+    proxy_bases = [f"{images.pgvector} AS download", images.debian]
     for name in ("patroni", "haproxy", "pgbouncer"):
         lines = hostile.instructions(found[f"{name}/Dockerfile"])
-        assert [rest for word, rest in lines if word == "FROM"] == bases.get(name, [images.debian])
-        stages = 2 if name == "patroni" else 1
+        assert [rest for word, rest in lines if word == "FROM"] == bases.get(name, proxy_bases)
         declared = [*sorted(inventory.build.args), *inventory.build.public_args]
-        assert [rest for word, rest in lines if word == "ARG"] == (
-            declared if name == "patroni" else inventory.build.public_args
-        )
+        assert [rest for word, rest in lines if word == "ARG"] == declared
         if name == "patroni" and inventory.build.packages:
             commands = [shlex.split(rest) for word, rest in lines if word == "RUN"]
             (install,) = (words for words in commands if inventory.build.packages[0] in words)
             at = install.index("--no-install-recommends")
-            assert install[at + 1 : install.index("&&", at)] == list(inventory.build.packages)
+            assert install[at + 1 : install.index("||", at)] == list(inventory.build.packages)
         labels = [rest for word, rest in lines if word == "LABEL" and rest.startswith("kbpg.revision")]
-        assert list(map(hostile.label, labels)) == [inventory.build.revision] * stages
+        assert list(map(hostile.label, labels)) == [inventory.build.revision] * 2
         others = {
             "FROM",
             "ARG",

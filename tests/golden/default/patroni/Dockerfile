@@ -77,8 +77,13 @@ COPY --from=python /records/ /var/lib/dpkg/status.d/
 COPY --from=python /usr/local/ /usr/local/
 COPY --from=python /usr/bin/tini /usr/bin/tini
 COPY --from=python /usr/share/zoneinfo/ /usr/share/zoneinfo/
+# apt downgrades only the packages that it is given, and the client and JIT packages may need the server's version.
 RUN apt-get update \
- && apt-get install -y --no-install-recommends pgbackrest=2.55.1-* ca-certificates zstd \
+ && { apt-get --allow-downgrades install -y --no-install-recommends pgbackrest=2.55.1-* ca-certificates zstd \
+      || { apt-cache madison pgbackrest; \
+           echo "kbpg-hint: if a pinned version is not listed above, set versions.pgbackrest or build.packages to one that is"; \
+           exit 1; }; \
+    } \
  && rm -rf /var/lib/apt/lists/*
 # These variables locate the socket for psql and Patroni, and the configuration for patronictl. None is secret.
 # The OOM killer must prefer backends to the postmaster and Patroni (PostgreSQL's manual, 18.4.4). The backends'
