@@ -49,7 +49,7 @@ cluster:
 #credentials: credentials/postgres.env
 
 versions:
-  # Major version: 16, 17 or 18. After install, only kbpg upgrade changes it.
+  # Major version: 16, 17, 18 or 19. After install, only kbpg upgrade changes it.
   #postgresql: 16
   # 3.3 (3.3.6 or newer) or 4.x.
   #patroni: 4.1.6

@@ -31,7 +31,7 @@ def up(
         str | None, typer.Option(help="Private /24 for a new lab; by default a free one.", metavar="CIDR")
     ] = None,
     postgresql: Annotated[
-        int | None, typer.Option(help="PostgreSQL version: 16 (the default), 17 or 18.", metavar="MAJOR")
+        int | None, typer.Option(help="PostgreSQL version: 16 (the default), 17, 18 or 19.", metavar="MAJOR")
     ] = None,
     consensus: Annotated[
         NewConsensus | None, typer.Option(help="Where Patroni keeps the leader lock; etcd for a new lab.")

@@ -962,8 +962,12 @@ def pgbouncer_server_connections(inventory: Inventory) -> int:
 # --- Names, versions, timers, PostgreSQL parameters and mounts ---
 
 
-SUPPORTED_POSTGRESQL = (16, 17, 18)
-OLDEST_COMPONENTS = {17: {"pgvector": "0.7.4"}, 18: {"pgvector": "0.8.1", "patroni": "4.0.7"}}
+SUPPORTED_POSTGRESQL = (16, 17, 18, 19)
+OLDEST_COMPONENTS = {
+    17: {"pgvector": "0.7.4"},
+    18: {"pgvector": "0.8.1", "patroni": "4.0.7"},
+    19: {"pgvector": "0.8.6", "patroni": "4.1.6", "pgbackrest": "2.60.0"},
+}
 """By major version of PostgreSQL: the oldest versions that support it, by their key under `versions`."""
 OLDEST_PATRONI = "3.3.6"
 """The oldest version that kbpg installs. tests/patroni runs every release since."""
@@ -1078,13 +1082,15 @@ def check_application_database_name(inventory: Inventory) -> Iterator[Violation]
 def check_postgresql_version(inventory: Inventory) -> Iterator[Violation]:
     version = inventory.versions.postgresql
     if version not in SUPPORTED_POSTGRESQL:
-        yield ("versions", "postgresql"), f"expected 16, 17 or 18, got {version}"
+        yield ("versions", "postgresql"), f"expected 16, 17, 18 or 19, got {version}"
 
 
 @rule("versions.postgresql")
 def check_components_support_postgresql(inventory: Inventory) -> Iterator[Violation]:
     major = inventory.versions.postgresql
     for key, oldest in OLDEST_COMPONENTS.get(major, {}).items():
+        if key == "pgbackrest" and not inventory.backup:
+            continue
         version = getattr(inventory.versions, key)
         if version_tuple(version) < version_tuple(oldest):
             yield ("versions", key), f"expected {oldest} or newer for PostgreSQL {major}, got {version}"

@@ -258,7 +258,8 @@ class Versions(Section):
     """The versions to install."""
 
     postgresql: int = Field(
-        16, description="PostgreSQL major version: 16, 17 or 18; after install, only kbpg upgrade changes it"
+        16,
+        description="PostgreSQL major version: 16, 17, 18 or 19; after install, only kbpg upgrade changes it",
     )
     patroni: Release = Field("4.1.6", description="Patroni version, 3.3.6 or newer")
     pgvector: Release = Field(

@@ -24,7 +24,14 @@ from kbpg.lab.standin import (
     run_command,
 )
 from kbpg.lab.standin import LABEL as STAND_IN
-from kbpg.lab.standin_postgresql import LAB_VERSIONS, PG16_14, RECIPE_LABEL, build_pgvector_image
+from kbpg.lab.standin_postgresql import (
+    PGVECTOR_VERSION,
+    RECIPE_LABEL,
+    RECIPES,
+    ImageVersions,
+    build_pgvector_image,
+    find_recipe,
+)
 from kbpg.services.templates import templates_directory
 
 # --- Build settings for this machine ---
@@ -139,19 +146,13 @@ Report = Callable[[str], None]
 
 DEBIAN = "debian:trixie-slim"
 PYTHON = "python:3.12-slim-trixie"
-PGVECTOR_VERSION = PG16_14.pgvector
-"""The newest version that a stand-in can have; the lab's inventory uses it."""
 DEFAULT_MAJOR = 16
-PGVECTOR_IMAGES = {major: f"pgvector/pgvector:{PGVECTOR_VERSION}-pg{major}-trixie" for major in LAB_VERSIONS}
-PGVECTOR = PGVECTOR_IMAGES[DEFAULT_MAJOR]
+PGVECTOR = find_recipe(DEFAULT_MAJOR).tag
 # In dependency order: each stand-in needs the ones before it.
 STAND_IN_BUILDERS: dict[str, Callable[[str], None]] = {
     DEBIAN: build_debian_image,
     PYTHON: build_python_image,
-    **{
-        tag: partial(build_pgvector_image, recipe=LAB_VERSIONS[major])
-        for major, tag in PGVECTOR_IMAGES.items()
-    },
+    **{recipe.tag: partial(build_pgvector_image, recipe=recipe) for recipe in RECIPES},
 }
 # Seconds until a pull must print its first output; after that, PULL_SECONDS applies.
 REGISTRY_SECONDS = 20.0
@@ -168,12 +169,12 @@ class BaseImage:
     packages: dict[str, str]
 
 
-def inspect_base_images(major: int = DEFAULT_MAJOR) -> list[BaseImage]:
-    """Return the base images that this major version needs, and those of the others that are on this machine."""
+def inspect_base_images(pgvector_image: str = PGVECTOR) -> list[BaseImage]:
+    """Return the base images that a lab with `pgvector_image` needs, and the others that are on this machine."""
     found = {tag: image for image in inspect("image", *STAND_IN_BUILDERS) for tag in image["RepoTags"] or []}
     described = []
     for tag in STAND_IN_BUILDERS:
-        if tag not in (DEBIAN, PYTHON, PGVECTOR_IMAGES[major], *found):
+        if tag not in (DEBIAN, PYTHON, pgvector_image, *found):
             continue
         labels = (found[tag]["Config"].get("Labels") or {}) if tag in found else {}
         packages = {
@@ -183,10 +184,11 @@ def inspect_base_images(major: int = DEFAULT_MAJOR) -> list[BaseImage]:
     return described
 
 
-def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR) -> None:
+def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR, pgvector: str = PGVECTOR_VERSION) -> None:
     """Pull each missing base image, or build a stand-in for it if the pull fails. Rebuild an outdated stand-in."""
     registry = True
-    for base in inspect_base_images(major):
+    recipe = find_recipe(major, pgvector)
+    for base in inspect_base_images(recipe.tag):
         if base.present:
             continue
         if registry:
@@ -196,13 +198,13 @@ def ensure_base_images(report: Report, major: int = DEFAULT_MAJOR) -> None:
                 continue
         report(f"no registry is reachable: building a stand-in for {base.tag} from packages")
         STAND_IN_BUILDERS[base.tag](base.tag)
-    _rebuild_outdated_stand_in(report, major)
+    _rebuild_outdated_stand_in(report, recipe)
 
 
-def _rebuild_outdated_stand_in(report: Report, major: int) -> None:
-    tag = PGVECTOR_IMAGES[major]
+def _rebuild_outdated_stand_in(report: Report, recipe: ImageVersions) -> None:
+    tag = recipe.tag
     labels = inspect("image", tag)[0]["Config"].get("Labels") or {}
-    if STAND_IN in labels and labels.get(RECIPE_LABEL) != LAB_VERSIONS[major].digest:
+    if STAND_IN in labels and labels.get(RECIPE_LABEL) != recipe.digest:
         report(f"rebuilding the outdated stand-in for {tag}")
         STAND_IN_BUILDERS[tag](tag)
 

@@ -40,8 +40,6 @@ from kbpg.lab.docker import (
 )
 from kbpg.lab.images import (
     DEFAULT_MAJOR,
-    PGVECTOR_IMAGES,
-    PGVECTOR_VERSION,
     PYTHON,
     BaseImage,
     BuildSettings,
@@ -51,6 +49,7 @@ from kbpg.lab.images import (
 )
 from kbpg.lab.profiles import PROFILES, STABLE, Profile, ensure_host_image
 from kbpg.lab.standin import lab_templates_directory
+from kbpg.lab.standin_postgresql import NEWEST_PGVECTOR
 from kbpg.services.templates import yaml
 from kbpg.wait import Poll
 
@@ -111,7 +110,7 @@ def render_inventory(
         build=build,
         consensus=consensus,
         ssh_user=profile.ssh_user,
-        pgvector=PGVECTOR_VERSION,
+        pgvector=NEWEST_PGVECTOR[major],
         major=None if major == DEFAULT_MAJOR else major,
     )
 
@@ -206,8 +205,8 @@ def up(
     version or the profile is not available.
     """
     major = major or _major_version_of_existing_lab(directory)
-    if major not in PGVECTOR_IMAGES:
-        raise UsageError(f"expected PostgreSQL {', '.join(map(str, PGVECTOR_IMAGES))}, got {major}")
+    if major not in NEWEST_PGVECTOR:
+        raise UsageError(f"expected PostgreSQL {', '.join(map(str, NEWEST_PGVECTOR))}, got {major}")
     require_daemon()
     lab = lab_id(directory)
     network = find_network_of_lab(lab)
@@ -217,7 +216,7 @@ def up(
         )
     profile = _choose_profile(directory, profile)
     keeps_inventory = network is not None and (directory / INVENTORY).exists()
-    ensure_base_images(report, major)
+    ensure_base_images(report, major, NEWEST_PGVECTOR[major])
     ensure_host_image(profile, report)
     directory.mkdir(parents=True, exist_ok=True)
     public_key = ensure_ssh_key(directory)
@@ -236,12 +235,17 @@ def up(
         write_file_atomically(directory / INVENTORY, text, mode=0o644)
         return directory / INVENTORY
     if major != _major_version_of_existing_lab(directory):
-        prepare_edit(directory / INVENTORY, lambda text: set_value(text, _MAJOR_KEY, str(major))).write()
+        prepare_edit(directory / INVENTORY, lambda text: _with_major_version(text, major)).write()
     if consensus:
         prepare_edit(
             directory / INVENTORY, lambda text: set_value(text, ("consensus",), consensus.value)
         ).write()
     return directory / INVENTORY
+
+
+def _with_major_version(text: str, major: int) -> str:
+    text = set_value(text, _MAJOR_KEY, str(major))
+    return set_value(text, ("versions", "pgvector"), NEWEST_PGVECTOR[major])
 
 
 def _choose_profile(directory: Path, desired: Profile | None) -> Profile:

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import hashlib
-import shutil
 from dataclasses import dataclass
 
 from kbpg.errors import UsageError
 from kbpg.lab.docker import build_image, inspect
 from kbpg.lab.images import DEBIAN, Report
-from kbpg.lab.standin import lab_templates_directory, run_command
+from kbpg.lab.standin import apt_build_arguments, lab_templates_directory
 
 INPUTS_LABEL = "kbpg.inputs"
 
@@ -56,13 +55,10 @@ def ensure_host_image(profile: Profile, report: Report) -> None:
     report(f"building the image of {profile.name} lab hosts")
     labels = {INPUTS_LABEL: inputs}
     build_image(
-        context, context / "Dockerfile", profile.image, args=_apt_arguments(), labels=labels, network="host"
+        context,
+        context / "Dockerfile",
+        profile.image,
+        args=apt_build_arguments(),
+        labels=labels,
+        network="host",
     )
-
-
-def _apt_arguments() -> dict[str, str]:
-    """If this machine's apt accepts expired package lists, as it must for a snapshot mirror, so does the build."""
-    if not shutil.which("apt-config"):
-        return {}
-    value = run_command(["apt-config", "dump", "--format=%v", "Acquire::Check-Valid-Until"])
-    return {"CHECK_VALID_UNTIL": value} if value else {}

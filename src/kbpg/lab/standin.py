@@ -70,6 +70,14 @@ def require_tools(*names: str) -> None:
         )
 
 
+def apt_build_arguments() -> dict[str, str]:
+    """If this machine's apt accepts expired package lists, as it must for a snapshot mirror, so does the build."""
+    if not shutil.which("apt-config"):
+        return {}
+    value = run_command(["apt-config", "dump", "--format=%v", "Acquire::Check-Valid-Until"])
+    return {"CHECK_VALID_UNTIL": value} if value else {}
+
+
 def find_ca_bundle() -> Path | None:
     """Return the CA bundle that this machine trusts, if it has one in the usual places."""
     named = os.environ.get("SSL_CERT_FILE")

@@ -11,11 +11,13 @@ from tempfile import TemporaryDirectory
 
 from kbpg.errors import KbpgError
 from kbpg.lab.docker import build_image
-from kbpg.lab.standin import lab_templates_directory, run_command, stand_in_labels
+from kbpg.lab.standin import apt_build_arguments, lab_templates_directory, run_command, stand_in_labels
 from kbpg.services.layout import CONTAINER_DATA_PATH
 
 DEBIAN_MAJOR = 17
 """The major version in Debian's archive. Only its stand-in can install packages of extensions."""
+EXPERIMENTAL_MAJOR = 19
+"""The major version in Debian's experimental suite, which needs the libraries of its testing suite."""
 HYPOPG_VERSION = "1.4.2"
 HYPOPG_SHA256 = "30596ca3d71b33af53326cdf27ed9fc794dc6db33864c531fde1e48c1bf7de7d"
 RECIPE_LABEL = "kbpg.stand-in-recipe"
@@ -39,8 +41,16 @@ class ImageVersions:
         return int(self.minor.partition(".")[0])
 
     @property
+    def tag(self) -> str:
+        return f"pgvector/pgvector:{self.pgvector}-pg{self.major}-trixie"
+
+    @property
+    def is_from_debian(self) -> bool:
+        return self.major in (DEBIAN_MAJOR, EXPERIMENTAL_MAJOR)
+
+    @property
     def dockerfile(self) -> Path:
-        name = "pgvector-debian.Dockerfile" if self.major == DEBIAN_MAJOR else "pgvector.Dockerfile"
+        name = "pgvector-debian.Dockerfile" if self.is_from_debian else "pgvector.Dockerfile"
         return lab_templates_directory() / "standin" / name
 
     @property
@@ -58,6 +68,7 @@ class ImageVersions:
             "PGVECTOR_SHA256": self.pgvector_sha256,
             "HYPOPG_VERSION": HYPOPG_VERSION,
             "HYPOPG_SHA256": HYPOPG_SHA256,
+            **({"LATER_SUITES": "forky experimental"} if self.major == EXPERIMENTAL_MAJOR else {}),
         }
 
     @property
@@ -73,13 +84,32 @@ PG16_14 = ImageVersions(
     "pgvector_0.8.6.orig.tar.gz",
     "25c9b78cfdaa43c66788d7490246ac24e4fe1c86f19c4b60c089b723f84a4a0d",
 )
-LAB_VERSIONS = {16: PG16_14, 17: replace(PG16_14, minor="17"), 18: replace(PG16_14, minor="18.6")}
+PGVECTOR_VERSION = PG16_14.pgvector
+"""The newest release that can be built from source, and therefore for every major version."""
+RECIPES = (
+    PG16_14,
+    replace(PG16_14, minor="17"),
+    replace(PG16_14, minor="18.6"),
+    ImageVersions(
+        "18.6",
+        "0.8.7",
+        "postgresql-18-pgvector_0.8.7-1_amd64.deb",
+        "fd45bea1f14f4d577e508afe5d6b38b757780c363c27993686ae126aba82d348",
+    ),
+    replace(PG16_14, minor="19"),
+)
+NEWEST_PGVECTOR = {recipe.major: recipe.pgvector for recipe in RECIPES}
+"""By major version. A new lab's inventory has it."""
+
+
+def find_recipe(major: int, pgvector: str = PGVECTOR_VERSION) -> ImageVersions:
+    return next(each for each in RECIPES if (each.major, each.pgvector) == (major, pgvector))
 
 
 def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
     """Build `tag` with the versions of `recipe`. Raises `KbpgError`."""
     major = recipe.major
-    if major != DEBIAN_MAJOR and not shutil.which("micromamba"):
+    if not recipe.is_from_debian and not shutil.which("micromamba"):
         raise KbpgError(
             "building a stand-in for the pgvector image requires micromamba, to get PostgreSQL from conda-forge",
             hint=f"install micromamba, or load {tag} from a machine that can reach a registry",
@@ -87,7 +117,7 @@ def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
     with TemporaryDirectory(prefix="kbpg-standin-") as name:
         environment, context = Path(name) / "environment", Path(name) / "context"
         context.mkdir()
-        if major != DEBIAN_MAJOR:
+        if not recipe.is_from_debian:
             create = ["micromamba", "create", "--yes", "--quiet", "--always-copy"]
             create += ["--override-channels", "--channel", "conda-forge", "--prefix", str(environment)]
             create += ["--relocate-prefix", f"/usr/lib/postgresql/{major}"]
@@ -99,7 +129,7 @@ def build_pgvector_image(tag: str, recipe: ImageVersions = PG16_14) -> None:
             context,
             recipe.dockerfile,
             tag,
-            args=recipe.build_arguments,
+            args={**recipe.build_arguments, **apt_build_arguments()},
             labels={**labels, RECIPE_LABEL: recipe.digest},
             network="host",
         )

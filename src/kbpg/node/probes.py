@@ -140,7 +140,8 @@ select (case when pg_is_in_recovery() then coalesce(pg_last_wal_receive_lsn(), '
        (case when pg_is_in_recovery() then pg_last_wal_replay_lsn() end - '0/0')::bigint,
        bool_or(wait_event ~* '^wal(init)?(write|sync|insert|bufmapping)$'),
        bool_or(backend_type = 'startup'
-               and (wait_event_type in ('Lock', 'BufferPin') or wait_event ~ '^Recovery(Conflict|Pause|ApplyDelay)'
+               and (wait_event_type = 'Lock' or wait_event in ('BufferPin', 'BufferCleanup')
+                    or wait_event ~ '^Recovery(Conflict|Pause|ApplyDelay)'
                     or wait_event ~ '^(CopyFile|DataFile(Sync|Flush|Truncate)|ProcSignalBarrier)')),
        (select last_msg_receipt_time::text from pg_stat_get_wal_receiver() where status = 'streaming'),
        count(*) filter (where wait_event_type = 'Lock' and wait_event not in ('advisory', 'virtualxid')

@@ -29,7 +29,7 @@ select split_part(current_setting('server_version'), ' ', 1),
                unnest(s.setconfig) c
          where s.setrole = 0 and d.datname = 'postgres' and c like '{HISTORY_SETTING}=%')
 """  # noqa: S608 (constants)
-_ENTRY = re.compile(r"([0-9.]+)/([0-9.]+|none)@([0-9]+)")
+_ENTRY = re.compile(r"([0-9][0-9a-z.]*)/([0-9.]+|none)@([0-9]+)")
 
 
 @dataclass(frozen=True)

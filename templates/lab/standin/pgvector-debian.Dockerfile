@@ -8,6 +8,13 @@ RUN groupadd --system --gid 999 postgres \
  && install -d -o postgres -g postgres -m 1777 /var/lib/postgresql ${DATA_VOLUME} \
  && mkdir -p /etc/postgresql-common/createcluster.d \
  && echo 'create_main_cluster = false' > /etc/postgresql-common/createcluster.d/none.conf
+# A version that is newer than trixie's comes from later suites, with the libraries that it needs.
+ARG LATER_SUITES
+ARG CHECK_VALID_UNTIL=true
+RUN set -e; \
+    archive=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' 'Release: trixie' | head -n 1); \
+    for suite in ${LATER_SUITES}; do echo "deb [check-valid-until=${CHECK_VALID_UNTIL}] $archive $suite main"; done > /etc/apt/sources.list.d/later.list; \
+    printf 'Package: src:postgresql-%s\nPin: release a=experimental\nPin-Priority: 500\n' ${MAJOR} > /etc/apt/preferences.d/later
 RUN apt-get update \
  && DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends \
       gnupg less libnss-wrapper locales postgresql-${MAJOR} xz-utils zstd \
@@ -38,7 +45,8 @@ ARG MAJOR
 ARG DATA_VOLUME
 COPY --from=build /pgvector/ /
 COPY --from=build /pgdg/ /
-RUN apt-get purge -y ca-certificates && rm -rf /etc/ssl/certs /usr/local/share/ca-certificates
+RUN apt-get purge -y ca-certificates \
+ && rm -rf /etc/ssl/certs /usr/local/share/ca-certificates /etc/apt/sources.list.d/later.list /etc/apt/preferences.d/later
 ENV PG_MAJOR=${MAJOR} PGDATA=${DATA_VOLUME} LANG=en_US.utf8 \
     PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/postgresql/${MAJOR}/bin
 VOLUME ${DATA_VOLUME}

@@ -1300,6 +1300,13 @@ def strange_plugin(scenario: Scenario) -> None:
     scenario.say("db-1", scenario.ask.views.plugins, (("cdc", "wal2json"), ("up", "pgoutput")))
 
 
+def test_a_release_candidate_has_no_known_index_bugs() -> None:
+    scenario = Scenario()
+    runs(scenario, "19rc1", "0.8.7", "19rc1/0.8.7@600")
+    has_index(scenario, "gin", 100)
+    assert not scenario.diagnose().findings_with_ids("index-rebuild")
+
+
 @pytest.mark.parametrize(
     ("noted", "built", "found"),
     [

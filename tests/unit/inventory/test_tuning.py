@@ -297,6 +297,12 @@ def test_wal_level_is_replica_unless_overridden() -> None:
     assert postgres.compute_parameters(GB, 1, inventory)["wal_level"] == "logical"
 
 
+@pytest.mark.parametrize(("major", "locks"), [(18, None), (19, 128)])
+def test_postgresql_19_gets_its_own_default_for_locks(major: int, locks: int | None) -> None:
+    inventory = changed(versions={"postgresql": major, "pgvector": "0.8.7"})
+    assert postgres.compute_parameters(GB, 1, inventory).get("max_locks_per_transaction") == locks
+
+
 @pytest.mark.parametrize(("pgvector", "workers"), [("0.8.1", 0), ("0.7.4", 0), ("0.8.2", 4), ("0.10.0", 4)])
 def test_parallel_index_builds_are_off_while_pgvector_overflows(pgvector: str, workers: int) -> None:
     inventory = changed(versions={"pgvector": pgvector})

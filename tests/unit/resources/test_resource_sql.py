@@ -370,6 +370,7 @@ def ran(postgresql: str, noted: str | None) -> tuple[tuple[object, ...]]:
 def test_versions_are_recorded_with_their_first_transaction_id(statements: Statements) -> None:
     resource = RecordedVersions(CONTEXT)
     assert compared(resource, ran("16.11", "77 16.11/0.8.7@700")).change is None
+    assert compared(resource, ran("19rc1", "77 19rc1/0.8.7@700")).change is None
     assert compared(resource, ran("16.11", None)).lines == ("create",)
     assert compared(resource, ran("16.16", "77 16.11/0.8.7@700")).lines == ("postgresql: 16.11 → 16.16",)
     fix(resource, ran("16.16", "77 16.11/0.8.7@700"))

@@ -335,7 +335,8 @@ def _version_of_affected_software(versions: RunningVersions, fault: IndexBug) ->
 
 def _is_older_version(version: str, than: str) -> bool | None:
     """Return whether `version` is older than `than`, or None if it is not installed."""
-    return None if version == "none" else version_tuple(version) < version_tuple(than)
+    release = re.split("[a-z]", version)[0]  # 19 for 19rc1
+    return None if version == "none" else version_tuple(release) < version_tuple(than)
 
 
 def _first_xid_after_fix(versions: VersionHistory, fault: IndexBug) -> int:

@@ -37,7 +37,7 @@ REPLICAS_CLONED_AGAIN = (
     "warning: replica-only hosts serve no reads until they are cloned again, and lose their delay"
 )
 
-VERSION_OPTION = typer.Option("--to", metavar="VERSION", help="The new major version: 17 or 18.")
+VERSION_OPTION = typer.Option("--to", metavar="VERSION", help="The new major version: 17, 18 or 19.")
 InPlaceOption = Annotated[
     bool,
     typer.Option(
@@ -167,7 +167,7 @@ def resync_upgrade(ctx: typer.Context, skip_checksums: SkipChecksums = False) ->
 
 def _require_supported(to: int) -> None:
     if to not in SUPPORTED_POSTGRESQL:
-        raise UsageError(f"--to: expected 17 or 18, got {to}")
+        raise UsageError(f"--to: expected 17, 18 or 19, got {to}")
 
 
 @contextmanager

@@ -8,14 +8,16 @@ from kbpg.drills.hooks import DrillHooks
 from kbpg.drills.soak import checks
 from kbpg.drills.soak.state import Event, Soak, skip_reason_without_logical_wal
 from kbpg.inventory.model import Inventory
-from kbpg.inventory.rules import SUPPORTED_POSTGRESQL
+
+UPGRADE_TARGETS = (17, 18)
+"""Those for which the public base image is known to exist."""
 
 
 def _upgrade_and_undo(soak: Soak, random: Random) -> str:
     if soak.cutovers:
         soak.kbpg("restore", "discard")
     current = soak.ground.context.inventory.versions.postgresql
-    major = random.choice([each for each in SUPPORTED_POSTGRESQL if each > current])
+    major = random.choice([each for each in UPGRADE_TARGETS if each > current])
     since = soak.server_time_after_commits()
     soak.kbpg("upgrade", "--to", str(major))
     soak.clients.await_commits()
@@ -27,8 +29,8 @@ def _upgrade_and_undo(soak: Soak, random: Random) -> str:
 
 
 def _skip_reason_without_upgrade(inventory: Inventory, lab: bool) -> str:
-    if inventory.versions.postgresql == max(SUPPORTED_POSTGRESQL):
-        return "there is no newer major version"
+    if inventory.versions.postgresql >= max(UPGRADE_TARGETS):
+        return f"the drill upgrades to PostgreSQL {max(UPGRADE_TARGETS)} at most"
     if inventory.topology.replica_only:
         return "the cluster has replica-only hosts"
     return skip_reason_without_logical_wal(inventory)
