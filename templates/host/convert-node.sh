@@ -15,7 +15,7 @@ wait
 if [ -e "$data.upgraded" ] && [ -e "$data" ]; then
   mv "$config$staged" "$config" && mv "$record$staged" "$record" && sync -d "${config%/*}" "${record%/*}" &&
     docker update --restart=no patroni >/dev/null &&
-    docker rename patroni "kbpg-former-patroni-$(date -u +%Y%m%dT%H%M%S.%3NZ)" &&
+    docker rename patroni "kbpg-former-patroni-$(date -u +%Y%m%dT%H%M%S.%N | cut -c-19)Z" &&
     "$@" >/dev/null &&
     # Patroni, which takes seconds to start, would begin with recovery, and that empties unlogged tables
     docker exec patroni sh -c 'pg_ctl start --no-wait --silent >/proc/1/fd/1 2>&1'

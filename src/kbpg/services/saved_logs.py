@@ -30,7 +30,7 @@ RETIRED_PREFIX = "kbpg-former-"  # also in templates/host/save-logs.sh and logs.
 # stopped or renamed is removed together with its log.
 _STOP_AND_RENAME = f"""\
 docker stop --time "$2" "$1" && docker update --restart=no "$1" &&
-  docker rename "$1" "{RETIRED_PREFIX}$1-$(date -u +%Y%m%dT%H%M%S.%3NZ)" && exit
+  docker rename "$1" "{RETIRED_PREFIX}$1-$(date -u +%Y%m%dT%H%M%S.%N | cut -c-19)Z" && exit
 docker rm --force "$1"
 """
 _SAVE_LOGS = load_host_script("save-logs.sh")
